@@ -4,11 +4,13 @@ import contextlib
 import http.client
 import json
 import random
+import signal
 
 import pytest
 
 from p2pkv.index.hashing import VllmHasher
 from p2pkv.launch.metrics import scrape, total
+from p2pkv.scheduler.engines.endpoint import CROWDED_S
 from tests.cluster.agents import eventually
 from tests.cluster.test_pool import serve
 from tests.cluster.test_retention import turn_over
@@ -142,13 +144,17 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("mode", BODY_MODES)
-def test_default_router_holds_requests_under_overload_and_rejects_none(exits, cluster, mode):
+@pytest.mark.parametrize(
+    "release", ["priority", "deadline", "shutdown", pytest.param("other clients", marks=pytest.mark.long)]
+)
+def test_default_router_holds_requests_under_overload_and_rejects_none(exits, cluster, release):
+    mode = "BUFFERED" if release == "deadline" else "FULL_DUPLEX_STREAMED"
     [agent] = cluster.start(1)
     serve(agent.open(LAYOUT), [bytes(32)])
     engines = [exits.enter_context(Engine("b"))]
     engines[0].models = ["n"]
-    fleet = Overloaded(exits, f"peer.seeds={agent.address}", "router.body_max=1MiB", mode=mode, others=engines)
+    settings = f"peer.seeds={agent.address}", "router.body_max=1MiB", "router.finish_s=600"
+    fleet = Overloaded(exits, *settings, mode=mode, others=engines)
     engines.append(fleet.engine)
     for each in engines:
         each.models, each.waiting, each.holds = ["m"], 50, True
@@ -161,14 +167,20 @@ def test_default_router_holds_requests_under_overload_and_rejects_none(exits, cl
         eventually(lambda: sum(len(each.asked) for each in engines) + fleet.metric("queue_requests") == len(sent), 30.0)
         return fleet.metric("queue_requests")
 
-    eventually(lambda: not held_after(SHORT) and engines[0].asked, 30.0)
+    eventually(lambda: not held_after(SHORT, fleet.router.url) and engines[0].asked, 30.0)
     eventually(lambda: held_after(SHORT | {"prompt": [len(sent)] * 60_000}, fleet.router.url), 60.0)
-    assert held_after(SHORT | {"priority": -1}) == 1
-    assert held_after(SHORT) == (1 if mode == "BUFFERED" else 2)
+    assert release == "deadline" or held_after(SHORT) == 2
     for _ in range(5):  # more than the queue has memory for
         held_after(SHORT | {"user": "x" * 900_000}, fleet.router.url)
     eventually(lambda: fleet.metric("queue_delayed_total"))
-    for each in engines:
-        each.holds, each.waiting = False, 0
-    eventually(lambda: sum(len(each.asked) for each in engines) == len(sent), 60.0)
     assert not fleet.metric("queue_dropped_total")
+    if release == "shutdown":
+        fleet.router.process.send_signal(signal.SIGINT)
+    elif release != "other clients":
+        sent.append(fleet.send(SHORT | {"priority": int(release == "priority")}))
+    within_s = CROWDED_S * (3 if release == "other clients" else 2 / 3)
+    eventually(lambda: sum(len(each.asked) for each in engines) == len(sent), within_s)
+    for connection in sent:
+        connection.close()
+    if release == "shutdown":
+        assert fleet.router.process.wait(60) == 0

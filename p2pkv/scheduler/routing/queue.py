@@ -21,6 +21,8 @@ from p2pkv.scheduler.engines.endpoint import Endpoint
 
 TIMEOUT_S: Final = 600.0
 """The longest wait, unless ``router.queue_max_s`` sets another. It is the request timeout of OpenAI's clients."""
+SUSPEND_S: Final = 300.0
+"""Time for which the default queue holds nothing after it has found that other requests pass the held ones."""
 TICK_S: Final = 0.05
 """Interval at which the queue looks for capacity. It also looks whenever a request ends or gets its first token."""
 YIELD_FACTOR: Final = 30.0
@@ -154,6 +156,7 @@ class RequestQueue:
         self._refreshed_at: OrderedDict[_Entry, float] = OrderedDict()  # oldest first
         self._flows: dict[_FlowKey, list[_Entry]] = {}  # each sorted by due time
         self._bands: dict[tuple[str, int], _Band] = {}
+        self._suspended_until: dict[str | None, float] = {}  # by pool; None stands for all
         self._wakeup: asyncio.Handle | None = None
         self._ticker: asyncio.TimerHandle | None = None
         self.dropped: Counter[tuple[int, DropReason]] = Counter()
@@ -167,6 +170,19 @@ class RequestQueue:
     def optional_for(self, pool: str) -> bool:
         """Return whether a new request may skip the queue: it enforces no limits, and holds no request of that pool."""
         return not self.rejects and all(each != pool for each, _ in self._bands)
+
+    def suspend(self, pool: str | None, seconds: float = SUSPEND_S) -> None:
+        """Release the requests of a pool, or of all if it is None, unless the operator has configured the queue."""
+        if not self.rejects:
+            now = asyncio.get_running_loop().time()
+            self._suspended_until = {each: end for each, end in self._suspended_until.items() if end > now}
+            self._suspended_until[pool] = now + seconds
+            self.wake()
+
+    def is_suspended(self, pool: str) -> bool:
+        """Return whether the requests of a pool must not be held now."""
+        until = self._suspended_until
+        return any(each in until and asyncio.get_running_loop().time() < until[each] for each in (pool, None))
 
     async def wait(self, waiter: Waiter, ticket: Ticket, age_s: float = 0.0) -> bool:
         """Return True once the request has been placed, or False if it is released. A request that returns after a
@@ -196,6 +212,9 @@ class RequestQueue:
 
     def _on_wakeup(self) -> None:
         self._wakeup, now = None, asyncio.get_running_loop().time()
+        if pools := {pool for pool, _ in self._bands if self.is_suspended(pool)}:
+            for entry in [each for each in self._entries if each.ticket.pool in pools and not each.placed.cancelled()]:
+                self._end_wait(entry, now, placed=False)
         self._dispatch(now)
         while len(self._entries) > self._requests_max or self._bytes > self._bytes_max:
             # Released newcomers would keep the engines full, and starve the requests that wait.

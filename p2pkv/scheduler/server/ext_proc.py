@@ -105,6 +105,8 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         that have no engine by then get status 503. A further call may shorten the time.
         """
         self._stop_at = asyncio.get_running_loop().time() + finish_s
+        if self._traffic.queue is not None:  # a request that Envoy has forwarded may outlive the router
+            self._traffic.queue.suspend(None, finish_s + REJECT_S)
         for wait in self._waits:
             if not wait.expired():
                 wait.reschedule(self._stop_at)

@@ -50,6 +50,7 @@ class HeldRequest:
         self._selection = selection
         self._on_placed = on_placed
         self._arrived_at = time.monotonic()
+        self._pool = prepared.fitting(selection.found).decoders[0].base_model
         self._only: frozenset[Endpoint] | None = None
         self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
 
@@ -82,7 +83,7 @@ class HeldRequest:
         try:
             placed = await queue.wait(
                 self,
-                Ticket(self._priority, tenant, first.base_model, lane, size_bytes),
+                Ticket(self._priority, tenant, self._pool, lane, size_bytes),
                 time.monotonic() - self._arrived_at,
             )
         except Dropped as dropped:
@@ -97,7 +98,9 @@ class HeldRequest:
             refused.headers |= {REASON_HEADER: dropped.reason.value, "retry-after": str(retry_after_s)}
             raise refused from None
         if not placed:
-            traffic.report("overload", "requests are sent to overloaded engines: the router's queue is at its limit")
+            why = "other traffic passes it, or the router is stopping"
+            state = f"suspended ({why})" if queue.is_suspended(self._pool) else "at its limit"
+            traffic.report("overload", f"requests are sent to overloaded engines: the router's queue is {state}")
             engines = self._selection.current()
             self._start(self._chooser.rank(self._prepared, engines if engines.decoders else self._selection.found))
 
@@ -109,6 +112,9 @@ class HeldRequest:
         chooser, engines, now = self._chooser, self._engines(), time.monotonic()
         eligible = engines.eligible(chooser.policy, self._prepared.request._replace(now=now))
         if not (free := eligible.with_capacity(now)).decoders:
+            crowded = [each.crowded(now) for each in eligible.decoders]
+            if crowded and all(crowded) and self._traffic.queue is not None:
+                self._traffic.queue.suspend(self._pool)
             return Attempt.NO_CAPACITY
         request, match = chooser.look_up(self._prepared, engines, now)
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)

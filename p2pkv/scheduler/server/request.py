@@ -183,18 +183,20 @@ class RoutedRequest:
             sees_response and body.prompt is not None and body.json.value("stream") is True and path != RESPONSES
         )
         queue = traffic.queue if self._is_inference else None
+        pool = engines.decoders[0].base_model
+        if queue is not None and (has_deadline or body.json.value("priority")):  # the engine orders by that field
+            queue.suspend(pool)  # such requests cannot be held, and would starve those that are
         if queue is not None and queue.rejects:
             prepared = await chooser.prepare(body, headers, engines, may_wait=True)
             self._held = HeldRequest(traffic, prepared, selection, self._start)
             await self._held.wait(len(self.body))
-        elif queue is None or has_deadline or body.json.value("priority"):  # the engine orders by that field
+        elif queue is None or queue.is_suspended(pool):
             chosen = await chooser.choose(body, headers, engines)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
             self._start(self._within_queue_limit(chosen) if limited else chosen)
         else:
             prepared = await chooser.prepare(body, headers, engines)
-            optional = queue.optional_for(engines.decoders[0].base_model)
-            if optional and not (chosen := chooser.rank(prepared, engines)).worth_holding:
+            if queue.optional_for(pool) and not (chosen := chooser.rank(prepared, engines)).worth_holding:
                 self._start(chosen)
             else:
                 await HeldRequest(traffic, prepared, selection, self._start).wait(len(self.body))

@@ -8,7 +8,7 @@ import pytest
 
 from p2pkv.bench.sim import virtual_time
 from p2pkv.scheduler.engines.endpoint import Endpoint
-from p2pkv.scheduler.routing.queue import PREFETCH_AHEAD, Attempt, Dropped, DropReason, RequestQueue, Ticket
+from p2pkv.scheduler.routing.queue import PREFETCH_AHEAD, SUSPEND_S, Attempt, Dropped, DropReason, RequestQueue, Ticket
 
 
 def in_virtual_time(test):
@@ -178,6 +178,18 @@ async def test_default_queue_releases_its_next_request_at_a_limit():
     assert not fleet.queue.optional_for("") and fleet.queue.optional_for("another model")
     await asyncio.gather(*fleet.tasks.values())
     assert not fleet.dropped and not fleet.queue.dropped and fleet.queue.optional_for("")
+
+
+@pytest.mark.parametrize("rejects", [False, True])
+@in_virtual_time
+async def test_suspension_releases_one_pool_of_the_default_queue_for_a_while(rejects):
+    fleet = Fleet(rejects=rejects)
+    for name in "ab":
+        await fleet.send(name, pool=name)
+    fleet.queue.suspend("a")
+    await asyncio.sleep(SUSPEND_S + 1)
+    assert [task.done() for task in fleet.tasks.values()] == [not rejects, False]
+    assert not fleet.queue.is_suspended("a")
 
 
 @pytest.mark.parametrize("wakes_first", [False, True])
