@@ -6,7 +6,7 @@ Usage: ``python mutant_agent.py no-hold,no-check --socket ...``
 
 With kept memory, ``no-fence`` reuses slots that an earlier run may still access, and ``stale-directory`` leaves that
 run's block directory valid. ``hasty`` removes the delays that could hide either fault. ``lazy`` verifies
-adopted blocks only on request.
+adopted blocks only on request. ``patient`` allows for NIXL's slow handshake over emulated devices.
 
 The other mutations make an owner misreport NIXL leases. ``boast`` claims that every lease lasts an hour and was still
 valid on release. ``wrong-places`` reports each block at another block's offset. ``no-places`` reports offsets beyond
@@ -33,6 +33,7 @@ from p2pkv.store.dram import DramStore
 from p2pkv.store.verifier import Verifier
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.transport.nixl import transport as nixl_transport
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Status
@@ -134,6 +135,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
     "stale-directory": stale_directory,
     "hasty": hasty,
     "lazy": lambda: setattr(Verifier, "start", lambda _: None),
+    "patient": lambda: setattr(nixl_transport, "CONNECT_S", 45.0),
     "boast": lambda: misreport_leases(lambda pinned: replace(pinned, ttl_ms=3_600_000)),
     "wrong-places": lambda: misreport_leases(lambda pinned: moved(pinned, 0)),
     "no-places": lambda: misreport_leases(lambda pinned: moved(pinned, 1 << 40)),

@@ -18,7 +18,7 @@ from p2pkv.transport.nixl import environment, worker
 from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, SLICES_MAX, slices
 from p2pkv.transport.rails import RAILS_MAX
 from p2pkv.types import Status
-from tests.cluster import agents
+from tests.cluster import agents, forked, mutant_agent
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.pages.engine import LAYOUT, Engine
@@ -58,6 +58,7 @@ def transports_of(agent):
 def _cell():
     with Cluster() as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setattr(agents, "READY_S", 240.0)
+        patch.setattr(forked, "_run", functools.partial(mutant_agent.run_forked, ["patient"]))
         patch.setattr(direct, "PROBE_S", 30.0)
         patch.setenv("UCX_MAX_RMA_RAILS", "4")  # the first agent stripes as 1.1.0 does
         seeds = (f"{HOST}:{cluster.launch(transport='auto', settings=SETTINGS).ready().peer_port}",)
@@ -92,7 +93,7 @@ def pull(cache, keys):
 
 
 def is_connected(reader, holder):
-    """Return whether a whole pull uses RDMA. Under emulation, the first handshakes time out."""
+    """Return whether a whole pull uses RDMA. Pulls use TCP until the handshake ends."""
     before = sum(packets())
     pull(*offered(reader, holder))
     return sum(packets()) - before >= (8 << 20) // MTU
