@@ -192,6 +192,9 @@ class BlockReader(ABC):
 
         part, rest = positions[:count], positions[count:]
         borrowed, reads = self._borrowed_blocks(part), self._service.borrowed_reads
+        if borrowed and until is not None:
+            now = time.monotonic()
+            self._turn_deadline = min(self._turn_deadline, now + (until(part.start) - now) / 4)
         if borrowed and self._wait_for_turn(borrowed, lambda: self._fetch_part(positions, count, places, until)):
             return
         borrowed_bytes = borrowed * self._service.store.block_bytes(self._namespace)

@@ -354,3 +354,18 @@ async def test_borrowed_prompt_is_one_fetch_with_a_window_if_that_saves_memory(
     bench.fetcher.end.set()
     await done
     assert (bench.fetcher.keys, bench.fetcher.window) == (KEYS, window)
+
+
+@pytest.mark.parametrize(("recompute_at", "waits"), [(0.0, False), (8.0, True)])
+async def test_borrowed_read_does_not_wait_once_recomputing_is_faster(bench, monkeypatch, recompute_at, waits):
+    asked, done = [], asyncio.Future()
+    monkeypatch.setattr("p2pkv.agent.cache.reader.time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(bench.service, "loans", SimpleNamespace(window=lambda *_: SLOTS))
+    monkeypatch.setattr(bench.service, "forwarder", SimpleNamespace(cell_is_full=False))
+    monkeypatch.setattr(bench.service.borrowed_reads, "should_wait", lambda *_: asked.append(True))
+    options = {"lease_ttl_s": 10.0, "wait_for_room": True, "on_settled": lambda _: None, "on_done": done.set_result}
+    read = BlockGet(bench.service, Chain.of(bench.namespace, KEYS), 10.0, ENGINE, **options)
+    read._fetch(Ranges.span(0, SLOTS), until=lambda _: recompute_at)
+    bench.fetcher.end.set()
+    await done
+    assert bool(asked) is waits
