@@ -308,6 +308,7 @@ def test_the_first_turn_of_a_conversation_is_evicted_last(
     cluster: Cluster, disk: dict[str, object], shared: dict[str, object], storage: Path, write: str
 ) -> None:
     [agent] = cluster.start(1, settings=disk | shared | {"disk.write": write, "shared.write": write})
+    eventually((storage / "v1/used.json").exists, why="the first write quota")
     cache, keys = agent.open(LAYOUT), new_keys(12)
     for end in 4, 8, 12:
         cache.match(keys[:end])
@@ -317,3 +318,16 @@ def test_the_first_turn_of_a_conversation_is_evicted_last(
     assert used_at == sorted(used_at, reverse=True)
     with closing(DiskStore.open(str(disk["disk.path"]), 256 * SIZE)) as stopped:
         assert stopped.evictable(LAYOUT.namespace, 12) == keys[::-1]
+
+
+def test_shutdown_flushes_right_after_a_write_found_no_quota(cluster, shared, storage):
+    [agent] = cluster.start(1, settings=shared)
+    cache, keys, note = agent.open(LAYOUT), new_keys(1), storage / "v1/used.json"
+    eventually(note.exists, why="the first write quota")
+    hidden = note.rename(storage.parent / "hidden")
+    assert all(cache.put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+    eventually((storage / f"v1/{LAYOUT.namespace:016x}/layout.json").exists, why="an attempt to write")
+    agent.nodes()  # by this response, the attempt has usually been refused
+    hidden.rename(note)
+    assert agent.terminate() == 0
+    assert (storage / object_name(LAYOUT.namespace, keys[0])).exists()

@@ -517,6 +517,7 @@ class SharedTier:
         self._stopping = True
         if self._check_task is not None:
             self._check_task.cancel()
+        self.store.end_quota_pause()  # the quota may have been renewed, and a paused tier is not flushed
         await self.demotion.stop()
         if self.store.changed and not self.store.backoff.writes_paused:
             self._marking = self._loop.run_in_executor(self._marker_thread, self.store.mark_changed)

@@ -201,6 +201,11 @@ class SharedStore:
                     error.strerror or error,
                 )
 
+    def end_quota_pause(self) -> None:
+        """Resume writes that an exhausted quota has paused. Each write still checks the quota."""
+        if self._allowance is not None:
+            self._allowance.end_pause()
+
     def take_rejected_write(self) -> RejectedWrite | None:
         """Return and clear the record of the most recent shared-storage write that exceeded this node's write quota.
         Return None if there is no such record.

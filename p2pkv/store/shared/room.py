@@ -102,6 +102,10 @@ class WriteAllowance:
         """Whether a write to shared storage was recently rejected for exceeding this node's write quota."""
         return time.monotonic() < self._full_until
 
+    def end_pause(self) -> None:
+        """Let the next write check the quota again."""
+        self._full_until = 0.0
+
     def take(self, size: int) -> bool:
         """Reserve ``size`` bytes of this node's shared-storage write quota.
 
