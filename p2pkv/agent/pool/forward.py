@@ -78,7 +78,7 @@ class Forwarder:
 
     @property
     def cell_is_full(self) -> bool:
-        """Whether no peer has had spare memory lately, so that last copies are evicted in any case."""
+        """Whether no peer has had spare memory recently, so that last copies are evicted in any case."""
         advisor = None if self._namespace is None else self._eviction.pooled(self._namespace)
         return advisor is not None and advisor.cell_is_full
 
