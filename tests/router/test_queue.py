@@ -4,13 +4,11 @@ import contextlib
 import http.client
 import json
 import random
-import signal
 
 import pytest
 
 from p2pkv.index.hashing import VllmHasher
 from p2pkv.launch.metrics import scrape, total
-from p2pkv.scheduler.engines.endpoint import CROWDED_S
 from tests.cluster.agents import eventually
 from tests.cluster.test_pool import serve
 from tests.cluster.test_retention import turn_over
@@ -144,43 +142,22 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    "release", ["priority", "deadline", "shutdown", pytest.param("other clients", marks=pytest.mark.long)]
-)
-def test_default_router_holds_requests_under_overload_and_rejects_none(exits, cluster, release):
-    mode = "BUFFERED" if release == "deadline" else "FULL_DUPLEX_STREAMED"
+@pytest.mark.parametrize(("mode", "reason"), [("FULL_DUPLEX_STREAMED", "other_clients"), ("BUFFERED", "body_mode")])
+def test_default_queue_releases_requests_behind_envoy(exits, cluster, mode, reason):
     [agent] = cluster.start(1)
     serve(agent.open(LAYOUT), [bytes(32)])
     engines = [exits.enter_context(Engine("b"))]
-    engines[0].models = ["n"]
-    settings = f"peer.seeds={agent.address}", "router.body_max=1MiB", "router.finish_s=600"
-    fleet = Overloaded(exits, *settings, mode=mode, others=engines)
+    engines[0].waiting = 10_000  # the first request must go to the other engine
+    fleet = Overloaded(exits, f"peer.seeds={agent.address}", mode=mode, others=engines)
     engines.append(fleet.engine)
     for each in engines:
-        each.models, each.waiting, each.holds = ["m"], 50, True
+        each.waiting, each.holds = 10_000, True
         each.metrics = f'vllm:p2pkv_agent_node{{node="{agent.node}"}} 1'
     sent = [fleet.running]
 
-    def held_after(body, url=None):
-        """Send a request, and return the length of the queue once the router has dealt with it."""
-        sent.append(fleet.send(body, url=url))
-        eventually(lambda: sum(len(each.asked) for each in engines) + fleet.metric("queue_requests") == len(sent), 30.0)
-        return fleet.metric("queue_requests")
+    def released():
+        sent.append(fleet.send(SHORT | {"prompt": [len(sent)] * 60_000}))
+        eventually(lambda: sum(len(each.asked) for each in engines) == len(sent), 120.0)
+        return fleet.metric("queue_released_total", reason=reason)
 
-    eventually(lambda: not held_after(SHORT, fleet.router.url) and engines[0].asked, 30.0)
-    eventually(lambda: held_after(SHORT | {"prompt": [len(sent)] * 60_000}, fleet.router.url), 60.0)
-    assert release == "deadline" or held_after(SHORT) == 2
-    for _ in range(5):  # more than the queue has memory for
-        held_after(SHORT | {"user": "x" * 900_000}, fleet.router.url)
-    eventually(lambda: fleet.metric("queue_delayed_total"))
-    assert not fleet.metric("queue_dropped_total")
-    if release == "shutdown":
-        fleet.router.process.send_signal(signal.SIGINT)
-    elif release != "other clients":
-        sent.append(fleet.send(SHORT | {"priority": int(release == "priority")}))
-    within_s = CROWDED_S * (3 if release == "other clients" else 2 / 3)
-    eventually(lambda: sum(len(each.asked) for each in engines) == len(sent), within_s)
-    for connection in sent:
-        connection.close()
-    if release == "shutdown":
-        assert fleet.router.process.wait(60) == 0
+    eventually(released, 120.0)

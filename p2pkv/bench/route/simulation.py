@@ -30,7 +30,7 @@ from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
 from p2pkv.scheduler.routing.placement import Engines, Placement, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch, uncached_tokens
-from p2pkv.scheduler.routing.queue import TIMEOUT_S, Attempt, Dropped, RequestQueue, Ticket
+from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, Attempt, Dropped, RequestQueue, Ticket
 
 FIRST_NODE: Final = SHARED_NODE + 1
 SCRAPE_INTERVAL_S: Final = 0.5
@@ -85,7 +85,7 @@ class _Fleet:
         if options.queue_size:
             self.queue = RequestQueue(options.queue_size, TIMEOUT_S)
         elif options.holds and name in (OURS, OURS_NO_PULLS):
-            self.queue = RequestQueue(Config().router.requests_max, TIMEOUT_S, rejects=False)
+            self.queue = RequestQueue(Config().router.requests_max, HOLD_S, rejects=False)
         self.in_flight = InFlightPrompts()
         self._pulls = name != OURS_NO_PULLS
         self.cell = TimedCell(
@@ -226,7 +226,7 @@ class _SimulatedRequest:
         queue, ticket = self._fleet.queue, Ticket(self._fleet.options.priority(self._request))
         if queue is not None and queue.optional_for(ticket.pool) and self._place_now(unless_overloaded=True):
             return
-        if queue is None or not await queue.wait(self, ticket):
+        if queue is None or await queue.wait(self, ticket) is not None:
             self._place_now()
 
     async def serve(self) -> _Outcome:

@@ -40,10 +40,6 @@ OVERLOAD_S: Final = 10.0
 """Seconds of queued prefill work from which an engine is overloaded. Cached prefixes outlast shorter waits, so holding
 their requests in the router gains little.
 """
-CROWDED_S: Final = 3 * OVERLOAD_S
-"""Seconds for which other clients may keep an engine full before the router stops holding requests by default. The
-backlogs of other routers that hold requests end sooner.
-"""
 WAITING_MAX: Final = 4
 """Number of requests that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
 RAMP_REQUESTS: Final = 16
@@ -117,7 +113,6 @@ class Endpoint:
         self.active = 0
         """The number of this router's requests in flight at the engine."""
         self._active_at_scrape = self._assigned_at_scrape = self._sent_at_scrape = 0
-        self._crowded_at: float | None = None
         self.expected = 0
         """The number of this router's requests that will come to the engine once a prefiller has computed them."""
         self.listed_as_prefiller = False
@@ -213,19 +208,16 @@ class Endpoint:
         """
         return (self.pace.queue_s(now) if self.load.waiting else self.pace.streamed_backlog_s(now)) >= OVERLOAD_S
 
-    def crowded(self, now: float) -> bool:
-        """Return whether other clients have kept the engine full for :data:`CROWDED_S` since a request first asked."""
-        if self._crowded_at is None and self.foreign_waiting >= WAITING_MAX:
-            self._crowded_at = now
-        return self._crowded_at is not None and now - self._crowded_at >= CROWDED_S
+    @property
+    def crowded(self) -> bool:
+        """Whether other clients or routers alone fill the engine, so that a held request would only lose its turn."""
+        return self.foreign_waiting >= WAITING_MAX
 
     def on_scrape(self) -> None:
         """Record that a metrics scrape has ended, successfully or not."""
         self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
         self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
         self.pace.unstreamed_s = 0.0
-        if self.foreign_waiting < WAITING_MAX:
-            self._crowded_at = None
 
     def paused(self, now: float) -> bool:
         """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""

@@ -21,8 +21,10 @@ from p2pkv.scheduler.engines.endpoint import Endpoint
 
 TIMEOUT_S: Final = 600.0
 """The longest wait, unless ``router.queue_max_s`` sets another. It is the request timeout of OpenAI's clients."""
-SUSPEND_S: Final = 300.0
-"""Time for which the default queue holds nothing after it has found that other requests pass the held ones."""
+HOLD_S: Final = 25.0
+"""The longest wait in the default queue. A held request has no response headers, for which gateways commonly wait 30 or
+60 s. It also bounds the time for which later requests can pass a request.
+"""
 TICK_S: Final = 0.05
 """Interval at which the queue looks for capacity. It also looks whenever a request ends or gets its first token."""
 YIELD_FACTOR: Final = 30.0
@@ -90,6 +92,17 @@ class DropReason(StrEnum):
     TIMEOUT = "rejected-ttl-expired"
 
 
+class ReleaseReason(StrEnum):
+    """Why the default queue let a request go to a busy engine. The values are metric labels."""
+
+    TIMEOUT = "timeout"
+    MEMORY = "memory"
+    PRIORITY = "priority"
+    BODY_MODE = "body_mode"
+    OTHER_CLIENTS = "other_clients"
+    SHUTDOWN = "shutdown"
+
+
 class Dropped(Exception):
     """The queue has rejected a request. ``retry_after_s`` is the longest wait of the requests that it holds."""
 
@@ -104,7 +117,7 @@ class _Entry:
     waiter: Waiter
     ticket: Ticket
     arrived_at: float
-    placed: asyncio.Future[bool]
+    placed: asyncio.Future[ReleaseReason | None]
     age_s: float
     prefill_s: float = 0.0
     due_at: float = 0.0
@@ -156,7 +169,7 @@ class RequestQueue:
         self._refreshed_at: OrderedDict[_Entry, float] = OrderedDict()  # oldest first
         self._flows: dict[_FlowKey, list[_Entry]] = {}  # each sorted by due time
         self._bands: dict[tuple[str, int], _Band] = {}
-        self._suspended_until: dict[str | None, float] = {}  # by pool; None stands for all
+        self._suspensions: dict[tuple[str | None, ReleaseReason], float] = {}  # the end, by pool; None stands for all
         self._wakeup: asyncio.Handle | None = None
         self._ticker: asyncio.TimerHandle | None = None
         self.dropped: Counter[tuple[int, DropReason]] = Counter()
@@ -171,29 +184,30 @@ class RequestQueue:
         """Return whether a new request may skip the queue: it enforces no limits, and holds no request of that pool."""
         return not self.rejects and all(each != pool for each, _ in self._bands)
 
-    def suspend(self, pool: str | None, seconds: float = SUSPEND_S) -> None:
+    def suspend(self, pool: str | None, reason: ReleaseReason, seconds: float = HOLD_S) -> None:
         """Release the requests of a pool, or of all if it is None, unless the operator has configured the queue."""
         if not self.rejects:
             now = asyncio.get_running_loop().time()
-            self._suspended_until = {each: end for each, end in self._suspended_until.items() if end > now}
-            self._suspended_until[pool] = now + seconds
+            self._suspensions = {each: end for each, end in self._suspensions.items() if end > now}
+            self._suspensions[pool, reason] = now + seconds
             self.wake()
 
-    def is_suspended(self, pool: str) -> bool:
-        """Return whether the requests of a pool must not be held now."""
-        until = self._suspended_until
-        return any(each in until and asyncio.get_running_loop().time() < until[each] for each in (pool, None))
+    def _suspension(self, pool: str, now: float) -> ReleaseReason | None:
+        """Return why the requests of a pool must not be held now, if so."""
+        return next((why for (each, why), end in self._suspensions.items() if each in (pool, None) and now < end), None)
 
-    async def wait(self, waiter: Waiter, ticket: Ticket, age_s: float = 0.0) -> bool:
-        """Return True once the request has been placed, or False if it is released. A request that returns after a
+    async def wait(self, waiter: Waiter, ticket: Ticket, age_s: float = 0.0) -> ReleaseReason | None:
+        """Return None once the request has been placed, or else why it is released. A request that returns after a
         failed attempt keeps the place that its ``age_s`` has earned it.
 
         Raises:
             Dropped: the queue is full, or the request has waited for the timeout.
         """
-        if not self._entries and waiter.try_place(0.0) is Attempt.PLACED:
-            return True
         loop = asyncio.get_running_loop()
+        if reason := self._suspension(ticket.pool, loop.time()):
+            return reason
+        if not self._entries and waiter.try_place(0.0) is Attempt.PLACED:
+            return None
         entry = _Entry(waiter, ticket, loop.time(), loop.create_future(), age_s)
         self._add(entry)
         try:
@@ -212,13 +226,12 @@ class RequestQueue:
 
     def _on_wakeup(self) -> None:
         self._wakeup, now = None, asyncio.get_running_loop().time()
-        if pools := {pool for pool, _ in self._bands if self.is_suspended(pool)}:
+        if pools := {pool: why for pool, _ in self._bands if (why := self._suspension(pool, now))}:
             for entry in [each for each in self._entries if each.ticket.pool in pools and not each.placed.cancelled()]:
-                self._end_wait(entry, now, placed=False)
+                self._end_wait(entry, now, pools[entry.ticket.pool])
         self._dispatch(now)
         while len(self._entries) > self._requests_max or self._bytes > self._bytes_max:
-            # Released newcomers would keep the engines full, and starve the requests that wait.
-            self._drop(self._least_deserving() if self.rejects else next(self._in_order()), DropReason.FULL, now)
+            self._drop(self._least_deserving(), DropReason.FULL, now)
 
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
@@ -272,7 +285,7 @@ class RequestQueue:
                 continue
             attempt, lane = entry.waiter.try_place(max(0.0, now - entry.deferred_at)), entry.ticket.lane
             if attempt is Attempt.PLACED:
-                self._end_wait(entry, now, placed=True)
+                self._end_wait(entry, now)
             elif isinstance(attempt, Endpoint):
                 entry.awaited, entry.deferred_at = attempt, min(now, entry.deferred_at)
                 entry.reconsider_at = now + min((now - entry.deferred_at) / 2, RECONSIDER_MAX_S)
@@ -281,7 +294,7 @@ class RequestQueue:
             if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:
                 closed_lanes.add(lane)
 
-    def _end_wait(self, entry: _Entry, now: float, *, placed: bool) -> None:
+    def _end_wait(self, entry: _Entry, now: float, released: ReleaseReason | None = None) -> None:
         priority, tenant, pool = entry.ticket[:3]
         band = self._bands[pool, priority]
         band.now = band.start_of(tenant)
@@ -292,7 +305,7 @@ class RequestQueue:
         self.delayed[priority] += 1
         self.waited_s[priority] = self.waited_s.get(priority, 0.0) + now - entry.arrived_at
         self._remove(entry)
-        entry.placed.set_result(placed)
+        entry.placed.set_result(released)
 
     def _least_deserving(self) -> _Entry:
         """Return the request to reject: the newest one of the tenant that has the most at the lowest priority."""
@@ -307,7 +320,7 @@ class RequestQueue:
 
     def _drop(self, entry: _Entry, reason: DropReason, now: float) -> None:
         if not self.rejects and not entry.placed.cancelled():
-            self._end_wait(entry, now, placed=False)
+            self._end_wait(entry, now, ReleaseReason.TIMEOUT if reason is DropReason.TIMEOUT else ReleaseReason.MEMORY)
             return
         longest_s = now - next(iter(self._entries)).arrived_at
         self._remove(entry)

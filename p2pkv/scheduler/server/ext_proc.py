@@ -36,6 +36,7 @@ from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
 from p2pkv.scheduler.requests.routes import RESPONSES
 from p2pkv.scheduler.requests.usage import UsageCorrection
 from p2pkv.scheduler.routing.placement import same_weights
+from p2pkv.scheduler.routing.queue import ReleaseReason
 from p2pkv.scheduler.server.certificate import self_signed
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
@@ -106,7 +107,7 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         """
         self._stop_at = asyncio.get_running_loop().time() + finish_s
         if self._traffic.queue is not None:  # a request that Envoy has forwarded may outlive the router
-            self._traffic.queue.suspend(None, finish_s + REJECT_S)
+            self._traffic.queue.suspend(None, ReleaseReason.SHUTDOWN, finish_s + REJECT_S)
         for wait in self._waits:
             if not wait.expired():
                 wait.reschedule(self._stop_at)

@@ -11,7 +11,7 @@ from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.placement import Engines, place_with_capacity
 from p2pkv.scheduler.routing.predict import predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
-from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, Ticket
+from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, ReleaseReason, Ticket
 from p2pkv.scheduler.routing.ranking import PreparedRequest, RoutingDecision
 from p2pkv.scheduler.server.selection import EngineSelection
 from p2pkv.scheduler.server.traffic import Traffic
@@ -24,6 +24,14 @@ OLDER_HEADERS: Final = {
 }
 RETRY_AFTER_MAX_S: Final = 60
 """Upper bound of ``Retry-After``. OpenAI's clients ignore larger values."""
+_RELEASE_CAUSES: Final = {
+    ReleaseReason.TIMEOUT: "they have waited in the router for as long as is safe behind a gateway",
+    ReleaseReason.MEMORY: "the router has no memory to hold their bodies (router.body_max)",
+    ReleaseReason.PRIORITY: "some have a priority, by which the engines may schedule them",
+    ReleaseReason.BODY_MODE: "the router holds them only if Envoy's request_body_mode is FULL_DUPLEX_STREAMED",
+    ReleaseReason.OTHER_CLIENTS: "other clients or routers keep the engines full",
+    ReleaseReason.SHUTDOWN: "the router is stopping",
+}
 
 
 def _header(headers: Mapping[str, str], name: str) -> str:
@@ -69,7 +77,7 @@ class HeldRequest:
         prefiller.
 
         Raises:
-            Refused: the queue has rejected the request.
+            Refused: the queue has rejected the request, or its engines have gone to sleep.
         """
         traffic, queue, request = self._traffic, self._traffic.queue, self._prepared.request
         assert queue is not None
@@ -81,7 +89,7 @@ class HeldRequest:
         model = request.model if request.model in first.models else first.base_model  # clients choose the other names
         lane = model, min(each.context_tokens for each in decoders), self._selection.restriction, self._only
         try:
-            placed = await queue.wait(
+            released = await queue.wait(
                 self,
                 Ticket(self._priority, tenant, self._pool, lane, size_bytes),
                 time.monotonic() - self._arrived_at,
@@ -97,12 +105,20 @@ class HeldRequest:
             retry_after_s = min(max(1, math.ceil(dropped.retry_after_s)), RETRY_AFTER_MAX_S)
             refused.headers |= {REASON_HEADER: dropped.reason.value, "retry-after": str(retry_after_s)}
             raise refused from None
-        if not placed:
-            why = "other traffic passes it, or the router is stopping"
-            state = f"suspended ({why})" if queue.is_suspended(self._pool) else "at its limit"
-            traffic.report("overload", f"requests are sent to overloaded engines: the router's queue is {state}")
-            engines = self._selection.current()
-            self._start(self._chooser.rank(self._prepared, engines if engines.decoders else self._selection.found))
+        if released is not None:
+            self._release(released)
+
+    def _release(self, reason: ReleaseReason) -> None:
+        """Place the request on the best engine, although that may be busy."""
+        traffic, engines = self._traffic, self._selection.current()
+        if not engines.decoders:  # a paused engine queues a request, but a sleeping one may crash on it
+            paused = [each for each in self._selection.found.decoders if each.generation_paused]
+            if not paused:
+                raise traffic.refuse(503, self._chooser.fleet.why_none)
+            engines = Engines(paused)
+        traffic.released[reason] += 1
+        traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}")
+        self._start(self._chooser.rank(self._prepared, engines))
 
     def _start(self, decision: RoutingDecision) -> None:
         self._on_placed(decision._replace(held=(decision.request.now - self._arrived_at, self._priority)))
@@ -112,9 +128,8 @@ class HeldRequest:
         chooser, engines, now = self._chooser, self._engines(), time.monotonic()
         eligible = engines.eligible(chooser.policy, self._prepared.request._replace(now=now))
         if not (free := eligible.with_capacity(now)).decoders:
-            crowded = [each.crowded(now) for each in eligible.decoders]
-            if crowded and all(crowded) and self._traffic.queue is not None:
-                self._traffic.queue.suspend(self._pool)
+            if eligible.decoders and all(each.crowded for each in eligible.decoders) and (queue := self._traffic.queue):
+                queue.suspend(self._pool, ReleaseReason.OTHER_CLIENTS)
             return Attempt.NO_CAPACITY
         request, match = chooser.look_up(self._prepared, engines, now)
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)

@@ -10,7 +10,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
-from p2pkv.scheduler.routing.queue import DropReason
+from p2pkv.scheduler.routing.queue import DropReason, ReleaseReason
 from p2pkv.scheduler.server.traffic import HandoffResult, Traffic
 from p2pkv.web.prometheus import counter, gauge
 
@@ -53,6 +53,9 @@ class _RouterCollector(Collector):
         text = "Requests that the router's queue rejected."
         dropped = {(str(each), why.value): queue.dropped[each, why] for each in priorities for why in DropReason}
         yield counter("p2pkv_router_queue_dropped", text, dropped, by=(by, "reason"))
+        text = "Requests that the default queue sent to a busy engine instead of holding them, by reason."
+        released = {why.value: traffic.released[why] for why in ReleaseReason}
+        yield counter("p2pkv_router_queue_released", text, released, by="reason")
         text = "Blocks that agents loaded into memory for waiting requests."
         yield counter("p2pkv_router_prefetched_blocks", text, traffic.prefetches.blocks)
         yield counter(

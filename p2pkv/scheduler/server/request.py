@@ -20,6 +20,7 @@ from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
 from p2pkv.scheduler.routing.leases import LeaseResult
 from p2pkv.scheduler.routing.placement import ordered, place_prefill
+from p2pkv.scheduler.routing.queue import ReleaseReason
 from p2pkv.scheduler.routing.ranking import RoutingDecision
 from p2pkv.scheduler.server.held import HeldRequest
 from p2pkv.scheduler.server.prefill import RemotePrefill
@@ -118,6 +119,8 @@ class RoutedRequest:
         self._check_room(len(part))
         self._received += part
         self._traffic.body_bytes += len(part)
+        if self.memory_is_short and self._traffic.queue is not None:  # held bodies must not cause a rejection
+            self._traffic.queue.suspend(None, ReleaseReason.MEMORY)
 
     def _check_room(self, more_bytes: int) -> None:
         traffic = self._traffic
@@ -183,23 +186,21 @@ class RoutedRequest:
             sees_response and body.prompt is not None and body.json.value("stream") is True and path != RESPONSES
         )
         queue = traffic.queue if self._is_inference else None
-        pool = engines.decoders[0].base_model
-        if queue is not None and (has_deadline or body.json.value("priority")):  # the engine orders by that field
-            queue.suspend(pool)  # such requests cannot be held, and would starve those that are
-        if queue is not None and queue.rejects:
-            prepared = await chooser.prepare(body, headers, engines, may_wait=True)
-            self._held = HeldRequest(traffic, prepared, selection, self._start)
-            await self._held.wait(len(self.body))
-        elif queue is None or queue.is_suspended(pool):
+        if queue is None:
             chosen = await chooser.choose(body, headers, engines)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
             self._start(self._within_queue_limit(chosen) if limited else chosen)
-        else:
-            prepared = await chooser.prepare(body, headers, engines)
-            if queue.optional_for(pool) and not (chosen := chooser.rank(prepared, engines)).worth_holding:
-                self._start(chosen)
-            else:
-                await HeldRequest(traffic, prepared, selection, self._start).wait(len(self.body))
+            return
+        prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
+        pool = prepared.fitting(engines).decoders[0].base_model
+        if has_deadline or body.json.value("priority"):  # such requests cannot be held, and would pass those that are
+            queue.suspend(pool, ReleaseReason.BODY_MODE if has_deadline else ReleaseReason.PRIORITY)
+        if queue.optional_for(pool) and not (chosen := chooser.rank(prepared, engines)).worth_holding:
+            self._start(chosen)
+            return
+        held = HeldRequest(traffic, prepared, selection, self._start)
+        self._held = held if queue.rejects else None
+        await held.wait(len(self.body))
 
     async def retry(self, options: Sequence[Candidate]) -> Candidate:
         """Move the request to the first of ``options``, after :meth:`abandon`, and return that candidate. With

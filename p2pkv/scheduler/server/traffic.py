@@ -21,7 +21,7 @@ from p2pkv.scheduler.routing.fallbacks import RECENT_S, Fallbacks
 from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.prefetch import Prefetches
-from p2pkv.scheduler.routing.queue import TIMEOUT_S, RequestQueue
+from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, ReleaseReason, RequestQueue
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.responses import StoredResponses
 
@@ -75,11 +75,11 @@ class Traffic:
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
         self.queue: RequestQueue | None = None
-        held_bytes_max = BODIES * self.body_max / 2
         if settings.queue_size:
+            held_bytes_max = BODIES * self.body_max / 2
             self.queue = RequestQueue(settings.queue_size, settings.queue_max_s or TIMEOUT_S, held_bytes_max)
         elif not settings.policy and not settings.queue_max_s:  # each of these says what to do about a busy engine
-            self.queue = RequestQueue(settings.requests_max, TIMEOUT_S, held_bytes_max, rejects=False)
+            self.queue = RequestQueue(settings.requests_max, HOLD_S, rejects=False)
         objectives = (each.rpartition("=") for each in settings.priorities)
         self.priorities = {name.lower(): int(priority) for name, _, priority in objectives}
         self.log = LimitedLog(log)
@@ -90,6 +90,7 @@ class Traffic:
         self.body_bytes = 0
         self.retries = 0
         self.refused: Counter[int] = Counter()
+        self.released: Counter[ReleaseReason] = Counter()
         self.fallbacks = Fallbacks()
         self.picker_streams = dict.fromkeys(("read", "bypassed"), 0)
         self.picks = dict.fromkeys(("local", "pull", "load"), 0)

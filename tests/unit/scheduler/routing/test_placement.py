@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.scheduler.engines.endpoint import CROWDED_S, RAMP_REQUESTS, WAITING_MAX, Endpoint, ServedModel
+from p2pkv.scheduler.engines.endpoint import RAMP_REQUESTS, WAITING_MAX, Endpoint, ServedModel
 from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.engines.read_rates import ReadRates, SourceSpeed
 from p2pkv.scheduler.plugins import Request
@@ -115,14 +115,6 @@ def test_request_waits_for_a_prefiller_rather_than_stall_a_decoder():
     engines = Engines([engine(1, running=3)], [engine(2, backlog_s=2)], [Transfer.CELL])
     assert with_capacity(engines, COLD, 0.0) is with_capacity(engines, COLD, 60.0) is engines.prefillers[0]
     assert with_capacity(engines, COLD, 300.0).handoff is None
-
-
-def test_engine_is_crowded_once_other_clients_keep_it_full():
-    shared, crowded = engine(1), []
-    for step, waiting in enumerate([50, 0, 50, 50, 0]):
-        shared.take(EngineLoad(waiting=waiting), step * CROWDED_S)
-        crowded.append(shared.crowded(step * CROWDED_S))
-    assert crowded == [False, False, False, True, False]
 
 
 def test_full_engine_gets_one_request_for_each_that_ends():

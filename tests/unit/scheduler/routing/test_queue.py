@@ -8,7 +8,15 @@ import pytest
 
 from p2pkv.bench.sim import virtual_time
 from p2pkv.scheduler.engines.endpoint import Endpoint
-from p2pkv.scheduler.routing.queue import PREFETCH_AHEAD, SUSPEND_S, Attempt, Dropped, DropReason, RequestQueue, Ticket
+from p2pkv.scheduler.routing.queue import (
+    PREFETCH_AHEAD,
+    Attempt,
+    Dropped,
+    DropReason,
+    ReleaseReason,
+    RequestQueue,
+    Ticket,
+)
 
 
 def in_virtual_time(test):
@@ -170,11 +178,11 @@ async def test_wait_is_bounded():
 
 
 @in_virtual_time
-async def test_default_queue_releases_its_next_request_at_a_limit():
+async def test_default_queue_releases_requests_at_its_limits():
     fleet = Fleet(size=2, timeout_s=10.0, rejects=False)
     for name in "abc":
         await fleet.send(name)
-    assert [task.done() for task in fleet.tasks.values()] == [True, False, False]
+    assert [task.done() for task in fleet.tasks.values()] == [False, False, True]
     assert not fleet.queue.optional_for("") and fleet.queue.optional_for("another model")
     await asyncio.gather(*fleet.tasks.values())
     assert not fleet.dropped and not fleet.queue.dropped and fleet.queue.optional_for("")
@@ -182,14 +190,13 @@ async def test_default_queue_releases_its_next_request_at_a_limit():
 
 @pytest.mark.parametrize("rejects", [False, True])
 @in_virtual_time
-async def test_suspension_releases_one_pool_of_the_default_queue_for_a_while(rejects):
+async def test_suspension_releases_one_pool_of_the_default_queue(rejects):
     fleet = Fleet(rejects=rejects)
     for name in "ab":
         await fleet.send(name, pool=name)
-    fleet.queue.suspend("a")
-    await asyncio.sleep(SUSPEND_S + 1)
+    fleet.queue.suspend("a", ReleaseReason.PRIORITY)
+    await asyncio.sleep(1)
     assert [task.done() for task in fleet.tasks.values()] == [not rejects, False]
-    assert not fleet.queue.is_suspended("a")
 
 
 @pytest.mark.parametrize("wakes_first", [False, True])
