@@ -161,7 +161,8 @@ async def test_lease_beyond_a_lowered_limit_ends(kept):
     assert (node.has(fits), node.has(exceeds), len(node.plane.retention.table)) == (4, 0, 1)
 
 
-async def test_adopted_blocks_are_demoted_and_retained_on_a_new_disk(kept, tmp_path):
+async def test_adopted_blocks_are_demoted_and_retained_on_a_new_disk(kept, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pkv.keeper.room.UNMAP_S", 0)  # a disk tier maps the old arena until this process exits
     node = await kept()
     cold, retained, _ = await node.put(10), await node.put(10), await node.put(40)
     await node.plane.retention.retain(BLUE, retained, "lease", HOUR_MS)
