@@ -18,6 +18,7 @@ class FetchContext(FlightTable, Protocol):
     transport: PickTransport
     estimate: Callable[[Source], Estimate]
     lower_sources: Callable[[Source], Sequence[Source]]
+    make_room: Callable[[Source, int, int], None]
     label: Callable[[int], str]
     on_pulled: Callable[[Pulled], None]
     on_rejected: Callable[[int, int, list[bytes]], None]

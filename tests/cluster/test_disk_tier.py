@@ -76,6 +76,7 @@ def test_peer_reads_disk_only_blocks(cluster: Cluster, tmp_path: Path) -> None:
     there = reader.open(LAYOUT)
     visible(there, keys)
     for first in range(0, 60, 5):
+        eventually(lambda: owner.metric("p2pkv_leases") == 0)  # two reads exceed the 8 blocks that are written ahead
         assert read(there, keys[first : first + 5]) == 5
     assert owner.metric("p2pkv_disk_read_blocks_total") >= 28
     assert reader.metric('p2pkv_peer_blocks_total{place="host",tier="ssd",transport="tcp"}') >= 28

@@ -87,6 +87,7 @@ class Transfers:
         exits.push_async_callback(self.stager.stop)
         self.fetcher = Fetcher(
             destination=tiers.blocks,
+            make_room=tiers.blocks.make_room,
             holders=tiers.holders.sources,
             lower_sources=self._lower_sources,
             transport=self.transports.for_source,

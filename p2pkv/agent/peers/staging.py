@@ -79,7 +79,9 @@ class StagingTransport:
         took_s = time.monotonic() - began
         if status is not Status.OK:
             return PullResult(bytes([status]) * count, 0, reason, waited_s=0.0 if status is Status.TIMEOUT else took_s)
-        pulled = await self._inner.pull(request._replace(deadline_s=max(0.001, request.deadline_s - took_s)))
+        pulled = await self._inner.pull(
+            request._replace(deadline_s=max(0.001, request.deadline_s - took_s), staged=True)
+        )
         if staged:  # the holder may have evicted them again, or staged only some: retry until it stages none
             pulled = pulled._replace(statuses=pulled.statuses.replace(bytes([Status.MISS]), bytes([Status.BUSY])))
         return pulled._replace(waited_s=pulled.waited_s + took_s if pulled.waited_s else 0.0)
@@ -120,6 +122,7 @@ class Stager:
         self._blocks = blocks
         self.fetcher = Fetcher(
             destination=blocks,
+            make_room=blocks.make_room,
             holders=holders.own_sources,
             transport=transport,
             peers=peers,

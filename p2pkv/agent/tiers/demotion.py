@@ -54,6 +54,9 @@ WARN_S: Final = 600.0
 SWEEP_S: Final = 0.5
 """Minimum interval in seconds between sweeps that remove evicted KV blocks from the demotion queue and its bookkeeping.
 """
+SEARCH_FACTOR: Final = 8
+SEARCH_BLOCKS_MIN: Final = 1_024
+"""A read looks for written blocks among ``SEARCH_FACTOR`` times as many victims as it needs, but at least this many."""
 _NOT: Final = bytes([1]) + bytes(255)
 
 
@@ -229,6 +232,29 @@ class Demotion:
             self._sweep_at = self._clock() + SWEEP_S
             self._queue.sweep()
         self._start_writes()
+
+    def spare_unwritten(self, namespace: int, count: int) -> None:
+        """Free slots for ``count`` blocks from the tier, if they would otherwise evict blocks that await their write.
+
+        Reads are faster than writes, so reading one prompt would destroy others. Blocks that the tier already has leave
+        memory instead, coldest first. Recent ones stay until their first use, because they may have been prefetched.
+        """
+        if not self.waiting or not self.writable or self._tenant_capacity(namespace) <= self._memory_bytes:
+            return
+        core = self._store.core
+        live, free, _ = core.room(namespace)
+        if count <= free or not (victims := core.evictable(namespace, count - free)):
+            return
+        owned = victims.select(core.owned(namespace, victims.hashes()))
+        if not self._worth_writing(owned.select(self._tier.has_copies(owned).translate(_NOT))):
+            return
+        coldest = core.evictable(namespace, max(SEARCH_BLOCKS_MIN, SEARCH_FACTOR * count))
+        expendable = Ranges.span(0, int(COLD_SHARE * live)) | Ranges.where(coldest.used())
+        written = (Ranges.where(self._tier.has_copies(coldest)) & expendable)[: len(owned)]
+        hashes = coldest.select(written.flags(len(coldest))).hashes()
+        self._store.delete_range(namespace, hashes)
+        if self._order is not None:
+            self._order.on_used(namespace, hashes[::-1])
 
     def _absent(self, blocks: BlockRange) -> BlockRange:
         """Return the blocks that the tier lacks, and mark its copies of the others as used."""

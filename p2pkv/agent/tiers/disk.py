@@ -14,6 +14,7 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
+from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
@@ -103,6 +104,10 @@ class DiskTier:
         keys, concatenated.
         """
         return self._keys.contains_any(keys)
+
+    def can_read(self, chain: Chain) -> bytes:
+        """Return one flag per block that is on disk, including those written since :meth:`take_changes`."""
+        return self.store.present(chain.namespace, chain.hashes)
 
     def take_changes(self) -> StoreChanges:
         """Return the index keys that were removed from and added to the disk tier since the last call."""

@@ -117,12 +117,12 @@ class KnownHolders:
 
     def sources(self, chain: Chain) -> Runs:
         """Return all sources from which the blocks can be fetched into the arena."""
-        return self._with_lower_copies(chain.keys, self._candidates(chain))
+        return self._with_lower_copies(chain, self._candidates(chain))
 
     def own_sources(self, chain: Chain) -> Runs:
         """Return the local tiers from which the blocks can be copied into the arena."""
         tiers = equal_runs(self.index.tiers(SELF_SLOT, chain.keys))
-        return self._with_lower_copies(chain.keys, merged((blocks, OWN.get(tier, ())) for blocks, tier in tiers))
+        return self._with_lower_copies(chain, merged((blocks, OWN.get(tier, ())) for blocks, tier in tiers))
 
     def nearest(self, chain: Chain, local: bytes | None = None) -> Runs:
         """Return the arena as the only source of the blocks that it has, and all known sources of the others.
@@ -149,17 +149,17 @@ class KnownHolders:
             return runs
         return combined(runs, self._hints.runs(chain.keys), lambda known, hinted: known or hinted or ())
 
-    def _with_lower_copies(self, keys: bytes, runs: Runs) -> Runs:
+    def _with_lower_copies(self, chain: Chain, runs: Runs) -> Runs:
         """Add the fastest copy on disk or in shared storage of the blocks that the index lists in this node's arena.
 
         The index records only a node's fastest tier. The slower copy is needed if a concurrent fetch has evicted the
         block since the index was updated.
         """
-        if not self._below or Tier.DRAM not in (tiers := self.index.tiers(SELF_SLOT, keys)):
+        if not self._below or Tier.DRAM not in (tiers := self.index.tiers(SELF_SLOT, chain.keys)):
             return runs
         listed = Ranges.where(tiers, Tier.DRAM)
         for each in self._below:
-            copied = listed & Ranges.where(bytes(each.has(keys)))
+            copied = listed & Ranges.where(bytes(each.can_read(chain)))
             source = ON_DISK if each.tier is Tier.SSD else IN_SHARED
             runs = combined(runs, equal_runs(copied.flags(len(tiers))), partial(_with_source, source))
             listed -= copied

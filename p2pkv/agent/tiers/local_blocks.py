@@ -22,6 +22,7 @@ from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy, P2PKVError
+from p2pkv.fetch.plan import ON_DISK, Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import hbm_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
@@ -70,6 +71,10 @@ class TierBelow(Protocol):
         """Return one flag per KV block, which is true if the storage tier has the block. ``keys`` holds the blocks'
         8-byte index keys, concatenated.
         """
+        ...
+
+    def can_read(self, chain: Chain) -> bytes:
+        """Return one flag per block that is worth a read. Unlike :meth:`has`, it may include unannounced blocks."""
         ...
 
     def take_changes(self) -> tuple[Sequence[int], Sequence[int], Sequence[int]]:
@@ -165,6 +170,11 @@ class LocalBlocks:
         """Reserve arena slots. Return an entry and a status per key; the entry is a hole unless the status is OK."""
         return self.store.reserve_range(namespace, keys, time.monotonic())
 
+    def make_room(self, source: Source, namespace: int, count: int) -> None:
+        """Prepare the arena for ``count`` blocks that a fetch is about to reserve slots for."""
+        if source == ON_DISK and self.disk is not None:
+            self.disk.demotion.spare_unwritten(namespace, count)
+
     def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Announce to peers the KV blocks that an engine has just stored, and queue the blocks for writing to any lower
         tier with a write-through policy.
@@ -234,13 +244,12 @@ class LocalBlocks:
             [] if changes is None else [(changes.dram, changes.namespaces)]
         )
         below = self.below
+        changes_below = [each.take_changes() for each in below]  # first: an evicted block may just have been written
         if changes is not None:
             self.sample.on_changes(changes)
             self._advertise_next_tier(changes.gone.tobytes(), below)
             self._advertise(changes.dram.tobytes(), Tier.DRAM)
-            self._on_stored(changes.dram)
-        for n, each in enumerate(below, 1):
-            gone, added, namespaces = each.take_changes()
+        for n, (each, (gone, added, namespaces)) in enumerate(zip(below, changes_below, strict=True), 1):
             if self._foreign and namespaces:
                 added, namespaces = self._without_foreign(added, namespaces)
             if gone:
@@ -249,6 +258,8 @@ class LocalBlocks:
                 self._advertise(self._announced_in(added, _SLOWER[each.tier]), each.tier)
             if namespaces:
                 named.append((added, namespaces))
+        if changes is not None:
+            self._on_stored(changes.dram)
         if self._published:
             assert self._on_published is not None
             self._on_published(self._published, named)

@@ -32,6 +32,7 @@ from p2pkv.config import Shared as SharedSettings
 from p2pkv.config import parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
@@ -268,6 +269,10 @@ class SharedTier:
         shared storage. ``keys`` holds the blocks' 8-byte index keys, concatenated.
         """
         return self._announcements.has(keys)
+
+    def can_read(self, chain: Chain) -> bytes:
+        """Return the result of :meth:`has` for a chain."""
+        return self.has(chain.keys)
 
     def take_changes(self) -> tuple[Sequence[int], Sequence[int], Sequence[int]]:
         """Return a bounded batch of the index keys that were removed and added since the last call."""

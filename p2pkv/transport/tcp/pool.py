@@ -77,6 +77,12 @@ class IdleConnections:
         if self._closing is None:
             self._closing = asyncio.get_running_loop().call_later(SURPLUS_S, self._close_unused)
 
+    def release(self, sock: socket.socket) -> None:
+        """Send RELEASE now, if the connection is in the pool and still holds a lease."""
+        if self._unreleased.pop(sock, None) is not None:
+            with contextlib.suppress(OSError):  # the owner has closed the connection, which released the lease
+                sock.send(RELEASE_NOW, socket.MSG_NOSIGNAL)
+
     def close_node(self, node: int) -> None:
         """Close all idle connections to a node."""
         idle = self._idle.pop(node, None)
@@ -101,9 +107,7 @@ class IdleConnections:
         """Send RELEASE on connections that have been idle for a while, so that the owners unpin their blocks."""
         latest = time.monotonic() - RELEASE_S / 2  # one wakeup covers all streams of a pull, even if it comes early
         for sock in [sock for sock, since in self._unreleased.items() if since <= latest]:
-            del self._unreleased[sock]
-            with contextlib.suppress(OSError):  # the owner has closed the connection, which released the lease
-                sock.send(RELEASE_NOW, socket.MSG_NOSIGNAL)
+            self.release(sock)
         self._releasing = None
         if self._unreleased:
             self._releasing = asyncio.get_running_loop().call_later(RELEASE_S, self._release)

@@ -199,6 +199,8 @@ class TcpTransport:
                 finally:
                     if reusable:
                         self._return_to_pool(request.node, sock)
+                        if request.staged:
+                            self._idle.release(sock)
                     else:
                         sock.close()
             except Busy as error:
