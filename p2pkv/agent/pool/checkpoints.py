@@ -33,6 +33,12 @@ ANNOUNCEMENT_S: Final = 1.0
 """Time in seconds for which an anchor must be missing from the index. Its new home may not have announced it yet."""
 HOLDERS_TRIED: Final = 8
 """Number of an anchor's holders that are asked. The index does not show which of them only borrowed it."""
+OFFERS_IN_A_ROW: Final = 4
+RETRY_SWEEPS: Final = 16
+"""A checkpoint that no peer has taken in ``OFFERS_IN_A_ROW`` sweeps is offered only once in this many."""
+UNTAKEN_FRACTION: Final = 1 / 8
+"""Maximum fraction of the arena for such checkpoints. The policy cannot evict them, so they displace its prompts."""
+RESTORE_POLL_S: Final = 0.05
 
 
 class Checkpoints:
@@ -61,10 +67,10 @@ class Checkpoints:
         self._spawn = spawn
         self._layouts: list[Layout] = []
         self._planners: dict[int, CheckpointPlanner | None] = {}  # by namespace, for these layouts
-        self._namespace: int | None = None  # of the latest anchor
         self._stored = 0  # blocks since the last sweep
         self._sweeping = self._stopped = False
         self._orphaned_at: dict[Checkpoint, float] = {}
+        self._offered: dict[Checkpoint, int] = {}  # the number of sweeps that found the anchor at a peer
 
     def on_lookup(self, lookup: Chain) -> list[Chain]:
         """Record the checkpoints of an engine's lookup, and return the prompts that the eviction policy should see."""
@@ -92,7 +98,6 @@ class Checkpoints:
             return Attachment.DECLINED
         windows = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.windows}
         advisor.checkpoints.add(Checkpoint(anchor, windows, offer.branches, self._eviction.clock()))
-        self._namespace = offer.namespace
         self._eviction.schedule_step()
         owned = all(0 not in self._store.core.owned(*window) for window in offer.windows)
         return Attachment.OWNED if owned else Attachment.WANTED
@@ -100,9 +105,10 @@ class Checkpoints:
     def on_blocks_stored(self, count: int) -> None:
         """Start a sweep if enough blocks have been stored since the last one."""
         self._stored += count
-        if self._sweeping or self._namespace is None or (advisor := self._eviction.pooled(self._namespace)) is None:
+        if self._sweeping or self._stopped or (advisor := self._eviction.pool_advisor) is None:
             return
-        if not self._stopped and self._stored >= SWEEP_FRACTION * advisor.room(self._namespace).capacity:
+        oldest = next(iter(advisor.checkpoints), None)
+        if oldest is not None and self._stored >= SWEEP_FRACTION * advisor.room(oldest.anchor.namespace).capacity:
             self._stored, self._sweeping = 0, True
             self._spawn(self._sweep(advisor))
 
@@ -124,23 +130,42 @@ class Checkpoints:
     def _record(self, planner: CheckpointPlanner, lookup: Chain) -> None:
         if (advisor := self._eviction.pooled(lookup.namespace)) is not None:
             planner.on_lookup(lookup, advisor.checkpoints, self._eviction.clock())
-            self._namespace = lookup.namespace
+        elif self._eviction.restoring and not self._stopped:
+            asyncio.get_running_loop().call_later(RESTORE_POLL_S, self._record, planner, lookup)
 
     async def _sweep(self, advisor: PooledAdvisor) -> None:
         """Move or evict the checkpoints whose anchors this node does not keep."""
         try:
             strays, offers = advisor.checkpoints.without_anchor(), defaultdict[int, list[Checkpoint]](list)
             self._orphaned_at = {each: self._orphaned_at[each] for each in strays if each in self._orphaned_at}
+            self._offered = {each: self._offered.get(each, 0) for each in strays}
             for number, checkpoint in enumerate(strays, start=1):
-                for node in self._review(advisor, checkpoint):
-                    offers[node].append(checkpoint)
+                if (nodes := self._review(advisor, checkpoint)) and self._is_due(checkpoint):
+                    for node in nodes:
+                        offers[node].append(checkpoint)
                 if not number % CHECKPOINTS_MAX:
                     await asyncio.sleep(0)
             for node, checkpoints in offers.items():
                 if self._mover is not None and self._peers.supports(node, FEATURE):
                     await self._offer(advisor, self._mover, node, checkpoints)
+            self._limit_untaken(advisor)
         finally:
             self._sweeping = False
+
+    def _is_due(self, checkpoint: Checkpoint) -> bool:
+        """Count a sweep that found a checkpoint's anchor at a peer, and return whether to offer the checkpoint."""
+        self._offered[checkpoint] = sweeps = self._offered[checkpoint] + 1
+        fits_message = sum(map(len, checkpoint.windows.values())) <= KEYS_MAX and len(checkpoint.windows) <= GROUPS_MAX
+        return fits_message and (sweeps <= OFFERS_IN_A_ROW or not sweeps % RETRY_SWEEPS)
+
+    def _limit_untaken(self, advisor: PooledAdvisor) -> None:
+        """Evict the least recently used of the checkpoints that no peer has taken, if they exceed their share."""
+        left_bytes = UNTAKEN_FRACTION * self._store.stats().capacity_bytes
+        for checkpoint, sweeps in reversed(self._offered.items()):
+            if sweeps >= OFFERS_IN_A_ROW and checkpoint in advisor.checkpoints:
+                left_bytes -= sum(len(each) * self._store.block_bytes(n) for n, each in checkpoint.windows.items())
+                if left_bytes < 0 and 0 in advisor.tracks(checkpoint.anchor):
+                    advisor.checkpoints.evict(checkpoint)
 
     def _review(self, advisor: PooledAdvisor, checkpoint: Checkpoint) -> list[int]:
         """Return the peers that may keep a checkpoint's anchor. Evict the checkpoint if the anchor has left memory."""
@@ -158,8 +183,7 @@ class Checkpoints:
             advisor.checkpoints.remove(checkpoint)
         elif now >= self._orphaned_at.setdefault(checkpoint, now) + ANNOUNCEMENT_S:
             advisor.checkpoints.evict(checkpoint)
-        fits_message = len(stored) <= KEYS_MAX and len(checkpoint.windows) <= GROUPS_MAX
-        return [node for node, _ in holders[:HOLDERS_TRIED]] if fits_message else []
+        return [node for node, _ in holders[:HOLDERS_TRIED]]
 
     async def _offer(self, advisor: PooledAdvisor, mover: Mover, node: int, checkpoints: Sequence[Checkpoint]) -> None:
         """Offer checkpoints to a peer in batches, except those that another peer has taken meanwhile."""

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pkv.agent.kept.adoption import Adoption
+from p2pkv.agent.kept.checkpoints import FILE as CHECKPOINTS
+from p2pkv.agent.kept.checkpoints import KeptCheckpoints, Saved
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
 from p2pkv.agent.tiers.demotion import RecentlyEvicted
 from p2pkv.agent.tiers.disk import DiskTier
@@ -106,7 +108,7 @@ async def open_tiers(
         store.clear_quarantine(token)
 
     copy_threads = config.store.copy_threads or copy_thread_count(os.cpu_count() or 1, usable_cpus())
-    directory, verifier, history = None, None, None
+    directory, verifier, history, checkpoints = None, None, None, None
     if adoption is None:
         capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
         arena = Arena.create(capacity, huge=config.store.huge_pages)
@@ -118,9 +120,17 @@ async def open_tiers(
         arena, store, directory = adoption.memory.arena, adoption.store, adoption.table.directory
         prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES])
         history = adoption.journal("eviction", list[History])
+        checkpoints = KeptCheckpoints(adoption.journal(CHECKPOINTS, list[Saved]), store)
         verifier = Verifier(store, arena, on_dropped=publish, threads=copy_threads)
     has_lower_tier = bool(config.disk.path or config.shared.url)
-    eviction = Eviction(store, config.store.eviction, on_chosen=publish, journal=history, has_lower_tier=has_lower_tier)
+    eviction = Eviction(
+        store,
+        config.store.eviction,
+        on_chosen=publish,
+        journal=history,
+        checkpoints=checkpoints,
+        has_lower_tier=has_lower_tier,
+    )
     populator = Prefaulter(arena, config.store.prefault)
     if config.store.lock_memory:
         populator.lock()

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from p2pkv.agent.kept.checkpoints import KeptCheckpoints
 from p2pkv.agent.kept.journal import Journal
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.index.chain import Chain
@@ -48,6 +49,7 @@ class Eviction:
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
         clock: function that returns monotonic time in seconds.
         journal: where the ``reuse`` policy keeps its history for the next run.
+        checkpoints: where it keeps hybrid models' checkpoints for the next run.
         has_lower_tier: whether the node has a disk tier or shared storage.
 
     Raises:
@@ -62,10 +64,12 @@ class Eviction:
         on_chosen: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         journal: Journal[History] | None = None,
+        checkpoints: KeptCheckpoints | None = None,
         has_lower_tier: bool = False,
     ) -> None:
         self._has_lower_tier = has_lower_tier
         self._journal = journal
+        self._checkpoints = checkpoints
         self._restoring: PooledAdvisor | None = None
         self.clock = clock
         self._store = store
@@ -92,6 +96,16 @@ class Eviction:
         """Whether a step is pending."""
         return self._next_step is not None
 
+    @property
+    def restoring(self) -> bool:
+        """Whether the policy is still taking over adopted blocks."""
+        return self._restoring is not None
+
+    @property
+    def pool_advisor(self) -> PooledAdvisor | None:
+        """The advisor for moves between nodes, once it exists and is ready."""
+        return self._advisor if isinstance(self._advisor, PooledAdvisor) and not self.restoring else None
+
     def resume(self) -> None:
         """Give the policy its history of the adopted blocks. Lookups are queued until it tracks all of them.
 
@@ -109,6 +123,8 @@ class Eviction:
             else:
                 self._restoring = advisor
                 self.schedule_step()
+        if self._checkpoints is not None and not self.restoring:
+            self._checkpoints.discard()
         self._journal.follow(lambda: [self._advisor.snapshot()] if isinstance(self._advisor, PooledAdvisor) else [])
 
     def pooled(self, namespace: int) -> PooledAdvisor | None:
@@ -116,8 +132,7 @@ class Eviction:
 
         Call :meth:`schedule_step` after making it track blocks.
         """
-        advisor = self._advisor_for(namespace)
-        return advisor if isinstance(advisor, PooledAdvisor) and self._restoring is None else None
+        return None if self._advisor_for(namespace) is None else self.pool_advisor
 
     def on_lookup(self, chain: Chain) -> None:
         """Queue an engine's prefix lookup for the eviction policy."""
@@ -147,7 +162,7 @@ class Eviction:
 
     def _step(self) -> None:
         self._next_step, more = None, False
-        if self._restoring is not None and self._restoring.track_restored(RESTORE_STEP_BLOCKS):
+        if self._restoring is not None and self._restore_more(self._restoring):
             self.schedule_step()
             return
         self._restoring = None
@@ -166,6 +181,11 @@ class Eviction:
             self._on_chosen()
         if self._waiting or more:
             self.schedule_step()
+
+    def _restore_more(self, advisor: PooledAdvisor) -> bool:
+        if advisor.track_restored(RESTORE_STEP_BLOCKS):
+            return True
+        return self._checkpoints is not None and self._checkpoints.restore(advisor.checkpoints, self.clock())
 
     def _feed_lookups(self) -> None:
         fed = 0
@@ -191,4 +211,6 @@ class Eviction:
                 if self.can_pool
                 else EvictionAdvisor(self._store, namespace, self._policy, has_lower_tier=self._has_lower_tier)
             )
+            if self._checkpoints is not None and isinstance(self._advisor, PooledAdvisor):
+                self._checkpoints.follow(self._advisor.checkpoints)
         return self._advisor

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
@@ -66,12 +66,20 @@ class CheckpointTable:
         self._references: Counter[Key] = Counter()  # the windows of nearby checkpoints overlap
         self._namespaces: Counter[int] = Counter()  # of the anchors
         self._blocks = 0
+        self._on_change: Callable[[Checkpoint, bool], None] = lambda checkpoint, kept: None
+
+    def __iter__(self) -> Iterator[Checkpoint]:
+        return iter(self._checkpoints.values())
 
     def __len__(self) -> int:
         return len(self._checkpoints)
 
     def __contains__(self, checkpoint: Checkpoint) -> bool:
         return self.get(checkpoint.key) is checkpoint
+
+    def follow(self, on_change: Callable[[Checkpoint, bool], None]) -> None:
+        """Call back with each checkpoint that is added (True) or removed (False) from now on."""
+        self._on_change = on_change
 
     def get(self, anchor: Key) -> Checkpoint | None:
         """Return the checkpoint of an anchor, if this node keeps it."""
@@ -85,6 +93,7 @@ class CheckpointTable:
             checkpoint = replace(checkpoint, windows={**checkpoint.windows, **longer}, branches=branches)
             self.remove(known)
         self._checkpoints[checkpoint.key] = checkpoint
+        self._on_change(checkpoint, True)
         self._anchors.assign(checkpoint.anchor.keys, checkpoint)
         self._leaves.set_anchor(checkpoint.key, True)
         self._namespaces[checkpoint.anchor.namespace] += 1
@@ -105,6 +114,7 @@ class CheckpointTable:
         if checkpoint not in self:
             return []
         del self._checkpoints[checkpoint.key]
+        self._on_change(checkpoint, False)
         self._anchors.discard(checkpoint.anchor.keys)
         self._leaves.set_anchor(checkpoint.key, False)
         _dereference(self._namespaces, checkpoint.anchor.namespace)

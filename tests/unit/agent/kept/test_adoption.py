@@ -110,7 +110,9 @@ async def test_starts_that_the_host_fails_do_not_cost_the_memory(kept, monkeypat
     assert (await kept()).has(keys) == 8
 
 
-@pytest.mark.parametrize("name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0", "deletes"])
+@pytest.mark.parametrize(
+    "name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0", "deletes", "checkpoints"]
+)
 async def test_file_with_an_unknown_format(kept, name):
     node = await kept()
     with os.fdopen(os.dup(node.plane.tiers.adoption.memory.file(name)), "rb") as file:
@@ -215,3 +217,45 @@ async def test_drain_waits_for_a_restarting_peer(kept, start, caplog):
     peer = await kept(tenants=["blue"])
     state = await draining
     assert (peer.has(keys), state.left_behind, state.leases_left, state.refused) == (8, {}, 0, 0)
+
+
+STATE = BLUE.replace(group=1, window_tokens=1)
+
+
+async def serve_hybrid(node, keys):
+    def serve():
+        with AgentClient(str(node.config.socket_path)) as client:
+            attention, states = client.open(BLUE), client.open(STATE)
+            attention.match(keys, deadline_ms=HOUR_MS // 60)
+            for cache, stored in (attention, keys), (states, keys[-1:]):
+                assert all(cache.put(stored, [bytes(BLOCK)] * len(stored), deadline_ms=HOUR_MS // 60))
+
+    await asyncio.to_thread(serve)
+
+
+def checkpoints(node):
+    return [each.anchor.hashes[0] for each in node.plane.tiers.eviction.pool_advisor.checkpoints if each.windows]
+
+
+async def test_adopted_checkpoints_stay_as_long_as_their_prompt(kept):
+    node, keys = await kept(), [os.urandom(16) for _ in range(12)]
+    for end in 10, 11, 12:  # the last turn replaces the first one's checkpoint
+        await serve_hybrid(node, keys[:end])
+    for _ in range(2):
+        await node.stop()
+        node = await kept()
+    await until(lambda: node.plane.tiers.eviction.pool_advisor)
+    assert checkpoints(node) == keys[-2:]
+    for _ in range(20):
+        await node.put(ARENA_BLOCKS // 16)
+        node.plane.tiers.eviction.on_lookup(Chain.of(BLUE.namespace, keys))
+    assert (node.has(keys), node.has(keys, STATE)) == (12, 2)
+
+
+async def test_checkpoint_of_a_request_during_the_adoption_is_recorded(kept, monkeypatch):
+    await serve_hybrid(node := await kept(), [b"old" * 8])
+    await node.stop()
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pkv.agent.kept.checkpoints.STEP_CHECKPOINTS", 0)
+        await serve_hybrid(node := await kept(), [b"new" * 8])
+    await until(lambda: not node.plane.tiers.eviction.restoring and checkpoints(node) == [b"old" * 8, b"new" * 8])

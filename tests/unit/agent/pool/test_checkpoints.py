@@ -13,6 +13,7 @@ from p2pkv.bench.sim.pool import Cell, HybridCell, Node
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.index.chain import Chain
+from p2pkv.store.eviction.checkpoints import Checkpoint
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout
 from p2pkv.wire.checkpoints import Attach, Attached, Attachment, OfferedCheckpoint
@@ -236,3 +237,26 @@ async def test_blocks_whose_anchor_is_gone_have_no_value_and_do_not_move() -> No
     assert home.next_victims(10, 1, cell.now)
     node.store.delete_range(node.namespace, hashes(CHAT[59:60]))
     assert (home._leaves.price(10, cell.now), home.next_victims(10, 1, cell.now)) == (0, [])
+
+
+async def test_checkpoints_that_no_peer_takes_are_limited_and_rarely_offered(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell, offered = await chat_on_full_node(), list[bytes]()
+    reader, send = cell.nodes[1], cell.nodes[1].request
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        if not isinstance(message, Attach):
+            return await send(node, message)
+        offered.extend(each.anchor for each in message.checkpoints)
+        return Attached(bytes([Attachment.DECLINED]) * len(message.checkpoints))
+
+    monkeypatch.setattr(reader, "request", request)
+    for end in range(1, 31):
+        windows = {each.namespace: Chain.of(each.namespace, hashes(CHAT[end - 1 : end])) for each in STATES[:-1]}
+        anchor = Chain.of(reader.namespace, hashes(CHAT[end - 1 : end]))
+        advisor(reader).checkpoints.add(Checkpoint(anchor, windows, 0, cell.now))
+        for window in windows.values():
+            await reader.save(window.hashes, window.namespace)
+    for _ in range(20):
+        await sweep(cell)
+    assert kept(reader, STATE) == list(range(31 - BLOCKS // 8 // len(windows), 31))
+    assert offered.count(anchor.hashes[0]) == 5
