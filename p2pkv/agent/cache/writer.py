@@ -10,6 +10,7 @@ from typing import Final
 
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.ranges import Ranges
 from p2pkv.transport.io_workers import CopyOperation
@@ -18,6 +19,10 @@ from p2pkv.wire.engine import Done
 
 SLICE_BLOCKS: Final = 256
 """Number of KV blocks of a store request that are stored before the eviction policy selects more victims."""
+FETCH_WAIT_S: Final = 0.1
+"""Maximum time in seconds that a store waits for a fetch of the same blocks. A read that the client has just given up
+keeps its slots for a moment, and the recomputed blocks would be refused.
+"""
 
 _EXISTS_IF_PRESENT: Final = bytes.maketrans(b"\0\1", bytes([Status.NO_SPACE, Status.EXISTS]))
 
@@ -42,6 +47,7 @@ async def store_blocks(
     statuses = bytearray([Status.NO_SPACE]) * len(hashes)
     region.acquire()  # between slices, too
     try:
+        await _wait_for_fetches(service, batch.blocks, min(wait_until, time.monotonic() + FETCH_WAIT_S))
         for start in range(0, storable, SLICE_BLOCKS):
             stop = min(start + SLICE_BLOCKS, storable)
             part, sources = batch.part(start, stop), addresses[start:stop]
@@ -56,6 +62,12 @@ async def store_blocks(
     stored, duplicate = statuses.count(Status.OK), statuses.count(Status.EXISTS)
     service.stats.record_store(stored=stored, duplicate=duplicate, failed=len(hashes) - stored - duplicate)
     return Done(bytes(statuses), bytes(len(hashes)), 0, 0)
+
+
+async def _wait_for_fetches(service: CacheService, blocks: Chain, until: float) -> None:
+    fetcher, namespace, positions = service.fetcher, blocks.namespace, Ranges.span(0, len(blocks))
+    while fetcher.flights.find(namespace, blocks.hashes, positions) and (left_s := until - time.monotonic()) > 0:
+        await asyncio.wait(fetcher.running(namespace), timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
 
 async def _store_slice(

@@ -24,6 +24,7 @@ from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.destination import Fetched, OnFetched
+from p2pkv.fetch.single_flight import Flights
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys
@@ -50,6 +51,7 @@ class FakeFetcher:
     """A fake fetcher with one fetch, which the test completes."""
 
     def __init__(self) -> None:
+        self.flights = Flights()
         self.keys: list[bytes] = []
         self.places: list[int] = []
         self.on_fetched: OnFetched = lambda each: None
