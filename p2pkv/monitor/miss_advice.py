@@ -29,7 +29,7 @@ ADVICE: Final[Mapping[str, Advice]] = {
     Cause.EVICTED: Advice(
         "evicted",
         "Raise store.capacity if the capacity curve rises, or add a disk tier. If the curve is flat, check tenant "
-        "quotas and the pool's duplication.",
+        "quotas, the pool's duplication, and that peers serve the tenant.",
     ),
     Cause.NODE_LOST: Advice(
         "lost with a node", "Run `p2pkv drain` before removing a node, and set store.keeper to survive restarts."
@@ -51,7 +51,11 @@ ADVICE: Final[Mapping[str, Advice]] = {
         "slower to fetch",
         "Computing was faster. Look for slow or saturated links and disks with `p2pkv top`, or route by prefix.",
     ),
-    Cause.FETCH_FAILED: Advice("fetch failed", "Run `p2pkv doctor --cluster` to find the failing peer, link or tier."),
+    Cause.FETCH_FAILED: Advice(
+        "fetch failed",
+        "Run `p2pkv doctor --cluster` to find a failing peer, link or tier. If there is none, the blocks were "
+        "evicted between lookup and load.",
+    ),
     Cause.LOOKUP_FAILED: Advice(
         "lookup failed", "An agent did not answer its engine in time. Check its restarts and its CPU limit."
     ),
@@ -79,11 +83,13 @@ def worth_advice(shares: Mapping[str, float]) -> list[str]:
     return [cause for cause in largest if shares[cause] >= NOTABLE_SHARE]
 
 
-def curve_advice(curve: CapacityCurve | None) -> list[str]:
+def curve_advice(curve: CapacityCurve | None, *, has_lower_tier: bool = False) -> list[str]:
     """Return sentences that say what more memory would gain, and what limits that estimate."""
     if curve is None:
         return ["No estimate: there were no recent lookups, or the simulating nodes have not answered."]
     sentences = [_conclusion(curve)]
+    if has_lower_tier:
+        sentences.append("This counts only memory. Hits that disks or shared storage serve would merely get faster.")
     if not curve.warming_up and not all(point.warm for point in curve.points):
         sentences.append("The larger simulated caches are still filling, so the gain may grow.")
     if curve.nodes_missing:

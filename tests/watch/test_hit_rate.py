@@ -88,3 +88,7 @@ def test_status_of_an_idle_cell_or_an_older_agent_has_no_bars():
     idle = msgspec.to_builtins(summary(replace(RECENT, prompt_tokens=0, computed={})))
     assert list(miss_lines({"misses": idle}, 80)) == ["No prompts in the cell in the last 15 min"]
     assert [*miss_lines({}, 80), *curve_lines({}, 80)] == []
+
+
+def test_the_curve_says_that_it_ignores_lower_tiers():
+    assert "counts only memory" in curve_advice(simulated_curve(1, (0.5,) * 5), has_lower_tier=True)[1]

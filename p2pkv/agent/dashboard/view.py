@@ -28,6 +28,7 @@ from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.history import CounterSample
 from p2pkv.agent.peers.probes import SourceMonitor
+from p2pkv.agent.pool.peers import LOWER_TIERS
 from p2pkv.fetch.plan import Source
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState, PeerView
@@ -173,7 +174,7 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
         pool=summarize_pool(live, snapshot.known, snapshot.now),
         misses=summarize_misses(live, snapshot.known, snapshot.now),
         curve=snapshot.curve,
-        curve_advice=curve_advice(snapshot.curve),
+        curve_advice=curve_advice(snapshot.curve, has_lower_tier=not LOWER_TIERS.isdisjoint(snapshot.me.card.features)),
     )
 
 

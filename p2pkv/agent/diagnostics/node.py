@@ -16,6 +16,7 @@ from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
+from p2pkv.agent.pool.peers import LOWER_TIERS
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.driver import PeerNetwork
@@ -27,6 +28,7 @@ from p2pkv.query.kv_groups import PER_GROUP_FIELDS, namespace_of
 from p2pkv.store.memory import AvailableMemory, available_memory
 from p2pkv.types import LAYOUT_IDENTITY, Status
 from p2pkv.wire.peer import NodeMetadata
+from p2pkv.wire.pool import FEATURE as POOL
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +61,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
     """Return all findings about this node, most severe first."""
     last_hour = history.last_hour().faults
     tiers = tier_findings(plane.tiers.blocks, last_hour)
-    cell = [*_cell(plane), *_index(plane.network)]
+    cell = [*_cell(plane), *_index(plane.network), *_pool(plane.network)]
     return by_level(
         [
             *_node(plane),
@@ -107,6 +109,18 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
         elif engine.unindexed_reason:
             text = f"the HBM blocks of the engine at {endpoint} are not indexed: {engine.unindexed_reason}"
             yield Finding("hbm-unknown", WARNING, text, "See docs/kv-events.md on events.subscribe.")
+
+
+def _pool(network: PeerNetwork) -> Iterator[Finding]:
+    tiers = LOWER_TIERS.intersection(network.card.features)
+    members = [peer for peer in network.peers() if peer.alive and network.in_pool(peer)]
+    others = [network.label(peer.node) for peer in members if LOWER_TIERS.intersection(peer.card.features) != tiers]
+    if others and POOL in network.card.features:
+        text = (
+            f"this node pools its memory with {len(members) - len(others)} of {len(members)} peers: "
+            f"the lower tiers differ on {abbreviate(others)}"
+        )
+        yield Finding("pool-split", NOTE, text, "Configure the same kinds of tiers on all nodes (docs/pool.md).")
 
 
 def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
@@ -352,11 +366,12 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
         and (residence_s := stats.blocks_live * seconds / evicted) < RESIDENCE_S_MIN
     ):
         text = f"the arena is full: blocks are evicted after about {residence_s:.0f} s"
-        yield Finding("arena-full", WARNING, text, "Raise store.capacity, if the capacity curve shows a gain.")
-    if counts["no space"]:
-        text = (
-            f"{counts['no space']} blocks found no free slot in the last hour: readers had pinned the evictable blocks"
+        yield Finding(
+            "arena-full", WARNING, text, "Raise store.capacity, if prompts miss as evicted and the curve rises."
         )
+    if counts["no space"]:
+        cause = "readers had pinned the evictable blocks" if plane.store.evicts else "store.eviction is none"
+        text = f"{counts['no space']} blocks found no free slot in the last hour: {cause}"
         yield Finding("arena-full", NOTE, text, "Give the agent more memory: store.capacity.")
 
 

@@ -89,7 +89,7 @@ def status_of(
         memory=_kept(plane),
         misses=misses,
         curve=curve,
-        curve_advice=curve_advice(curve),
+        curve_advice=curve_advice(curve, has_lower_tier=bool(plane.tiers.blocks.below)),
     )
 
 

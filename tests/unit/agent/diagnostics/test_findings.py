@@ -93,7 +93,7 @@ def test_findings_expire_after_an_hour() -> None:
     counts = Counter[str]()
     history = History(ServiceStats, counts.copy, count(0.0, 10.0).__next__)
     stats = SimpleNamespace(blocks_live=1, live_bytes=8, capacity_bytes=8)
-    store = SimpleNamespace(stats=lambda: stats)
+    store = SimpleNamespace(stats=lambda: stats, evicts=True)
     transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
     plane: Any = SimpleNamespace(store=store, transfers=transfers, started_at=0.0)
     history.tick()
