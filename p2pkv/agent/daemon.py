@@ -494,9 +494,9 @@ class Agent:
         self.plane.pool.borrower.on_store(batch)
         self.plane.curve.on_store(batch)
 
-    def _record_lookup(self, prompt: Chain, start: int) -> None:
+    def _record_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
         """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
-        self.plane.curve.on_lookup(prompt, start)
+        self.plane.curve.on_lookup(prompt, start, counts=counts)
         self._prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
         self.plane.pool.on_lookup(prompt)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown

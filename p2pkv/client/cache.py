@@ -352,7 +352,7 @@ class Cache:
             before=known,
             more=bool(more),
             unplaced=unplaced,
-            reported=not attributed,
+            covered=not attributed,
         )
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         connection = self._client.connection(deadline)
@@ -494,7 +494,7 @@ class Cache:
         keys = block_keys(keys)
         known, first = block_keys(before), whole(first, "first")
         request = MatchKeys(
-            self.namespace, keys, False, *pace_of(pace), first, known, not counted, reported=not attributed
+            self.namespace, keys, False, *pace_of(pace), first, known, not counted, covered=not attributed
         )
         return self._client.submit(request, "match", len(keys), milliseconds(deadline_ms))
 

@@ -84,17 +84,20 @@ void ScaledCaches::replay(Lookup& lookup, const std::vector<double>& capacities_
 
     const uint64_t slot_bytes = size_of(lookup.blocks[0]), limit = rank_limit(slot_bytes, stride_bytes_);
     std::vector<Sample> chain;
-    size_t in_engine = 0, seen = 0;
+    size_t in_engine = 0;
     for (size_t i = 0; i < lookup.blocks.size(); ++i) {
         const Sample block = lookup.blocks[i];
         if (size_of(block) != slot_bytes || rank_of(block) >= limit) continue;
         chain.push_back(block);
         in_engine += i < lookup.in_engine;
-        __builtin_prefetch(&seen_[block >> (64 - kBucketBits)]);
     }
-    for (size_t i = 0; i < chain.size(); ++i)
+    // The largest LRU cache knows most of a returning prompt, so the table is read only for the rest.
+    Cache* const largest = sizes_.empty() ? nullptr : &sizes_.back()->orders[0];
+    size_t seen = largest == nullptr ? 0 : largest->policy.cached_prefix(chain);
+    for (size_t i = seen; i < chain.size(); ++i) __builtin_prefetch(&seen_[chain[i] >> (64 - kBucketBits)]);
+    for (size_t i = seen; i < chain.size(); ++i)
         if (remember(chain[i])) seen = i + 1;  // a key implies its prefix
-    const bool is_store = lookup.lookups == 0;
+    const bool is_store = lookup.lookups == 0 && lookup.block_tokens != 0;
     if (chain.empty() || (is_store && seen == chain.size())) return;
 
     const uint64_t each_bytes = weight(chain[0]);
@@ -103,24 +106,28 @@ void ScaledCaches::replay(Lookup& lookup, const std::vector<double>& capacities_
         return is_store ? 0 : static_cast<double>(chain.size() - std::max(cached, in_engine)) * one_in * lookup.block_tokens;
     };
     weight_max_ = std::max(weight_max_, each_bytes);
-    totals_.sampled_blocks += static_cast<double>(chain.size());
-    totals_.represented_blocks += static_cast<double>(chain.size()) * one_in;
+    if (lookup.block_tokens != 0) {
+        totals_.sampled_blocks += static_cast<double>(chain.size());
+        totals_.represented_blocks += static_cast<double>(chain.size()) * one_in;
+    }
     totals_.new_tokens += missed(seen);
     for (size_t size = 0; size < capacities_bytes.size(); ++size)
         for (size_t order = 0; order < 2; ++order) {
             Cache& cache = sizes_[size]->orders[order];
-            const size_t cached = cache.policy.cached_prefix(chain), before = cache.policy.cached();
-            totals_.missed_tokens[size][order] += missed(cached);
+            const size_t before = cache.policy.cached();
             if (is_store) {  // as ReuseAware.extend: this is no use of the earlier blocks
+                const size_t cached = cache.policy.cached_prefix(chain);
                 const auto head = static_cast<uint32_t>(cached), tail = static_cast<uint32_t>(chain.size() - cached);
                 cache.policy.adopt(chain, {{head, 1, head, 0, 0, kLongAgoS, false}, {tail, 1, tail, 0, 0, 0, false}}, now_);
             } else {
                 cache.policy.use(chain, now_);
             }
-            cache.bytes += (cache.policy.cached() - before) * each_bytes;
+            const size_t added = cache.policy.cached() - before;
+            totals_.missed_tokens[size][order] += missed(chain.size() - added);
+            cache.bytes += added * each_bytes;
             if (static_cast<double>(cache.bytes) <= capacities_bytes[size]) continue;
             totals_.filled[size] = true;
-            shrink(cache, capacities_bytes[size] * (1 - kEvictedShare));
+            shrink(cache, capacities_bytes[size] * (1 - kEvictedShare), &cache == largest);
         }
 }
 
@@ -135,11 +142,13 @@ bool ScaledCaches::remember(Sample block) {
     return found;
 }
 
-void ScaledCaches::shrink(Cache& cache, double capacity_bytes) {
+void ScaledCaches::shrink(Cache& cache, double capacity_bytes, bool remember_victims) {
     for (const auto limit = static_cast<uint64_t>(capacity_bytes); cache.bytes > limit;) {
         const std::vector<Sample> victims = cache.policy.evict(1 + (cache.bytes - limit - 1) / weight_max_, now_);
         if (victims.empty()) return;
         for (const Sample victim : victims) cache.bytes -= weight(victim);
+        if (remember_victims)
+            for (const Sample victim : victims) remember(victim);
     }
 }
 

@@ -61,7 +61,7 @@ class ScaledCaches {
     std::optional<Lookup> next(double until);
     void replay(Lookup& lookup, const std::vector<double>& capacities_bytes);
     bool remember(Sample block);
-    void shrink(Cache& cache, double capacity_bytes);
+    void shrink(Cache& cache, double capacity_bytes, bool remember_victims);
     uint64_t weight(Sample block) const;
 
     const uint64_t stride_bytes_;
@@ -70,7 +70,7 @@ class ScaledCaches {
     size_t queued_bytes_ = 0;
 
     std::vector<std::unique_ptr<Size>> sizes_;
-    std::vector<Bucket> seen_;  // stands for unlimited memory
+    std::vector<Bucket> seen_;  // with the largest LRU cache, stands for unlimited memory
     uint64_t weight_max_ = 1;
     double now_ = 0;
     Totals totals_;

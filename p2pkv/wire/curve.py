@@ -24,7 +24,7 @@ SampledLookup = tuple[Seconds, U32, U64, U32, U32, Annotated[bytes, Meta(max_len
 """A lookup's time on the sender's clock; the lookups and prompt tokens since the previous entry, this one included;
 the tokens per block; how many of the sampled blocks the engine had itself; and the packed sampled blocks.
 
-An entry with no lookups is a store that extends a prompt.
+An entry with no lookups is a store that extends a prompt or, with no tokens per block, a use that does not count.
 """
 
 

@@ -243,8 +243,8 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     ``more`` is true if the engine may look up the prompt's next blocks after a hit on all of these. The batches then
     count as one use. ``unplaced`` is true if blocks that the engine cannot name may precede ``before`` and ``keys``.
 
-    ``reported`` is true if the agent must not count computed tokens from this lookup, because REPORT_PREFILL or another
-    lookup covers the same tokens.
+    ``reported`` is true if REPORT_PREFILL counts this lookup's tokens. ``covered`` is true if they count nowhere,
+    because another lookup has the same tokens or the keys are not a prompt.
     """
 
     namespace: U64
@@ -259,6 +259,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     more: bool = False
     unplaced: bool = False
     reported: bool = False
+    covered: bool = False
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):

@@ -46,6 +46,14 @@ class Sampler:
             self._entries.append((now, *counts, layout.block_tokens, in_engine, blocks))
             self._bytes += len(blocks)
 
+    def add_use(self, layout: Layout, keys: bytes, stride_bytes: int, now: float) -> None:
+        """Add a prompt that takes memory, but whose tokens do not count."""
+        _, blocks = sample_blocks(keys, 0, slot_bytes_for(layout.block_bytes), stride_bytes)
+        if blocks := blocks[:SAMPLE_BYTES_MAX]:
+            self._stride_bytes = max(self._stride_bytes, stride_bytes)
+            self._entries.append((now, 0, 0, 0, 0, blocks))
+            self._bytes += len(blocks)
+
     def take(self, now: float, checkpoint_share: float = 0.0) -> Simulate:
         """Return the batch, and start the next one."""
         if self._lookups and not self.full:

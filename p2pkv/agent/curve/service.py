@@ -17,8 +17,10 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import GrowingPrompt, StoreBatch
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
+from p2pkv.types import Layout
 from p2pkv.wire.curve import CapacityCurve, Simulate, Simulated
 
 log = logging.getLogger(__name__)
@@ -28,6 +30,9 @@ REFRESH_WAIT_S: Final = 0.5
 BATCHES_IN_FLIGHT_MAX: Final = 8
 GROWING_MAX: Final = 32
 """Number of prompts whose stores are combined, so that a store in many batches is sampled once."""
+UNCOUNTED_MAX: Final = 256
+UNCOUNTED_DELAY_S: Final = 0.5
+"""Minimum delay of a lookup whose tokens do not count. Replayed first, it would make another rank's lookup a hit."""
 KEEP_POLLING_S: Final = 150.0
 """Time after a read for which a node without lookups keeps asking for the curve. It spans a scrape interval."""
 POLL_INTERVALS: Final = 5
@@ -55,6 +60,7 @@ class CurveService:
         self.dropped_lookups = 0
         self._sampler = Sampler()
         self._growing: dict[GrowingPrompt, float] = {}  # the time of each one's latest store
+        self._uncounted: dict[bytes, tuple[Layout, bytes, float]] = {}  # by last key: keys and time, oldest first
         self._simulator = Simulator(self._node, self.members, learns=learns)
         self._tasks = Tasks(BATCHES_IN_FLIGHT_MAX)
         self._curve: CapacityCurve | None = None
@@ -74,9 +80,16 @@ class CurveService:
         await self._tasks.wait(REFRESH_WAIT_S)
         return self.latest()
 
-    def on_lookup(self, prompt: Chain, start: int) -> None:
-        """Sample a prompt of which the engine has the first ``start`` blocks itself."""
-        self._sample(prompt, start, time.monotonic())
+    def on_lookup(self, prompt: Chain, start: int, *, counts: bool = True) -> None:
+        """Sample a prompt of which the engine has the first ``start`` blocks itself.
+
+        If its tokens do not count, it still takes memory, because each rank may have blocks of its own.
+        """
+        if counts:
+            self._sample(prompt, start, time.monotonic())
+        elif (layout := self._simulated_layout(prompt)) is not None:
+            self._uncounted.setdefault(prompt.keys[-KEY_BYTES:], (layout, prompt.keys, time.monotonic()))
+            self._sample_uncounted()
 
     def on_store(self, batch: StoreBatch) -> None:
         """Note a store that continues a prompt. Some engines stop a lookup at its first miss, and store the rest."""
@@ -87,6 +100,7 @@ class CurveService:
     def tick(self) -> None:
         """Send a batch if one is due, and advance this node's simulation. Call once a second."""
         self._sample_stores()
+        self._sample_uncounted()
         self._ticks_since_batch += 1
         intervals = self._ticks_since_batch // self.members.size.interval_s
         polls = intervals >= POLL_INTERVALS and time.monotonic() - self._read_at < KEEP_POLLING_S
@@ -104,10 +118,24 @@ class CurveService:
             prompt, at = self._growing.popitem()
             self._sample(prompt.joined(), None, at)
 
-    def _sample(self, prompt: Chain, start: int | None, at: float) -> None:
+    def _sample_uncounted(self) -> None:
+        now = time.monotonic()
+        while self._uncounted:
+            name, (layout, keys, at) = next(iter(self._uncounted.items()))
+            if now < at + UNCOUNTED_DELAY_S and len(self._uncounted) <= UNCOUNTED_MAX:
+                return
+            del self._uncounted[name]
+            self._sampler.add_use(layout, keys, self.members.size.stride_bytes, min(now, at + UNCOUNTED_DELAY_S))
+            if self._sampler.full:
+                self._send()
+
+    def _simulated_layout(self, prompt: Chain) -> Layout | None:
         layout = self._store.layout(prompt.namespace)
         # A windowed group's lookup names candidates, few of which are ever stored.
-        if layout is not None and not layout.window_tokens and not prompt.first:
+        return None if layout is None or layout.window_tokens or prompt.first else layout
+
+    def _sample(self, prompt: Chain, start: int | None, at: float) -> None:
+        if (layout := self._simulated_layout(prompt)) is not None:
             self._sampler.add(layout, prompt.keys, start, self.members.size.stride_bytes, at)
             if self._sampler.full:
                 self._send()

@@ -23,11 +23,12 @@ class PromptListeners(NamedTuple):
     """The callbacks that learn of the engines' prompts.
 
     Attributes:
-        on_lookup: invoked once per use, with all known blocks of the prompt and the first position that was looked up.
+        on_lookup: invoked once per use, with all known blocks of the prompt, the first position that was looked up,
+            and whether its tokens count. They do not if it repeats another lookup of the same request.
         on_store: invoked before a store that continues a prompt.
     """
 
-    on_lookup: Callable[[Chain, int], None]
+    on_lookup: Callable[[Chain, int, bool], None]
     on_store: Callable[[StoreBatch], None]
 
 
@@ -38,6 +39,8 @@ class _Lookup:
     ranges: list[Chain]
     start: int | None  # the first position that was looked up and is not yet reported
     missed: bool = False
+    counts: bool = False
+    complete: bool = False
 
 
 def is_use(message: MatchKeys) -> bool:
@@ -55,7 +58,7 @@ class EnginePrompts:
         self._timer: asyncio.TimerHandle | None = None
 
     def of_lookup(self, message: MatchKeys) -> Chain:
-        """Return the blocks that a lookup asks for, and report their prompt unless another batch may follow."""
+        """Return the blocks that a lookup asks for. The caller must then call :meth:`on_matched`."""
         if not is_use(message):
             return Chain.of(message.namespace, message.keys, message.first)
         lookup = self._continued_by(message)
@@ -77,14 +80,19 @@ class EnginePrompts:
         if message.more and asked and blocks.end - lookup.ranges[0].first < LOOKUP_BLOCKS_MAX:
             self._timer = asyncio.get_running_loop().call_later(NEXT_BATCH_S, self.finish_lookup)
         else:
-            self.finish_lookup()
+            lookup.complete = True
         return asked
 
-    def on_miss(self) -> None:
-        """Report a prompt at its first miss, where most engines stop. Any further batches are reported together."""
-        if self._lookup is not None and not self._lookup.missed:
-            self._lookup.missed = True
-            self._report(self._lookup)
+    def on_matched(self, *, missed: bool, counts: bool) -> None:
+        """Report a prompt after its last batch, and at its first miss, where most engines stop."""
+        if (lookup := self._lookup) is None:
+            return
+        lookup.counts |= counts
+        if lookup.complete:
+            self.finish_lookup()
+        elif missed and not lookup.missed:
+            lookup.missed = True
+            self._report(lookup)
 
     def finish_lookup(self) -> None:
         """Report the prompt that is waiting for its next batch, if there is one."""
@@ -95,10 +103,10 @@ class EnginePrompts:
     def _report(self, lookup: _Lookup) -> None:
         ranges, start, lookup.start = lookup.ranges, lookup.start, None
         if start is not None:
-            self._listeners.on_lookup(Chain.join(ranges) if len(ranges) > 1 else ranges[0], start)
+            self._listeners.on_lookup(Chain.join(ranges) if len(ranges) > 1 else ranges[0], start, lookup.counts)
 
     def _continued_by(self, message: MatchKeys) -> _Lookup | None:
-        if self._lookup is None:
+        if self._lookup is None or self._lookup.complete:
             return None
         last = self._lookup.ranges[-1]
         if last.namespace != message.namespace:

@@ -172,12 +172,13 @@ class EngineSession:
         self.pages.on_prefix_hit(message.namespace, message.before)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
         found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
-        if counted and found.anywhere < len(chain):
-            self._prompts.on_miss()
-        is_unreported = message.keys and not message.reported and is_use(message)
-        if is_unreported and self._stands_for_engine(message.namespace, layout):
+        counts = is_use(message) and not message.covered
+        if counts and message.keys and not message.reported:
             own_blocks = 0 if message.unplaced else len(message.before)
-            self._context.unreported.on_lookup(self._holder, chain, found, layout.block_tokens, own_blocks)
+            counts = self._stands_for_engine(message.namespace, layout) and self._context.unreported.on_lookup(
+                self._holder, chain, found, layout.block_tokens, own_blocks
+            )
+        self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
         return found
 
     def _count_prefill(self, report: ReportPrefill) -> Ok:

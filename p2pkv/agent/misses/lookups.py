@@ -22,7 +22,9 @@ from p2pkv.wire.engine import Matched
 from p2pkv.wire.engine_types import BlockOrigin
 
 REPEAT_S: Final = 1.0
-"""Time in seconds within which an equal lookup may belong to the same request: a poll, or another rank's lookup."""
+"""Time in seconds within which an equal lookup may belong to the same request, such as another rank's."""
+POLL_S: Final = 5.0
+"""The same time for a miss that one connection repeats. Engines poll for a waiting request once per step."""
 READ_S: Final = 120.0
 """Time in seconds after a lookup within which a read may belong to it."""
 LOOKUPS_MAX: Final = 256
@@ -39,6 +41,15 @@ class _Lookup(msgspec.Struct):
     at: float
     found: int  # the length of the prefix that the lookup found
     usable: int  # the leading blocks that have not been counted as computed
+    polled_at: float
+    ended: bool = False
+
+    def is_repeated_by(self, client: int, found: Matched, now: float) -> bool:
+        if self.ended or (self.found, len(self.present)) != (found.anywhere, len(found.present)):
+            return False
+        if self.found == len(self.present):
+            return client != self.client and now - self.at < REPEAT_S
+        return now - self.polled_at < (POLL_S if client == self.client else REPEAT_S) and now - self.at < READ_S
 
 
 class UnreportedLookups:
@@ -52,23 +63,24 @@ class UnreportedLookups:
         self._recent: OrderedDict[bytes, _Lookup] = OrderedDict()  # by their last key, oldest first
         self._blocks = 0
 
-    def on_lookup(self, client: int, chain: Chain, found: Matched, block_tokens: int, own_blocks: int = 0) -> None:
-        """Count a lookup, unless it is a repetition.
+    def on_lookup(self, client: int, chain: Chain, found: Matched, block_tokens: int, own_blocks: int = 0) -> bool:
+        """Count a lookup, unless it is a repetition. Return whether it was counted.
 
         ``own_blocks`` is the number of blocks before the chain that the client has named. Unless it has just looked
         them up, they are hits in its own cache.
         """
         keys, blocks, now = chain.keys, len(found.present), self._clock()
         last = self._recent.get(name := keys[-KEY_BYTES:])
-        is_equal = last is not None and last.found == found.anywhere and len(last.present) == blocks
-        if last and is_equal and now - last.at < REPEAT_S and (last.found < blocks or last.client != client):
-            return
+        if last is not None and last.is_repeated_by(client, found, now):
+            if client == last.client:
+                last.polled_at = now
+            return False
         previous = self._previous_batch(chain, now)
         behind_gap = previous is not None and not own_blocks and previous.usable < len(previous.present)
         usable = 0 if behind_gap else found.anywhere
         self._forget(name)
         self._recent[name] = _Lookup(
-            chain.namespace, keys, found.present, block_tokens, client, now, found.anywhere, usable
+            chain.namespace, keys, found.present, block_tokens, client, now, found.anywhere, usable, now
         )
         self._blocks += blocks
         while len(self._recent) > LOOKUPS_MAX or self._blocks > BLOCKS_MAX:
@@ -76,10 +88,12 @@ class UnreportedLookups:
         self._counter.add_prompt((blocks if previous else blocks + own_blocks) * block_tokens)
         if usable < blocks:
             self._count_rest(keys, found, usable, block_tokens, behind_gap=behind_gap)
+        return True
 
     def on_store(self, chain: Chain) -> None:
         """End the request whose prompt these blocks complete, so that the next lookup of that prompt counts."""
-        self._forget(chain.keys[-KEY_BYTES:])
+        if (lookup := self._recent.get(chain.keys[-KEY_BYTES:])) is not None:
+            lookup.ended = True  # a read that the client has given up may still fail
 
     def on_read_failed(self, chain: Chain, statuses: bytes) -> None:
         """Count the blocks from a read's first failure to the end of the prefix that its lookup found."""
@@ -115,7 +129,7 @@ class UnreportedLookups:
         if chain.predecessor is None:
             return None
         before = self._recent.get(chain.predecessor.to_bytes(KEY_BYTES, "little"))
-        return before if before is not None and now - before.at < REPEAT_S else None
+        return before if before is not None and not before.ended and now - before.at < REPEAT_S else None
 
     def _find(self, namespace: int, key: int) -> tuple[_Lookup, int] | None:
         """Return the latest lookup of a block, and the block's index in it."""

@@ -36,7 +36,7 @@ class Node:
         put(self.store, self.namespace, keys)
         self.heads.protect_batch(batch, len(keys))
 
-    def _on_lookup(self, prompt: Chain, start: int) -> None:
+    def _on_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
         self.uses.append(len(prompt))
         self.advisor.use(prompt, self.now)
         self._select()
@@ -53,7 +53,12 @@ class Node:
     def look_up(self, batch: list[bytes], before: list[bytes]) -> Chain:
         at = len(before)
         message = MatchKeys(self.namespace, batch, False, first=at, before=before[-1:], more=True, unplaced=at > 0)
-        return self.prompts.of_lookup(message)
+        return self.match(message)
+
+    def match(self, message: MatchKeys) -> Chain:
+        asked = self.prompts.of_lookup(message)
+        self.prompts.on_matched(missed=False, counts=True)
+        return asked
 
     def serve(self, keys: list[bytes], lookup_batch: int = 1_000, store_batch: int = 32) -> int:
         hits = self.usable(keys)
@@ -115,7 +120,7 @@ async def test_unplaced_lookup_uses_its_whole_prompt_unless_it_has_one_key() -> 
     node, keys = Node(), keys_of("prompt", 12)
     node.serve(keys[:8])
     for part in keys[6:], keys[3:4]:
-        assert node.prompts.of_lookup(MatchKeys(node.namespace, part, False, unplaced=True)).hashes == part
+        assert node.match(MatchKeys(node.namespace, part, False, unplaced=True)).hashes == part
     assert node.uses == [8, 12]
 
 
@@ -126,7 +131,7 @@ async def test_batches_are_joined_once(monkeypatch: pytest.MonkeyPatch, misses: 
     for at in range(0, 200, 10):
         assert node.look_up(keys[at : at + 10], keys[:at]).first == at
         if misses:
-            node.prompts.on_miss()
+            node.prompts.on_matched(missed=True, counts=True)
     node.prompts.finish_lookup()
     assert (node.uses, joins) == (uses, [20])
 
@@ -136,7 +141,7 @@ async def test_continued_store_visits_only_its_own_blocks(
     monkeypatch: pytest.MonkeyPatch, looked_up: int, before: int
 ) -> None:
     node, keys = Node(1_024), keys_of("prompt", 400)
-    node.prompts.of_lookup(MatchKeys(node.namespace, keys[:looked_up], False))
+    node.match(MatchKeys(node.namespace, keys[:looked_up], False))
     for at in range(0, 400, 10):
         if at == 20:
             monkeypatch.delattr(Chain, "join")

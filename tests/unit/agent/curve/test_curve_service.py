@@ -23,6 +23,7 @@ ARENA = ARENA_BLOCKS * BLOCK
 def fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pkv.agent.daemon.TICK_S", 0.02)
     monkeypatch.setattr("p2pkv.agent.curve.simulator.LATE_S", -1.0)
+    monkeypatch.setattr("p2pkv.agent.misses.lookups.REPEAT_S", 0)  # each connection is another request
 
 
 async def cell(start: Start, count: int) -> list[Node]:
@@ -123,3 +124,22 @@ async def test_lost_lookups_are_counted_and_logged_once(
     assert node.plane.curve.dropped_lookups == count - service.BATCHES_IN_FLIGHT_MAX
     await until(lambda: node.plane.curve.dropped_lookups == count)
     assert caplog.text.count("the capacity curve omits") == 1
+
+
+async def test_polls_and_other_ranks_are_no_hits(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.misses.lookups.POLL_S", PATIENCE_S)
+    monkeypatch.setattr(service, "UNCOUNTED_DELAY_S", PATIENCE_S)
+    node, keys, other = await start(), prompt(30), prompt(30)
+
+    def run() -> None:
+        with AgentClient(str(node.config.socket_path)) as client:
+            cache = client.open(BLUE)
+            for blocks, attributed in (other, False), (keys, False), (keys, True), (keys, True):
+                cache.match(blocks, deadline_ms=PATIENCE_S * 1000, attributed=attributed)
+
+    await asyncio.to_thread(run)
+    assert (await curve_with(node, 0)).lookups == 1
+    monkeypatch.setattr(service, "UNCOUNTED_DELAY_S", 0)
+    await until(lambda: not node.plane.curve._uncounted)
+    await look_up(node, other + prompt(10))
+    await curve_with(node, 0.75)  # the uncounted blocks took memory

@@ -144,3 +144,13 @@ def test_full_batch_is_a_valid_message(blocks: int) -> None:
         sampler.add(BLUE, keys, 0, 1, 0.0)
     (frame,) = FrameDecoder().feed(CODEC.encode(batch := sampler.take(0.0)))
     assert CODEC.decode(frame) == batch
+
+
+def test_unlimited_memory_remembers_a_prompt_from_its_last_use() -> None:
+    cell = Cell(8_192, learns=False)
+    for number in range(130):  # two million blocks pass through the table of seen blocks
+        cell.look_up(prompt(number, 16_000))
+        if number < 125:
+            cell.look_up(prompt("hot", 100))
+    cell.now += 2 * WINDOW_S
+    assert rates(cell.look_up(prompt("hot", 100)))[-2:] == [0, 1]

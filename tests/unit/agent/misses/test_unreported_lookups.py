@@ -55,7 +55,7 @@ def test_polls_count_once_but_later_requests_count_again():
     assert (node.computed(), node.prompt_tokens) == ({"new": 2}, 3)
     node.lookups.on_store(PROMPT[1:3])
     node.look_up("L--")
-    node.wait(lookups.REPEAT_S)
+    node.wait(lookups.POLL_S)
     node.look_up("L--")
     assert node.computed() == {"new": 2, "not_stored": 4}
 
@@ -110,3 +110,18 @@ def test_old_lookups_are_forgotten(monkeypatch, limit, value):
     node.read("----")
     node.read("--", 8)
     assert node.computed() == {"fetch_failed": 2}
+
+
+def test_waiting_request_counts_once_while_it_is_polled():
+    node = Node()
+    for _ in range(10):
+        node.look_up("L--")
+        node.wait(2)
+    assert (node.computed(), node.prompt_tokens) == ({"new": 2}, 3)
+
+
+def test_read_that_fails_after_the_clients_store_counts():
+    (node := Node()).look_up("PPP")
+    node.lookups.on_store(PROMPT[:3])
+    node.read("---")
+    assert node.computed() == {"fetch_failed": 3}
