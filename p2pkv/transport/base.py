@@ -121,7 +121,7 @@ class PullRequest(NamedTuple):
     on_progress: OnProgress
     cancel: CancelToken
     places: array[int] = NO_PLACES
-    staged: bool = False  # the peer needs its slots for the next batch, so their release must not be delayed
+    release_now: bool = False  # the peer is waiting to reuse the slots, as for staged or forwarded blocks
 
     def select(self, indices: Ranges) -> tuple[BlockRange, array[int]]:
         """Return the arena slots and the engine-side destination addresses of the blocks at the given indices."""

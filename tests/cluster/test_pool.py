@@ -215,6 +215,9 @@ def test_recurrent_state_follows_its_prompt_to_a_node_without_an_engine(cluster:
         return busy.metric('p2pkv_pool_moved_bytes_total{reason="returned"}') > 0
 
     eventually(moved, 60.0, why="a checkpoint is handed over")
-    there = idle.open(state)
-    keys = next(keys for keys in prompts if there.match(keys[-1:]).local)
-    assert (idle.open(LAYOUT).match(keys).local, serve(there, keys[-1:])) == (10, 1)
+    there, anchors = idle.open(state), idle.open(LAYOUT)
+
+    def resumable(keys: list[bytes]) -> bool:
+        return there.match(keys[-1:]).local == 1 and anchors.match(keys).local == 10 and serve(there, keys[-1:]) == 1
+
+    eventually(lambda: any(map(resumable, prompts)) or not moved(), 60.0, why="a prompt has arrived with its state")

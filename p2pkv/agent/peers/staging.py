@@ -80,7 +80,7 @@ class StagingTransport:
         if status is not Status.OK:
             return PullResult(bytes([status]) * count, 0, reason, waited_s=0.0 if status is Status.TIMEOUT else took_s)
         pulled = await self._inner.pull(
-            request._replace(deadline_s=max(0.001, request.deadline_s - took_s), staged=True)
+            request._replace(deadline_s=max(0.001, request.deadline_s - took_s), release_now=True)
         )
         if staged:  # the holder may have evicted them again, or staged only some: retry until it stages none
             pulled = pulled._replace(statuses=pulled.statuses.replace(bytes([Status.MISS]), bytes([Status.BUSY])))

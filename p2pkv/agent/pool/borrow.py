@@ -20,7 +20,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys, pack_keys, unpack_keys
 from p2pkv.index.key_map import KeyMap
-from p2pkv.ranges import Ranges
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
 from p2pkv.store.eviction.policy import Key
@@ -34,10 +34,8 @@ CACHED_FRACTION_MIN: Final = 2 / 3
 LOANS_MAX: Final = 1_024
 LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
-WHOLE_FRACTION: Final = 5 / 64
-"""Fraction of the arena up to which a prompt takes two windows. About as much is queued for eviction in any case."""
-WINDOW_FRACTION: Final = 1 / 64
-"""Fraction of the arena that a read of a longer prompt fills at a time. Later blocks evict earlier ones."""
+WINDOW_FRACTION: Final = 1 / 32
+"""Fraction of the arena that a read of a borrowed prompt fills at a time. Later blocks evict earlier ones."""
 WINDOW_BYTES_MAX: Final = 1 << 30
 """A larger window would only displace more: a fetch has no more than this in flight by default."""
 WINDOW_BLOCKS_MIN: Final = 16
@@ -116,9 +114,16 @@ class Borrower:
         self._open_loan(loan)
         self._spawn(self._find_home(loan, depth_min, homes))
 
-    def on_given_up(self, home: int, blocks: Chain) -> None:
-        """Treat blocks that a peer has taken over as borrowed, also for requests that have looked them up already."""
-        self._open_loan(_Loan(blocks, 0, 0, self._eviction.clock() + ARRIVAL_TIMEOUT_S, home))
+    def on_given_up(self, home: int, blocks: Chain, lacking: Ranges = EMPTY) -> None:
+        """Treat blocks that a peer has taken over as borrowed, also for requests that have looked them up already.
+
+        The peer has yet to receive those at the indices ``lacking``, which follow when an engine has stored them.
+        """
+        loan = _Loan(blocks, 0, 0, self._eviction.clock() + ARRIVAL_TIMEOUT_S, home, to_return=lacking)
+        loan.lacking.assign(blocks.pick(lacking).keys, True)
+        self._open_loan(loan)
+        self._mark(blocks.pick(loan.at_home(blocks)))
+        self._start_returning(loan)
 
     def on_store(self, batch: StoreBatch) -> None:
         """Pass a store that continues a prompt to the local policy, unless the prompt is borrowed."""
@@ -127,12 +132,11 @@ class Borrower:
 
     def window(self, namespace: int, last: bytes) -> int | None:
         """Return how many blocks a read that ends with the block ``last`` should fetch at a time, or None for all."""
-        if not self._loan_of or (loan := self._loan_of.get(unpack_keys(index_keys(namespace, [last]))[0])) is None:
+        if not self._loan_of or self._loan_of.get(unpack_keys(index_keys(namespace, [last]))[0]) is None:
             return None
         live, free, _ = self._store.core.room(namespace)
         most = WINDOW_BYTES_MAX // max(1, self._store.block_bytes(namespace))
-        fraction = WHOLE_FRACTION / 2 if len(loan.prompt) <= WHOLE_FRACTION * (live + free) else WINDOW_FRACTION
-        return max(WINDOW_BLOCKS_MIN, min(most, int(fraction * (live + free))))
+        return max(WINDOW_BLOCKS_MIN, min(most, int(WINDOW_FRACTION * (live + free))))
 
     def not_at_home(self, namespace: int, hashes: Sequence[bytes]) -> Sequence[bytes]:
         """Return the blocks without those that a peer has promised to keep, and that this node need not store."""

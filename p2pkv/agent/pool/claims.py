@@ -96,7 +96,7 @@ class Claims:
             self._spawn(self._claim_all(advisor))
 
     def give_up(self, node: int, claim: Claim) -> Chain | None:
-        """Mark a peer's claimed blocks as borrowed and return them, except hot ones and those of other prompts."""
+        """Stop keeping a peer's claimed blocks and return them, except hot ones and those of other prompts."""
         if (advisor := self._eviction.pooled(claim.namespace)) is None:
             return None
         if node in self._ignored_until and self._eviction.clock() < self._ignored_until[node]:

@@ -10,13 +10,14 @@ from functools import cached_property
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.pool.borrow import Spawn
+from p2pkv.agent.pool.borrow import Borrower, Spawn
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.wire.limits import KEYS_MAX
@@ -61,12 +62,20 @@ class Forwarder:
     """Offers this node's next victims to peers, one prompt at a time. Runs on the event loop thread."""
 
     def __init__(
-        self, store: DramStore, eviction: Eviction, peers: Peers, mover: Mover, stats: PoolStats, spawn: Spawn
+        self,
+        store: DramStore,
+        eviction: Eviction,
+        peers: Peers,
+        mover: Mover,
+        borrower: Borrower,
+        stats: PoolStats,
+        spawn: Spawn,
     ) -> None:
         self._store = store
         self._eviction = eviction
         self._peers = peers
         self._mover = mover
+        self._borrower = borrower
         self._stats = stats
         self._spawn = spawn
         self._namespace: int | None = None  # the one used last, whose size sets the pace
@@ -198,13 +207,15 @@ class Forwarder:
             prices[node] = response.price
             if not response.accepted:
                 return False
-            stored = list(compress(chain, self._store.present(namespace, chain)))
+            present = self._store.present(namespace, chain)
+            stored = list(compress(chain, present))
             moved = await self._mover.move(node, namespace, stored, on_batch)
             self._stats.forwarded_bytes += len(moved) * self._store.block_bytes(namespace)
             if len(moved) < len(stored):
                 del prices[node]
             elif self._outgoing is outgoing:
                 advisor.release(prompt, victim.shared, self._eviction.clock())
+                self._borrower.on_given_up(node, prompt[victim.shared :], Ranges.where(present[victim.shared :], 0))
                 return True
         except P2PKVError:
             self._stats.failed_requests += 1

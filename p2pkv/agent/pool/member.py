@@ -63,17 +63,17 @@ class PoolMember:
         self._tasks = Tasks()
         self._check: asyncio.Handle | None = None
         mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
-        self.forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
-        self._home = home = Home(store, eviction, peers, intake, reuse, self.forwarder.on_use)
+        self._home = home = Home(store, eviction, peers, intake, reuse, self._on_promised)
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
         hot = HotPrefixes()
         self._claims = Claims(eviction, peers, hot, self.stats, self._spawn, home.promise)
         self.borrower = Borrower(store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn)
+        self.forwarder = Forwarder(store, eviction, peers, mover, self.borrower, self.stats, self._spawn)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
             Keep: self._on_keep,
@@ -114,6 +114,9 @@ class PoolMember:
         if self._enabled:
             self._claims.send()
             self.forwarder.make_room()
+
+    def _on_promised(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        self.forwarder.on_use(namespace, hashes)
 
     def _on_keep(self, node: int, keep: Keep) -> Kept:
         kept = self._home.on_keep(node, keep)

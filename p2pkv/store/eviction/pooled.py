@@ -213,10 +213,9 @@ class PooledAdvisor(EvictionAdvisor):
         self.checkpoints.expect(chain, now)
 
     def release(self, chain: Chain, first: int, now: float) -> None:
-        """Give up the blocks of a prompt from position ``first``, because another node now owns them."""
+        """Give up the blocks of a prompt from position ``first``, because another node now keeps them."""
         self._leaves.release(chain.keys, first, self._advance(now))
         self._tracked.forget(chain.unpacked[first:])
-        self._store.borrow(chain.namespace, chain.hashes[first:])
 
     def borrow(self, chain: Chain) -> None:
         """Mark blocks as copies of a peer's blocks, except those that the policy keeps."""

@@ -199,7 +199,7 @@ class TcpTransport:
                 finally:
                     if reusable:
                         self._return_to_pool(request.node, sock)
-                        if request.staged:
+                        if request.release_now:
                             self._idle.release(sock)
                     else:
                         sock.close()

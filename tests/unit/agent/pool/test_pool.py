@@ -300,6 +300,30 @@ async def test_prompt_that_is_promised_while_it_moves_stays_owned(monkeypatch: p
     assert all(sender.store.core.owned(sender.namespace, promised))
 
 
+async def test_blocks_stored_during_and_after_a_move_follow_their_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell, chain = Cell(2, BLOCKS), prompt(1, 30)
+    sender, receiver = cell.nodes
+    deliver, blocks = sender.request, hashes(chain)
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        if isinstance(message, Collect) and message.hashes == blocks[:10]:
+            sender.put(blocks[10:20])
+        return await deliver(node, message)
+
+    monkeypatch.setattr(sender, "request", request)
+    await sender.look_up(blocks)
+    await sender.save(blocks[:10])
+    cell.now = 10.0
+    await sender.look_up(other := hashes(prompt(2, 300)))
+    await sender.save(other)
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pkv.store.eviction.pooled.RESERVE_FRACTION", 0.35)
+        await cell.serve(Request(10.0, prompt(3, 10)), 0)
+    assert owned(receiver, chain) == 20
+    await sender.save(blocks[20:])
+    assert (owned(sender, chain), owned(receiver, chain)) == (0, 30)
+
+
 @pytest.mark.parametrize("how", ["drains", "dies"])
 async def test_borrowed_copies_are_kept_when_their_home_goes(how: str) -> None:
     cell = await full_cell(2)
