@@ -24,6 +24,8 @@ SAMPLES_MIN: Final = 1_000
 GROWTH_MAX: Final = 2
 SHRINKAGE_MAX: Final = 4
 """Factors by which the cell's memory may change before a simulation's sample is too large or too small for it."""
+RESIZED_SHARE: Final = 0.1
+"""No size is warm if the window's lookups met, on average, a memory that differs by more from the current one."""
 SHARE_SMOOTHING: Final = 1 / 32
 
 
@@ -38,6 +40,7 @@ class _Totals(NamedTuple):
     new_tokens: float
     missed_tokens: list[list[float]]
     filled: list[bool]
+    token_bytes: float = 0  # the sum over tokens of the cell's memory at their lookup
 
 
 class Simulation:
@@ -82,7 +85,9 @@ class Simulation:
         """
         usable_bytes = cell.capacity_bytes * max(0.0, 1 - self._checkpoint_share)
         last = _Totals(until, *self._caches.advance(until, [scale * usable_bytes for scale in SCALES], budget_s))
-        (window := self._window).append(last)
+        window = self._window
+        token_bytes = window[-1].token_bytes + (last.tokens - window[-1].tokens) * cell.capacity_bytes
+        window.append(last := last._replace(token_bytes=token_bytes))
         while len(window) > 1 and (window[1].at <= until - WINDOW_S or window[1].lookups <= last.lookups / 2):
             window.popleft()
         return self._curve(window[0], last, cell) if last.tokens > window[0].tokens else None
@@ -93,11 +98,14 @@ class Simulation:
 
     def _curve(self, first: _Totals, last: _Totals, cell: CellSize) -> CapacityCurve:
         tokens, old = last.tokens - first.tokens, last.at - self.started_at >= WARM_S
+        mean_bytes = (last.token_bytes - first.token_bytes) / tokens
+        settled = math.isclose(mean_bytes, cell.capacity_bytes, rel_tol=RESIZED_SHARE)
         points, missed = [], tokens
         sizes = zip(SCALES, first.missed_tokens, last.missed_tokens, first.filled, strict=True)
         for scale, before, after, filled in sizes:
             missed = min(missed, *(after[order] - before[order] for order in self._orders))
-            points.append(CurvePoint(scale, int(scale * cell.capacity_bytes), 1 - missed / tokens, filled or old))
+            warm = settled and (filled or old)
+            points.append(CurvePoint(scale, int(scale * cell.capacity_bytes), 1 - missed / tokens, warm))
         missed = min(missed, last.new_tokens - first.new_tokens)
         points.append(CurvePoint(None, None, 1 - missed / tokens, points[-1].warm))
         samples = last.sampled_blocks - first.sampled_blocks

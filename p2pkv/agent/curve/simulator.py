@@ -18,6 +18,9 @@ LATE_S: Final = 0.5
 """Time by which a batch may be late and still be replayed in order with those of the other nodes."""
 STEP_S: Final = 0.8
 """Maximum duration of the replay that each tick starts."""
+STEP_LOOKUPS_MIN: Final = 32
+SKIPPED_TICKS_MAX: Final = 2
+"""Fewer lookups wait for up to this many ticks, because starting a step costs as much as replaying a few."""
 
 
 class Simulator:
@@ -31,6 +34,7 @@ class Simulator:
         self._simulation: Simulation | None = None
         self._step: Future[CapacityCurve | None] | None = None
         self._curve: CapacityCurve | None = None
+        self._new_lookups = self._skips_left = 0
 
     def on_batch(self, batch: Simulate) -> Simulated:
         """Queue a node's lookups. The first ones start the simulation."""
@@ -41,6 +45,7 @@ class Simulator:
             self._simulation = Simulation(self._members.size, now, learns=self._learns)
         self._collect()
         accepted = not batch.lookups or self._simulation.add(batch, now)
+        self._new_lookups += len(batch.lookups)
         return Simulated(accepted, now - self._simulation.started_at, self._curve)
 
     def tick(self) -> None:
@@ -54,7 +59,10 @@ class Simulator:
             self._simulation = self._step = self._curve = None
             return
         self._collect()
-        if self._step is None:
+        if self._curve is not None and self._skips_left and self._new_lookups < STEP_LOOKUPS_MIN:
+            self._skips_left -= 1
+        elif self._step is None:
+            self._new_lookups, self._skips_left = 0, SKIPPED_TICKS_MAX
             delay_s = cell.interval_s + LATE_S if cell.nodes > 1 else 0
             self._step = self._thread.submit(simulation.advance, time.monotonic() - delay_s, cell, STEP_S)
 

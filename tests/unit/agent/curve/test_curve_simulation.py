@@ -154,3 +154,11 @@ def test_unlimited_memory_remembers_a_prompt_from_its_last_use() -> None:
             cell.look_up(prompt("hot", 100))
     cell.now += 2 * WINDOW_S
     assert rates(cell.look_up(prompt("hot", 100)))[-2:] == [0, 1]
+
+
+def test_curve_warms_up_again_after_the_cell_has_lost_memory() -> None:
+    cell = Cell(900)
+    assert not [cell.look_up(prompt(number, 100)) for number in range(40)][-1].warming_up
+    cell.size = CellSize(600 * BLOCK)
+    first, *_, last = (cell.look_up(prompt(number, 100)) for number in range(40))
+    assert (first.warming_up, last.warming_up) == (True, False)
