@@ -394,6 +394,7 @@ class FetchRequest:
                 partial(self._on_progress, pull),
                 pull.cancel,
                 batch.positions.pick_words(self._places),
+                pull.background,
             )
             fetcher.peers.on_pull_started(batch.source, pull.size)
             result: PullResult | None = None
