@@ -75,7 +75,9 @@ class Borrower:
         claims: Claims,
         stats: PoolStats,
         spawn: Spawn,
+        has_free_memory: Callable[[int, int], bool],
     ) -> None:
+        self._has_free_memory = has_free_memory
         self._store = store
         self._eviction = eviction
         self._peers = peers
@@ -106,7 +108,7 @@ class Borrower:
         depth_min = local + max(int(CACHED_FRACTION_MIN * (len(chain) - local)), local - hot + 1)
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
         held = holders[0][1] if holders else 0
-        if not homes or advisor.has_free_memory(namespace, len(chain)):
+        if not homes or self._has_free_memory(namespace, len(chain)):
             self._keep(chain, hot, held)
             return
         self._eviction.on_lookup(chain[:hot])

@@ -15,7 +15,7 @@ from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
-from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.gossip.views import PeerView
 from p2pkv.store.eviction.policy import ALIASES
 
 
@@ -56,7 +56,7 @@ def report_peer(member: PoolMember, network: PeerNetwork, peer: PeerView) -> Non
         )
     elif node not in member.epochs:
         return  # it is joining, or already counts as gone
-    elif KEEPER in features and (peer.state is PeerState.LEFT or peer.epoch != member.epochs[node]):
+    elif KEEPER in features:  # also after a crash, which looks like any other loss of contact
         member.on_peer_restarting(node)
     else:
         member.on_peer_gone(node)

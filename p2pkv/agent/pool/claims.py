@@ -48,6 +48,7 @@ class Claims:
     Args:
         promise: callback invoked with a peer and the blocks that it is about to rely on. It raises P2PKVError if this
             node cannot be their home.
+        has_free_memory: returns whether duplicates do no harm in a namespace after a number of further blocks.
     """
 
     def __init__(
@@ -58,7 +59,9 @@ class Claims:
         stats: PoolStats,
         spawn: Callable[[Coroutine[None, None, None]], None],
         promise: Callable[[int, int, Sequence[bytes]], None],
+        has_free_memory: Callable[[int, int], bool],
     ) -> None:
+        self._has_free_memory = has_free_memory
         self._eviction = eviction
         self._peers = peers
         self._hot = hot
@@ -90,7 +93,7 @@ class Claims:
             return
         namespace = next(reversed(self._copies.values())).namespace
         if (advisor := self._eviction.pooled(namespace)) is not None and (
-            peer_is_full or not advisor.has_free_memory(namespace, 0)
+            peer_is_full or not self._has_free_memory(namespace, 0)
         ):
             self._running = True
             self._spawn(self._claim_all(advisor))

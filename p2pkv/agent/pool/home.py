@@ -15,8 +15,9 @@ from p2pkv.agent.tiers.intake import Intake, Room
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
+from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.pooled import PooledAdvisor
+from p2pkv.store.eviction.pooled import FREE_FRACTION, PooledAdvisor
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price
 
@@ -113,6 +114,14 @@ class Home:
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
         return Collected(self._store.core.owned(namespace, hashes))
+
+    def has_free_memory(self, namespace: int, blocks: int) -> bool:
+        """Return whether more blocks leave so much of the arena and of their quota free that duplicates do no harm."""
+        advisor, layout = self._eviction.pooled(namespace), self._store.layout(namespace)
+        if advisor is None or layout is None or not advisor.has_free_memory(namespace, blocks):
+            return False
+        margin = FREE_FRACTION * self._intake.quota_bytes(layout.tenant) / slot_bytes_for(layout.block_bytes)
+        return math.isinf(margin) or self._intake.within_quota(layout, blocks + int(margin))
 
     def admit(self, node: int, namespaces: Sequence[int]) -> PooledAdvisor:
         """Let a peer rely on this node for blocks of one or more namespaces, and return the advisor."""

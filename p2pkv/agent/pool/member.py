@@ -71,8 +71,10 @@ class PoolMember:
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
         hot = HotPrefixes()
-        self._claims = Claims(eviction, peers, hot, self.stats, self._spawn, home.promise)
-        self.borrower = Borrower(store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn)
+        self._claims = Claims(eviction, peers, hot, self.stats, self._spawn, home.promise, home.has_free_memory)
+        self.borrower = Borrower(
+            store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn, home.has_free_memory
+        )
         self.forwarder = Forwarder(store, eviction, peers, mover, self.borrower, self.stats, self._spawn)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
@@ -149,7 +151,7 @@ class PoolMember:
         self.borrower.on_home_lost(node)
 
     def on_peer_restarting(self, node: int) -> None:
-        """Handle a peer that has left with kept memory. Keeping the copies of its blocks would evict last copies."""
+        """Handle a peer that has stopped with kept memory. Keeping copies of its blocks would evict last copies."""
         self._restarting.setdefault(node, self._eviction.clock() + RESTART_S)
         self._home.borrowers.discard(node)
         self.borrower.close_loans(node)

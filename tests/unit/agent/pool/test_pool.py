@@ -407,6 +407,14 @@ async def test_home_lends_no_prompt_whose_rest_would_exceed_the_quota(monkeypatc
         assert bool(kept.owned) is lent
 
 
+async def test_reader_near_its_quota_borrows_despite_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = Cell(2, BLOCKS)
+    monkeypatch.setattr(cell.nodes[1].intake, "_quotas", Quotas([f"default={36 * PAGE_BYTES}"], 0, key=""))
+    for at in (0, 1):
+        await cell.serve(Request(1.0, prompt(1, 30)), at)
+    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 0]
+
+
 async def test_garbled_observations_leave_values_finite() -> None:
     cell, rng = await full_cell(1), random.Random(3)
     advisor = cell.nodes[0].eviction.pooled(cell.nodes[0].namespace)
