@@ -392,6 +392,10 @@ class PeerNetwork:
         """
         self._requests.handlers[message_type] = cast(Handler, handler)
 
+    def announce_soon(self) -> None:
+        """Publish this node's new blocks with the next flush, as removals are."""
+        self._log.expedite(monotonic())
+
     def stats(self) -> dict[str, int]:
         """Return gossip statistics by name: cumulative counters since startup, and the current numbers of peers,
         connections and queued bytes.

@@ -91,6 +91,7 @@ class OwnershipLog:
         """The maximum number of entries to announce. Set by :meth:`fit`."""
         self.sampling = EXACT
         self._hold_s = hold_ms / 1000
+        self._due_until = 0.0
         self._keys_per_delta = keys_per_delta
         # The native index takes about 21 bytes per entry, updates its checksum incrementally, and grows without pauses.
         self._sets = PrefixIndex(max_nodes=2)
@@ -122,6 +123,10 @@ class OwnershipLog:
                 self._queue(others, Tier.GONE, now)  # they may have been announced in a faster tier
             self._queue(selected, tier, now)
             self._keep_within_share(now)
+
+    def expedite(self, now: float) -> None:
+        """Make the changes so far due at the next :meth:`poll`, without the rest of their coalescing delay."""
+        self._due_until = now + self._hold_s
 
     def fit(self, share: int, held: PrefixIndex, now: float) -> None:
         """Set the number of entries that this node may announce, and adapt the sampling to it.
@@ -164,7 +169,7 @@ class OwnershipLog:
         ``deltas_max`` batches (deltas). Changes that do not fit are left for the next call.
         """
         first, most = self.seq + 1, self._keys_per_delta
-        batches = self._pending.publish(now, deltas_max * most, most)
+        batches = self._pending.publish(max(now, self._due_until), deltas_max * most, most)
         self.seq += len(batches)
         return [Delta(self.epoch, seq, checksum, keys) for seq, (checksum, keys) in enumerate(batches, first)]
 

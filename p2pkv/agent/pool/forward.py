@@ -43,6 +43,7 @@ SKIPS_MAX: Final = 16
 POLL_WAIT_S: Final = 0.1
 MOVE_WAIT_S: Final = 0.5
 """Times in seconds for which stores wait for a round's prices and for each of its moves, instead of evicting."""
+STRAGGLER_S: Final = POLL_WAIT_S / 4
 
 
 @dataclass
@@ -80,6 +81,7 @@ class Forwarder:
         self._spawn = spawn
         self._namespace: int | None = None  # the one used last, whose size sets the pace
         self._demand = 0  # at the start of the last round
+        self._waiting_blocks = 0  # of the stores that wait for room
         self._rounds = 0
         self._running: asyncio.Future[None] | None = None
         self._wait_until = -math.inf
@@ -106,23 +108,36 @@ class Forwarder:
         demand = advisor.demand(room := advisor.room(namespace))
         if (demand - self._demand) * ROUNDS_PER_HEADROOM >= room.headroom and advisor.shortage(room) > 0:
             self._demand = demand
-            if nodes := self._peers.sample(PEERS_ASKED):
-                self._running = asyncio.get_running_loop().create_future()
-                self._wait_until = self._eviction.clock() + POLL_WAIT_S
-                self._spawn(self._round(advisor, namespace, nodes, self._running))
+            self._start_round(advisor, namespace)
+
+    def _start_round(self, advisor: PooledAdvisor, namespace: int) -> None:
+        if not self._running and (nodes := self._peers.sample(PEERS_ASKED)):
+            self._running = asyncio.get_running_loop().create_future()
+            self._wait_until = self._eviction.clock() + POLL_WAIT_S
+            self._spawn(self._round(advisor, namespace, nodes, self._running))
 
     async def wait_for_room(self, blocks: Chain, timeout_s: float) -> None:
-        """Wait briefly for the running round, if storing the blocks now would evict owned ones."""
+        """Wait briefly for forwarding, if storing the blocks now would evict owned ones."""
         if self._eviction.busy:  # the policy has yet to see their lookup
             await asyncio.sleep(0)
             self.make_room()
         namespace, deadline = blocks.namespace, self._eviction.clock() + min(timeout_s, MOVE_WAIT_S)
+        if namespace == self._namespace and (advisor := self._eviction.pooled(namespace)):
+            # Lookups do not foretell a burst beyond the limit on expected blocks, or a borrowed prompt's new blocks.
+            room = advisor.room(namespace)
+            evicted = self._store.present(namespace, blocks.hashes).count(0) - advisor.spare_blocks(room)
+            if evicted * ROUNDS_PER_HEADROOM >= room.headroom and not advisor.cell_is_full:
+                self._start_round(advisor, namespace)
         while self._running and not self._mover.throttled and (advisor := self._eviction.pooled(namespace)):
             left_s = min(deadline, self._wait_until) - self._eviction.clock()
             missing = self._store.present(namespace, blocks.hashes).count(0)
             if left_s <= 0 or missing <= advisor.spare_blocks(advisor.room(namespace)):
                 return
-            await asyncio.wait([self._running], timeout=min(left_s, POLL_WAIT_S))
+            self._waiting_blocks += missing
+            try:
+                await asyncio.wait([self._running], timeout=min(left_s, POLL_WAIT_S))
+            finally:
+                self._waiting_blocks -= missing
             self.make_room()  # other waiting stores may have taken the room
 
     async def _round(
@@ -132,7 +147,8 @@ class Forwarder:
             prices: dict[int, float] | None = None
             skipped: set[bytes] = set()
             for _ in range(PROMPTS_PER_ROUND):
-                shortage = advisor.shortage(advisor.room(namespace))
+                room = advisor.room(namespace)
+                shortage = max(advisor.shortage(room), self._waiting_blocks - advisor.spare_blocks(room))
                 if shortage <= 0 or self._mover.congested or len(skipped) == SKIPS_MAX:
                     return
                 victims = advisor.next_victims(shortage, PROMPTS_PER_ROUND, self._eviction.clock())
@@ -163,8 +179,7 @@ class Forwarder:
         """Return the prices of some peers, and learn from their traffic, so that all nodes value a prompt alike."""
         ask = AskPrice(namespace, self._rounds % LEARN_ROUNDS == 0, blocks)
         self._rounds += 1
-        asked = await asyncio.gather(*(self._ask_price(node, ask) for node in nodes))
-        responses = {node: price for node, price in zip(nodes, asked, strict=True) if price is not None}
+        responses = await self._ask_prices(nodes, ask)
         advisor.record_poll(found_room=any(not price.value for price in responses.values()))
         allowance = LEAD_ALLOWANCE * advisor.room(namespace).capacity
         advisor.set_peers_lead(sum(price.lead + allowance for price in responses.values()))
@@ -175,13 +190,29 @@ class Forwarder:
             advisor.learn_from(b"".join(whole))
         return {node: price.value for node, price in responses.items()}
 
-    async def _ask_price(self, node: int, ask: AskPrice) -> Price | None:
-        try:
-            response = await self._peers.request(node, ask)
-        except P2PKVError:  # the peer is draining, or cannot store this layout
-            return None
-        assert isinstance(response, Price)  # the link pairs requests with the type of their answers
-        return response
+    async def _ask_prices(self, nodes: Sequence[int], ask: AskPrice) -> dict[int, Price]:
+        """Return the peers' prices. Once one has room, a slow peer delays the round by at most :data:`STRAGGLER_S`."""
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        prices, pending, until = dict[int, Price](), set(nodes), loop.time() + STRAGGLER_S
+
+        async def ask_one(node: int) -> None:
+            try:
+                price = await self._peers.request(node, ask)
+                assert isinstance(price, Price)  # the link pairs requests with the type of their answers
+                prices[node] = price
+                if not price.value:
+                    loop.call_at(until, done.set)
+            except P2PKVError:
+                pass  # the peer is draining, or cannot store this layout
+            finally:
+                pending.remove(node)
+                if not pending:
+                    done.set()
+
+        for node in nodes:
+            self._spawn(ask_one(node))
+        await done.wait()
+        return {node: prices[node] for node in nodes if node in prices}
 
     async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
         """Offer a prompt to a peer, and return whether this node gave it up.

@@ -75,6 +75,7 @@ class Home:
     def promise(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
         """Let a peer rely on this node for blocks that it owns."""
         self._advisor(node, namespace)
+        self._peers.announce_soon()
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
 
@@ -111,6 +112,8 @@ class Home:
             self._reuse.add(namespace, list(compress(hashes, collect.reused)))
         admitted = self._intake.admit(self._layout(node, namespace), wanted, BY_PRICE)
         await self._intake.pull(admitted, PULL_TIMEOUT_S, Source(node, Tier.DRAM))
+        if node in dict(self._peers.holders(Chain.of(namespace, hashes).keys, infer=True)):
+            self._peers.announce_soon()
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
         return Collected(self._store.core.owned(namespace, hashes))

@@ -51,6 +51,10 @@ class Peers(Protocol):
         """Record that a peer has confirmed blocks, which it may not have announced yet."""
         ...
 
+    def announce_soon(self) -> None:
+        """Announce this node's new blocks without the usual delay, because a peer is about to evict its copies."""
+        ...
+
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""
         ...
@@ -123,6 +127,10 @@ class NetworkPeers:
     def on_moved(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that a peer has confirmed blocks, which it may not have announced yet."""
         self._known.handed_over.add(node, index_keys(namespace, hashes))
+
+    def announce_soon(self) -> None:
+        """Announce this node's new blocks without the usual delay, because a peer is about to evict its copies."""
+        self._network.announce_soon()
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""

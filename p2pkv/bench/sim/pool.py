@@ -140,6 +140,9 @@ class Node:
     def on_moved(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
         """Do nothing, because the simulated index is never behind."""
 
+    def announce_soon(self) -> None:
+        """Do nothing, because the simulated index is never behind."""
+
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""
         others = [node.number for node in self._cell.nodes if node is not self]

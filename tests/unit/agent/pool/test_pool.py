@@ -20,7 +20,9 @@ from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
 from p2pkv.errors import Busy, DeadlineExceeded, InvalidArgument, PeerUnavailable
 from p2pkv.index.chain import Chain
+from p2pkv.index.ownership import OwnershipLog
 from p2pkv.store.base import PAGE_BYTES
+from p2pkv.types import Tier
 from p2pkv.wire.pool import AskPrice, Claim, Collect, Collected, Keep, Offer
 
 BLOCKS = 512
@@ -180,6 +182,47 @@ def test_store_waits_for_forwarding_unless_the_peer_stalls(
         assert all_cached or cell.clock() < 2 * POLL_WAIT_S
 
     virtual_time.run(fill())
+
+
+@pytest.mark.parametrize("stalled", [None, 2])
+def test_burst_of_stores_is_forwarded_despite_one_stalled_peer(
+    stalled: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fill() -> None:
+        cell = TimedCell(3, BLOCKS, pooled=True, seed=1, block_bytes=PAGE_BYTES, bytes_per_s=1e12)
+        node = cell.nodes[0]
+        deliver, chains = node.request, [Chain.of(node.namespace, hashes(prompt(name, 32))) for name in range(24)]
+
+        async def request(peer: int, message: msgspec.Struct) -> msgspec.Struct:
+            await asyncio.sleep(1e6 if peer == stalled else 0.005)
+            return await deliver(peer, message)
+
+        async def store(chain: Chain) -> None:
+            await node.look_up(chain.hashes)
+            await node.pool.forwarder.wait_for_room(chain, 10.0)
+            await node.save(chain.hashes)
+
+        monkeypatch.setattr(node, "request", request)
+        for chain in chains[:13]:
+            await store(chain)
+        await asyncio.sleep(5)
+        await asyncio.gather(*map(store, chains[13:]))
+        assert all(all(node.cached(chain)) for chain in chains)
+
+    virtual_time.run(fill())
+
+
+async def test_forwarded_blocks_are_announced_without_the_coalescing_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sender's removals have no such delay, so the blocks would vanish from other nodes' indexes."""
+    cell, log = Cell(2, BLOCKS), OwnershipLog(1)
+    monkeypatch.setattr(cell.nodes[1], "announce_soon", lambda: log.expedite(1.0))
+    log.record([1], Tier.DRAM, 1.0)
+    assert not log.poll(1.01)
+    for name in range(26):
+        await cell.serve(Request(name / 100, prompt(name, 20)), 0)
+    assert log.poll(1.02)
+    log.record([2], Tier.DRAM, 1.1)
+    assert not log.poll(1.11)
 
 
 def node_with_borrowed(*parts: list[bytes]) -> Node:
