@@ -540,6 +540,19 @@ async def test_joined_background_fetch_gets_foreground_priority() -> None:
     assert admission.used_bytes == 0 and admission.waiting == 1 and bench.is_clean()
 
 
+@pytest.mark.parametrize("background", [False, True])
+async def test_background_pull_releases_its_lease_at_once(background: bool) -> None:
+    """A node that has forwarded blocks needs their slots for the next store."""
+    seen = set()
+
+    async def record(request: PullRequest) -> PullResult:
+        seen.add(request.release_now)
+        return await responds()(request)
+
+    await Bench(record).fetcher.fetch(Chain.of(NS, KEYS[:2]), 5.0, ignore_result, background=background)
+    assert seen == {background}
+
+
 async def test_background_fetch_leaves_capacity_for_others() -> None:
     ended = asyncio.Event()
 
