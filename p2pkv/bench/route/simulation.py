@@ -141,11 +141,11 @@ class _Fleet:
                 endpoint.take(model.load, now)
         return now
 
-    def match(self, keys: bytes) -> PrefixMatch:
-        """Look a prompt up in the index."""
+    def match(self, keys: bytes, *, by_node: bool = True) -> PrefixMatch:
+        """Look a prompt up in the index. Unless ``by_node`` is set, the result does not say where the prefix is."""
         index, numbers = self.cell.index, unpack_keys(keys)
         reach = index.reach(keys) if self._pulls else 0
-        nodes = {FIRST_NODE + row.node: (row.depth, row.by_tier) for row in index.match(keys)}
+        nodes = {FIRST_NODE + row.node: (row.depth, row.by_tier) for row in index.match(keys)} if by_node else {}
         return PrefixMatch(
             reach,
             numbers,
@@ -194,7 +194,8 @@ class _SimulatedRequest:
         return Attempt.PLACED
 
     def prefill_s(self) -> float:
-        return uncached_tokens(self._query(), self._fleet.match(self._keys)) / self._fleet.parameters.tokens_per_s
+        fleet = self._fleet
+        return uncached_tokens(self._query(), fleet.match(self._keys, by_node=False)) / fleet.parameters.tokens_per_s
 
     def prefetch(self) -> None:
         """Do nothing, because the simulated nodes have no slow tiers."""

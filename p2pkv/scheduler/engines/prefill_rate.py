@@ -57,6 +57,15 @@ class _QueuedRequest(NamedTuple):
     bypassed: bool = False  # a stream whose first token the router will not see
 
 
+class _Totals(NamedTuple):
+    """Sums over a queue that is not empty. They are read far more often than the queue changes."""
+
+    behind_s: float  # the prefill time of all requests but the oldest
+    streamed_s: float
+    first_streamed_at: float
+    first_expiry_at: float
+
+
 class PrefillEstimator:
     """The estimated prefill rate and queue of one engine."""
 
@@ -70,6 +79,7 @@ class PrefillEstimator:
         self.unstreamed_s = 0.0
         """The predicted prefill time of the unstreamed requests that were sent since the last metrics scrape."""
         self._queue: dict[int, _QueuedRequest] = {}
+        self._cached_totals: _Totals | None = None
         self._numbers = itertools.count()
         self._ended_at = float("-inf")
         self._sampled_at = float("-inf")
@@ -102,14 +112,15 @@ class PrefillEstimator:
         keeps a hung engine from appearing idle.
         """
         if self._queue:
-            for number in [number for number, each in self._queue.items() if each.expires_at <= now]:
-                self._dequeue(number, self._queue[number].expires_at)
+            if self._totals().first_expiry_at <= now:
+                for number in [number for number, each in self._queue.items() if each.expires_at <= now]:
+                    self._dequeue(number, self._queue[number].expires_at)
             self._expire_bypassed(now)
         if not self._queue:
             return 0.0
-        oldest, *behind = self._queue.values()
+        oldest = next(iter(self._queue.values()))
         begun = max(oldest.at, self._ended_at)  # prefills are assumed to run sequentially
-        return abs(oldest.expected_s - (now - begun)) + sum(each.expected_s for each in behind)
+        return abs(oldest.expected_s - (now - begun)) + self._totals().behind_s
 
     def streamed_backlog_s(self, now: float) -> float:
         """Return the predicted prefill or read time that remains of the streamed requests without a first token.
@@ -117,12 +128,21 @@ class PrefillEstimator:
         Unlike in :meth:`queue_s`, an overdue request adds nothing. It may wait for something else, such as a grammar.
         """
         self._expire_bypassed(now)
-        streamed = [each for each in self._queue.values() if each.expires_at == float("inf")]
-        if not streamed:
+        if not self._queue or not (totals := self._totals()).streamed_s:
             return 0.0
-        elapsed_s = now - max(streamed[0].at, self._ended_at)
-        work_s = max(sum(each.expected_s for each in streamed), sum(each.read_s for each in streamed))
-        return max(0.0, work_s - elapsed_s)
+        return max(0.0, totals.streamed_s - (now - max(totals.first_streamed_at, self._ended_at)))
+
+    def _totals(self) -> _Totals:
+        if self._cached_totals is None:
+            queued = list(self._queue.values())
+            streamed = [each for each in queued if each.expires_at == float("inf")]
+            self._cached_totals = _Totals(
+                sum(each.expected_s for each in queued[1:]),
+                max(sum(each.expected_s for each in streamed), sum(each.read_s for each in streamed)),
+                streamed[0].at if streamed else 0.0,
+                min(each.expires_at for each in queued),
+            )
+        return self._cached_totals
 
     def begin(self, now: float, expected_s: float, *, streams: bool = True, read_s: float = 0.0) -> int:
         """Add a request to the engine's estimated prefill queue, and return an id to pass to :meth:`end`.
@@ -133,7 +153,7 @@ class PrefillEstimator:
         number = next(self._numbers)
         expires_at = float("inf") if streams else now + self.queue_s(now) + expected_s
         self._queue[number] = _QueuedRequest(now, expected_s, expires_at, read_s)
-        self.sent = len(self._queue)
+        self.sent, self._cached_totals = len(self._queue), None
         self.sent_peak = max(self.sent_peak, self.sent)
         self.unstreamed_s += 0.0 if streams else expected_s
         return number
@@ -150,8 +170,7 @@ class PrefillEstimator:
     def _expire_bypassed(self, now: float) -> None:
         while self._queue:
             number, oldest = next(iter(self._queue.items()))
-            due_at = max(oldest.at, self._ended_at) + oldest.expected_s
-            if not oldest.bypassed or due_at > now:
+            if not oldest.bypassed or (due_at := max(oldest.at, self._ended_at) + oldest.expected_s) > now:
                 return
             self._dequeue(number, due_at)
 
@@ -183,5 +202,5 @@ class PrefillEstimator:
 
     def _dequeue(self, number: int, now: float) -> None:
         del self._queue[number]
-        self.sent = len(self._queue)
+        self.sent, self._cached_totals = len(self._queue), None
         self._ended_at = max(self._ended_at, now)
