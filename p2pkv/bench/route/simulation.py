@@ -141,11 +141,18 @@ class _Fleet:
                 endpoint.take(model.load, now)
         return now
 
-    def match(self, keys: bytes, *, by_node: bool = True) -> PrefixMatch:
-        """Look a prompt up in the index. Unless ``by_node`` is set, the result does not say where the prefix is."""
+    def longest_prefix(self, keys: bytes) -> PrefixMatch:
+        """Return how much of a prompt the best engine could reuse, without saying where it is."""
+        index, numbers = self.cell.index, unpack_keys(keys)
+        reach = index.reach(keys) if self._pulls else index.match(keys).depth
+        in_flight = self.in_flight.longest(numbers, reach, self.cell.clock())
+        return PrefixMatch(reach, numbers, self.parameters.block_tokens, 0.0, {}, in_flight=in_flight)
+
+    def match(self, keys: bytes) -> PrefixMatch:
+        """Look a prompt up in the index."""
         index, numbers = self.cell.index, unpack_keys(keys)
         reach = index.reach(keys) if self._pulls else 0
-        nodes = {FIRST_NODE + row.node: (row.depth, row.by_tier) for row in index.match(keys)} if by_node else {}
+        nodes = {FIRST_NODE + row.node: (row.depth, row.by_tier) for row in index.match(keys)}
         return PrefixMatch(
             reach,
             numbers,
@@ -195,7 +202,7 @@ class _SimulatedRequest:
 
     def prefill_s(self) -> float:
         fleet = self._fleet
-        return uncached_tokens(self._query(), fleet.match(self._keys, by_node=False)) / fleet.parameters.tokens_per_s
+        return uncached_tokens(self._query(), fleet.longest_prefix(self._keys)) / fleet.parameters.tokens_per_s
 
     def prefetch(self) -> None:
         """Do nothing, because the simulated nodes have no slow tiers."""
