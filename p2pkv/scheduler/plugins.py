@@ -48,6 +48,10 @@ BEHIND: Final = 2.0
 """Multiplier that converts an engine's queue length into the estimated number of requests that a new prefill delays.
 For each queued request, one additional request is expected to arrive during the prefill.
 """
+WAITING_SLACK: Final = 2
+"""Number of requests, beyond those that wait at an engine, that extra work there is assumed to delay. Without this
+limit, one engine's growing queue would make a move to an idle engine look ever more expensive.
+"""
 DISPLACED: Final = 0.1
 """Eviction cost of fetching KV blocks from a peer, in recomputed tokens per fetched token. Storing the fetched blocks
 evicts other blocks, some of which must be recomputed later.
@@ -165,19 +169,21 @@ class PredictedTtft:
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
         # Averaged over only two engines, one engine's queue would raise the value of its cache as fast as its cost.
-        delay_factor = 1.0 + BEHIND * sum(each.endpoint.waiting for each in candidates) / max(
-            len(candidates), BEHIND + 1
-        )
+        waiting = [each.endpoint.waiting for each in candidates]
+        usual = sum(waiting) / max(len(candidates), BEHIND + 1)
+        unavoidable_s = min(each.prefill_s for each in candidates)
         running = [each.endpoint.running for each in candidates]
         unpenalized = min(running) + RUNNING_SLACK
         costs = [
             each.queue_s
             + each.read_s  # does not delay other requests
-            + each.prefill_s * delay_factor
-            + each.pulled * each.token_s * DISPLACED * (delay_factor - 1.0)
+            + each.prefill_s
+            + unavoidable_s * BEHIND * usual
+            + (each.prefill_s - unavoidable_s + each.pulled * each.token_s * DISPLACED)
+            * (BEHIND * min(usual, queued + WAITING_SLACK))
             + max(0.0, batch - unpenalized) * RUNNING_TOKENS * each.token_s
             + batch * TIE_S
-            for each, batch in zip(candidates, running, strict=True)
+            for each, queued, batch in zip(candidates, waiting, running, strict=True)
         ]
         best = min(costs)
         return [best / cost for cost in costs]

@@ -117,7 +117,7 @@ class HeldRequest:
                 raise traffic.refuse(503, self._chooser.fleet.why_none)
             engines = Engines(paused)
         traffic.released[reason] += 1
-        traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}")
+        traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
         self._start(self._chooser.rank(self._prepared, engines))
 
     def _start(self, decision: RoutingDecision) -> None:

@@ -193,7 +193,8 @@ class RoutedRequest:
             return
         prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
         pool = prepared.fitting(engines).decoders[0].base_model
-        if has_deadline or body.json.value("priority"):  # such requests cannot be held, and would pass those that are
+        # Such requests cannot be held, and would pass those that are.
+        if has_deadline or body.json.value("priority") not in (None, 0, "0"):
             queue.suspend(pool, ReleaseReason.BODY_MODE if has_deadline else ReleaseReason.PRIORITY)
         if queue.optional_for(pool) and not (chosen := chooser.rank(prepared, engines)).worth_holding:
             self._start(chosen)

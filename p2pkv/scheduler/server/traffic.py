@@ -83,7 +83,7 @@ class Traffic:
         objectives = (each.rpartition("=") for each in settings.priorities)
         self.priorities = {name.lower(): int(priority) for name, _, priority in objectives}
         self.log = LimitedLog(log)
-        self._reports: dict[str, tuple[float, str]] = {}
+        self._reports: dict[tuple[str, str], tuple[float, str]] = {}
         self.prefills: Counter[tuple[str, Reason]] = Counter()
         self.handoffs: Counter[tuple[Transfer, HandoffResult]] = Counter()
         self.open = 0
@@ -132,12 +132,12 @@ class Traffic:
         text = f"engine {rank.url} reports data-parallel rank {rank.rank} in its metrics, but rejects requests for it"
         self.log.emit("rank", rank.url, text, logging.WARNING)
 
-    def report(self, kind: str, message: str) -> None:
-        """Show a problem in ``p2pkv status`` for a while, and log it unless one of its kind is already shown."""
-        now = time.monotonic()
-        if kind not in self._reports or now - self._reports[kind][0] >= RECENT_S:
+    def report(self, kind: str, message: str, cause: str = "") -> None:
+        """Show a problem in ``p2pkv status`` for a while, and log it unless one of its kind and cause is shown."""
+        now, key = time.monotonic(), (kind, cause)
+        if key not in self._reports or now - self._reports[key][0] >= RECENT_S:
             log.warning("%s", message)
-        self._reports[kind] = now, message
+        self._reports[key] = now, message
 
     def problems(self) -> list[tuple[str, str]]:
         """Return the router's current problems as (kind, message) pairs, for display by ``p2pkv status``."""
@@ -145,7 +145,7 @@ class Traffic:
         return [
             *self.fallbacks.recent(now),
             *self.leases.problems(now),
-            *((kind, message) for kind, (at, message) in self._reports.items() if now - at < RECENT_S),
+            *((kind, message) for (kind, _), (at, message) in self._reports.items() if now - at < RECENT_S),
             *(("engine", each) for each in fleet.faults),
             *(("engine", f"engine {each.url} {text}") for each in fleet.all if (text := each.health.problem(now))),
             *(("plugin", each) for each in self.chooser.policy.failures()),

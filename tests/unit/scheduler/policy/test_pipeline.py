@@ -256,6 +256,17 @@ def test_common_prefix_does_not_draw_all_requests_to_one_engine() -> None:
     assert order(RoutingPolicy(), [engine(2, running=2), engine(3), engine(4, running=1)], {}) == [3, 4, 2]
 
 
+def test_long_queue_does_not_keep_a_common_prefix_from_an_idle_engine() -> None:
+    holder, idle = engine(2), engine(3)
+    for _ in range(30):
+        holder.pace.begin(0.0, 0.02)
+    candidates = [
+        Candidate(holder, 800, (0, 50, 0, 0), 0, 0.0, 30 * 0.02, 0.02, 1e-4),
+        Candidate(idle, 0, (0, 0, 0, 0), 0, 0.0, 0.0, 0.1, 1e-4),
+    ]
+    assert RoutingPolicy().order(Request("m", 1_000), candidates)[0].endpoint is idle
+
+
 def test_pull_cost_uses_the_measured_rate_of_the_holder() -> None:
     engines = [engine(2), engine(3, waiting=9), engine(4)]
     engines[0].reads = ReadRates(SourceSpeed(4e10), measured={(3, Tier.DRAM): SourceSpeed(2e9)})

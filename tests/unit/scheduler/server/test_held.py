@@ -51,6 +51,15 @@ async def test_request_is_released_before_a_gateway_times_out():
     assert "overload" in dict(fleet.traffic.problems())
 
 
+@in_virtual_time
+async def test_each_reason_is_reported():
+    fleet = Overloaded()
+    for priority in "0", 1:
+        await (await fleet.send(priority=priority))
+    assert fleet.traffic.released == {"timeout": 1, "priority": 1}
+    assert [kind for kind, _ in fleet.traffic.problems()].count("overload") == 2
+
+
 @pytest.mark.parametrize(("reason", "fields"), [("priority", {"priority": 1}), ("body_mode", {"has_deadline": True})])
 @in_virtual_time
 async def test_request_that_cannot_be_held_suspends_holding_briefly(reason, fields):
