@@ -142,7 +142,10 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(("mode", "reason"), [("FULL_DUPLEX_STREAMED", "other_clients"), ("BUFFERED", "body_mode")])
+@pytest.mark.parametrize(
+    ("mode", "reason"),
+    [pytest.param("FULL_DUPLEX_STREAMED", "other_clients", marks=pytest.mark.long), ("BUFFERED", "body_mode")],
+)
 def test_default_queue_releases_requests_behind_envoy(exits, cluster, mode, reason):
     [agent] = cluster.start(1)
     serve(agent.open(LAYOUT), [bytes(32)])
@@ -156,7 +159,7 @@ def test_default_queue_releases_requests_behind_envoy(exits, cluster, mode, reas
     sent = [fleet.running]
 
     def released():
-        sent.append(fleet.send(SHORT | {"prompt": [len(sent)] * 60_000}))
+        sent.append(fleet.send(SHORT | {"prompt": [len(sent)] * 60_000, "stream": True}))  # never expires
         eventually(lambda: sum(len(each.asked) for each in engines) == len(sent), 120.0)
         return fleet.metric("queue_released_total", reason=reason)
 
