@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from p2pkv.agent.cache.borrowed_reads import TURN_WAIT_S, BorrowedReads
+from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
 from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
@@ -19,6 +21,7 @@ from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
 from p2pkv.errors import Busy, DeadlineExceeded, InvalidArgument, PeerUnavailable
+from p2pkv.gossip.views import PeerState
 from p2pkv.index.chain import Chain
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.store.base import PAGE_BYTES
@@ -395,6 +398,19 @@ async def test_copies_stay_borrowed_while_their_home_restarts(how: str, kept: in
         reader.pool.on_peer_alive(0, 2, adopted=how == "adopts", self_adopted=False)
     reader.eviction.clock = lambda: 1e6
     reader.pool.tick()
+    assert owned(reader, prompt(1, 6)) == kept
+
+
+@pytest.mark.parametrize(("features", "kept"), [([KEEPER], 0), ([], 6)])
+async def test_copies_stay_borrowed_when_a_home_with_a_keeper_crashes(features: list[str], kept: int) -> None:
+    cell = await full_cell(2)
+    _, reader = cell.nodes
+    for at in (0, 1):
+        await cell.serve(Request(2.0, prompt(1, 6)), at)
+    reader.pool.on_peer_alive(0, 1, adopted=False, self_adopted=False)
+    card = SimpleNamespace(features=features)
+    peer = SimpleNamespace(node=0, epoch=1, alive=False, state=PeerState.UNREACHABLE, card=card)
+    report_peer(reader.pool, SimpleNamespace(in_pool=lambda _: True), peer)
     assert owned(reader, prompt(1, 6)) == kept
 
 
