@@ -10,6 +10,7 @@ import pytest
 from p2pkv.client import gets
 from p2pkv.connectors.pages import direct, pool, worker
 from p2pkv.connectors.pages.attached import request_deadline
+from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.types import Tier
 from p2pkv.wire.engine import Pin, Pinned
@@ -168,3 +169,15 @@ def test_more_pages_than_fit_a_message_are_shared_in_both_forms(cluster, monkeyp
         with closing(pool.SharedPool(a.socket, "test", [LAYOUT], ["w"], pages=len(keys), save=False)) as shared:
             shared.fill((page, 0, key) for page, key in enumerate(keys))
             in_tier(a.open(LAYOUT), keys, a, Tier.HBM)
+
+
+def test_report_after_the_agents_death_goes_to_the_next_agent(cluster, monkeypatch):
+    (a,) = cluster.start()
+    monkeypatch.setattr(pool, "POLL_INTERVAL_S", 2)  # the report is usually what wakes the thread
+    with closing(pool.SharedPool(a.socket, "test", [LAYOUT], ["w"], pages=1, save=False)) as shared:
+        eventually(lambda: shared.connection)
+        a.kill()
+        shared.report_prefill(PrefillReport(cached_tokens=7))
+        a.launch()
+        a.ready()
+        eventually(lambda: a.metric("p2pkv_prompt_tokens_total") == 7, 60)

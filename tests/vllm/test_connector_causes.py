@@ -14,7 +14,7 @@ from tests.vllm.test_large_models import HYBRID, Fleet  # first: it silences vLL
 from p2pkv.connectors.pages import pool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
-from p2pkv.connectors.vllm.paged import requests
+from p2pkv.connectors.vllm.paged import lookup, requests
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import Cluster, eventually
 from tests.vllm.engine import PATIENCE_MS
@@ -248,3 +248,14 @@ def test_causes_add_up_under_memory_pressure(fleet, kinds):
         Fleet.computed_by(fleet, engine)  # its pages are published after all reports
     counts = fleet.take(0)
     assert counts.total() - counts["cached"] == computed + 2 * 165
+
+
+def test_lookup_after_a_preemption_does_not_count_in_the_curve(fleet, monkeypatch):
+    a, sent, build = fleet.start([0]), [], lookup.MatchKeys
+    monkeypatch.setattr(lookup, "MatchKeys", lambda *fields, **named: sent.append(named) or build(*fields, **named))
+    a.add(prompt_of(), max_tokens=8, extra_args={"kv_transfer_params": {"max_offload_tokens": 0}})
+    a.step()
+    assert a.scheduler.reset_prefix_cache(reset_running_requests=True)
+    a.computes()
+    assert (sent[0]["covered"], sent[-1]["covered"]) == (False, True)
+    fleet.expect(new=160, uncacheable=5, preempted=165)

@@ -153,10 +153,10 @@ class PoolPublisher:
         log.info("p2pkv: agent found, the KV cache is shared")
         packed = PACKED_PAGES in connection.ready.features
         try:
-            while not self._reconnect.closed.is_set() and not connection.hangup.poll(0):
+            while not self._reconnect.closed.is_set():
                 with self._changed:
                     self._changed.wait_for(lambda: self._has_unsent() or layouts is not self.layouts, POLL_INTERVAL_S)
-                    if layouts is not self.layouts:
+                    if layouts is not self.layouts or connection.hangup.poll(0):  # the next agent gets the report
                         return
                     changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
                     report, self._report = self._report, PrefillReport()

@@ -353,4 +353,7 @@ class Lookups:
             if not lookup.repeated and first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
                 before = keys_of(request, layout, range(first))
         keys = list(chain.from_iterable(keys_of(request, layout, run) for run in runs))
-        return MatchKeys(layout.namespace, keys, False, *pace, first, before, for_peer=lookup.repeated, reported=True)
+        resumes = request.num_preemptions > 0  # finding its own blocks again is no reuse
+        return MatchKeys(
+            layout.namespace, keys, False, *pace, first, before, lookup.repeated, reported=True, covered=resumes
+        )

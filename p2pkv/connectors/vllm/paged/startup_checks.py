@@ -30,6 +30,7 @@ FIELDS: Final = {
 """The fields of vLLM's messages that the connector uses in every step."""
 REQUEST_FIELDS: Final = (
     "request_id", "block_hashes", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "priority",
+    "num_preemptions",
     "kv_transfer_params", "kv_hints", "shared_prefix_boundary",
 )  # fmt: skip
 
