@@ -83,6 +83,8 @@ from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import CLAIM_FEATURE as CLAIM
 from p2pkv.wire.pool import FEATURE as POOL
 from p2pkv.wire.prefetch import FEATURE as PREFETCH
+from p2pkv.wire.protect import FEATURE as PROTECT
+from p2pkv.wire.protect import Protect
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 
@@ -239,6 +241,7 @@ class Agent:
         hbm = HbmTier(service, network, transfers, pages)
         exits.callback(hbm.stop)
         prefetcher = Prefetcher(service, network, transfers.intake)
+        network.on(Protect, lambda _, request: tiers.eviction.on_protect(request))
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
         deletes = Deletes(blocks, tiers.holders, network, self._roster, adoption)
         self._missed_deletes = deletes.missed
@@ -541,6 +544,7 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
             RETENTION,
             RETENTION_PARTS,
             PREFETCH,
+            PROTECT,
             PACKED_READS,
             HAND_OVER,
         ]

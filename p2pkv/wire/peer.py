@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, retention
+from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, protect, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
@@ -102,6 +102,8 @@ class PeerType(enum.IntEnum):
     EVICT_PROGRESS = 61
     HAND_OVER = 62
     HANDED_OVER = 63
+    PROTECT = 66
+    PROTECTED = 67
     ATTACH = 74
     ATTACHED = 75
 
@@ -561,6 +563,8 @@ CODEC: Final = Codec(
         PeerType.RETENTION_ENDED: retention.RetentionEnded,
         PeerType.PREFETCH_BLOCKS: prefetch.PrefetchBlocks,
         PeerType.BLOCKS_PREFETCHED: prefetch.BlocksPrefetched,
+        PeerType.PROTECT: protect.Protect,
+        PeerType.PROTECTED: protect.Protected,
         PeerType.HAND_OVER: hand_over.HandOver,
         PeerType.HANDED_OVER: hand_over.HandedOver,
     }

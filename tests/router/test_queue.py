@@ -142,6 +142,29 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
 
 
 @pytest.mark.cluster
+def test_prefix_is_not_evicted_while_the_request_waits(exits, cluster):
+    [agent] = cluster.start(1)
+    cache, hasher = agent.open(LAYOUT), VllmHasher("sha256", none_hash=bytes(32))
+    fleet = Overloaded(exits, "router.queue_size=50", f"peer.seeds={agent.address}")
+    rng = random.Random(1)
+
+    def outlasts_a_newer_prompt():
+        """Try new prompts, because the router may not have known of the agent or of their blocks."""
+        prompts = [rng.choices(range(30_000), k=10 * LAYOUT.block_tokens + 1) for _ in range(2)]
+        awaited, idle = (hasher.block_hashes(each, LAYOUT.block_tokens) for each in prompts)
+        eventually(lambda: not fleet.metric("queue_requests"))
+        serve(cache, awaited)
+        serve(cache, idle)
+        with contextlib.closing(fleet.hold(SHORT | {"prompt": prompts[0]})):
+            with contextlib.suppress(AssertionError):
+                eventually(lambda: fleet.metric("protected_requests"), 2.0)
+            turn_over(cache)
+            return (cache.match(awaited).local, cache.match(idle).local) == (10, 0)
+
+    eventually(outlasts_a_newer_prompt, 60.0)
+
+
+@pytest.mark.cluster
 @pytest.mark.parametrize(
     ("mode", "reason"),
     [pytest.param("FULL_DUPLEX_STREAMED", "other_clients", marks=pytest.mark.long), ("BUFFERED", "body_mode")],

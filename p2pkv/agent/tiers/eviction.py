@@ -19,11 +19,13 @@ from p2pkv.agent.kept.journal import Journal
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy, policy_class
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.store.eviction.reuse import History, ReuseAware
+from p2pkv.wire.protect import Protect, Protected
 
 log = logging.getLogger(__name__)
 
@@ -141,6 +143,14 @@ class Eviction:
     def on_store(self, batch: StoreBatch) -> None:
         """Queue a store that continues a prompt for the eviction policy."""
         self._enqueue(batch.blocks, batch)
+
+    def on_protect(self, request: Protect) -> Protected:
+        """Keep the prompt of a request that waits for its prefill. Only the default policy can do that."""
+        if len(request.keys) % KEY_BYTES:
+            raise InvalidArgument("the request's packed keys are malformed")
+        if (advisor := self.pool_advisor) and advisor.protect(request.keys, request.ttl_ms / 1000, self.clock()):
+            self.schedule_step()  # to replace the victims that it took back
+        return Protected()
 
     def _enqueue(self, chain: Chain, batch: StoreBatch | None) -> None:
         if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:

@@ -1,7 +1,7 @@
 """The model of an engine in the routing simulation: continuous batching with chunked prefill, as in vLLM.
 
-A step generates one token for each running request, and computes one chunk of one prompt. There is no prefix cache in
-GPU memory.
+A step generates one token for each running request, and computes one chunk of one prompt. As with ``P2PKVConnector``,
+each chunk is saved once it is computed. There is no prefix cache in GPU memory.
 """
 
 from __future__ import annotations
@@ -128,13 +128,17 @@ class EngineModel:
 
     async def _compute(self, job: Job) -> None:
         job.computed = max(1, len(job.chain) - job.cached)  # a full hit still computes the prompt's end
-        tokens, self._prefilling = job.computed * self._parameters.block_tokens, True
+        block_tokens, saved = self._parameters.block_tokens, job.cached
+        tokens, self._prefilling = job.computed * block_tokens, True
         for done in range(0, tokens, CHUNK_TOKENS):
+            if (written := job.cached + done // block_tokens) > saved:
+                self._node.put(job.chain[saved:written])
+                saved = written
             await asyncio.sleep(self._step_s + min(CHUNK_TOKENS, tokens - done) / self._parameters.tokens_per_s)
             self._advance(1)
         self._prefilling = False
         job.first_token.set()
-        await self._node.save(job.chain[job.cached :])
+        await self._node.save(job.chain[saved:])
         job.saved.set()
         self._batch_blocks += len(job.chain)
         heapq.heappush(self._decoding, (self._steps + job.output_tokens - 1, next(self._numbers), job))

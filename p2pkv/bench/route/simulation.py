@@ -30,6 +30,7 @@ from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
 from p2pkv.scheduler.routing.placement import Engines, Placement, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch, uncached_tokens
+from p2pkv.scheduler.routing.protection import Protections
 from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, Attempt, Dropped, RequestQueue, Ticket
 
 FIRST_NODE: Final = SHARED_NODE + 1
@@ -98,6 +99,7 @@ class _Fleet:
                 1, parse_size(Config().pool.bandwidth, key="pool.bandwidth", percent_of=int(engines.link_gb_s * 1e9))
             ),
         )
+        self.protections = Protections(self.cell)
         self.models: dict[Endpoint, EngineModel] = {}
         for node in self.cell.nodes:
             endpoint = Endpoint(f"http://engine-{node.number}", FIRST_NODE + node.number)
@@ -183,6 +185,7 @@ class _SimulatedRequest:
         self._placement = Placement([])
         self._queue_number = 0
         self._in_flight: InFlightPrompt | None = None
+        self._protection = fleet.protections.start(lambda: [self._keys])
 
     def _query(self) -> PluginRequest:
         fleet, blocks = self._fleet, len(self._chain)
@@ -244,6 +247,7 @@ class _SimulatedRequest:
         try:
             await self._route()
         except Dropped:
+            self._protection.cancel()
             return _Outcome(clock() - arrived_at, clock() - arrived_at)
         decoder, handoff = self._placement.order[0].endpoint, self._placement.handoff
         if handoff is not None:
@@ -261,6 +265,8 @@ class _SimulatedRequest:
         await job.first_token.wait()
         first_token_at = fleet.cell.clock()
         endpoint.pace.end(self._queue_number, first_token_at, 0)
+        if endpoint is self._placement.order[0].endpoint:  # not its prefiller
+            self._protection.cancel()
         await job.saved.wait()
         if self._in_flight is not None:
             self._in_flight.until = fleet.cell.clock()

@@ -37,6 +37,7 @@ from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
+from p2pkv.wire.protect import Protect
 
 NODES_MAX: Final = 256
 SETTLE_S: Final = 1e-4
@@ -201,6 +202,10 @@ class Cell:
         node.read(chain[:found])
         await node.save(chain[found:])
         return found
+
+    async def protect(self, slot: int, request: Protect) -> None:
+        """Deliver a router's request to a node."""
+        self.nodes[slot].eviction.on_protect(request)
 
     async def settle(self) -> None:
         """Run the nodes' background work until none is left."""

@@ -29,7 +29,7 @@ from p2pkv.errors import (
 )
 from p2pkv.gossip.auth.sealed import Incarnation
 from p2pkv.types import NodeId
-from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, retention
+from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, protect, retention
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.frame import Frame, FrameDecoder
 from p2pkv.wire.peer import (
@@ -88,6 +88,7 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     retention.PlaceLease: retention.Retained,
     retention.EndLease: retention.RetentionEnded,
     prefetch.PrefetchBlocks: prefetch.BlocksPrefetched,
+    protect.Protect: protect.Protected,
     Delete: Deleted,
     NodeStatsRequest: NodeStats,
     curve.Simulate: curve.Simulated,

@@ -85,6 +85,9 @@ void bind_policy(nb::module_& m) {
     nb::class_<LeafPolicy>(m, "LeafPolicy")
         .def(nb::init<size_t>(), "known_max"_a)
         .def("use", [](LeafPolicy& policy, nb::handle chain, double now) { policy.use(to_chain(chain), now); }, "chain"_a, "now"_a)
+        .def("protect", [](LeafPolicy& policy, nb::handle chain, double until, double now) {
+                 return policy.protect(to_chain(chain), until, now);
+             }, "chain"_a, "until"_a, "now"_a)
         .def("set_anchor", &LeafPolicy::set_anchor, "key"_a, "is_anchor"_a)
         .def("evict", [](LeafPolicy& policy, size_t count, double now) { return pack(policy.evict(count, now)); }, "count"_a, "now"_a)
         .def("follow_lru", &LeafPolicy::follow_lru, "follow"_a)
@@ -125,6 +128,7 @@ void bind_policy(nb::module_& m) {
                 return self.track(space, Keys(hashes).views(), to_chain(keys), until);
             },
             "namespace"_a, "hashes"_a, "keys"_a, "until"_a)
+        .def("recall", [](TrackedBlocks& self, nb::handle keys) { self.recall(to_chain(keys)); }, "keys"_a)
         .def("forget", [](TrackedBlocks& self, nb::handle keys) { self.forget(to_chain(keys)); }, "keys"_a)
         .def("on_stored", [](TrackedBlocks& self, nb::handle keys) { self.on_stored(to_chain(keys)); }, "keys"_a)
         .def("expire", &TrackedBlocks::expire, "now"_a)

@@ -158,6 +158,11 @@ class PrefillEstimator:
         self.unstreamed_s += 0.0 if streams else expected_s
         return number
 
+    def is_queued(self, number: int, now: float) -> bool:
+        """Return whether a request still awaits its first token, as observed or else as predicted."""
+        self.queue_s(now)  # removes the unobserved requests that are due
+        return number in self._queue
+
     def stop_observing(self, number: int) -> None:
         """Record that the router will not see a stream's first token.
 

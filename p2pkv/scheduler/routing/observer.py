@@ -28,8 +28,11 @@ from p2pkv.query.prompts import KnownLayouts, PromptKeys, hashing_of, resolve_to
 from p2pkv.query.scoring import ROWS, IndexedCell, holdings, in_hbm
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch
+from p2pkv.scheduler.routing.protection import RENEW_S
 from p2pkv.types import Layout
 from p2pkv.wire.peer import OBSERVER, Address, NodeMetadata, NodeStats
+from p2pkv.wire.protect import FEATURE as PROTECT
+from p2pkv.wire.protect import Protect, Protected
 
 CATCH_UP_S: Final = 30.0
 """Timeout in seconds for the initial sync of the prefix index. If it expires, the router starts routing with an
@@ -132,6 +135,11 @@ class Observer:
         """Return the seconds since the last index update from a node, or 0 if it is not a live peer."""
         peer = self.network.peer(node) if node else None
         return (peer.age_ms or 0.0) / 1e3 if peer is not None and peer.alive else 0.0
+
+    async def protect(self, slot: int, request: Protect) -> None:
+        """Send a request to the agent that has a slot of the index, unless that agent is gone or too old for it."""
+        if (node := self.network.slot_node(slot)) is not None and self.network.supports(node, PROTECT):
+            await self.network.call(node, request, Protected, RENEW_S)
 
     def resolve(self, query: PromptQuery, tokens: bytes) -> Sequence[PromptKeys]:
         """Return a prompt's index keys in each cache that the query selects.

@@ -24,6 +24,14 @@ class _RouterCollector(Collector):
         yield from self._requests()
         yield from self._prefills()
         yield from self._queue()
+        yield from self._protections()
+
+    def _protections(self) -> Iterator[Metric]:
+        protections = self._traffic.protections
+        text = "Waiting requests whose prefixes the router protects from eviction."
+        yield gauge("p2pkv_router_protected_requests", text, protections.active)
+        text = "Renewals of that protection that failed or were skipped."
+        yield counter("p2pkv_router_protection_failures", text, protections.failures)
 
     def _prefills(self) -> Iterator[Metric]:
         traffic = self._traffic

@@ -20,6 +20,7 @@ from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
 from p2pkv.scheduler.routing.leases import LeaseResult
 from p2pkv.scheduler.routing.placement import ordered, place_prefill
+from p2pkv.scheduler.routing.prompt_reader import Prompt
 from p2pkv.scheduler.routing.queue import ReleaseReason
 from p2pkv.scheduler.routing.ranking import RoutingDecision
 from p2pkv.scheduler.server.held import HeldRequest
@@ -77,6 +78,7 @@ class RoutedRequest:
         self._current: Candidate | None = None
         self._queue_number: int | None = None  # in the engine's queue, until the first token
         self._in_flight: InFlightPrompt | None = None
+        self._protection: asyncio.Task[None] | None = None
         self._history_keys: Sequence[int] = ()
         self._succeeded = False
         self._partial_line = b""  # of the response body
@@ -90,6 +92,8 @@ class RoutedRequest:
 
     def __exit__(self, *_: object) -> None:
         self._traffic.open -= 1
+        if self._protection is not None:
+            self._protection.cancel()
         self.drop_body()
         self.end_prefill()
         if self._current is not None and self._chosen is not None and self._succeeded:
@@ -188,10 +192,12 @@ class RoutedRequest:
         queue = traffic.queue if self._is_inference else None
         if queue is None:
             chosen = await chooser.choose(body, headers, engines)
+            self._protect(chosen.prepared.prompt)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
             self._start(self._within_queue_limit(chosen) if limited else chosen)
             return
         prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
+        self._protect(prepared.prompt)
         pool = prepared.fitting(engines).decoders[0].base_model
         # Such requests cannot be held, and would pass those that are.
         if has_deadline or body.json.value("priority") not in (None, 0, "0"):
@@ -202,6 +208,23 @@ class RoutedRequest:
         held = HeldRequest(traffic, prepared, selection, self._start)
         self._held = held if queue.rejects else None
         await held.wait(len(self.body))
+
+    def _protect(self, prompt: Prompt) -> None:
+        """Keep the prompt cached until the first token. Windows and recurrent states follow their attention blocks."""
+
+        def awaited_keys() -> list[bytes]:
+            caches = prompt.reading.keys if self._awaits_first_token() else ()
+            return [keys for each in caches for keys in each.full_attention().keys if keys]
+
+        if prompt.reading.keys:
+            self._protection = self._traffic.protections.start(awaited_keys)
+
+    def _awaits_first_token(self) -> bool:
+        """Return whether the request may still need its prefix. An unstreamed one may while its engine has a queue."""
+        if self._current is None:  # it is held, at a prefiller, or between two attempts
+            return True
+        engine, number = self._current.endpoint, self._queue_number
+        return number is not None and (bool(engine.load.waiting) or engine.pace.is_queued(number, time.monotonic()))
 
     async def retry(self, options: Sequence[Candidate]) -> Candidate:
         """Move the request to the first of ``options``, after :meth:`abandon`, and return that candidate. With

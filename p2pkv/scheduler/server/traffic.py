@@ -21,6 +21,7 @@ from p2pkv.scheduler.routing.fallbacks import RECENT_S, Fallbacks
 from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.prefetch import Prefetches
+from p2pkv.scheduler.routing.protection import Protections
 from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, ReleaseReason, RequestQueue
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.responses import StoredResponses
@@ -72,6 +73,7 @@ class Traffic:
         self.responses = StoredResponses(client)
         self.leases = Leases(observer)
         self.prefetches = Prefetches(observer)
+        self.protections = Protections(observer, lambda text: self.report("protection", text))
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
         self.queue: RequestQueue | None = None

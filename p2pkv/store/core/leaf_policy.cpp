@@ -19,6 +19,13 @@ constexpr size_t kSampledRuns = 1 << 12;
 // The caps of the features that classify blocks. Sizes and times are on a log2 scale.
 constexpr uint32_t kUsesMax = 4, kPutMax = 6, kGenerationMax = 4, kGapMax = 8;
 
+// The value of a protected block at every age. It exceeds any learned value.
+constexpr BySteps kProtectedWorth = [] {
+    BySteps worth{};
+    worth.fill(1e3);
+    return worth;
+}();
+
 }  // namespace
 
 size_t LeafPolicy::HashOfPlace::operator()(const Place& place) const {
@@ -97,6 +104,28 @@ void LeafPolicy::learn(double now) {
 
 // ---- eviction
 
+const BySteps& LeafPolicy::values_of(Kind kind) const {
+    if (kind == kProtected) return kProtectedWorth;
+    return follow_lru_ ? reuse_.prior_worth() : reuse_.worth(kind);
+}
+
+size_t LeafPolicy::protect(const std::vector<Key>& chain, double until, double now) {
+    size_t depth = 0;
+    for (Run* run : find(chain)) {
+        auto end = run->keys.begin() + static_cast<ptrdiff_t>(run->cached);
+        if (is_queued_ && run->observed) end = std::partition_point(end, run->keys.end(), std::cref(is_queued_));
+        const auto stored = static_cast<size_t>(end - run->keys.begin());
+        if (stored == 0) break;
+        if (run->step != kNoLeaf) remove_leaf(*run);
+        run->protected_until = std::max(run->protected_until, until);
+        dequeue(*run);
+        set_cached(*run, stored, now);
+        depth += stored;
+        if (stored < run->keys.size()) break;
+    }
+    return depth;
+}
+
 std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
     std::vector<Key> victims;
     while (!queue_.empty() && queued(*queue_.begin()->second) == 0) dequeue(*queue_.begin()->second);
@@ -121,6 +150,7 @@ void LeafPolicy::dequeue(Run& run) {
 
 // Evict `count` blocks. A run can go only after its successors.
 std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double now) {
+    end_protections(now);
     advance_ages(now);
     using GroupValue = std::tuple<double, double, Group>;  // of equal values, the least recently used goes first
     std::priority_queue<GroupValue, std::vector<GroupValue>, std::greater<>> groups;
@@ -150,7 +180,7 @@ std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double no
         set_cached(run, run.cached - taken, now);
         const Run* end = evict_stranded(evictions, count, now);
         enqueue(group);
-        if (end != &run && end->step != kNoLeaf) enqueue({end->kind, end->step});
+        if (end != &run && end->step != kNoLeaf) enqueue(group_of(*end));
     }
     return evictions;
 }
@@ -407,6 +437,7 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->gap_s = rest->gap_s;
     first->ends_prompt = rest->ends_prompt;
     first->observed = rest->observed;
+    first->protected_until = rest->protected_until;
     first->reach = rest->reach;
     first->adopted = rest->adopted;
     first->use_seq = ++use_seq_ * kUseSeqStep;
@@ -458,21 +489,33 @@ void LeafPolicy::trim_history(double now) {
 
 void LeafPolicy::update_leaf(Run& run, double now) {
     const bool is_leaf = run.cached != 0 && run.cached_children == 0;
+    if (run.step == kNoLeaf && run.protected_until <= now) run.protected_until = 0;
     if (is_leaf && run.step == kNoLeaf) add_leaf(run, step_of(now - run.used_s));
     if (!is_leaf && run.step != kNoLeaf) remove_leaf(run);
 }
 
 void LeafPolicy::add_leaf(Run& run, size_t step) {
     run.step = static_cast<int>(step);
-    leaves_[{run.kind, run.step}].insert({run.used_s, run.use_seq, &run});
+    leaves_[group_of(run)].insert({run.used_s, run.use_seq, &run});
 }
 
 void LeafPolicy::remove_leaf(Run& run) {
     save(run);
-    const auto leaves = leaves_.find({run.kind, run.step});
+    const auto leaves = leaves_.find(group_of(run));
     leaves->second.erase({run.used_s, run.use_seq, &run});
     if (leaves->second.empty()) leaves_.erase(leaves);
     run.step = kNoLeaf;
+}
+
+void LeafPolicy::end_protections(double now) {
+    std::vector<Run*> ended;
+    for (auto group = leaves_.begin(); group != leaves_.end() && group->first.first == kProtected; ++group)
+        for (const auto& [used_s, use_seq, run] : group->second)
+            if (run->protected_until <= now) ended.push_back(run);
+    for (Run* run : ended) {
+        remove_leaf(*run);
+        update_leaf(*run, now);
+    }
 }
 
 void LeafPolicy::advance_ages(double now) {

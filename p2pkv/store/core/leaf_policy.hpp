@@ -42,6 +42,9 @@ class LeafPolicy {
     void use(const std::vector<Key>& chain, double now);
     // Remove and return `count` victims, or all cached blocks if there are fewer.
     std::vector<Key> evict(size_t count, double now);
+    // Until a time, evict a chain's cached prefix only after all other blocks. This counts no use. Victims that the store
+    // still has (see `watch_queue`) are cached again. Returns the length of the prefix.
+    size_t protect(const std::vector<Key>& chain, double until, double now);
     // Set whether a hybrid model can resume after this block. The blocks since the previous anchor are useless without it,
     // so they are evicted with it, even beyond `count`.
     void set_anchor(Key key, bool is_anchor);
@@ -113,6 +116,7 @@ class LeafPolicy {
         double used_s = 0;
         double gap_s = 0;   // time between the last two uses; after the first use, the prefix's idle time before it
         uint64_t use_seq = 0;  // sequence number of the last use; within a chain, the tail has the lowest
+        double protected_until = 0;  // 0 if unprotected; it selects the leaf group, so it changes only outside of one
         bool ends_prompt = false;  // at its last use
         bool observed = false;  // its next use would be seen here, so its idle time counts towards the model
         bool adopted = false;  // another cache gave it up, and it has not been used since
@@ -125,6 +129,7 @@ class LeafPolicy {
         uint32_t number = 0;  // its number in that snapshot
     };
     static constexpr int kNoLeaf = -1;
+    static constexpr Kind kProtected = 0;  // replaces the kind in the group of a protected leaf
     static constexpr uint64_t kUseSeqStep = 1 << 14;  // leaves numbers below each run's for `grow`
     using Leaf = std::tuple<double, uint64_t, Run*>;  // ordered by last use
     using Group = std::pair<Kind, int>;
@@ -151,7 +156,10 @@ class LeafPolicy {
     size_t queued(const Run& run) const;
     bool is_stranded(const Run& run) const { return run.queue_seq != 0 && run.anchor != 0 && !is_queued_(run.anchor); }
     void dequeue(Run& run);
-    double value_of(const Run& run, double now) const { return values_of(run.kind)[step_of(now - run.used_s)]; }
+    double value_of(const Run& run, double now) const {
+        return values_of(now < run.protected_until ? kProtected : run.kind)[step_of(now - run.used_s)];
+    }
+    static Group group_of(const Run& run) { return {run.protected_until != 0 ? kProtected : run.kind, run.step}; }
 
     // A snapshot visits the leaves in order. It is copy-on-write: `save` must precede any change of a run.
     struct Snapshot {
@@ -166,7 +174,7 @@ class LeafPolicy {
 
     static Kind kind_of(const Usage& usage);
     static Usage usage_of(const Run& run, double now);
-    const BySteps& values_of(Kind kind) const { return follow_lru_ ? reuse_.prior_worth() : reuse_.worth(kind); }
+    const BySteps& values_of(Kind kind) const;
     std::vector<Eviction> evict_runs(size_t count, double now);
     Run* evict_stranded(std::vector<Eviction>& evictions, size_t& count, double now);
     void undo(const std::vector<Eviction>& evictions, double now);
@@ -186,6 +194,7 @@ class LeafPolicy {
     void add_leaf(Run& run, size_t step);
     void remove_leaf(Run& run);
     void advance_ages(double now);
+    void end_protections(double now);
 
     const size_t known_max_;
     size_t known_ = 0;

@@ -76,6 +76,19 @@ size_t TrackedBlocks::track(uint64_t space, KeySpan hashes, IndexKeys keys, doub
     return static_cast<size_t>(std::ranges::count(stored, 0));
 }
 
+void TrackedBlocks::recall(IndexKeys keys) {
+    std::vector<std::string_view> hashes;
+    uint64_t space = 0;
+    each(keys, [&](size_t, Entry* entry) {
+        if (entry == nullptr) return;
+        kept_ += !std::exchange(entry->kept, true);
+        rejected_ -= std::exchange(entry->rejected, false);
+        space = entry->space;
+        hashes.push_back(entry->hash.view());
+    });
+    if (!hashes.empty()) store_.spare(space, hashes, false);
+}
+
 void TrackedBlocks::forget(IndexKeys keys) {
     each(keys, [&](size_t i, Entry* entry) {
         if (entry == nullptr) return;

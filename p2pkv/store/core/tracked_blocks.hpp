@@ -24,6 +24,8 @@ class TrackedBlocks {
     // Keep a prompt's blocks, and take them out of the eviction queues. Expect the missing ones `until` a time that never
     // decreases, and return their number. Throws std::invalid_argument unless each key has a hash.
     size_t track(uint64_t space, KeySpan hashes, IndexKeys keys, double until);
+    // Keep the victims among a prompt's blocks again, and take them out of the eviction queue.
+    void recall(IndexKeys keys);
     // Stop keeping and expecting blocks, without queueing them.
     void forget(IndexKeys keys);
     // Stop waiting for blocks, and queue the rejected ones for eviction.

@@ -89,6 +89,13 @@ class PooledAdvisor(EvictionAdvisor):
             last is not None and self._tracked.is_kept(last) and self._reuse.grow(last, blocks.keys, self._advance(now))
         )
 
+    def protect(self, keys: bytes, seconds: float, now: float) -> int:
+        """For a while, evict what this node owns of a prompt only after all other blocks. Return its length."""
+        now = self._advance(now)
+        depth = self._leaves.protect(keys, now + seconds, now)
+        self._tracked.recall(keys[: depth * KEY_BYTES])
+        return depth
+
     def snapshot(self) -> Iterator[bytes]:
         """Return what the policy knows about the cached blocks. See :meth:`ReuseAware.snapshot`."""
         return self._reuse.snapshot(self._now)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import checkpoints, curve, engine, eviction, hand_over, pages, peer, pool, prefetch, retention
+from p2pkv.wire import checkpoints, curve, engine, eviction, hand_over, pages, peer, pool, prefetch, protect, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -158,6 +158,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(retention.RetentionEnded, u64, u32),
         st.builds(prefetch.PrefetchBlocks, layouts, hashes),
         st.builds(prefetch.BlocksPrefetched, u32),
+        st.builds(protect.Protect, st.binary(max_size=64), st.integers(0, protect.TTL_MS_MAX)),
+        st.builds(protect.Protected),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
         st.builds(
             peer.Examined,
