@@ -71,6 +71,7 @@ class Checkpoints:
         self._sweeping = self._stopped = False
         self._orphaned_at: dict[Checkpoint, float] = {}
         self._offered: dict[Checkpoint, int] = {}  # the number of sweeps that found the anchor at a peer
+        self._moving: set[Checkpoint] = set()  # a peer would count their branches again with each offer
 
     def on_lookup(self, lookup: Chain) -> list[Chain]:
         """Record the checkpoints of an engine's lookup, and return the prompts that the eviction policy should see."""
@@ -112,6 +113,14 @@ class Checkpoints:
             self._stored, self._sweeping = 0, True
             self._spawn(self._sweep(advisor))
 
+    async def follow(self, advisor: PooledAdvisor, node: int, blocks: Chain) -> None:
+        """Hand a peer the checkpoints of blocks that it has just taken over.
+
+        The store that needs the room could evict them before the next sweep, which would make those blocks useless.
+        """
+        anchored = advisor.checkpoints.anchored_in(blocks)
+        await self._offer(advisor, node, [each for each in anchored if set(self._present(each)) == {1}])
+
     def stop(self) -> None:
         """Start no more sweeps."""
         self._stopped = True
@@ -146,8 +155,7 @@ class Checkpoints:
                 if not number % CHECKPOINTS_MAX:
                     await asyncio.sleep(0)
             for node, checkpoints in offers.items():
-                if self._mover is not None and self._peers.supports(node, FEATURE):
-                    await self._offer(advisor, self._mover, node, checkpoints)
+                await self._offer(advisor, node, checkpoints)
             self._limit_untaken(advisor)
         finally:
             self._sweeping = False
@@ -155,8 +163,7 @@ class Checkpoints:
     def _is_due(self, checkpoint: Checkpoint) -> bool:
         """Count a sweep that found a checkpoint's anchor at a peer, and return whether to offer the checkpoint."""
         self._offered[checkpoint] = sweeps = self._offered[checkpoint] + 1
-        fits_message = sum(map(len, checkpoint.windows.values())) <= KEYS_MAX and len(checkpoint.windows) <= GROUPS_MAX
-        return fits_message and (sweeps <= OFFERS_IN_A_ROW or not sweeps % RETRY_SWEEPS)
+        return sweeps <= OFFERS_IN_A_ROW or not sweeps % RETRY_SWEEPS
 
     def _limit_untaken(self, advisor: PooledAdvisor) -> None:
         """Evict the least recently used of the checkpoints that no peer has taken, if they exceed their share."""
@@ -169,8 +176,7 @@ class Checkpoints:
 
     def _review(self, advisor: PooledAdvisor, checkpoint: Checkpoint) -> list[int]:
         """Return the peers that may keep a checkpoint's anchor. Evict the checkpoint if the anchor has left memory."""
-        anchor, now = checkpoint.anchor, self._eviction.clock()
-        stored = b"".join(self._store.present(each.namespace, each.hashes) for each in checkpoint.windows.values())
+        anchor, stored, now = checkpoint.anchor, self._present(checkpoint), self._eviction.clock()
         if 0 in stored and now < checkpoint.used_at + ARRIVAL_TIMEOUT_S:
             return []
         if 1 not in stored:
@@ -185,30 +191,36 @@ class Checkpoints:
             advisor.checkpoints.evict(checkpoint)
         return [node for node, _ in holders[:HOLDERS_TRIED]]
 
-    async def _offer(self, advisor: PooledAdvisor, mover: Mover, node: int, checkpoints: Sequence[Checkpoint]) -> None:
-        """Offer checkpoints to a peer in batches, except those that another peer has taken meanwhile."""
-        blocks = max(sum(map(len, each.windows.values())) for each in checkpoints)
-        step = min(CHECKPOINTS_MAX, KEYS_MAX // blocks)
-        try:
-            for first in range(0, len(checkpoints), step):
-                batch = [each for each in checkpoints[first : first + step] if each in advisor.checkpoints]
+    async def _offer(self, advisor: PooledAdvisor, node: int, checkpoints: Sequence[Checkpoint]) -> None:
+        """Offer checkpoints to a peer in batches, except those that are moving or have moved meanwhile."""
+        checkpoints = [each for each in checkpoints if _blocks(each) <= KEYS_MAX and len(each.windows) <= GROUPS_MAX]
+        if not checkpoints or (mover := self._mover) is None or not self._peers.supports(node, FEATURE):
+            return
+        step, table = min(CHECKPOINTS_MAX, KEYS_MAX // max(map(_blocks, checkpoints))), advisor.checkpoints
+        for first in range(0, len(checkpoints), step):
+            batch = [each for each in checkpoints[first : first + step] if each in table and each not in self._moving]
+            self._moving.update(batch)
+            try:
                 if batch and not mover.congested:
                     await self._hand_over(advisor, mover, node, batch)
-        except P2PKVError:
-            self._stats.failed_requests += 1
+            except P2PKVError:
+                self._stats.failed_requests += 1
+                return
+            finally:
+                self._moving.difference_update(batch)
 
     async def _hand_over(self, advisor: PooledAdvisor, mover: Mover, node: int, batch: Sequence[Checkpoint]) -> None:
         """Move the checkpoints that a peer accepts, and mark those as borrowed whose blocks it has confirmed."""
         offered = list(map(self._stored_part, batch))
         response = await self._peers.request(node, Attach(offered))
         assert isinstance(response, Attached)  # the link pairs requests with the type of their answers
-        wanted, moved = defaultdict[int, list[bytes]](list), dict[int, set[bytes]]()
+        wanted = defaultdict[int, list[bytes]](list)
         for offer, outcome in zip(offered, response.outcomes, strict=False):
             for namespace, hashes in offer.windows if outcome == Attachment.WANTED else ():
                 wanted[namespace] += hashes
-        for namespace, hashes in wanted.items():
-            moved[namespace] = set(await mover.move(node, namespace, list(dict.fromkeys(hashes))))
-            self._stats.returned_bytes += len(moved[namespace]) * self._store.block_bytes(namespace)
+        moves = (mover.move(node, namespace, list(dict.fromkeys(hashes))) for namespace, hashes in wanted.items())
+        moved = dict(zip(wanted, map(set, await asyncio.gather(*moves)), strict=True))
+        self._stats.returned_bytes += sum(len(each) * self._store.block_bytes(n) for n, each in moved.items())
         for checkpoint, offer, outcome in zip(batch, offered, response.outcomes, strict=False):
             arrived = outcome == Attachment.WANTED and all(moved[n].issuperset(hashes) for n, hashes in offer.windows)
             if arrived or outcome == Attachment.OWNED:
@@ -216,7 +228,14 @@ class Checkpoints:
                 for namespace, hashes in offer.windows:
                     advisor.borrow(Chain.of(namespace, hashes))
 
+    def _present(self, checkpoint: Checkpoint) -> bytes:
+        return b"".join(self._store.present(each.namespace, each.hashes) for each in checkpoint.windows.values())
+
     def _stored_part(self, checkpoint: Checkpoint) -> OfferedCheckpoint:
         stored = (each.select(self._store.present(each.namespace, each.hashes)) for each in checkpoint.windows.values())
         windows = [(each.namespace, list(each.hashes)) for each in stored if each]
         return OfferedCheckpoint(checkpoint.anchor.namespace, checkpoint.anchor.hashes[0], windows, checkpoint.branches)
+
+
+def _blocks(checkpoint: Checkpoint) -> int:
+    return sum(map(len, checkpoint.windows.values()))

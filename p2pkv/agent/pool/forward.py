@@ -11,6 +11,8 @@ from itertools import compress
 from typing import Final
 
 from p2pkv.agent.pool.borrow import Borrower, Spawn
+from p2pkv.agent.pool.checkpoints import Checkpoints
+from p2pkv.agent.pool.home import GAIN_MIN
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.tiers.eviction import Eviction
@@ -23,10 +25,6 @@ from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import OBSERVATION_BYTES, AskPrice, Offer, Offered, Price
 
-GAIN_MIN: Final = 1.2
-"""Factor by which a prompt must be worth more than the blocks that it displaces. It keeps equally busy nodes from
-passing prompts around.
-"""
 PEERS_ASKED: Final = 8
 LEAD_ALLOWANCE: Final = 1 / 16
 """Fraction of the pool's capacity by which LRU must lead in hits before the pool evicts in LRU order.
@@ -69,6 +67,7 @@ class Forwarder:
         peers: Peers,
         mover: Mover,
         borrower: Borrower,
+        checkpoints: Checkpoints,
         stats: PoolStats,
         spawn: Spawn,
     ) -> None:
@@ -77,6 +76,7 @@ class Forwarder:
         self._peers = peers
         self._mover = mover
         self._borrower = borrower
+        self._checkpoints = checkpoints
         self._stats = stats
         self._spawn = spawn
         self._namespace: int | None = None  # the one used last, whose size sets the pace
@@ -144,8 +144,9 @@ class Forwarder:
         self, advisor: PooledAdvisor, namespace: int, nodes: Sequence[int], done: asyncio.Future[None]
     ) -> None:
         try:
-            prices: dict[int, float] | None = None
+            prices: dict[int, float] = {}
             skipped: set[bytes] = set()
+            polled = False
             for _ in range(PROMPTS_PER_ROUND):
                 room = advisor.room(namespace)
                 shortage = max(advisor.shortage(room), self._waiting_blocks - advisor.spare_blocks(room))
@@ -155,9 +156,11 @@ class Forwarder:
                 victims = [
                     each for each in victims if each.blocks <= KEYS_MAX and each.keys[-KEY_BYTES:] not in skipped
                 ]
-                if prices is None and victims:
+                if victims and nodes and all(prices.values()):  # displace nothing while a slow peer may have room
                     best = max(victims, key=lambda each: each.value)
-                    prices = await self._poll(advisor, namespace, nodes, best.blocks - best.shared)
+                    prices |= await self._poll(advisor, namespace, nodes, best.blocks - best.shared, again=polled)
+                    nodes = [] if all(prices.values()) else [each for each in nodes if each not in prices]
+                    polled = True
                     continue  # the victims may have changed meanwhile
                 if not prices:
                     return
@@ -174,9 +177,16 @@ class Forwarder:
             done.set_result(None)
 
     async def _poll(
-        self, advisor: PooledAdvisor, namespace: int, nodes: Sequence[int], blocks: int
+        self, advisor: PooledAdvisor, namespace: int, nodes: Sequence[int], blocks: int, *, again: bool
     ) -> dict[int, float]:
-        """Return the prices of some peers, and learn from their traffic, so that all nodes value a prompt alike."""
+        """Return the prices of some peers, and learn from their traffic, so that all nodes value a prompt alike.
+
+        ``again`` is true if they are the peers that the round's first poll did not wait for.
+        """
+        if again:
+            self._wait_until = self._eviction.clock() + POLL_WAIT_S
+            responses = await self._ask_prices(nodes, AskPrice(namespace, False, blocks))
+            return {node: price.value for node, price in responses.items()}
         ask = AskPrice(namespace, self._rounds % LEARN_ROUNDS == 0, blocks)
         self._rounds += 1
         responses = await self._ask_prices(nodes, ask)
@@ -200,7 +210,9 @@ class Forwarder:
                 price = await self._peers.request(node, ask)
                 assert isinstance(price, Price)  # the link pairs requests with the type of their answers
                 prices[node] = price
-                if not price.value:
+                if not price.value and not done.is_set():
+                    # On a busy event loop, stores could give up before the round resumes.
+                    self._wait_until = self._eviction.clock() + MOVE_WAIT_S
                     loop.call_at(until, done.set)
             except P2PKVError:
                 pass  # the peer is draining, or cannot store this layout
@@ -247,6 +259,7 @@ class Forwarder:
             elif self._outgoing is outgoing:
                 advisor.release(prompt, victim.shared, self._eviction.clock())
                 self._borrower.on_given_up(node, prompt[victim.shared :], Ranges.where(present[victim.shared :], 0))
+                await self._checkpoints.follow(advisor, node, prompt[victim.shared :])
                 return True
         except P2PKVError:
             self._stats.failed_requests += 1

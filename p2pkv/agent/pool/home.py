@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.pool.forward import GAIN_MIN
 from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.eviction import Eviction
@@ -21,6 +20,10 @@ from p2pkv.store.eviction.pooled import FREE_FRACTION, PooledAdvisor
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price
 
+GAIN_MIN: Final = 1.2
+"""Factor by which a prompt must be worth more than the blocks that it displaces. It keeps equally busy nodes from
+passing prompts around.
+"""
 BY_PRICE: Final = Room(arena_bytes=math.inf)
 """The eviction policy has already made room for the blocks that it tracks."""
 

@@ -75,7 +75,9 @@ class PoolMember:
         self.borrower = Borrower(
             store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn, home.has_free_memory
         )
-        self.forwarder = Forwarder(store, eviction, peers, mover, self.borrower, self.stats, self._spawn)
+        self.forwarder = Forwarder(
+            store, eviction, peers, mover, self.borrower, self._checkpoints, self.stats, self._spawn
+        )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
             Keep: self._on_keep,

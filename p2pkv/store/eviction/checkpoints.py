@@ -85,6 +85,10 @@ class CheckpointTable:
         """Return the checkpoint of an anchor, if this node keeps it."""
         return self._checkpoints.get(anchor)
 
+    def anchored_in(self, blocks: Chain) -> list[Checkpoint]:
+        """Return the checkpoints whose anchors are among these blocks."""
+        return [each for _, each in self._anchors.runs(blocks.keys) if each is not None] if self else []
+
     def add(self, checkpoint: Checkpoint) -> None:
         """Keep a checkpoint, whose blocks need not be stored yet. Merge it with the one at the same anchor."""
         if (known := self.get(checkpoint.key)) is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 import msgspec
@@ -127,6 +128,31 @@ async def test_checkpoint_that_two_prompts_continue_is_not_thinned_out() -> None
     for blocks in CHAT[:4], CHAT[:4] + prompt(2, 3), *(CHAT[:end] for end in range(5, 10)):
         await serve(cell, blocks)
     assert kept(cell.nodes[0], STATE) == [4, 8, 9]
+
+
+async def test_forwarded_prompt_takes_its_checkpoints_along_without_a_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.pool.checkpoints.SWEEP_FRACTION", 1_000)
+    cell = HybridCell(2, BLOCKS, STATES)
+    for blocks in CHAT[:20], CHAT[:30], *(prompt(1_000 + name, 20) for name in range(35)):
+        await serve(cell, blocks)
+    for layout in STATES[:-1]:
+        assert [owned(node, layout) for node in cell.nodes] == [[], [20, 30]]
+
+
+async def test_moving_checkpoint_is_not_offered_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell, offers = await chat_on_full_node(), list[msgspec.Struct]()
+    home = cell.nodes[0]
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        offers.append(message)
+        await asyncio.sleep(0)
+        raise PeerUnavailable("the request was lost")
+
+    monkeypatch.setattr(home, "request", request)
+    follow, blocks = home.pool._checkpoints.follow, Chain.of(home.namespace, hashes(CHAT))
+    for attempts in 1, 2:
+        await asyncio.gather(follow(advisor(home), 1, blocks), follow(advisor(home), 1, blocks))
+        assert (len(offers), kept(home, STATE)) == (attempts, [30])
 
 
 async def test_reader_hands_its_checkpoints_to_the_home() -> None:

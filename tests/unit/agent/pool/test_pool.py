@@ -215,6 +215,37 @@ def test_burst_of_stores_is_forwarded_despite_one_stalled_peer(
     virtual_time.run(fill())
 
 
+@pytest.mark.parametrize("round_resumes_late", [False, True])
+def test_burst_of_stores_reaches_a_slow_peer(round_resumes_late: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other peer responds at once, but has little room."""
+    price_s = POLL_WAIT_S * (2 if round_resumes_late else 0.5)
+    if round_resumes_late:
+        monkeypatch.setattr("p2pkv.agent.pool.forward.STRAGGLER_S", 2 * price_s)
+
+    async def fill() -> None:
+        cell = TimedCell(3, BLOCKS, pooled=True, seed=1, block_bytes=PAGE_BYTES, bytes_per_s=1e12)
+        node = cell.nodes[0]
+        deliver, chains = node.request, [Chain.of(node.namespace, hashes(prompt(name, 32))) for name in range(34)]
+
+        async def request(peer: int, message: msgspec.Struct) -> msgspec.Struct:
+            await asyncio.sleep(price_s if peer == 2 and isinstance(message, AskPrice) else 0.001)
+            return await deliver(peer, message)
+
+        async def store(at: Node, chain: Chain) -> None:
+            await at.look_up(chain.hashes)
+            await at.pool.forwarder.wait_for_room(chain, 10.0)
+            await at.save(chain.hashes)
+
+        monkeypatch.setattr(node, "request", request)
+        for number, chain in enumerate(chains[:26]):
+            await store(cell.nodes[number < 13], chain)
+            await asyncio.sleep(5)
+        await asyncio.gather(*(store(node, chain) for chain in chains[26:]))
+        assert all(all(node.cached(chain)) for chain in chains)
+
+    virtual_time.run(fill())
+
+
 async def test_forwarded_blocks_are_announced_without_the_coalescing_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """The sender's removals have no such delay, so the blocks would vanish from other nodes' indexes."""
     cell, log = Cell(2, BLOCKS), OwnershipLog(1)
