@@ -203,7 +203,7 @@ class Forwarder:
     async def _ask_prices(self, nodes: Sequence[int], ask: AskPrice) -> dict[int, Price]:
         """Return the peers' prices. Once one has room, a slow peer delays the round by at most :data:`STRAGGLER_S`."""
         loop, done = asyncio.get_running_loop(), asyncio.Event()
-        prices, pending, until = dict[int, Price](), set(nodes), loop.time() + STRAGGLER_S
+        prices, pending, until = dict[int, Price](), set(nodes), self._eviction.clock() + STRAGGLER_S
 
         async def ask_one(node: int) -> None:
             try:
@@ -213,7 +213,7 @@ class Forwarder:
                 if not price.value and not done.is_set():
                     # On a busy event loop, stores could give up before the round resumes.
                     self._wait_until = self._eviction.clock() + MOVE_WAIT_S
-                    loop.call_at(until, done.set)
+                    loop.call_later(max(0.0, until - self._eviction.clock()), done.set)
             except P2PKVError:
                 pass  # the peer is draining, or cannot store this layout
             finally:
