@@ -20,4 +20,6 @@ class Protect(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Protected(msgspec.Struct, frozen=True, array_like=True):
-    """Response to PROTECT."""
+    """Response to PROTECT: the number of the prompt's blocks that the agent now protects."""
+
+    blocks: Annotated[int, Meta(ge=0, le=KEY_BYTES_MAX)]

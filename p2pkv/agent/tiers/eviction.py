@@ -148,9 +148,10 @@ class Eviction:
         """Keep the prompt of a request that waits for its prefill. Only the default policy can do that."""
         if len(request.keys) % KEY_BYTES:
             raise InvalidArgument("the request's packed keys are malformed")
-        if (advisor := self.pool_advisor) and advisor.protect(request.keys, request.ttl_ms / 1000, self.clock()):
+        advisor = self.pool_advisor
+        if blocks := advisor.protect(request.keys, request.ttl_ms / 1000, self.clock()) if advisor else 0:
             self.schedule_step()  # to replace the victims that it took back
-        return Protected()
+        return Protected(blocks)
 
     def _enqueue(self, chain: Chain, batch: StoreBatch | None) -> None:
         if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:

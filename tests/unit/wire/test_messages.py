@@ -159,7 +159,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(prefetch.PrefetchBlocks, layouts, hashes),
         st.builds(prefetch.BlocksPrefetched, u32),
         st.builds(protect.Protect, st.binary(max_size=64), st.integers(0, protect.TTL_MS_MAX)),
-        st.builds(protect.Protected),
+        st.builds(protect.Protected, st.integers(0, 1 << 16)),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
         st.builds(
             peer.Examined,
