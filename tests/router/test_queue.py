@@ -9,10 +9,11 @@ import pytest
 
 from p2pkv.index.hashing import VllmHasher
 from p2pkv.launch.metrics import scrape, total
+from p2pkv.scheduler.requests.body import BATCH_MAX
 from tests.cluster.agents import eventually
 from tests.cluster.test_pool import serve
 from tests.cluster.test_retention import turn_over
-from tests.router.engines import Engine
+from tests.router.engines import Engine, tokens_of
 from tests.router.envoy import BODY_MODES, EnvoyProcess
 from tests.router.process import RouterProcess, ask, by
 from tests.router.test_sessions import LAYOUT
@@ -162,6 +163,30 @@ def test_prefix_is_not_evicted_while_the_request_waits(exits, cluster):
             return (cache.match(awaited).local, cache.match(idle).local) == (10, 0)
 
     eventually(outlasts_a_newer_prompt, 60.0)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("mode", [None, pytest.param("FULL_DUPLEX_STREAMED", marks=pytest.mark.long)])
+def test_a_tenants_text_batch_is_protected_inside_its_only_engine(exits, cluster, mode):
+    [agent] = cluster.start(1)
+    cache, hasher = agent.open(LAYOUT.replace(tenant="acme")), VllmHasher("sha256", none_hash=bytes(32))
+    fleet = Overloaded(exits, f"peer.seeds={agent.address}", mode=mode)
+    texts = [random.Random(seed).randbytes(512).hex() for seed in range(BATCH_MAX + 1)]
+    awaited, idle = (hasher.block_hashes(tokens_of({"prompt": each}), LAYOUT.block_tokens)[:10] for each in texts[-2:])
+    serve(cache, awaited)
+    serve(cache, idle)
+    fleet.send(SHORT | {"prompt": texts[:-1]})
+    eventually(lambda: fleet.metric("protection_failures_total"))  # the engine names no tenant
+    fleet.engine.metrics = f'vllm:p2pkv_agent_node{{node="{agent.node}",cache="m",tenant="acme"}} 1'
+
+    def protected():
+        fleet.send(SHORT | {"prompt": texts[:-1]})
+        with contextlib.suppress(AssertionError):
+            return eventually(lambda: fleet.metric("protected_requests"), 5.0)
+
+    eventually(protected, 30.0)
+    turn_over(cache)
+    assert (cache.match(awaited).local, cache.match(idle).local) == (len(awaited), 0)
 
 
 @pytest.mark.cluster

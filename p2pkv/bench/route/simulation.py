@@ -99,7 +99,7 @@ class _Fleet:
                 1, parse_size(Config().pool.bandwidth, key="pool.bandwidth", percent_of=int(engines.link_gb_s * 1e9))
             ),
         )
-        self.protections = Protections(self.cell)
+        self.protections = Protections(self.cell, lambda: len(self.models))
         self.models: dict[Endpoint, EngineModel] = {}
         for node in self.cell.nodes:
             endpoint = Endpoint(f"http://engine-{node.number}", FIRST_NODE + node.number)

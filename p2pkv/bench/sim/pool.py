@@ -203,9 +203,9 @@ class Cell:
         await node.save(chain[found:])
         return found
 
-    async def protect(self, slot: int, request: Protect) -> None:
-        """Deliver a router's request to a node."""
-        self.nodes[slot].eviction.on_protect(request)
+    async def protect(self, slot: int, request: Protect) -> int:
+        """Deliver a router's request to a node, and return the number of protected blocks."""
+        return self.nodes[slot].eviction.on_protect(request).blocks
 
     async def settle(self) -> None:
         """Run the nodes' background work until none is left."""

@@ -9,6 +9,7 @@ are decoded.
 
 from __future__ import annotations
 
+import copy
 import json
 import math
 import re
@@ -20,6 +21,8 @@ from p2pkv.scheduler.requests.routes import PROMPT_ROUTES
 
 FIELDS_MAX: Final = 512
 MESSAGES_MAX: Final = 20_000
+BATCH_MAX: Final = 64
+"""Number of prompts of a batch that the router can look up."""
 VALUE_BYTES_MAX: Final = 4_096
 """Maximum size in bytes of a JSON value that the router decodes from a request body, such as a model name or a cache
 salt.
@@ -154,6 +157,7 @@ class RequestBody:
         model: the model that the request names, or "".
         prompt: the location of the prompt in the body, or None if the route takes no prompt or the body cannot be
             parsed.
+        batch: the byte ranges of a batch's first ``BATCH_MAX + 1`` prompts. Empty for other requests.
         longest_bytes: the size in bytes of the request's longest input, which must fit in an engine's context length.
     """
 
@@ -165,7 +169,17 @@ class RequestBody:
         if adapter := self.json.string("lora_path"):  # SGLang's other way to write base:adapter
             self.model = self.model if ":" in self.model else f"{self.model}:{adapter}"
         self.prompt = self._find_prompt()
+        self.batch: tuple[Span, ...] = ()
+        if self.prompt is not None and self.prompt.batch:
+            self.batch = _items(text, self.json.spans[self.prompt.field], BATCH_MAX + 1)
         self.longest_bytes = self._longest_input()
+
+    def batch_item(self, position: int) -> RequestBody:
+        """Return a view of this body whose ``prompt`` is another one of :attr:`batch`."""
+        assert self.prompt is not None
+        item, context_bytes = copy.copy(self), self.prompt.text_bytes - self.prompt.span.size
+        item.prompt = self._text_or_ids(self.prompt.field, self.batch[position], context_bytes)
+        return item
 
     @property
     def unreadable(self) -> bool:
@@ -210,7 +224,10 @@ class RequestBody:
             return _chat(text, field, span, context_bytes)
         if first and text[first[0].begin] in b'"[':
             span = first[0]
-        token_ids = None
+        return self._text_or_ids(field, span, context_bytes)
+
+    def _text_or_ids(self, field: str, span: Span, context_bytes: int) -> PromptLocation:
+        text, token_ids = self.json.text, None
         if text[span.begin] == ord("[") and span.size <= PROMPT_BYTES_MAX:
             found = token_field(b"".join([b'{"ids":', memoryview(text)[span.begin : span.end], b"}"]), b"ids")
             token_ids = found[0] if found else None

@@ -51,6 +51,7 @@ class Tokenization(StrEnum):
     # In the background:
     REFRESH = "refresh"
     BLOCKS = "blocks"
+    WAITING = "waiting"
 
 
 @dataclass(slots=True)

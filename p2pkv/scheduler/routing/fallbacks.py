@@ -33,6 +33,11 @@ class Fallback(NamedTuple):
     cause: Cause
     detail: str
 
+    @property
+    def printable(self) -> str:
+        """The detail in a form that is safe to log. It may quote a client or an engine."""
+        return "".join(each if each.isprintable() else "?" for each in self.detail[:DETAIL_MAX])
+
 
 class Fallbacks:
     """Counts and logs the requests that a router could not route by the prefix index. Not thread-safe."""
@@ -47,8 +52,7 @@ class Fallbacks:
         """
         cause = fallback.cause
         basis = "load" if cause is Cause.BODY_UNREAD else "load and this router's own history"
-        detail = "".join(each if each.isprintable() else "?" for each in fallback.detail[:DETAIL_MAX])
-        message = f"requests are routed by {basis}, not by the index: {detail}"
+        message = f"requests are routed by {basis}, not by the index: {fallback.printable}"
         if cause not in self._latest or now - self._latest[cause][0] >= RECENT_S:
             log.warning("%s", message)
         self.counts[cause] += 1

@@ -136,10 +136,11 @@ class Observer:
         peer = self.network.peer(node) if node else None
         return (peer.age_ms or 0.0) / 1e3 if peer is not None and peer.alive else 0.0
 
-    async def protect(self, slot: int, request: Protect) -> None:
-        """Send a request to the agent that has a slot of the index, unless that agent is gone or too old for it."""
-        if (node := self.network.slot_node(slot)) is not None and self.network.supports(node, PROTECT):
-            await self.network.call(node, request, Protected, RENEW_S)
+    async def protect(self, slot: int, request: Protect) -> int:
+        """Return how many blocks the agent that has a slot of the index now protects: none if it is gone or too old."""
+        if (node := self.network.slot_node(slot)) is None or not self.network.supports(node, PROTECT):
+            return 0
+        return (await self.network.call(node, request, Protected, RENEW_S)).blocks
 
     def resolve(self, query: PromptQuery, tokens: bytes) -> Sequence[PromptKeys]:
         """Return a prompt's index keys in each cache that the query selects.
@@ -147,8 +148,12 @@ class Observer:
         Raises:
             InvalidArgument: no agent has such a cache, or its block hashes cannot be computed.
         """
-        caches, notes = select(self._layouts.current(), query)
+        known = self._layouts.current()
+        caches, notes = select(known, query)
         if not caches:
+            if query.tenant_id or any(each.tenant for layouts in known for each in layouts):
+                tenant = f"the tenant {query.tenant_id!r}" if query.tenant_id else "no tenant"
+                notes.append(f"the engines' metric p2pkv_agent_node names {tenant}")
             raise InvalidArgument("; ".join(notes))
         return resolve_tokens(caches, tokens, query).prompts
 

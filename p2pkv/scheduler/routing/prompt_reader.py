@@ -6,10 +6,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip.tasks import Tasks
@@ -62,7 +64,9 @@ class Reading(NamedTuple):
     fallback: Fallback | None = None
 
 
-class _Source(NamedTuple):
+class Source(NamedTuple):
+    """What is needed to tokenize a prompt."""
+
     body: RequestBody
     outline: Outline | None
     authorization: str
@@ -81,7 +85,7 @@ class Prompt:
         tokenized: the reading from the prompt's own tokens, once there is one.
     """
 
-    source: _Source | None
+    source: Source | None
     reading: Reading
     identity: bytes
     continuation: Continuation | None = None
@@ -133,6 +137,7 @@ class PromptReader:
         self._other_routers_until = -math.inf
         self._background = Tasks()  # bounded by _is_busy
         self._background_bytes = 0
+        self._locks = WeakValueDictionary[Endpoint, asyncio.Lock]()  # of the engines in use by read_waiting()
 
     async def read(
         self, body: RequestBody, headers: Mapping[str, str], engines: Engines, *, needed: bool, retained: bool
@@ -143,7 +148,7 @@ class PromptReader:
             large = len(body.json.text) > THREAD_BYTES or len(body.prompt.messages) > THREAD_MESSAGES
             arguments = body, credentials(headers)
             outline = await asyncio.to_thread(outline_of, *arguments) if large else outline_of(*arguments)
-        source = _Source(body, outline, headers.get("authorization", ""), engines.decoders, retained)
+        source = Source(body, outline, headers.get("authorization", ""), engines.decoders, retained)
         identity = b"" if outline is None else outline.digests[-1].to_bytes(8)
         if outline is not None:
             found = self._recognize(source, outline)
@@ -184,6 +189,32 @@ class PromptReader:
         self._start(prompt, Tokenization.BLOCKS, None)
         return (await prompt.exact()).keys
 
+    async def read_waiting(self, source: Source, prompt: Prompt | None = None) -> Reading:
+        """Read the whole prompt of a waiting request, unless a background tokenization of ``prompt`` does that.
+
+        The engines are busy, so each tokenizes only one such prompt at a time.
+        """
+        if not needs_tokenizer(source.body):
+            await asyncio.sleep(0)  # a batch must not be hashed in one step of the event loop
+            return (await self._tokenize(source, _tokenizers(source)))[0]
+        empty = _measure(source, Tokens(0))
+        try:
+            self._observer.resolve(empty.query, bytes(TOKEN_BYTES))
+        except InvalidArgument as error:  # the tokens would be of no use
+            return empty._replace(fallback=Fallback(Cause.HASHES_UNKNOWN, error.problem))
+        now, serving = time.monotonic(), prompt.turn.endpoint.engine if prompt and prompt.turn else None
+        engine = min(
+            _tokenizers(source), key=lambda e: (e.paused(now), e in self._locks, e is serving, random.random())
+        )
+        async with self._locks.setdefault(engine, asyncio.Lock()):
+            if prompt is not None and (reading := await prompt.exact()).keys:
+                return reading
+            self.tokenizations[Tokenization.WAITING] += 1
+            reading, _ = await self._tokenize(source, [engine])
+        if prompt is not None and reading.keys:
+            prompt.tokenized = reading
+        return reading
+
     async def stop(self) -> None:
         """Cancel the background tokenizations."""
         await self._background.stop()
@@ -192,7 +223,7 @@ class PromptReader:
     def _is_busy(self) -> bool:
         return len(self._background) >= BACKGROUND_MAX or self._background_bytes >= BACKGROUND_BYTES
 
-    def _recognize(self, source: _Source, outline: Outline) -> tuple[Continuation, Reading] | None:
+    def _recognize(self, source: Source, outline: Outline) -> tuple[Continuation, Reading] | None:
         body = source.body
         if body.prompt is None or (known := self._known.longest(outline)) is None:
             return None
@@ -211,7 +242,7 @@ class PromptReader:
             return None
         return found, reading._replace(keys=found.keys(), fallback=known.value.fallback)
 
-    def _doubt(self, source: _Source, found: Continuation, reading: Reading, engines: Engines) -> Tokenization | None:
+    def _doubt(self, source: Source, found: Continuation, reading: Reading, engines: Engines) -> Tokenization | None:
         """Return why a recognized prompt must wait for its tokens, or None."""
         if self._is_busy and (source.retained or engines.prefillers):
             return Tokenization.BUSY
@@ -247,7 +278,7 @@ class PromptReader:
         self.tokenizations[reason] += 1
         prompt.tokenizing = self._background.start(run(), "tokenization")
 
-    async def _tokenize(self, source: _Source, engines: Sequence[Endpoint]) -> tuple[Reading, KnownPrompt | None]:
+    async def _tokenize(self, source: Source, engines: Sequence[Endpoint]) -> tuple[Reading, KnownPrompt | None]:
         tokens = await self._tokenizer.tokenize(source.body, source.authorization, engines)
         reading = _measure(source, tokens if source.retained else tokens._replace(packed=b""))
         if tokens.error:
@@ -282,12 +313,12 @@ def _untokenized_context(body: RequestBody) -> int:
     return body.longest_bytes // DENSE_TOKEN_BYTES + body.output_tokens
 
 
-def _tokenizers(source: _Source) -> Sequence[Endpoint]:
+def _tokenizers(source: Source) -> Sequence[Endpoint]:
     """Return the engines that may tokenize a prompt. An engine refuses to render one that exceeds its context."""
     return long_enough(_untokenized_context(source.body), source.decoders, counted=False)
 
 
-def _measure(source: _Source, tokens: Tokens, most_tokens: int | None = None) -> Reading:
+def _measure(source: Source, tokens: Tokens, most_tokens: int | None = None) -> Reading:
     """Return a reading without keys. ``most_tokens`` is an upper bound of the length if that is an estimate."""
     body = source.body
     whole = tokens.complete and body.prompt is not None and not body.prompt.batch

@@ -28,9 +28,9 @@ class _RouterCollector(Collector):
 
     def _protections(self) -> Iterator[Metric]:
         protections = self._traffic.protections
-        text = "Waiting requests whose prefixes the router protects from eviction."
+        text = "Waiting requests for which an agent has confirmed that it protects blocks from eviction."
         yield gauge("p2pkv_router_protected_requests", text, protections.active)
-        text = "Renewals of that protection that failed or were skipped."
+        text = "Renewals of that protection that failed or were skipped, and waiting requests that were not looked up."
         yield counter("p2pkv_router_protection_failures", text, protections.failures)
 
     def _prefills(self) -> Iterator[Metric]:

@@ -20,14 +20,15 @@ from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
 from p2pkv.scheduler.routing.leases import LeaseResult
 from p2pkv.scheduler.routing.placement import ordered, place_prefill
-from p2pkv.scheduler.routing.prompt_reader import Prompt
 from p2pkv.scheduler.routing.queue import ReleaseReason
 from p2pkv.scheduler.routing.ranking import RoutingDecision
+from p2pkv.scheduler.server.first_token import FirstToken
 from p2pkv.scheduler.server.held import HeldRequest
 from p2pkv.scheduler.server.prefill import RemotePrefill
 from p2pkv.scheduler.server.retry import EVENT_BYTES_MAX, error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.selection import EngineSelection, unavailable
 from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Traffic
+from p2pkv.scheduler.server.waiting import WaitingPrompts
 
 AGENT_KNOWN_AFTER: Final = 10
 """Number of responses from an engine after which the router warns that it does not know the node id of the engine's
@@ -78,7 +79,9 @@ class RoutedRequest:
         self._current: Candidate | None = None
         self._queue_number: int | None = None  # in the engine's queue, until the first token
         self._in_flight: InFlightPrompt | None = None
-        self._protection: asyncio.Task[None] | None = None
+        self._waiting: WaitingPrompts | None = None
+        self._first_token = FirstToken()
+        self._has_response_id = False
         self._history_keys: Sequence[int] = ()
         self._succeeded = False
         self._partial_line = b""  # of the response body
@@ -92,8 +95,8 @@ class RoutedRequest:
 
     def __exit__(self, *_: object) -> None:
         self._traffic.open -= 1
-        if self._protection is not None:
-            self._protection.cancel()
+        if self._waiting is not None:
+            self._waiting.close()
         self.drop_body()
         self.end_prefill()
         if self._current is not None and self._chosen is not None and self._succeeded:
@@ -104,6 +107,7 @@ class RoutedRequest:
         elif self._chosen is not None:
             self._chosen.prepared.prompt.on_failure()
         self._release_engine()
+        self._waiting = None  # it refers to this object
 
     def admit(self, content_length: str) -> None:
         """Check the request against the router's limits before its body is read. ``content_length`` is the value of
@@ -140,6 +144,8 @@ class RoutedRequest:
         self._traffic.body_bytes -= len(self._received) + len(self.body)
         self._received, self.body, self.fields = bytearray(), b"", _NO_FIELDS
         self._held = None  # it refers to the body
+        if self._waiting is not None:
+            self._waiting.on_body_dropped()
 
     @property
     def memory_is_short(self) -> bool:
@@ -192,12 +198,12 @@ class RoutedRequest:
         queue = traffic.queue if self._is_inference else None
         if queue is None:
             chosen = await chooser.choose(body, headers, engines)
-            self._protect(chosen.prepared.prompt)
+            self._waiting = WaitingPrompts(traffic, chosen.prepared.prompt, self._awaits_first_token)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
             self._start(self._within_queue_limit(chosen) if limited else chosen)
             return
         prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
-        self._protect(prepared.prompt)
+        self._waiting = WaitingPrompts(traffic, prepared.prompt, self._awaits_first_token)
         pool = prepared.fitting(engines).decoders[0].base_model
         # Such requests cannot be held, and would pass those that are.
         if has_deadline or body.json.value("priority") not in (None, 0, "0"):
@@ -208,16 +214,6 @@ class RoutedRequest:
         held = HeldRequest(traffic, prepared, selection, self._start)
         self._held = held if queue.rejects else None
         await held.wait(len(self.body))
-
-    def _protect(self, prompt: Prompt) -> None:
-        """Keep the prompt cached until the first token. Windows and recurrent states follow their attention blocks."""
-
-        def awaited_keys() -> list[bytes]:
-            caches = prompt.reading.keys if self._awaits_first_token() else ()
-            return [keys for each in caches for keys in each.full_attention().keys if keys]
-
-        if prompt.reading.keys:
-            self._protection = self._traffic.protections.start(awaited_keys)
 
     def _awaits_first_token(self) -> bool:
         """Return whether the request may still need its prefix. An unstreamed one may while its engine has a queue."""
@@ -467,7 +463,13 @@ class RoutedRequest:
         traffic.tokens["local"] += at.local
         traffic.tokens["pulled"] += at.pulled
         traffic.tokens["computed"] += max(0, chosen.request.tokens - at.local - at.pulled)
-        if fallback := self._fallback or _agent_unknown(chosen, decoder):
+        while_waiting = self._waiting.fallback if self._waiting else None
+        if (
+            fallback := self._fallback
+            or while_waiting
+            or _other_tenant(chosen, decoder)
+            or _agent_unknown(chosen, decoder)
+        ):
             traffic.fallbacks.record(fallback, time.monotonic())
 
     @property
@@ -485,6 +487,7 @@ class RoutedRequest:
         at, chosen = self._current, self._chosen
         if at is None or chosen is None or not chunk:
             return
+        is_first_token = self._queue_number is not None and self._succeeded and self._first_token.is_in(chunk)
         lines = chunk = self._partial_line + chunk
         self._partial_line = chunk[chunk.rfind(b"\n") + 1 :]
         if len(self._partial_line) > EVENT_BYTES_MAX:
@@ -500,13 +503,15 @@ class RoutedRequest:
             if is_failure(status):
                 self.on_failure(Failure.MID_RESPONSE, f"its stream reported error {status}")
             return
-        if self._queue_number is not None:
+        if self._path == RESPONSES and self._queue_number is not None and not self._has_response_id:
+            self._has_response_id = self._traffic.responses.created(chunk, at.endpoint)
+        if is_first_token:
             now = time.monotonic()
             if self._streams:
                 self._traffic.first_token_s["predicted"] += (chosen.handoff or at).ttft_s
                 self._traffic.first_token_s["seen"] += now - chosen.request.now
-            if self._path == RESPONSES:
-                self._traffic.responses.created(chunk, at.endpoint)
+            if self._waiting is not None:
+                self._waiting.close()
             self._prefill_ended(at, now, chosen.measurable_tokens(at) if chosen.reason is not Reason.FAILED else 0)
         if b'_tokens"' in chunk:
             if found := _CACHED_TOKENS.search(chunk):
@@ -558,6 +563,14 @@ class RoutedRequest:
                 self._traffic.chooser.history.remove(self._history_keys, at.endpoint)
             at.endpoint.end()
             self._current, self._history_keys = None, ()
+
+
+def _other_tenant(chosen: RoutingDecision, endpoint: Endpoint) -> Fallback | None:
+    load, assumed = endpoint.load, chosen.prepared.prompt.reading.query.tenant_id or ""
+    if not chosen.match.keys or not load.cache or load.tenant == assumed:
+        return None
+    detail = f"{endpoint.url} has the tenant {load.tenant!r}, but the prompt was looked up for {assumed!r}"
+    return Fallback(Cause.HASHES_UNKNOWN, f"{detail}; give each tenant its own router or model name")
 
 
 def _agent_unknown(chosen: RoutingDecision, engine: Endpoint) -> Fallback | None:

@@ -36,12 +36,13 @@ class StoredResponses:
         self._owners: OrderedDict[str, str] = OrderedDict()
         self._probes = asyncio.Semaphore(PROBES_MAX)
 
-    def created(self, first_chunk: bytes, engine: Endpoint) -> None:
-        """Record that ``engine`` holds a newly created Responses API response. The response id is read from
-        ``first_chunk``, the start of the response body.
+    def created(self, chunk: bytes, engine: Endpoint) -> bool:
+        """Record that ``engine`` holds a newly created Responses API response. Return whether the response id was in
+        ``chunk``, an early part of the response body.
         """
-        if found := _ID.search(first_chunk, 0, _ID_WITHIN_BYTES):
+        if found := _ID.search(chunk, 0, _ID_WITHIN_BYTES):
             self._remember(found[1].decode(errors="replace"), engine)
+        return found is not None
 
     async def owner(self, response_id: str, engines: Sequence[Endpoint], authorization: str) -> Endpoint | None:
         """Return the engine that holds the stored response ``response_id``, or None if it is not found on any of

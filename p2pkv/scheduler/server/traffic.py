@@ -14,7 +14,7 @@ from p2pkv.config import Router as Settings
 from p2pkv.config import parse_size
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engines.client import EngineClient
-from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.endpoint import Endpoint, with_ranks
 from p2pkv.scheduler.engines.health import WIDESPREAD_S, Failure
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import RECENT_S, Fallbacks
@@ -73,7 +73,9 @@ class Traffic:
         self.responses = StoredResponses(client)
         self.leases = Leases(observer)
         self.prefetches = Prefetches(observer)
-        self.protections = Protections(observer, lambda text: self.report("protection", text))
+        self.protections = Protections(
+            observer, lambda: len(with_ranks(chooser.fleet.all)), lambda text: self.report("protection", text)
+        )
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
         self.queue: RequestQueue | None = None
@@ -90,6 +92,7 @@ class Traffic:
         self.handoffs: Counter[tuple[Transfer, HandoffResult]] = Counter()
         self.open = 0
         self.body_bytes = 0
+        self.unread_bytes = 0
         self.retries = 0
         self.refused: Counter[int] = Counter()
         self.released: Counter[ReleaseReason] = Counter()

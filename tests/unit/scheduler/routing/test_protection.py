@@ -2,25 +2,17 @@
 
 import asyncio
 import itertools
-import json
 import random
-import time
 
 import pytest
 
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.pool import TimedCell, block_hashes
-from p2pkv.config import Router
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.index.hashing import index_keys
-from p2pkv.scheduler.engines.load import EngineLoad
-from p2pkv.scheduler.requests.routes import COMPLETIONS
 from p2pkv.scheduler.routing import protection
 from p2pkv.scheduler.routing.protection import RENEW_S, TTL_MS, Protections
-from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.traffic import Traffic
 from p2pkv.wire.protect import Protect
-from tests.unit.scheduler.routing import test_continuation
 from tests.unit.scheduler.routing.test_queue import in_virtual_time
 
 BLOCKS = 400
@@ -30,7 +22,7 @@ PROMPT = 20
 class Cell(TimedCell):
     def __init__(self, nodes=1):
         super().__init__(nodes, BLOCKS, pooled=True, seed=1, block_bytes=4096, bytes_per_s=1e9)
-        self.protections, self._ids = Protections(self), itertools.count(1)
+        self.protections, self._ids = Protections(self, lambda: nodes), itertools.count(1)
 
     async def store(self, at=0):
         request = Request(0.0, list(itertools.islice(self._ids, PROMPT)))
@@ -92,35 +84,37 @@ async def test_failures_and_the_limit_are_counted(monkeypatch):
     async def fail(slot, request):
         raise PeerUnavailable("the agent is gone")
 
-    monkeypatch.setattr(protection, "REQUESTS_MAX", 1)
+    monkeypatch.setattr(protection, "PROMPTS_MIN", 1)
+    monkeypatch.setattr(protection, "PROMPTS_PER_ENGINE", 1)
     cell = Cell()
     cell.protect, keys = fail, await cell.store()
     first, _ = [cell.protections.start(lambda: [keys]) for _ in range(2)]
     await asyncio.sleep(RENEW_S)
-    assert (cell.protections.active, cell.protections.failures) == (1, 2)
+    assert (cell.protections.active, cell.protections.failures) == (0, 2)
     first.cancel()
     await asyncio.sleep(RENEW_S)
-    assert (cell.protections.active, cell.protections.failures) == (1, 3)
+    assert (cell.protections.active, cell.protections.failures) == (0, 3)
 
 
-@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize(("engines", "prompts", "protected"), [(1, 1, 512), (10, 1, 640), (10, 64, 10)])
 @in_virtual_time
-async def test_protection_ends_with_the_prefill(stream, monkeypatch):
-    monkeypatch.setattr(time, "monotonic", asyncio.get_running_loop().time)
-    cell = test_continuation.Cell()
-    traffic = Traffic(cell.router, cell, cell.observer, Router(why_header=False))
-    for each in cell.fleet.all:
-        each.asked = True
-    with RoutedRequest(traffic) as routed:
-        routed.add(json.dumps({"model": "m", "prompt": [1] * 2_000, "stream": stream}).encode())
-        await routed.choose(COMPLETIONS, {})
-        engine = routed.current.endpoint
-        engine.load = EngineLoad(waiting=int(not stream))
-        await asyncio.sleep(100)
-        assert traffic.protections.active == 1
-        engine.load = EngineLoad()
-        if stream:
-            routed.on_response(200)
-            routed.on_chunk(b"data: {}\n\n")
-        await asyncio.sleep(RENEW_S)
-        assert traffic.protections.active == 0
+async def test_the_limit_grows_with_the_fleet_and_counts_prompts(engines, prompts, protected):
+    cell = Cell()
+    protections, keys = Protections(cell, lambda: engines), await cell.store()
+    for _ in range(protected + 1):
+        protections.start(lambda: [keys], prompts=prompts)
+    await asyncio.sleep(RENEW_S)
+    assert (protections.active, protections.failures) == (protected, 1)
+
+
+@in_virtual_time
+async def test_only_requests_with_protected_blocks_are_counted():
+    cell = Cell()
+    keys = await cell.store()
+    cell.protections.start(lambda: [keys])
+    cell.protections.start(lambda: [b"uncached"])
+    await asyncio.sleep(RENEW_S)
+    assert cell.protections.active == 1
+    cell.protect = lambda *_: asyncio.sleep(0, 0)
+    await asyncio.sleep(2 * RENEW_S)
+    assert cell.protections.active == 0
