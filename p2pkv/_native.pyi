@@ -602,7 +602,13 @@ class Store:
         A store id (*place*) is the namespace as 8 little-endian bytes, followed by the block hash."""
 
     def evictable(self, namespace: int, most: int) -> BlockRange:
-        """Return up to ``most`` of a namespace's blocks that are neither pinned nor retained, coldest first."""
+        """Return up to ``most`` of a namespace's blocks that are not pinned, retained or protected, coldest first."""
+
+    def deferred(self, namespace: int, most: int) -> BlockRange:
+        """Return up to ``most`` of the protected blocks that :meth:`evictable` has left out, coldest first."""
+
+    def protect(self, keys: Buffer, ttl_s: float, now: float) -> int:
+        """Evict the blocks with these packed index keys last, even if stored later. Return how many were accepted."""
 
     def cool_ranges(self, share: float) -> list[BlockRange]:
         """Mark the ``share`` of each slot size's blocks that is next in eviction order as cold; return the new ones.

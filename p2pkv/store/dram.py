@@ -14,7 +14,7 @@ The store maintains these invariants, each of which is covered by a test:
 1. A slot that is being written, leased or quarantined is never reallocated.
 2. A slot gets a new generation number every time it is reused.
 3. A block is written once: it has a single writer, and is never overwritten after commit.
-4. Eviction removes the least recently used block that no lease holds.
+4. Eviction removes the least recently used block that no lease holds, and protected blocks last.
 5. Releasing an expired lease reports the expiry, even if its blocks are still stored.
 6. An uncommitted block is never visible, and aborting a reservation frees its slot.
 7. A block's removal is queued for announcement to peers before its slot can be reused.
@@ -111,8 +111,8 @@ class DramStore:
             arena, so that readers cannot block all writes.
         lease_seed: random seed that makes lease IDs predictable, for tests. By default the IDs come from the kernel's
             random number generator, so that peers cannot guess them.
-        copy: function that copies a block's bytes to a reserved slot. With it, retained blocks are moved when a layout
-            with another block size needs their extent.
+        copy: function that copies a block's bytes to a reserved slot. With it, retained and protected blocks are moved
+            when a layout with another block size needs their extent.
 
     Attributes:
         core: the C++ metadata store, for use by native threads. It may outlive this object.
@@ -415,7 +415,7 @@ class DramStore:
         return self.core.keys(namespace, limit)
 
     def evictable(self, namespace: int, most: int) -> list[bytes]:
-        """Return the hashes of up to ``most`` blocks that are neither pinned nor retained, coldest first."""
+        """Return the hashes of up to ``most`` blocks that are not pinned, retained or protected, coldest first."""
         return self.core.evictable(namespace, most).hashes()
 
     def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:

@@ -20,6 +20,6 @@ class Protect(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Protected(msgspec.Struct, frozen=True, array_like=True):
-    """Response to PROTECT: the number of the prompt's blocks that the agent now protects."""
+    """Response to PROTECT: the number of leading blocks that are now protected, whether or not they are stored yet."""
 
     blocks: Annotated[int, Meta(ge=0, le=KEY_BYTES_MAX)]

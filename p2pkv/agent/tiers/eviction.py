@@ -145,11 +145,15 @@ class Eviction:
         self._enqueue(batch.blocks, batch)
 
     def on_protect(self, request: Protect) -> Protected:
-        """Keep the prompt of a request that waits for its prefill. Only the default policy can do that."""
+        """Keep the prompt of a request that waits for its prefill.
+
+        The store enforces this under every policy. The default one is told too, so that it selects other victims.
+        """
         if len(request.keys) % KEY_BYTES:
             raise InvalidArgument("the request's packed keys are malformed")
-        advisor = self.pool_advisor
-        if blocks := advisor.protect(request.keys, request.ttl_ms / 1000, self.clock()) if advisor else 0:
+        ttl_s, now = request.ttl_ms / 1000, self.clock()
+        blocks = self._store.core.protect(request.keys, ttl_s, now)
+        if (advisor := self.pool_advisor) and advisor.protect(request.keys, ttl_s, now):
             self.schedule_step()  # to replace the victims that it took back
         return Protected(blocks)
 

@@ -6,13 +6,15 @@ quotas therefore stays available to the tenants that have no quota.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from itertools import product
 from typing import Protocol
 
 from p2pkv.config import parse_size
 from p2pkv.store.base import StoreStats, slot_bytes_for
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
+from p2pkv.store.dram import DramStore
 from p2pkv.types import DEFAULT_TENANT, Layout
 
 
@@ -69,16 +71,20 @@ class Quotas:
             if layout.tenant in self._limits:
                 tenant_layouts.setdefault(layout.tenant, []).append(layout)
         used = used_by_tenant(store)
+        sources: list[Callable[[int, int], list[bytes]]] = [store.evictable]
+        if isinstance(store, DramStore):  # protected blocks go after the others of all the tenant's layouts
+            sources.append(lambda namespace, count: store.core.deferred(namespace, count).hashes())
         for tenant, layouts in tenant_layouts.items():
             excess = used.get(tenant, 0) - self._limits[tenant]
-            for layout in sorted(layouts, key=lambda each: -store.count(each.namespace) * each.block_bytes):
+            layouts.sort(key=lambda each: -store.count(each.namespace) * each.block_bytes)
+            for source, layout in product(sources, layouts):
                 if excess <= 0:
                     break
                 slot_bytes = slot_bytes_in(store, layout)
                 if most is not None:
                     excess = min(excess, most * slot_bytes)
-                keys = store.evictable(layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
-                victims[layout.namespace] = keys
+                keys = source(layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
+                victims.setdefault(layout.namespace, []).extend(keys)
                 excess -= len(keys) * slot_bytes
         if not any(victims.values()):
             self._checked_commits = commits

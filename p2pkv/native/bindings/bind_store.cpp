@@ -345,6 +345,11 @@ void bind_store(nb::module_& m) {
             "namespace"_a)
         .def("next", &next_places, "namespace"_a, "most"_a, "queued"_a = false)
         .def("evictable", &Store::evictable_range, "namespace"_a, "most"_a)
+        .def("deferred", &Store::deferred_range, "namespace"_a, "most"_a)
+        .def(
+            "protect",
+            [](Store& store, nb::handle keys, double ttl_s, double now) { return store.protect(unpack<uint64_t>(keys), ttl_s, now); },
+            "keys"_a, "ttl_s"_a, "now"_a)
         .def("cool_ranges", &cool_ranges, "share"_a)
         .def("lru_moves", &Store::lru_moves, "namespace"_a)
         .def(

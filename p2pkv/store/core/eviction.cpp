@@ -23,8 +23,6 @@ constexpr size_t kSecondChances = 64;
 // Eviction policies keep a sixteenth of the arena queued for eviction. A slot size with this share queued has a surplus.
 constexpr double kSurplusShare = 3.0 / 32;
 
-bool is_retained(const Block* block) { return block->retained; }
-
 bool queued(const Block& block) { return block.chosen || block.borrowed; }
 
 // Return whether the policy has queued nearly all evictable blocks of a slot size, as when its model has lost its traffic.
@@ -37,11 +35,18 @@ double used_at(const Block& block) { return block.used_at.load(std::memory_order
 // Try to free a slot of this size by expiring leases, evicting or planning moves. Returns false if nothing can be evicted.
 bool Store::make_room(SizeClass& size, double now, Moves* moves) {
     if (expire_locked(now) != 0) return true;  // this may have freed a deleted block's slot; if not, the caller retries
+    if (protections_.empty()) return evict_unprotected(size, now, moves);
+    expire_protections(now);
+    return evict_unprotected(size, now, moves) || evict_protected(size, now, moves);
+}
+
+bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
+    const auto stays = [this](Block& block) { return !evictable(block) || defer_if_protected(block); };
     // The limit keeps an engine that constantly marks every block from making this scan unbounded.
     size_t chances = kSecondChances;
     Block* own = size.lru.victim(
-        [&](Block& block) { return !evictable(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
-    if (own == nullptr && chances != kSecondChances) own = size.lru.victim([this](Block& block) { return !evictable(block); });
+        [&](Block& block) { return stays(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
+    if (own == nullptr && chances != kSecondChances) own = size.lru.victim(stays);
     if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
     if (own == nullptr) return false;
@@ -80,13 +85,13 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     double coldest = 0;
     bool donor_queued = false;
     size_t chances = kSecondChances;
+    const auto stays = [this](Block& block) { return !evictable(block) || defer_if_protected(block); };
     const auto marked = [&](Block& block) { return chances != 0 && take_direct_read(block, now) && chances-- != 0; };
     for (const auto& other : sizes_) {
         if (other.get() == &size) continue;
         const size_t before = chances;
-        Block* victim = other->lru.victim([&](Block& block) { return !evictable(block) || marked(block); });
-        if (victim == nullptr && chances != before)
-            victim = other->lru.victim([this](const Block& block) { return !evictable(block); });
+        Block* victim = other->lru.victim([&](Block& block) { return stays(block) || marked(block); });
+        if (victim == nullptr && chances != before) victim = other->lru.victim(stays);
         // The second chances are used up, but a victim that is still marked must count as just used.
         if (victim != nullptr && chances == 0 && take_direct_read(*victim, now)) other->lru.access(*victim);
         if (victim == nullptr || (donor != nullptr && used_at(*victim) >= coldest)) continue;
@@ -102,12 +107,18 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         if (!colder && queued(*own) && (!abandoned(*donor) || abandoned(size))) return false;
     }
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
-    Window window = coldest_window(*donor, size, false);
-    // A few retained blocks in every extent must not lock another model out of the store, or make it evict itself.
+    return reclaim_from(*donor, size, moves);
+}
+
+// Evict an extent around one of the donor's coldest blocks, or plan the moves that must come first.
+bool Store::reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves) {
+    Window window = coldest_window(donor, size, false);
+    // A few retained or protected blocks in every extent must not lock another model out, or make it evict itself.
     const auto is_own = [&](const Block* block) { return &block->home->size == &size; };
-    if (moves != nullptr && (window.blocks.empty() || (donor->retained != 0 && std::ranges::any_of(window.blocks, is_own)))) {
-        if (Window other = coldest_window(*donor, size, true); !other.blocks.empty()) window = std::move(other);
-        if (std::ranges::any_of(window.blocks, is_retained)) return plan_moves(window, *moves);
+    const bool may_move = donor.retained != 0 || !protections_.empty();
+    if (moves != nullptr && (window.blocks.empty() || (may_move && std::ranges::any_of(window.blocks, is_own)))) {
+        if (Window other = coldest_window(donor, size, true); !other.blocks.empty()) window = std::move(other);
+        if (std::ranges::any_of(window.blocks, [this](Block* block) { return must_move(*block); })) return plan_moves(window, *moves);
     }
     if (window.blocks.empty()) return false;
     for (Block* block : window.blocks) evict(*block);
@@ -116,25 +127,25 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
 }
 
 // Return enough adjacent units for a slot around one of the donor's coldest blocks; without blocks if that is impossible.
-Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, bool with_retained) {
+Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, bool with_moves) {
     Window window;
     std::unordered_set<uint64_t> tried;
     const auto try_window_at = [&](const Block& victim) {
         const uint64_t at = victim.offset / slots_.extent_bytes();
-        if (tried.insert(at).second) window = window_at(at, size, with_retained);
+        if (tried.insert(at).second) window = window_at(at, size, with_moves);
         return !window.blocks.empty();
     };
     donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return !evictable(block); }, try_window_at);
     return window;
 }
 
-// A window `with_retained` has no blocks of `size`, so its moves never evict the victim that the requester has picked.
-Store::Window Store::window_at(uint64_t at, const SizeClass& size, bool with_retained) const {
+// A window `with_moves` has no blocks of `size`, so its moves never evict the victim that the requester has picked.
+Store::Window Store::window_at(uint64_t at, const SizeClass& size, bool with_moves) const {
     Window window;
     const uint64_t units = size.slots.units_min;
     const auto collect = [&](Block& block) {
         if (block.state.load(std::memory_order_relaxed) != State::live || held(block) || block.fenced) return false;
-        if (with_retained ? &block.home->size == &size : block.retained) return false;
+        if (with_moves ? &block.home->size == &size : must_move(block)) return false;
         window.blocks.push_back(&block);
         return true;
     };
@@ -145,24 +156,26 @@ Store::Window Store::window_at(uint64_t at, const SizeClass& size, bool with_ret
     return {};
 }
 
-// Plan to vacate an extent that has only retained blocks, if the other extents of its size have free slots for them. No
-// eviction leads to such an extent.
+// Plan to vacate an extent that has only blocks that must move, if the other extents of its size have free slots for them.
+// No eviction leads to such an extent.
 bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
     for (const auto& other : sizes_) {
-        if (other.get() == &size || other->retained == 0) continue;
-        const auto free_or_retained = [](const BlockRef& block) { return block == nullptr || block->retained; };
+        const bool sparse = other->lru.first_deferred() != nullptr && other->slots.last != nullptr &&
+                            slots_.free_slots(other->slots) >= other->slots.last->slots;
+        if (other.get() == &size || (other->retained == 0 && !sparse)) continue;
+        const auto free_or_moved = [this](const auto& block) { return block == nullptr || must_move(*block); };
         size_t tries = kReclaimVictimsTried;
         for (const Extent* extent = other->slots.last; extent != nullptr && tries-- != 0; extent = extent->before) {
-            if (!std::ranges::all_of(extent->occupants, free_or_retained)) continue;
+            if (!std::ranges::all_of(extent->occupants, free_or_moved)) continue;
             if (slots_.free_slots(other->slots) < uint64_t{extent->slots} * size.slots.units_min) break;
             const Window window = window_at(extent->unit, size, true);
-            if (!window.blocks.empty() && std::ranges::all_of(window.blocks, is_retained)) return plan_moves(window, moves);
+            if (!window.blocks.empty() && std::ranges::all_of(window.blocks, free_or_moved)) return plan_moves(window, moves);
         }
     }
     return false;
 }
 
-// Reserve a slot outside a window for each of its retained blocks, evicting blocks of their size if none is free.
+// Reserve a slot outside a window for each of its blocks that must move, evicting blocks of their size if none is free.
 // Returns false, with nothing reserved, unless all of them get one.
 bool Store::plan_moves(const Window& window, Moves& moves) {
     const auto inside = [&](const Block& block) {
@@ -172,15 +185,15 @@ bool Store::plan_moves(const Window& window, Moves& moves) {
     Blocks unused;  // the window's own free slots, which stay taken so that the allocator offers others
     std::unordered_map<SizeClass*, Block*> cursors;
     const auto plan = [&](Block* from) {
-        if (!from->retained) return true;
+        if (!must_move(*from)) return true;
         SizeClass& size = from->home->size;
         Block*& next = cursors.try_emplace(&size, size.lru.coldest()).first->second;
         for (;;) {
             auto to = make_block(from->space_id, nullptr, from->key(), from->length, 0);
             while (!take_slot(size, to)) {
-                while (next != nullptr && (!evictable(*next) || inside(*next))) next = size.lru.hotter(*next);
-                if (next == nullptr || !options_.evict) return false;
-                evict(*std::exchange(next, size.lru.hotter(*next)));
+                if (next == nullptr || next->deferred || !options_.evict) return false;
+                Block& block = *std::exchange(next, size.lru.hotter(*next));
+                if (evictable(block) && !defer_if_protected(block) && !inside(block)) evict(block);
             }
             if (!inside(*to)) {
                 moves.push_back({slots_.occupant(*from), std::move(to)});

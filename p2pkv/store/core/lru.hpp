@@ -11,6 +11,9 @@
 //
 // Borrowed blocks are spare copies of blocks that a peer keeps. They wait in a queue of their own, never turn cold, and are
 // evicted before all others, except for the newest few: the other workers of a replica may be about to read those.
+//
+// A protected block is deferred when its turn comes. It waits in a third queue, which `victim` and `search` do not scan, until
+// it is used or spared. Eviction therefore stays O(1) amortized even if every block is protected.
 #pragma once
 #include <algorithm>
 #include <vector>
@@ -35,7 +38,7 @@ class Lru {
     }
     // The number of times that a block has entered the hot end.
     uint64_t moves() const { return moves_; }
-    // Move a block to be evicted directly before another, which must not be cold, chosen or borrowed.
+    // Move a block to be evicted directly before another, which must not be cold, chosen, borrowed or deferred.
     void move_behind(Block& block, Block& hotter) {
         remove(block);
         order_.insert_after(order_.before(hotter), block);
@@ -50,9 +53,16 @@ class Lru {
     void spare(Block& block) { move_to_hot_end(block); }
     void remove(Block& block) {
         clear_marks(block);
-        (block.borrowed ? borrowed_ : order_).erase(block);
-        block.borrowed = false;
+        (block.borrowed ? borrowed_ : block.deferred ? deferred_ : order_).erase(block);
+        block.borrowed = block.deferred = false;
     }
+    void defer(Block& block) {
+        remove(block);
+        block.deferred = true;
+        deferred_.push_back(block);
+        note_queued(block, Queue::lru);
+    }
+    Block* first_deferred() const { return deferred_.front(); }
     void borrow(Block& block) {
         remove(block);
         block.borrowed = true;
@@ -69,8 +79,7 @@ class Lru {
     bool choose(Block& block) {
         if (block.chosen || block.borrowed) return false;
         const bool was_cold = block.cold;
-        clear_marks(block);
-        order_.erase(block);
+        remove(block);
         order_.insert_after(last_chosen_, block);
         note_queued(block, Queue::chosen);
         block.chosen = true;
@@ -97,7 +106,7 @@ class Lru {
             show(*next);
         }
     }
-    // Return the first block in eviction order that is not held, or null.
+    // Return the first block in eviction order that is not held, or null. `held` may defer a block that is not borrowed.
     template <class Held>
     Block* victim(Held&& held) {
         if (evict_ && (borrowed_surplus() != 0 || chosen_ == 0)) {
@@ -110,7 +119,7 @@ class Lru {
         for (size_t n = evict_ ? order_.size() : 0; n != 0; --n) {
             Block* block = order_.front();
             if (!held(*block)) return block;
-            move_to_hot_end(*block);
+            if (!block->deferred) move_to_hot_end(*block);
         }
         return evict_ ? borrowed_victim(held, borrowed_.size()) : nullptr;
     }
@@ -118,7 +127,7 @@ class Lru {
     template <class Held, class Wanted>
     void search(size_t most, Held&& held, Wanted&& wanted) {
         std::vector<Block*> in_use;
-        for (Block* block = coldest(); block != nullptr && most != 0; block = hotter(*block)) {
+        for (Block* block = coldest(); block != nullptr && !block->deferred && most != 0; block = hotter(*block)) {
             if (held(*block)) {
                 if (!block->borrowed) in_use.push_back(block);
             } else {
@@ -129,16 +138,22 @@ class Lru {
         for (Block* block : in_use) move_to_hot_end(*block);
     }
     // Iterate in eviction order, or in reverse. All return null at the end.
-    Block* coldest() const { return borrowed_.size() != 0 ? borrowed_.front() : order_.front(); }
-    Block* hotter(const Block& block) const { return &block == borrowed_.back() ? order_.front() : order_.after(block); }
-    Block* hottest() const { return order_.size() != 0 ? order_.back() : borrowed_.back(); }
-    Block* colder(const Block& block) const { return &block == order_.front() ? borrowed_.back() : order_.before(block); }
-    size_t size() const { return order_.size() + borrowed_.size(); }
+    Block* coldest() const { return either(borrowed_.front(), either(order_.front(), deferred_.front())); }
+    Block* hotter(const Block& block) const {
+        if (Block* next = order_.after(block); next != nullptr || block.deferred) return next;
+        return either(block.borrowed ? order_.front() : nullptr, deferred_.front());
+    }
+    Block* hottest() const { return either(deferred_.back(), either(order_.back(), borrowed_.back())); }
+    Block* colder(const Block& block) const {
+        if (Block* next = order_.before(block); next != nullptr || block.borrowed) return next;
+        return either(block.deferred ? order_.back() : nullptr, borrowed_.back());
+    }
+    size_t size() const { return order_.size() + borrowed_.size() + deferred_.size(); }
     // Whether the chosen blocks and the cold blocks each form a prefix of the list. O(size). For tests.
     bool in_order() const {
         size_t chosen = 0, cold = 0, at = 0;
         for (const Block* block = order_.front(); block != nullptr; block = order_.after(*block), ++at) {
-            if (block->borrowed || (block->chosen && chosen++ != at)) return false;
+            if (block->borrowed || block->deferred || (block->chosen && chosen++ != at)) return false;
             if (block->cold && cold++ != at) return false;
         }
         return chosen == chosen_ && cold == cold_;
@@ -148,6 +163,7 @@ class Lru {
     static constexpr size_t kBorrowedKeptOneIn = 256;
     static constexpr size_t kBorrowedTried = 64;  // keeps eviction O(1) while a long prompt is leased
 
+    static Block* either(Block* first, Block* second) { return first != nullptr ? first : second; }
     template <class Held>
     Block* borrowed_victim(Held& held, size_t most) {
         for (size_t n = std::min(most, borrowed_.size()); n != 0; --n) {
@@ -180,7 +196,8 @@ class Lru {
     const bool evict_;
     SlotTable* table_ = nullptr;
     List<&Block::order> order_;
-    List<&Block::order> borrowed_;  // oldest first; a block is in one of the two lists
+    List<&Block::order> borrowed_;  // oldest first
+    List<&Block::order> deferred_;  // oldest first; a block is in one of the three lists
     Block* last_cold_ = nullptr;  // the last block of the cold prefix
     size_t cold_ = 0;
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix

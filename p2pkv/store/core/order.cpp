@@ -102,19 +102,23 @@ BlockRange Store::evictable_range(uint64_t id, size_t most) {
     const Space* space = find(id);
     if (space == nullptr) return {};
     Lru& lru = space->size.lru;
-    std::vector<Block*> retained;
+    std::vector<Block*> retained, passed;
+    const auto take = [&](Block& each) { is_protected(each) ? passed.push_back(&each) : out.push_back(slots_.occupant(each)); };
     Block* block = lru.coldest();
-    for (size_t left = kScannedMax; block != nullptr && left != 0 && out.size() < most; --left, block = lru.hotter(*block)) {
+    const auto at_end = [&] { return block == nullptr || block->deferred || out.size() == most; };
+    for (size_t scanned = 0; !at_end() && scanned < kScannedMax + passed.size(); ++scanned, block = lru.hotter(*block)) {
         if (block->home != space) continue;
         if (block->retained) retained.push_back(block);
-        if (evictable(*block)) out.push_back(slots_.occupant(*block));
+        if (evictable(*block)) take(*block);
     }
     for (Block* each : retained) lru.spare(*each);
-    if (block == nullptr || out.size() == most) return {std::move(out)};
+    for (Block* each : std::exchange(passed, {})) lru.defer(*each);
+    if (at_end()) return {std::move(out)};
     std::unordered_set<const Block*> taken;
     for (const BlockRef& each : out) taken.insert(each.get());
     for (block = space->listed.front(); block != nullptr && out.size() < most; block = space->listed.after(*block))
-        if (evictable(*block) && !taken.contains(block)) out.push_back(slots_.occupant(*block));
+        if (evictable(*block) && !block->deferred && !taken.contains(block)) take(*block);
+    for (; !passed.empty(); passed.pop_back()) lru.defer(*passed.back());  // a prompt's last block first
     return {std::move(out)};
 }
 
@@ -122,7 +126,7 @@ bool Store::touch_behind(uint64_t id, KeySpan keys, std::string_view predecessor
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);
     Block* hotter = space == nullptr ? nullptr : find_live(*space, predecessor);
-    if (hotter == nullptr) return false;
+    if (hotter == nullptr || hotter->deferred) return false;
     const bool queued = hotter->chosen || hotter->borrowed;
     if (!queued && (hotter->cold || (table_ != nullptr && table_->ranks_below(*hotter) < keys.size()))) return false;
     std::vector<Block*> blocks = find_all(id, keys);
@@ -172,13 +176,16 @@ size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps) {
     std::vector<Block*> blocks;
     std::vector<uint64_t> keys;
     for (Block* block = lru.first_not_chosen(); block != nullptr && blocks.size() < most; block = lru.hotter(*block)) {
+        if (block->deferred) break;
         prefetch_hotter(*block);
         blocks.push_back(block);
         keys.push_back(index::index_key(block->space_id, block->key()));
     }
-    const std::vector<uint8_t> kept = keeps(keys);
-    for (size_t i = 0; i < blocks.size(); ++i)
+    std::vector<uint8_t> kept = keeps(keys);
+    for (size_t i = 0; i < blocks.size(); ++i) {
+        kept[i] = kept[i] || is_protected(*blocks[i]);
         if (kept[i]) lru.spare(*blocks[i]);
+    }
     size_t queued = 0;
     for (size_t i = 0; i < blocks.size(); ++i) queued += !kept[i] && choose_locked(*blocks[i]);
     return queued;

@@ -311,6 +311,7 @@ bool Store::release_any(uint64_t id, double now) {
 
 size_t Store::expire(double now) {
     const std::lock_guard lock(mutex_);
+    expire_protections(now);
     return expire_locked(now);
 }
 
@@ -485,6 +486,7 @@ void Store::unlist_quietly(Block& block) {
     space.blocks.erase(block);
     space.listed.erase(block);
     space.size.lru.remove(block);
+    protections_.forget(block);
     space.size.retained -= block.retained;
     block.home = nullptr;
     live_bytes_ -= block.length;

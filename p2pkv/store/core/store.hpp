@@ -19,6 +19,7 @@
 #include "leases.hpp"
 #include "list.hpp"
 #include "lru.hpp"
+#include "protections.hpp"
 #include "slot_table.hpp"
 #include "slots.hpp"
 #include "store_types.hpp"
@@ -74,7 +75,7 @@ struct PinnedBlocks {
     Blocks blocks;
 };
 
-// A retained block, and the slot that is reserved for its copy.
+// A retained or protected block, and the slot that is reserved for its copy.
 struct Move {
     BlockRef from, to;
 };
@@ -199,7 +200,7 @@ class Store {
     // Return the next victims of this slot size. Those queued by `choose` or `borrow` are included only if `queued`.
     Blocks next(uint64_t space, size_t most, bool queued) const;
     // Return up to `most` evictable blocks of a namespace: those near the cold end in eviction order, then the oldest.
-    // Retained blocks that the scan passes move to the hot end.
+    // Retained blocks that the scan passes move to the hot end. Protected blocks are left out.
     BlockRange evictable_range(uint64_t space, size_t most);
     // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per key: 1 if queued.
     std::vector<uint8_t> choose(uint64_t space, KeySpan keys);
@@ -218,6 +219,14 @@ class Store {
     uint64_t borrowed_bytes() const;
     // Treat all borrowed blocks as recently used blocks of this store.
     void keep_borrowed();
+
+    // ---- protection (protections.cpp)
+
+    // For `ttl_s`, evict the blocks with these index keys only if nothing else makes room. This includes blocks that are
+    // stored later, but not borrowed ones. Returns the number of leading keys that the table had room for.
+    size_t protect(std::span<const uint64_t> keys, double ttl_s, double now);
+    // Return up to `most` of the protected blocks that `evictable_range` has left out, in eviction order.
+    BlockRange deferred_range(uint64_t space, size_t most) const;
 
     // ---- retention
 
@@ -342,17 +351,33 @@ class Store {
     void fence(Block& block, uint32_t since);
     void fence_if_exiting(Block& block);
 
+    // ---- protection
+    bool is_protected(Block& block) const {
+        return !protections_.empty() && !ignore_protections_ && !block.borrowed && protections_.covers(block);
+    }
+    // Whether a block is moved instead of evicted when another slot size takes its extent.
+    bool must_move(Block& block) const { return block.retained || is_protected(block); }
+    bool defer_if_protected(Block& block) {
+        if (!is_protected(block)) return false;
+        block.home->size.lru.defer(block);
+        return true;
+    }
+    void expire_protections(double now);
+    bool evict_protected(SizeClass& size, double now, Moves* moves);
+
     // ---- eviction (eviction.cpp)
     bool make_room(SizeClass& size, double now, Moves* moves);
+    bool evict_unprotected(SizeClass& size, double now, Moves* moves);
     SizeClass* surplus_donor(const SizeClass& size) const;
     bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
+    bool reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves);
     // The units [first, end), and the blocks of the extents that overlap them.
     struct Window {
         uint64_t first = 0, end = 0;
         std::vector<Block*> blocks;
     };
-    Window coldest_window(SizeClass& donor, const SizeClass& size, bool with_retained);
-    Window window_at(uint64_t unit, const SizeClass& size, bool with_retained) const;
+    Window coldest_window(SizeClass& donor, const SizeClass& size, bool with_moves);
+    Window window_at(uint64_t unit, const SizeClass& size, bool with_moves) const;
     bool plan_compaction(const SizeClass& size, Moves& moves);
     bool plan_moves(const Window& window, Moves& moves);
 
@@ -387,6 +412,8 @@ class Store {
     uint64_t writing_ = 0;
     uint64_t unlisted_ = 0;
     bool ignore_leases_ = false;
+    bool ignore_protections_ = false;  // only within `evict_protected`
+    mutable Protections protections_;  // a lookup caches its result
 };
 
 }  // namespace p2pkv::store
