@@ -136,10 +136,10 @@ class Observer:
         peer = self.network.peer(node) if node else None
         return (peer.age_ms or 0.0) / 1e3 if peer is not None and peer.alive else 0.0
 
-    async def protect(self, slot: int, request: Protect) -> int:
-        """Return how many blocks the agent that has a slot of the index now protects: none if it is gone or too old."""
+    async def protect(self, slot: int, request: Protect) -> int | None:
+        """Return how many blocks the agent that has a slot of the index protects, or None if it is gone or too old."""
         if (node := self.network.slot_node(slot)) is None or not self.network.supports(node, PROTECT):
-            return 0
+            return None
         return (await self.network.call(node, request, Protected, RENEW_S)).blocks
 
     def resolve(self, query: PromptQuery, tokens: bytes) -> Sequence[PromptKeys]:

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.tasks import Tasks
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.wire.protect import KEY_BYTES_MAX, Protect
 
@@ -38,8 +39,12 @@ class Holders(Protocol):
     def index(self) -> PrefixIndex:
         """The blocks that they hold."""
 
-    def protect(self, slot: int, request: Protect) -> Awaitable[int]:
-        """Return how many blocks the agent that has a slot of the index now protects, or raise P2PKVError."""
+    def protect(self, slot: int, request: Protect) -> Awaitable[int | None]:
+        """Return how many blocks the agent that has a slot of the index protects, or None if it cannot be asked.
+
+        Raises:
+            P2PKVError: the request failed.
+        """
 
 
 class Protections:
@@ -124,6 +129,10 @@ class Protections:
         except P2PKVError as error:
             self.on_failure(error.message)
             return 0
+        if blocks is None:
+            return 0
+        if blocks < len(request.keys) // KEY_BYTES:
+            self.on_failure("an agent has reached its limit of protected blocks")
         if blocks:
             self._confirmed.add(owner)
         return blocks

@@ -107,14 +107,15 @@ async def test_the_limit_grows_with_the_fleet_and_counts_prompts(engines, prompt
     assert (protections.active, protections.failures) == (protected, 1)
 
 
+@pytest.mark.parametrize(("blocks", "active", "failures"), [(None, 0, 0), (0, 0, 2), (1, 1, 2), (PROMPT, 1, 0)])
 @in_virtual_time
-async def test_only_requests_with_protected_blocks_are_counted():
+async def test_the_metrics_follow_the_agents_responses(blocks, active, failures):
     cell = Cell()
     keys = await cell.store()
     cell.protections.start(lambda: [keys])
     cell.protections.start(lambda: [b"uncached"])
     await asyncio.sleep(RENEW_S)
     assert cell.protections.active == 1
-    cell.protect = lambda *_: asyncio.sleep(0, 0)
+    cell.protect = lambda *_: asyncio.sleep(0, blocks)
     await asyncio.sleep(2 * RENEW_S)
-    assert cell.protections.active == 0
+    assert (cell.protections.active, cell.protections.failures) == (active, failures)
