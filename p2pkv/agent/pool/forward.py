@@ -26,11 +26,11 @@ from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import OBSERVATION_BYTES, AskPrice, Offer, Offered, Price
 
 PEERS_ASKED: Final = 8
-LEAD_ALLOWANCE: Final = 1 / 16
+LEAD_ALLOWANCE: Final = 1 / 128
 """Fraction of the pool's capacity by which LRU must lead in hits before the pool evicts in LRU order.
 
 A node sees the reuse of a prompt only while it holds the prompt, so the comparison favors the order that is in use.
-Without an allowance, an early lead of LRU would last.
+Without an allowance, an early lead of LRU would last. Even where LRU is clearly better, it leads by only 1 to 3 %.
 """
 ROUNDS_PER_HEADROOM: Final = 4
 """Number of rounds while a headroom's worth of blocks is stored. A node that stores nothing sends no requests."""
