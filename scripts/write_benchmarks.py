@@ -14,7 +14,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pkv.bench.fleet.changes import PERIODS, ROLL
 from p2pkv.bench.fleet.plot import LABELS
+from p2pkv.bench.fleet.results import NOT_APPLICABLE
 from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.ttft_plot import svg
 
@@ -197,16 +199,24 @@ def fleet_table(report: Report) -> str:
 
 def changes_table(report: Report) -> str:
     """Return each system's hit rate and served requests in the period after each change of the fleet."""
-    head = ["System", "Before", "A replica joins", "The coordinator restarts", "A node dies", "Failed requests"]
+    measured = {row.get("period") for row in report["rows"]}
+    shown = [each for each in PERIODS if {each, NOT_APPLICABLE.get(each, each)} & measured]
+    head = ["System", *map(str.capitalize, shown), "Failed requests"]
     periods: dict[str, list[Report]] = {}
     for row in report["rows"]:
         if "period" in row:
             periods.setdefault(row["system"], []).append(row)
     rows = []
     for system, own in periods.items():
-        cells = (f"{100 * (row['hit_rate'] or 0):.0f} % ({row['requests'] - row['failed']})" for row in own)
-        rows.append([_label(system), *cells, sum(row["failed"] for row in own)])
+        rows.append([_label(system), *map(_period_cell, own), sum(row["failed"] for row in own)])
     return table(head, rows)
+
+
+def _period_cell(row: Report) -> str:
+    if row["period"] == NOT_APPLICABLE[ROLL]:
+        return NOT_APPLICABLE[ROLL]
+    duration = f" in {row['seconds']:.0f} s" if row["period"] == ROLL else ""
+    return f"{100 * (row['hit_rate'] or 0):.0f} % ({row['requests'] - row['failed']}{duration})"
 
 
 def _label(system: str) -> str:

@@ -121,7 +121,7 @@ def fleet(
     traces = tuple(str(path.absolute()) for path in trace or ())
     runs = runs or (1 if quick else 3)
     shape = Shape(cache_tokens, prompt_tokens, output_tokens, concurrency, runs, seed, traces, working_set)
-    overrides = {} if engines else {"engines": IN_PROCESS_WORKER}
+    overrides = {} if engines else {"agents": {"store.keeper": "SOCKET"}, "engines": IN_PROCESS_WORKER}
     find_aiperf()
     workloads, directory = phases(shape), ResultDirectory(out, shape, add=add)
     with interruptible():

@@ -51,8 +51,9 @@ def local_systems(
 
     @contextlib.contextmanager
     def start(name: str) -> Iterator[RunningSystem]:
-        with deployment.deployed(name, hardware, shape, out / name / "logs") as fleet:
-            changing = fleet if changes and name != ALONE else None
+        deploy = functools.partial(deployment.deployed, name, hardware, shape)
+        with deploy(out / name / "logs") as fleet:
+            changing = deploy if changes and name != ALONE else None
             yield RunningSystem(fleet.frontend(), fleet.engines(), fleet.cpu_seconds, changing, fleet.computed_tokens)
 
     return {name: functools.partial(start, name) for name in chosen}

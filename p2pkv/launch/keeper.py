@@ -9,6 +9,11 @@ from pathlib import Path
 from p2pkv.launch.child import Child
 
 
+def keeper_command(socket: str) -> list[str]:
+    """Return the command that runs a keeper in this interpreter's environment."""
+    return [sys.executable, "-m", "p2pkv.cli", "keeper", "--socket", socket]
+
+
 class LocalKeeper(Child):
     """A keeper process on this machine. Set an agent's ``store.keeper`` to :attr:`socket`; the agent waits for it.
 
@@ -19,5 +24,4 @@ class LocalKeeper(Child):
 
     def __init__(self, name: str, directory: Path, prefix: Sequence[str] = ()) -> None:
         self.socket = str(directory / f"{name}.sock")
-        command = [*prefix, sys.executable, "-m", "p2pkv.cli", "keeper", "--socket", self.socket]
-        super().__init__(name, command, directory / f"{name}.log")
+        super().__init__(name, [*prefix, *keeper_command(self.socket)], directory / f"{name}.log")

@@ -7,7 +7,8 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -30,6 +31,9 @@ UNUSED_TOKENIZER: Final = {
     "tokenizer_config.json": {"tokenizer_class": "PreTrainedTokenizerFast"},
 }
 """AIPerf requires a tokenizer, although the prompts are token IDs and the engines count the tokens."""
+POLL_S: Final = 0.2
+STALL_S: Final = 2 * REQUEST_S
+"""Time without a completed request after which a replay fails."""
 
 
 class Frontend(NamedTuple):
@@ -122,6 +126,25 @@ class Replay:
         if not running and self._child.wait(0):
             raise ProcessFailed(f"AIPerf failed:\n{self.first_error or self._child.tail()}")
         return running
+
+    def follow(self, until: Callable[[], bool]) -> bool:
+        """Read records until ``until`` returns True. Return False if the replay ends first.
+
+        Raises:
+            ProcessFailed: AIPerf failed or stalled.
+        """
+        count, counted_at = 0, time.monotonic()
+        while True:
+            running = self.poll()
+            if until():
+                return True
+            if not running:
+                return False
+            if len(self.records) > count:
+                count, counted_at = len(self.records), time.monotonic()
+            elif time.monotonic() - counted_at > STALL_S:
+                raise ProcessFailed(f"AIPerf has not completed a request for {STALL_S:g} s")
+            time.sleep(POLL_S)
 
     def with_outputs(self) -> list[Record]:
         """Return the records of a completed replay in the workload's order, each with the hash of its output."""

@@ -95,7 +95,7 @@ def deployed(system: str, hardware: Hardware, shape: Shape, logs: Path) -> Itera
 
 
 class Deployment:
-    """One system's fleet. It implements :class:`p2pkv.bench.fleet.measure.Changes`.
+    """One system's fleet. It implements :class:`p2pkv.bench.fleet.changes.Changes`.
 
     The network has a host for each replica, one for the replica that joins later, and a last one for the client, the
     router and the coordinator.
@@ -230,9 +230,20 @@ class Deployment:
             self._start_coordinator(wait=False)
         return coordinator is not None
 
+    def restart_daemons(self) -> bool:
+        """Send SIGTERM to each cache daemon in turn, start it again, and wait until it is ready. Return False if the
+        system has none.
+        """
+        hosts = [host for role, host in self._children if role == "cache"]
+        for host in hosts:
+            self._children["cache", host].stop()
+            self._start_daemon(host)
+            self._children["cache", host].wait_until(functools.partial(self._daemon_ready, host), REPLICA_S)
+        return bool(hosts)
+
     def kill_node(self) -> None:
-        """Kill the first node's engine and cache server."""
-        for key in ("engine", 0), ("cache", 0):
+        """Kill every process of the first node."""
+        for key in ("engine", 0), ("cache", 0), ("keeper", 0):
             if child := self._children.pop(key, None):
                 child.kill()
 
@@ -253,7 +264,9 @@ class Deployment:
                 child.wait_until(lambda: _accepts(self._network.address(self._client), COORDINATOR_PORT), REPLICA_S)
 
     def _start_daemon(self, host: int) -> None:
-        if (setup := self._setups[host]).daemon:
+        if (setup := self._setups[host]).keeper and ("keeper", host) not in self._children:
+            self._start("keeper", host, setup.keeper, setup.variables)
+        if setup.daemon:
             self._start("cache", host, setup.daemon, setup.variables)
 
     def _start_engine(self, host: int) -> None:

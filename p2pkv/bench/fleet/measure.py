@@ -1,4 +1,4 @@
-"""Measures one system: all workloads, and optionally its hit rate while the fleet changes."""
+"""Measures one system on all workloads."""
 
 from __future__ import annotations
 
@@ -12,20 +12,17 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from http.client import HTTPException
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
-from p2pkv.bench.fleet import workloads
 from p2pkv.bench.fleet.aiperf import REQUEST_S, Frontend, Record, Replay, request_body
+from p2pkv.bench.fleet.changes import Timeline
 from p2pkv.bench.fleet.workloads import TOKEN_IDS, Phase, Shape
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.errors import ConfigError, Unavailable
 from p2pkv.launch.child import ProcessFailed
 
-POLL_S: Final = 0.2
-STALL_S: Final = 2 * REQUEST_S
-"""Time without a completed request after which a replay fails."""
 REPEATS_MAX: Final = 64
 """Number of times that a prompt is sent until a hit must have been reported. A load balancer may spread them."""
 LISTING_S: Final = 10.0
@@ -37,10 +34,6 @@ HINTS: Final = {
 STALE_HINT: Final = "Restart the engines and their caches, or start a new table with another --seed."
 UNEXPLAINED_SHARE_MAX: Final = 0.02
 """Share of a workload's distinct tokens that may be hits without having been computed, as random tokens coincide."""
-CHANGE_LENGTH: Final = 12
-JOIN: Final = "a replica joins"
-RESTART: Final = "the coordinator restarts"
-DEATH: Final = "a node dies"
 
 _DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # as AIPerf, ignore proxy settings
 _T = TypeVar("_T")
@@ -57,41 +50,15 @@ class Sample(msgspec.Struct, frozen=True):
     causes: dict[str, int] = {}
 
 
-class Timeline(msgspec.Struct, frozen=True):
-    """The requests that were served while the fleet changed, and the time of each event."""
-
-    records: list[Record]
-    events: dict[str, float]
-    period_s: float
-
-
 class Measurement(msgspec.Struct, frozen=True):
-    """Everything that was measured for one system."""
+    """Everything that was measured for one system. ``timeline`` is the first run of the changes."""
 
     system: str
     shape: Shape
     samples: list[Sample]
     timeline: Timeline | None = None
     model: str = ""
-
-
-class Changes(Protocol):
-    """A fleet that can be changed while it serves requests."""
-
-    def balanced(self) -> Frontend:
-        """Return a load balancer that follows the changes."""
-
-    def start_replica(self) -> None:
-        """Start another node and its replica, without waiting for it."""
-
-    def replica_ready(self) -> bool:
-        """Return whether the new replica serves requests."""
-
-    def restart_coordinator(self) -> bool:
-        """Kill and restart the system's central service. Return False if it has none."""
-
-    def kill_node(self) -> None:
-        """Kill every process of the first node."""
+    later_timelines: list[Timeline] = []
 
 
 class _Usage(msgspec.Struct):
@@ -192,7 +159,7 @@ def replay_workloads(
             counts.append((time.time(), computed))
             return False
 
-        _follow(replay, observe)
+        replay.follow(observe)
         records = replay.with_outputs()
         if replay.first_error:
             progress.say(f"warning: {system}: requests failed; the first error was: {replay.first_error[:500]!a}")
@@ -234,56 +201,6 @@ def require_cold_start(phases: Sequence[Phase], records: Sequence[Record], shape
     if any(len(computed[content]) < (1 - UNEXPLAINED_SHARE_MAX) * len(sent[content]) for content in sent):
         hint = f"{STALE_HINT} Decoders that report their prefillers' tokens as cached cannot be measured."
         raise ConfigError("the engines report hits for prompts that this run has not computed", hint=hint)
-
-
-def replay_changes(
-    system: str, fleet: Changes, shape: Shape, directory: Path, progress: Progress, period_s: float
-) -> Timeline:
-    """Send an agentic workload while a replica joins, the coordinator restarts and a node dies, ``period_s`` apart.
-
-    Raises:
-        ProcessFailed: AIPerf failed or stalled, or ran out of requests.
-    """
-    events = {}
-    with Replay(fleet.balanced(), [workloads.steady_agents(shape, CHANGE_LENGTH)], shape, directory) as replay:
-
-        def wait(until: Callable[[], bool]) -> None:
-            if not _follow(replay, until):
-                raise ProcessFailed("the workload ended before the last change", hint="Raise --cache-tokens.")
-
-        def wait_period(start: float) -> None:
-            wait(lambda: time.time() >= start + period_s)
-
-        wait(lambda: bool(replay.records))
-        progress.say(f"{system}: starting another replica under load")
-        fleet.start_replica()
-        wait(fleet.replica_ready)
-        events[JOIN] = joined_at = time.time()
-        progress.say(f"{system}: {JOIN}, {RESTART}, {DEATH}")
-        wait_period(joined_at)
-        if fleet.restart_coordinator():
-            events[RESTART] = joined_at + period_s
-        wait_period(joined_at + period_s)
-        fleet.kill_node()
-        events[DEATH] = joined_at + 2 * period_s
-        wait_period(events[DEATH] + 1.0)  # records are written in batches
-        return Timeline(replay.records, events, period_s)
-
-
-def _follow(replay: Replay, until: Callable[[], bool]) -> bool:
-    """Read records until ``until`` returns True. Return False if the replay ends first."""
-    count, counted_at = 0, time.monotonic()
-    while True:
-        running = replay.poll()
-        if until():
-            return True
-        if not running:
-            return False
-        if len(replay.records) > count:
-            count, counted_at = len(replay.records), time.monotonic()
-        elif time.monotonic() - counted_at > STALL_S:
-            raise ProcessFailed(f"AIPerf has not completed a request for {STALL_S:g} s")
-        time.sleep(POLL_S)
 
 
 def _interpolate(times: list[float], values: list[float], at: float) -> float:

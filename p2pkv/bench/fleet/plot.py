@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 from xml.sax.saxutils import escape
 
-from p2pkv.bench.fleet.measure import DEATH, JOIN, RESTART, Timeline
+from p2pkv.bench.fleet.changes import PERIODS, Timeline
 from p2pkv.bench.fleet.results import P2PKV, ROUTED, FleetRow, hit_rate
 
 LABELS: Final = {
@@ -30,7 +30,7 @@ LEFT: Final = 165
 PANEL: Final = 225
 BAR: Final = 165
 LINE: Final = 16
-CHART_WIDTH: Final = 600
+CHART_WIDTH: Final = 780
 CHART_HEIGHT: Final = 260
 WINDOWS_PER_PERIOD: Final = 4
 """Number of points per period of the hit rate plot. Each is the hit rate of the requests that ended since the last."""
@@ -58,13 +58,13 @@ def bars(rows: Sequence[FleetRow], note: str) -> str:
     return _svg(LEFT + len(PANELS) * PANEL, y + 3 * LINE, parts)
 
 
-def hit_rates(timelines: Mapping[str, Timeline], systems: Sequence[str]) -> str:
+def hit_rates(timelines: Mapping[str, Sequence[Timeline]], systems: Sequence[str]) -> str:
     """Draw each system's hit rate over time. ``systems`` lists all systems, so that colors match the other plot."""
     colors, left, top = _colors(systems), 50, 55
-    period_s = next(iter(timelines.values())).period_s
+    right = left + CHART_WIDTH
 
     def x(periods: float) -> float:
-        return left + CHART_WIDTH * (periods + 1) / 4
+        return left + CHART_WIDTH * periods / len(PERIODS)
 
     def y(share: float) -> float:
         return top + CHART_HEIGHT * (1 - share)
@@ -72,32 +72,33 @@ def hit_rates(timelines: Mapping[str, Timeline], systems: Sequence[str]) -> str:
     parts = [_text(10, 22, "Share of prompt tokens that were cached, while the fleet changes", bold=True)]
     for percent in range(0, 101, 25):
         parts += [
-            _line(x(-1), y(percent / 100), x(3), y(percent / 100), "#ddd"),
+            _line(left, y(percent / 100), right, y(percent / 100), "#ddd"),
             _text(10, y(percent / 100) + 4, f"{percent} %"),
         ]
-    for number, event in enumerate((JOIN, RESTART, DEATH)):
+    for number, event in enumerate(PERIODS):
         parts += [_line(x(number), top - 18, x(number), y(0), "#333"), _text(x(number) + 4, top - 8, event)]
-    parts += [_text(x(number) - 10, y(0) + LINE, f"{number * period_s:g} s") for number in range(-1, 4)]
-    for number, (system, timeline) in enumerate(timelines.items()):
-        points = " ".join(f"{x(at):.1f},{y(share):.1f}" for at, share in _windows(timeline))
+        seconds = [round(run.seconds(event)) for runs in timelines.values() for run in runs]
+        duration = " to ".join(map(str, sorted({min(seconds), max(seconds)})))
+        parts.append(_text(x(number) + 4, y(0) + LINE, f"for {duration} s"))
+    for number, (system, runs) in enumerate(timelines.items()):
+        points = " ".join(f"{x(at):.1f},{y(share):.1f}" for at, share in _windows(runs))
         parts.append(f'<polyline points="{points}" fill="none" stroke="{colors[system]}" stroke-width="2"/>')
         at = top + 20 * number + 10
         parts += [
-            _line(x(3) + 12, at - 4, x(3) + 32, at - 4, colors[system], 3),
-            _text(x(3) + 38, at, LABELS.get(system, system)),
+            _line(right + 12, at - 4, right + 32, at - 4, colors[system], 3),
+            _text(right + 38, at, LABELS.get(system, system)),
         ]
-    return _svg(left + CHART_WIDTH + 180, top + CHART_HEIGHT + 2 * LINE, parts)
+    return _svg(right + 180, top + CHART_HEIGHT + 2 * LINE, parts)
 
 
-def _windows(timeline: Timeline) -> Iterator[tuple[float, float]]:
-    """Yield the middle of each window, in periods since the join, and its hit rate. A window in which no request was
+def _windows(runs: Sequence[Timeline]) -> Iterator[tuple[float, float]]:
+    """Yield the middle of each window, in periods, and its hit rate over all runs. A window in which no request was
     served counts as 0.
     """
-    window_s = timeline.period_s / WINDOWS_PER_PERIOD
-    for number in range(-WINDOWS_PER_PERIOD, 3 * WINDOWS_PER_PERIOD):
-        start = timeline.events[JOIN] + number * window_s
-        share = hit_rate([each for each in timeline.records if start <= each.ended_at < start + window_s])
-        yield (number + 0.5) / WINDOWS_PER_PERIOD, 0.0 if math.isnan(share) else share
+    for period in filter(runs[0].seconds, PERIODS):
+        for window in range(WINDOWS_PER_PERIOD):
+            share = hit_rate([each for run in runs for each in run.ended_in(period, window, WINDOWS_PER_PERIOD)])
+            yield PERIODS.index(period) + (window + 0.5) / WINDOWS_PER_PERIOD, 0.0 if math.isnan(share) else share
 
 
 def _colors(systems: Sequence[str]) -> dict[str, str]:

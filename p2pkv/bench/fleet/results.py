@@ -13,7 +13,8 @@ from typing import Final
 import msgspec
 
 from p2pkv.bench.fleet.aiperf import Record
-from p2pkv.bench.fleet.measure import DEATH, JOIN, RESTART, Measurement, Sample, Timeline
+from p2pkv.bench.fleet.changes import PERIODS, RESTART, ROLL, Timeline
+from p2pkv.bench.fleet.measure import Measurement, Sample
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
 from p2pkv.config.files import read_limited
@@ -23,7 +24,7 @@ FILE_BYTES_MAX: Final = 256 << 20
 ALONE: Final = "vllm"
 P2PKV: Final = "p2pkv"
 ROUTED: Final = "p2pkv-router"
-PERIODS: Final = ("before", JOIN, RESTART, DEATH)
+NOT_APPLICABLE: Final = {RESTART: "no coordinator", ROLL: "no daemon"}
 NAME: Final = re.compile(r"\w[\w.+-]{0,39}", re.ASCII)
 
 
@@ -67,10 +68,12 @@ class RunRow(Row, frozen=True, kw_only=True):
 
 
 class ChangeRow(Row, frozen=True, kw_only=True):
-    """The requests that ended in the period after an event, or in the period before the first event."""
+    """The requests of all runs that ended in the period after an event, or in the period before the first event."""
 
     system: str
     period: str
+    runs: int
+    seconds: float
     requests: int
     failed: int
     hit_rate: float | None
@@ -157,14 +160,15 @@ def run_targets(rows: Sequence[RunRow]) -> Iterator[Target]:
             yield at_most(f"fleet.{workload}.worst_run_over_best", max(each), 1.0, "x", what)
 
 
-def change_rows(system: str, timeline: Timeline) -> Iterator[ChangeRow]:
-    """Yield a row for each period, including that of the restart for a system without a coordinator."""
-    for number, period in enumerate(PERIODS):
-        start = timeline.events[JOIN] + (number - 1) * timeline.period_s
-        records = [each for each in timeline.records if start <= each.ended_at < start + timeline.period_s]
+def change_rows(system: str, runs: Sequence[Timeline]) -> Iterator[ChangeRow]:
+    """Yield a row for each period, including those in which the system had nothing to restart."""
+    for period in filter(runs[0].seconds, PERIODS):
+        records = [each for run in runs for each in run.ended_in(period)]
         yield ChangeRow(
             system=system,
-            period=period if period != RESTART or RESTART in timeline.events else "no coordinator",
+            period=period if period in runs[0].events else NOT_APPLICABLE.get(period, period),
+            runs=len(runs),
+            seconds=round(sum(run.seconds(period) for run in runs), 1),
             requests=len(records),
             failed=len(records) - len(served(records)),
             hit_rate=rounded(hit_rate(records)),

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from p2pkv.bench.fleet import measure, plot, results
+from p2pkv.bench.fleet import changes, measure, plot, results
 from p2pkv.bench.fleet.aiperf import Frontend
-from p2pkv.bench.fleet.measure import Changes, Measurement
+from p2pkv.bench.fleet.changes import Changes, Timeline
+from p2pkv.bench.fleet.measure import Measurement
 from p2pkv.bench.fleet.results import ResultDirectory
 from p2pkv.bench.fleet.workloads import Phase, Shape
 from p2pkv.bench.harness.progress import Progress
@@ -29,14 +30,14 @@ class RunningSystem(NamedTuple):
     Attributes:
         engines: every engine, or else ``frontend``.
         cpu_seconds: a function that returns the system's CPU time so far, if that can be measured.
-        changes: the means to change the fleet, if it is to be measured under change.
+        changes: a function that starts a fleet to be measured under change, given a directory for its logs.
         computed_tokens: a function that returns the tokens computed so far by cause, if the system counts them.
     """
 
     frontend: Frontend
     engines: Frontend
     cpu_seconds: Callable[[], float] | None = None
-    changes: Changes | None = None
+    changes: Callable[[Path], AbstractContextManager[Changes]] | None = None
     computed_tokens: Callable[[], Counter[str]] = Counter
 
 
@@ -66,12 +67,15 @@ def run(
                 name, system.frontend, shape, phases, directory, progress, system.cpu_seconds, system.computed_tokens
             )
             out.save(Measurement(name, shape, samples, None, model))
-            if system.changes is not None:
-                period_s, directory = QUICK_PERIOD_S if quick else PERIOD_S, out.path / name / "changes"
-                timeline = measure.replay_changes(name, system.changes, shape, directory, progress, period_s)
-                out.save(Measurement(name, shape, samples, timeline, model))
+        # Each run ends with a dead node, so it needs a fleet of its own.
+        done, period_s = list[Timeline](), QUICK_PERIOD_S if quick else PERIOD_S
+        while system.changes is not None and len(done) < shape.runs:
+            directory = out.path / name / f"changes-{len(done) + 1}"
+            with system.changes(directory.with_name(f"{directory.name}-logs")) as fleet:
+                done.append(changes.replay(name, fleet, shape, len(done), directory, progress, period_s))
+            out.save(Measurement(name, shape, samples, done[0], model, done[1:]))
     rows = results.fleet_rows(out.measurements)
-    timelines = {each.system: each.timeline for each in out.measurements if each.timeline}
+    timelines = {each.system: [each.timeline, *each.later_timelines] for each in out.measurements if each.timeline}
     plots = {
         "fleet.svg": plot.bars(rows, note),
         "fleet-changes.svg": plot.hit_rates(timelines, [row.system for row in rows]) if timelines else "",
@@ -79,10 +83,10 @@ def run(
     _write_plots(out.path, plots, progress)
     if note:
         progress.say(note)
-    changes = [row for name, timeline in timelines.items() for row in results.change_rows(name, timeline)]
+    periods = [row for name, each in timelines.items() for row in results.change_rows(name, each)]
     runs = list(results.run_rows(out.measurements))
     targets = [*results.targets(rows), *results.run_targets(runs)]
-    return make_report("fleet", [*rows, *runs, *changes], targets, quick=quick, overrides=overrides)
+    return make_report("fleet", [*rows, *runs, *periods], targets, quick=quick, overrides=overrides)
 
 
 def _write_plots(directory: Path, plots: Mapping[str, str], progress: Progress) -> None:

@@ -13,6 +13,7 @@ from p2pkv.bench.fleet.results import ALONE, P2PKV, ROUTED
 from p2pkv.connectors.vllm.common import sizes
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
+from p2pkv.launch.keeper import keeper_command
 
 COORDINATOR_PORT: Final = 7000
 PEER_PORT: Final = 7001
@@ -57,6 +58,7 @@ class Setup(NamedTuple):
         coordinator: the command of the fleet's central service.
         variables: the environment of all those processes.
         misses: a URL that returns the node's computed tokens by cause.
+        keeper: the command of a process that holds the cache server's memory across its restarts.
     """
 
     transfer_config: Mapping[str, object] | None = None
@@ -65,6 +67,7 @@ class Setup(NamedTuple):
     coordinator: Sequence[str] = ()
     variables: Mapping[str, str] = {}
     misses: str = ""
+    keeper: Sequence[str] = ()
 
 
 class System(NamedTuple):
@@ -134,15 +137,21 @@ def _lmcache(node: Node) -> Setup:
 
 
 def _p2pkv(node: Node) -> Setup:
-    socket = str(node.directory / "agent.sock")
+    socket, keeper = str(node.directory / "agent.sock"), str(node.directory / "keeper.sock")
     capacity = node.memory_bytes - (node.staging_bytes if node.connector is Connector.TIER else 0)
     seeds = seeds_of(node.address, node.seeds)
     arguments = agent_arguments(
-        capacity=capacity, host=node.address, peer_port=PEER_PORT, http_port=CACHE_HTTP_PORT, seeds=seeds
+        capacity=capacity,
+        host=node.address,
+        peer_port=PEER_PORT,
+        http_port=CACHE_HTTP_PORT,
+        seeds=seeds,
+        settings={"store.keeper": keeper, "state_dir": node.directory / "state"},  # as in the chart and under systemd
     )
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
     url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
-    return Setup(config, agent_command(socket, arguments), f"{url}/readyz", misses=f"{url}/v1/misses")
+    agent = agent_command(socket, arguments)
+    return Setup(config, agent, f"{url}/readyz", misses=f"{url}/v1/misses", keeper=keeper_command(keeper))
 
 
 def seeds_of(address: str, hosts: Sequence[str]) -> list[str]:

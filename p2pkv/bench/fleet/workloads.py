@@ -121,12 +121,12 @@ def phases(shape: Shape) -> list[Phase]:
     return found
 
 
-def steady_agents(shape: Shape, length: int) -> Phase:
+def steady_agents(shape: Shape, length: int, run: int) -> Phase:
     """Return an agentic workload that is ``length`` times as long as the usual one, with as many live sessions."""
-    rng = random.Random(f"{shape.seed}/steady")
+    rng = random.Random(content := f"{shape.seed}/{run}/steady")
     sessions = _take(_generate(_agent_session, rng), length * TRACE_OVER_CACHE * shape.cache_segments)
     chains = _interleave(sessions, shape.concurrency, rng, length)
-    return Phase("change", f"{shape.seed}/steady", shape.concurrency, chains)
+    return Phase("change", content, shape.concurrency, chains)
 
 
 def prompts(phase: Phase, shape: Shape) -> Iterator[list[int]]:

@@ -7,7 +7,8 @@ import pytest
 
 from p2pkv.bench.fleet import plot, results
 from p2pkv.bench.fleet.aiperf import Record, parse_record
-from p2pkv.bench.fleet.measure import DEATH, JOIN, Measurement, Sample, Timeline, increase, require_cold_start
+from p2pkv.bench.fleet.changes import DEATH, JOIN, ROLL, Timeline
+from p2pkv.bench.fleet.measure import Measurement, Sample, increase, require_cold_start
 from p2pkv.bench.fleet.results import ResultDirectory
 from p2pkv.bench.fleet.run import parse_engines
 from p2pkv.bench.fleet.workloads import Phase, Shape
@@ -68,10 +69,19 @@ def test_a_phase_has_the_causes_counted_until_the_next_one_starts():
 def test_each_period_counts_the_requests_that_ended_in_it():
     records = [Record(n, at - 0.1, at, 0.1, 100, 10 * n) for n, at in enumerate([5, 15, 25, 35, 45])]
     timeline = Timeline(records, {JOIN: 20.0, DEATH: 40.0}, 10.0)
-    assert [(row.period, row.hit_rate) for row in results.change_rows("p2pkv", timeline)] == [
+    assert [(row.period, row.hit_rate) for row in results.change_rows("p2pkv", [timeline])] == [
         ("before", 0.1), (JOIN, 0.2), ("no coordinator", 0.3), (DEATH, 0.4)
     ]  # fmt: skip
-    assert len(ElementTree.fromstring(plot.hit_rates({"p2pkv": timeline}, ["p2pkv"])).findall("{*}polyline")) == 1
+    assert len(ElementTree.fromstring(plot.hit_rates({"p2pkv": [timeline]}, ["p2pkv"])).findall("{*}polyline")) == 1
+
+
+def test_runs_are_added_up_although_their_rolling_restarts_differ_in_length():
+    records = [Record(n, at - 0.1, at, 0.1, 100, 10 * n) for n, at in enumerate([45, 55, 65])]
+    runs = [Timeline(records, {JOIN: 20.0, ROLL: 40.0, DEATH: 40.0 + each}, 10.0, each) for each in (10.0, 20.0)]
+    *_, roll, death = results.change_rows("p2pkv", runs)
+    assert (roll.period, roll.runs, roll.seconds, roll.requests) == (ROLL, 2, 30.0, 3)
+    assert (death.requests, death.hit_rate) == (2, 0.15)
+    assert "for 10 to 20 s" in plot.hit_rates({"p2pkv": runs}, ["p2pkv"])
 
 
 def test_the_plot_shows_names_as_text_and_marks_a_failed_system():

@@ -69,7 +69,7 @@ def test_a_trace_cannot_take_the_name_of_a_generated_workload(tmp_path):
 
 
 def test_the_workload_under_change_is_longer():
-    assert len(workloads.steady_agents(SMALL, 8).chains) > 6 * len(phases(SMALL)[0].chains)
+    assert len(workloads.steady_agents(SMALL, 8, 0).chains) > 6 * len(phases(SMALL)[0].chains)
 
 
 @pytest.mark.parametrize("options", [{"prompt_tokens": 10}, {"cache_tokens": 100}, {"cache_tokens": 10**9}])
