@@ -5,12 +5,16 @@ docs_dir: docs
 strict: true
 
 nav:
-  - Overview:
+  - User guide:
       - Introduction: index.md
-      - Quickstart: getting-started.md
-      - Support matrix: support.md
-      - Glossary: glossary.md
+      - Plan and size: guide/planning.md
+      - Try it without GPUs: guide/trial.md
+      - Install on two hosts: guide/hosts.md
+      - Install on Kubernetes: guide/kubernetes.md
+      - Add, upgrade and remove nodes: guide/nodes.md
+      - Fix a low hit rate: guide/low-hit-rate.md
   - Integrations:
+      - Support matrix: support.md
       - Choosing a connector: choosing-a-connector.md
       - vLLM: engines.md
       - vLLM models: models.md
@@ -28,10 +32,10 @@ nav:
       - Common options: other-engines.md
       - Cache compatibility: sharing.md
   - Deployment:
-      - systemd: install.md
+      - Packages and services: install.md
       - Restarts and upgrades: restarts.md
       - The keeper: keeper.md
-      - Kubernetes: kubernetes.md
+      - Helm chart: kubernetes.md
       - Engines on Kubernetes: kubernetes-engines.md
       - Storage tiers: tiers.md
       - Sharing memory: pool.md
@@ -49,11 +53,12 @@ nav:
       - KV events: kv-events.md
   - Operations:
       - Dashboard: dashboard.md
-      - Hit rate: hit-rate.md
+      - Miss causes: hit-rate.md
       - Troubleshooting: runbook.md
       - Joining a cell: joining.md
       - Eviction tuning: eviction.md
   - Reference:
+      - Glossary: glossary.md
       - CLI: cli.md
       - Configuration: configuration.md
       - Metrics: metrics.md

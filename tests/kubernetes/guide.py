@@ -1,4 +1,4 @@
-"""Runs the commands of docs/kubernetes.md as they are written, except for the registry's name."""
+"""Runs the commands of the Kubernetes pages as they are written, except for the registry's name."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.helm.charts import ROOT
 from tests.kubernetes.kube import Kube
 from tests.unit.docs.fences import blocks
 
-PAGE = ROOT / "docs" / "kubernetes.md"
+PAGES = (ROOT / "docs" / "guide" / "kubernetes.md", ROOT / "docs" / "kubernetes.md")
 
 
 class Guide:
@@ -20,11 +20,11 @@ class Guide:
         self.directory = directory
         (directory / "helm").symlink_to(ROOT / "helm")
         (directory / "variables").touch()
-        lines = PAGE.read_text().splitlines()
         self.remaining: dict[str, list[str]] = {}
         """The blocks that have not run, by heading."""
-        for block in blocks(PAGE):
+        for block in (block for page in PAGES for block in blocks(page)):
             if block.language == "console":
+                lines = block.page.read_text().splitlines()
                 heading = next(line for line in reversed(lines[: block.line]) if line.startswith("#")).lstrip("# ")
                 self.remaining.setdefault(heading, []).append(block.commands())
 

@@ -1,4 +1,4 @@
-"""Follow docs/kubernetes.md from top to bottom. Each test continues where the previous one ended."""
+"""Follow docs/guide/kubernetes.md and docs/kubernetes.md. Each test continues where the previous one ended."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ sys.exit(stub.Check(health_pb2.HealthCheckRequest(), timeout=20).status != healt
 @pytest.fixture(scope="module")
 def guide(kube: Kube, release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guide]:
     yield Guide(kube, tmp_path_factory.mktemp("guide"))
-    kube.kubectl("delete", "deployment/vllm", "service/vllm", "--ignore-not-found")
+    kube.kubectl("delete", "deployment/vllm", "service/vllm", "service/vllm-pods", "--ignore-not-found")
     kube.kubectl("delete", "pods", "-l", "app=vllm", "--now")
 
 
@@ -93,6 +93,12 @@ def test_vllm_replicas_pass_verify(kube: Kube, guide: Guide) -> None:
 
 
 @needs_vllm
+def test_connecting_the_running_deployment(kube: Kube, guide: Guide) -> None:
+    assert "deployment.apps/vllm" in guide.follow("Connect your own engines")
+    kube.wait_for_rollout("deployment/vllm")
+
+
+@needs_vllm
 def test_routers_join_the_cell(kube: Kube, release: Release) -> None:
     router = {"replicas": 2, "engines": "vllm.llm.svc:8000", "resources.requests.cpu": "100m"}
     others = {"maxUnavailable": 2, "config.router.ext_proc": "0.0.0.0:9002", "config.router.health": "0.0.0.0:9003"}
@@ -142,7 +148,7 @@ def test_support_bundle(kube: Kube, guide: Guide, release: Release) -> None:
 def test_upgrade_and_rollback_fail_no_request(kube: Kube, guide: Guide, release: Release, nodes: Nodes) -> None:
     agents = release.containers()
     with serving(kube, nodes):
-        guide.follow("Upgrade, roll back and uninstall")
+        guide.follow("Upgrade and roll back")
         kube.wait_for_rollout("daemonset/p2pkv")
     assert len(release.containers() - agents) == 2
 
@@ -172,4 +178,5 @@ def test_uninstall_and_cleanup_leave_nothing(kube: Kube, guide: Guide, release: 
 
 
 def test_every_block_of_the_guide_ran(guide: Guide) -> None:
-    assert [heading for heading, left in guide.remaining.items() if left] == ([] if VLLM else ["Start engines"])
+    skipped = [] if VLLM else ["Start engines", "Connect your own engines"]
+    assert [heading for heading, left in guide.remaining.items() if left] == skipped

@@ -11,7 +11,7 @@ MODULES = re.compile(r"p2pkv\.(connectors(\.[a-z]\w*)+|testing|store\.eviction\.
 
 def documented_imports(source):
     """Return the ``module:name`` pairs that a version documents. Classes named P2PKV... count with their module."""
-    patterns = ["README.md", "pyproject.toml", "docs/*.md", "examples/**/*.yaml", "helm/**/*.yaml"]
+    patterns = ["README.md", "pyproject.toml", "docs/**/*.md", "examples/**/*.yaml", "helm/**/*.yaml"]
     text = " ".join(file.read_text() for pattern in patterns for file in source.glob(pattern))
     words = {*re.findall(r"\w+", text), *re.findall(r"p2pkv(?:\.\w+)+", text)}
     pairs = (path.split(":") for path in importable(source, with_imported=False))

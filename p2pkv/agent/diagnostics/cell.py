@@ -99,7 +99,7 @@ def _versions(examined: Sequence[PeerExamination]) -> Iterator[Finding]:
     if others := {version: names for version, names in nodes.items() if version != p2pkv.__version__}:
         versions = "; ".join(f"{abbreviate(names)}: {version}" for version, names in others.items())
         text = f"some nodes run a version other than this node's {p2pkv.__version__}: {versions}"
-        yield Finding("version-skew", WARNING, text, "Finish the upgrade, agents before engines (docs/install.md).")
+        yield Finding("version-skew", WARNING, text, "Finish the upgrade, agents before engines (docs/guide/nodes.md).")
 
 
 def _peer_findings(examined: Sequence[PeerExamination]) -> Iterator[Finding]:

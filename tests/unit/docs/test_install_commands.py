@@ -13,7 +13,7 @@ import pytest
 from p2pkv.extras import REQUIREMENTS, Extra, install_hint
 
 ROOT = Path(__file__).resolve().parents[3]
-SEARCHED = ("*.md", "docs/*.md", "p2pkv/**/*.py", "helm/**/*.*", "examples/**/*.*", "images/*")
+SEARCHED = ("*.md", "docs/**/*.md", "p2pkv/**/*.py", "helm/**/*.*", "examples/**/*.*", "images/*")
 BY_NAME = re.compile(r"""\b(?:pipx?3?|uv|tool)\s+(?:install|add)\s+(?:-\S+\s+)*["']?p2pkv(?![\w./-])""")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")]
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 _FILE = re.compile(r"`((?:p2pkv/)?[a-z_]+/[a-z_/]*[a-z_]+\.(?:py|cpp|hpp))`")
 
 

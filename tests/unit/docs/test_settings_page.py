@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
 EXAMPLES = [
     block
-    for name in ("configuration", "getting-started")
+    for name in ("configuration", "guide/hosts")
     for block in blocks(DOCS / f"{name}.md")
     if block.language == "yaml"
 ]
@@ -41,11 +41,11 @@ def test_documented_configurations_are_valid(example: Block, tmp_path: Path) -> 
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-@pytest.mark.parametrize("marker", ["unit", "keeper-unit"])
-def test_documented_systemd_unit_is_valid(tmp_path: Path, marker: str) -> None:
-    [unit] = [block for block in blocks(DOCS / "install.md") if marker in block.options]
+@pytest.mark.parametrize("name", ["p2pkv", "p2pkv-keeper"])
+def test_documented_systemd_unit_is_valid(tmp_path: Path, name: str) -> None:
+    unit = ROOT / "examples" / "systemd" / f"{name}.service"
     path = tmp_path / "p2pkv.service"
-    path.write_text(unit.text.replace("/opt/p2pkv/bin/p2pkv", "/bin/true"))
+    path.write_text(unit.read_text().replace("/opt/p2pkv/bin/p2pkv", "/bin/true"))
     judged = subprocess.run(
         ["systemd-analyze", "verify", "--recursive-errors=no", str(path)], capture_output=True, text=True, check=False
     )
