@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
 PUBLISHED = ROOT / "benchmarks" / "results"
 DOCS = ROOT / "docs"
-PAGES = ("performance.md", "comparison.md")
+PAGES = ("performance.md", "comparison.md", "../benchmarks/README.md")
 GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
 BASELINES = {
     "mooncake": "Mooncake Store",
@@ -64,7 +64,7 @@ def ttft_table(report: Report) -> str:
     worst = max(points.values(), key=lambda row: row["worst"])
     head = ["Prompt tokens", "Without p2pkv", *(f"{rate:,g} Mb/s" for rate in rates)]
     return (
-        "![TTFT with p2pkv relative to TTFT without it, by prompt length and link speed](ttft.svg)\n\n"
+        "![TTFT with p2pkv relative to TTFT without it, by prompt length and link speed](results/ttft.svg)\n\n"
         "Median TTFT in milliseconds, and in parentheses its ratio to the TTFT without p2pkv:\n\n"
         f"{table(head, rows)}\n\nOn a complete miss ({cold['tokens']} tokens) the ratio is {cold['ratio']:.2f}. "
         f"The worst single request had a ratio of {worst['worst']:.2f} "
@@ -319,11 +319,11 @@ def main() -> int:
     for name in PAGES:
         (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
     if "ttft" in reports:
-        (DOCS / "ttft.svg").write_text(svg(reports["ttft"]["rows"]))
+        (PUBLISHED / "ttft.svg").write_text(svg(reports["ttft"]["rows"]))
     if "fleet" in new:
         for plot in (RESULTS / "fleet").glob("*.svg"):
             shutil.copy(plot, DOCS)
-    print(f"published {len(new)} new result(s), and regenerated {' and '.join(PAGES)}")
+    print(f"published {len(new)} new result(s), and regenerated {', '.join(PAGES)}")
     return 0
 
 

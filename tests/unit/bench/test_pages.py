@@ -113,7 +113,7 @@ def test_ttft_section_names_the_worst_request(script):
     page = publish(script, "ttft", ttft=ttft.run(Scene(first=3.0), progress=Progress()))
     assert "The worst single request had a ratio of 3.00" in page
     assert page.startswith("before") and page.endswith("after\n")
-    assert (script.DOCS / "ttft.svg").read_text().startswith("<svg")
+    assert (script.PUBLISHED / "ttft.svg").read_text().startswith("<svg")
 
 
 def test_lru_warning_lasts_until_the_run_is_replaced(script):
