@@ -14,7 +14,6 @@ nav:
       - Add, upgrade and remove nodes: guide/nodes.md
       - Fix a low hit rate: guide/low-hit-rate.md
   - Integrations:
-      - Support matrix: support.md
       - Choosing a connector: choosing-a-connector.md
       - vLLM: engines.md
       - vLLM models: models.md
@@ -26,10 +25,7 @@ nav:
       - Running on GPUs: gpu.md
       - SGLang: sglang.md
       - LMCache: lmcache.md
-      - AIBrix: aibrix.md
-      - TensorRT-LLM: tensorrt-llm.md
-      - PrisKV: priskv.md
-      - Common options: other-engines.md
+      - Other engines: other-engines.md
       - Cache compatibility: sharing.md
   - Deployment:
       - Packages and services: install.md
@@ -48,14 +44,12 @@ nav:
       - Routing policies: router-policy.md
       - Prefill and decode: router-disaggregation.md
       - Overload: router-queue.md
-      - Sessions and prompt caching: router-sessions.md
       - Gateways: gateways.md
       - KV events: kv-events.md
   - Operations:
       - Dashboard: dashboard.md
       - Miss causes: hit-rate.md
       - Troubleshooting: runbook.md
-      - Joining a cell: joining.md
       - Eviction tuning: eviction.md
   - Reference:
       - Glossary: glossary.md
@@ -73,12 +67,13 @@ nav:
   - Internals:
       - Architecture: architecture.md
       - Fetch planning: pulls.md
+      - Connector internals: hbm-internals.md
+      - Pool internals: pool-internals.md
       - Gossip: algorithm.md
       - Prefix index: prefix-index.md
       - Wire protocol: protocol.md
       - Memory format: memory-format.md
-      - Disk format: disk-format.md
-      - Shared storage format: shared-format.md
+      - Storage formats: storage-formats.md
       - Dependencies: dependencies.md
 
 theme:

@@ -6,6 +6,7 @@ Run this after changing a command's options or help. A test fails if the page is
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from enum import Enum
 from pathlib import Path
@@ -40,9 +41,13 @@ A `TIME` is a duration such as `500ms`, `90s`, `5m`, `1.5h`, `1h30m` or `1d`, or
 | 2 | An option or a setting is invalid, or the agent is unreachable or rejected the request. |
 | 130 | Interrupted with Ctrl-C. |
 """
+COMMON_MIN = 10
+"""An option that this many commands have in the same form is described once."""
 VALUE_NAMES = {str: "TEXT", int: "INTEGER", float: "NUMBER"}
 LITERAL = re.compile(r"`[^`]*`|(?<![\w-])--[a-z][a-z-]*|\$?P2PKV_\w+")
 """Matches code spans, flags and environment variables in help texts."""
+
+Row = tuple[str, str, str]
 
 
 def markdown(text: str) -> str:
@@ -93,28 +98,48 @@ def description(parameter: Any) -> str:
     return f"{text} Minimum: {low:,.10g}." if high is None else f"{text} Range: {low:,.10g} to {high:,.10g}."
 
 
-def section(path: str, cli: Any) -> Iterator[str]:
-    """Yield the Markdown blocks for a command and its subcommands."""
-    subcommands = getattr(cli, "commands", {})
+def walk(path: str, cli: Any) -> Iterator[tuple[str, Any]]:
+    """Yield a command and its subcommands, each with its full name."""
+    yield path, cli
+    for name, subcommand in getattr(cli, "commands", {}).items():
+        yield from walk(f"{path} {name}", subcommand)
+
+
+def option_rows(cli: Any) -> list[Row]:
+    """Return the syntax, default and description of each parameter of a command."""
+    hints = get_type_hints(cli.callback) if cli.params else {}
+    return [(f"`{syntax(each, hints[each.name])}`", default(each), description(each)) for each in cli.params]
+
+
+def table(rows: list[Row]) -> str:
+    """Return a Markdown table of options."""
+    return "\n".join(
+        ["| Option | Default | Description |", "|---|---|---|", *(f"| {' | '.join(row)} |" for row in rows)]
+    )
+
+
+def section(path: str, cli: Any, common: list[Row]) -> Iterator[str]:
+    """Yield the Markdown blocks for a command."""
     yield f"{'#' * len(path.split())} {path}"
     yield from map(markdown, cli.help.split("\n\n"))
-    if cli.params:
-        hints = get_type_hints(cli.callback)
-        rows = (
-            f"| `{syntax(each, hints[each.name])}` | {default(each)} | {description(each)} |" for each in cli.params
-        )
-        yield "\n".join(["| Option | Default | Description |", "|---|---|---|", *rows])
-    for name, subcommand in subcommands.items():
-        yield from section(f"{path} {name}", subcommand)
+    rows = option_rows(cli)
+    if own := [row for row in rows if row not in common]:
+        yield table(own)
+    if shared := [row[0] for row in rows if row in common]:
+        yield f"[Common options](#common-options): {', '.join(shared)}."
 
 
 def page() -> str:
     """Return the content of the CLI reference page."""
     root = command()
+    commands = [each for name in COMMANDS for each in walk(f"p2pkv {name}", root.get_command(None, name))]
+    counts = Counter(row for _, cli in commands for row in option_rows(cli))
+    common = [row for row, count in counts.items() if count >= COMMON_MIN]
     index = (f"| [`p2pkv {name}`](#p2pkv-{name}) | {summary} |" for name, summary in COMMANDS.items())
     blocks = [INTRODUCTION.rstrip(), "\n".join(["| Command | Purpose |", "|---|---|", *index])]
-    for name in COMMANDS:
-        blocks += section(f"p2pkv {name}", root.get_command(None, name))
+    blocks += ["## Common options", table(common)]
+    for path, cli in commands:
+        blocks += section(path, cli, common)
     return "\n\n".join(blocks) + "\n"
 
 

@@ -1,4 +1,4 @@
-# Two vLLM replicas with p2pkv as AIBrix's L2 cache (docs/aibrix.md). Requires the chart helm/p2pkv.
+# Two vLLM replicas with p2pkv as AIBrix's L2 cache (docs/other-engines.md). Requires the chart helm/p2pkv.
 # See vllm.yaml for comments on each part.
 apiVersion: apps/v1
 kind: Deployment

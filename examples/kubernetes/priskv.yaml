@@ -1,4 +1,4 @@
-# A program that was written for PrisKV (docs/priskv.md). Requires the chart helm/p2pkv.
+# A program that was written for PrisKV (docs/other-engines.md). Requires the chart helm/p2pkv.
 # See vllm.yaml for comments on each part.
 # The engine's image must have the msgspec package.
 apiVersion: apps/v1

@@ -1,4 +1,4 @@
-# Two TensorRT-LLM replicas with p2pkv's connector (docs/tensorrt-llm.md). Requires the chart helm/p2pkv.
+# Two TensorRT-LLM replicas with p2pkv's connector (docs/other-engines.md). Requires the chart helm/p2pkv.
 # See vllm.yaml for comments on each part.
 # The engine's image must have the msgspec package.
 apiVersion: apps/v1

@@ -24,7 +24,7 @@ app = application(
     no_args_is_help=True,
 )
 
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of tables.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 Quick = Annotated[bool, typer.Option("--quick", help="Take fewer samples, for CI and smoke tests.")]
 Check = Annotated[bool, typer.Option("--check", help="Exit with 1 if a benchmark target is missed.")]
 

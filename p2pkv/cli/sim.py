@@ -44,7 +44,7 @@ def sim(
     seed: Annotated[int, typer.Option(help="Random seed. The same seed gives identical output.")] = 1,
     replay: Annotated[Path | None, typer.Option(help="Rerun the scenario in a report written with --json.")] = None,
     plot: Annotated[Path | None, typer.Option(help="Write visibility and detection over time as SVG.")] = None,
-    json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of tables.")] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     check: Annotated[bool, typer.Option("--check", help="Exit with 1 if a benchmark target is missed.")] = False,
 ) -> None:
     """Simulate the gossip protocol in a cluster: update propagation, node failures, partitions, restarts and random

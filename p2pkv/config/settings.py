@@ -463,7 +463,7 @@ class Router(Section, frozen=True):
     expose an engine's state are blocked unless listed here. Each request is forwarded to only one engine.
     """
     retention_max_s: Annotated[float, number(0, 86_400, "s", whole=False)] = 0.0
-    """Longest time for which a client can [keep its prompt cached](router-sessions.md) with `prompt_cache_retention` or
+    """Longest time for which a client can [keep its prompt cached](retention.md) with `prompt_cache_retention` or
     `cache_control`. The agents' `retention` settings apply too. 0: these fields are ignored.
     """
     body_max: Annotated[str, size(1 << 10, 1 << 32)] = "64MiB"

@@ -1,5 +1,5 @@
-"""An L2 connector for AIBrix's KVCache offloading (``docs/aibrix.md``). Importing this module registers the backend
-``P2PKV``.
+"""An L2 connector for AIBrix's KVCache offloading (``docs/other-engines.md``). Importing this module registers
+the backend ``P2PKV``.
 
 AIBrix 0.8 assumes that the hits in a batch form a contiguous prefix, and it continues with the next batch even after a
 miss. A hit that follows a miss would therefore be counted as part of the prefix. To prevent this, the connector puts

@@ -1,4 +1,4 @@
-"""A KV cache connector for TensorRT-LLM (``docs/tensorrt-llm.md``). It consists of a scheduler on rank 0 and a worker
+"""A KV cache connector for TensorRT-LLM (``docs/other-engines.md``). It consists of a scheduler on rank 0 and a worker
 on every rank.
 
 TensorRT-LLM has no way for a connector to report a failed load. The scheduler therefore reports a hit only after it has

@@ -3,7 +3,7 @@
 The metadata uses the same C++ store as the DRAM tier (``store/core``), so allocation, eviction, leases and the
 single-writer rule work the same way. A block is journaled only after its bytes are written, and the caller verifies the
 checksum of every read. After a crash, a torn write or a bit flip, a read therefore returns either the intact block or a
-miss. See docs/disk-format.md.
+miss. See docs/storage-formats.md.
 
 Native code reads and writes the blocks (``native/disk``). Methods that do I/O are blocking and must be called from
 worker threads.

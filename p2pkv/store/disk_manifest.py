@@ -1,4 +1,4 @@
-"""A disk's ``manifest.json``, and the KV cache layouts that it lists. See docs/disk-format.md."""
+"""A disk's ``manifest.json``, and the KV cache layouts that it lists. See docs/storage-formats.md."""
 
 from __future__ import annotations
 

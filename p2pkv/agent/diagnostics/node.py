@@ -176,7 +176,7 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
     if not peers and not seeds:
         peer = plane.config.peer
         has_discovery = peer.seeds or peer.dns or peer.zeroconf
-        todo = CLUSTER if has_discovery else "List other agents in peer.seeds or peer.dns (docs/joining.md)."
+        todo = CLUSTER if has_discovery else "List other agents in peer.seeds or peer.dns (docs/runbook.md)."
         yield Finding("alone", WARNING if has_discovery else NOTE, "no other agent is known: nothing is shared", todo)
     rdma_peers = sum(peer.alive and "rdma" in peer.card.transports for peer in peers)
     if plane.transfers.transports.rdma_unused:

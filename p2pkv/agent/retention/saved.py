@@ -1,4 +1,4 @@
-"""The file in which an agent with a disk tier saves its retention leases at shutdown. See ``docs/disk-format.md``."""
+"""The file in which an agent with a disk tier saves its retention leases at shutdown (``docs/storage-formats.md``)."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ CACHE_CONFIG: Final = "vllm:cache_config_info"
 OPTION: Final = """--kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'"""
 DOCTOR: Final = "On that engine's node, run: p2pkv doctor --cluster"
 JOIN: Final = (
-    "Give both agents the same cell and key, and a seed (docs/joining.md). `p2pkv status` shows why a join fails."
+    "Give both agents the same cell and key, and a seed (docs/runbook.md). `p2pkv status` shows why a join fails."
 )
 LAYOUT_FINDINGS: Final = ("hash-seeds-differ", "layouts-differ")
 CAUSES_OF_MISSES: Final = (*LAYOUT_FINDINGS, "agent-not-ready", "pulls-failing", "engine-refused")

@@ -1,4 +1,4 @@
-"""Takes and releases retention leases for clients that ask for prompt caching. See ``docs/router-sessions.md``.
+"""Takes and releases retention leases for clients that ask for prompt caching. See ``docs/retention.md``.
 
 The router passes each lease to one agent, which places it in the cell as it would for its own client. This happens
 after the response, so it neither delays nor fails a request, and only requests that an engine has accepted count.

@@ -1,4 +1,4 @@
-// The journal record, from which the disk tier's metadata is rebuilt after a restart. docs/disk-format.md specifies it;
+// The journal record, from which the disk tier's metadata is rebuilt after a restart. docs/storage-formats.md specifies it;
 // any change needs a new format version.
 #pragma once
 #include <cstdint>

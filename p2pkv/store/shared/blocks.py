@@ -1,6 +1,6 @@
 """Stores blocks as objects in shared storage: naming, headers, and eviction.
 
-An object is a 128-byte header followed by the block's bytes; see docs/shared-format.md. Names include the format
+An object is a 128-byte header followed by the block's bytes; see docs/storage-formats.md. Names include the format
 version, so agents of different versions can share one storage. Readers verify the bytes against the header's checksum.
 """
 

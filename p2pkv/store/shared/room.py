@@ -22,7 +22,7 @@ from p2pkv.store.shared.objects import StorageBackend, WrongLength
 NOTE_BYTES: Final = 256
 """Size in bytes of the shared-storage object that records total usage and the per-node write quota.
 
-The size is fixed so that the object can be read in one request. See docs/shared-format.md.
+The size is fixed so that the object can be read in one request. See docs/storage-formats.md.
 """
 NOTES_REMEMBERED: Final = 16
 """Maximum number of recent shared-storage write quotas that a node remembers.
