@@ -54,5 +54,5 @@ def test_prompt_outlasts_stores_without_a_lookup(cluster, size, settings):
     [agent] = cluster.start(settings=settings)
     serve(cache := agent.open(LAYOUT), awaited := new_keys(10))
     asyncio.run(protect(agent, awaited))
-    burst(agent.open(make_layout(size, model="other")), size)
+    burst(cache if size == SIZE else agent.open(make_layout(size, model="other")), size)
     assert serve(cache, awaited) == 10
