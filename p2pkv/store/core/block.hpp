@@ -44,6 +44,7 @@ struct Block {
     bool borrowed : 1 = false;  // a peer keeps this block; see Lru::borrow
     bool covered : 1 = false;  // known to be protected; see Protections::covers
     bool deferred : 1 = false;  // protected, and passed over by eviction; see Lru::defer
+    bool waived : 1 = false;  // chosen in spite of its protection; see Store::choose
     bool retained : 1 = false;  // exempt from eviction; see Store::retain
     bool fenced : 1 = false;  // the slot must not be reused; see Store::adopt
     uint32_t record = 0;  // its record in the slot table, if the store has one

@@ -183,7 +183,7 @@ class Lru {
     }
     void clear_marks(Block& block) {
         if (block.chosen) {
-            block.chosen = false;
+            block.chosen = block.waived = false;
             --chosen_;
             if (last_chosen_ == &block) last_chosen_ = order_.before(block);
         }

@@ -160,11 +160,14 @@ bool Store::choose_locked(Block& block) {
     return true;
 }
 
-std::vector<uint8_t> Store::choose(uint64_t id, KeySpan keys) {
+std::vector<uint8_t> Store::choose(uint64_t id, KeySpan keys, bool waive) {
     std::vector<uint8_t> out(keys.size());
     const std::lock_guard lock(mutex_);
     const std::vector<Block*> blocks = find_all(id, keys);
-    for (size_t i = 0; i < keys.size(); ++i) out[i] = blocks[i] != nullptr && choose_locked(*blocks[i]);
+    for (size_t i = 0; i < keys.size(); ++i) {
+        out[i] = blocks[i] != nullptr && choose_locked(*blocks[i]);
+        if (out[i] && waive && is_protected(*blocks[i])) blocks[i]->waived = true;
+    }
     return out;
 }
 

@@ -203,7 +203,8 @@ class Store {
     // Retained blocks that the scan passes move to the hot end. Protected blocks are left out.
     BlockRange evictable_range(uint64_t space, size_t most);
     // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per key: 1 if queued.
-    std::vector<uint8_t> choose(uint64_t space, KeySpan keys);
+    // With `waive`, those that are protected now lose their protection while they are queued.
+    std::vector<uint8_t> choose(uint64_t space, KeySpan keys, bool waive = false);
     // Of the next `most` victims that are not queued, spare those that `keeps` flags by index key, and queue the others.
     // Returns the number queued. `keeps` runs under the mutex.
     using Keeps = std::function<std::vector<uint8_t>(std::span<const uint64_t>)>;
@@ -353,7 +354,7 @@ class Store {
 
     // ---- protection
     bool is_protected(Block& block) const {
-        return !protections_.empty() && !ignore_protections_ && !block.borrowed && protections_.covers(block);
+        return !protections_.empty() && !ignore_protections_ && !block.borrowed && !block.waived && protections_.covers(block);
     }
     // Whether a block is moved instead of evicted when another slot size takes its extent.
     bool must_move(Block& block) const { return block.retained || is_protected(block); }

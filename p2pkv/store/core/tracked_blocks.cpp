@@ -77,6 +77,7 @@ size_t TrackedBlocks::track(uint64_t space, KeySpan hashes, IndexKeys keys, doub
 }
 
 void TrackedBlocks::recall(IndexKeys keys) {
+    knows_protection_ = true;
     std::vector<std::string_view> hashes;
     uint64_t space = 0;
     each(keys, [&](size_t, Entry* entry) {
@@ -122,7 +123,7 @@ void TrackedBlocks::queue_again(const Arrival& arrival) {
     });
     store_.spare(arrival.space, unwanted, true);
     std::ranges::reverse(unwanted);
-    store_.choose(arrival.space, unwanted);
+    store_.choose(arrival.space, unwanted, knows_protection_);
 }
 
 void TrackedBlocks::expire(double now) {
@@ -159,7 +160,7 @@ size_t TrackedBlocks::queue_victims(IndexKeys victims, double now) {
         store_.reused(space, run, now);
         Victims& listed = victims_.emplace_back(Victims{space, {}});
         ++added;
-        for (const bool queued : store_.choose(space, run)) {
+        for (const bool queued : store_.choose(space, run, knows_protection_)) {
             const auto [key, entry] = *at++;
             const bool rejected = !queued && entry->arrival != nullptr && !std::exchange(entry->rejected, true);
             rejected_ += rejected;

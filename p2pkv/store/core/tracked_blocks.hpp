@@ -25,6 +25,7 @@ class TrackedBlocks {
     // decreases, and return their number. Throws std::invalid_argument unless each key has a hash.
     size_t track(uint64_t space, KeySpan hashes, IndexKeys keys, double until);
     // Keep the victims among a prompt's blocks again, and take them out of the eviction queue.
+    // A policy that calls this selects protected blocks only if it has no others, so the store then follows its choice.
     void recall(IndexKeys keys);
     // Stop keeping and expecting blocks, without queueing them.
     void forget(IndexKeys keys);
@@ -98,6 +99,7 @@ class TrackedBlocks {
     void sweep_victims();
 
     Store& store_;
+    bool knows_protection_ = false;
     std::array<Shard, 64> shards_;  // each grows on its own, so that no resize stalls the event loop
     std::deque<Entry> entries_;
     std::vector<Entry*> unused_;

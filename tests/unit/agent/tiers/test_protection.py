@@ -145,3 +145,14 @@ def test_response_shows_that_the_table_is_full():
     assert node.eviction.on_protect(request).blocks == 3
     node.now += 1
     assert node.eviction.on_protect(request).blocks == 8
+
+
+async def test_policy_keeps_control_if_all_prompts_are_protected():
+    """If the store kept the policy's victims, the policy would select more, until it tracked and priced nothing."""
+    node, prompts = Node(), []
+    for _ in range(3 * PAGES // 8):
+        node.eviction.on_lookup(prompt := node.prompt())
+        await turns()
+        prompts.append(node.put(node.protect(prompt)))
+        await turns()
+    assert sum(map(node.eviction.pool_advisor.tracked_depth, prompts)) >= PAGES // 2
