@@ -24,7 +24,7 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: aibrix
-          image: vllm-aibrix-kvcache:0.8.0 # replace with your vLLM image that includes aibrix-kvcache
+          image: vllm-aibrix-kvcache:0.8.0 # replace with your image of vLLM 0.14 to 0.25 with aibrix-kvcache
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --kv-transfer-config
@@ -36,6 +36,7 @@ spec:
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
             - {name: AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND, value: P2PKV}
             - {name: AIBRIX_KV_CACHE_OL_L1_CACHE_ENABLED, value: "0"}
+            - {name: VLLM_USE_V2_MODEL_RUNNER, value: "0"} # AIBrix patches only the V1 runner
           readinessProbe:
             httpGet: {path: /health, port: 8000}
             timeoutSeconds: 10

@@ -30,6 +30,7 @@ from aibrix_kvcache.status import StatusCodes
 
 from p2pkv import _native
 from p2pkv.client import Hold
+from p2pkv.connectors.aibrix_checks import install_worker_checks
 from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
 from p2pkv.connectors.identity import digest, model_fields_from_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
@@ -361,10 +362,12 @@ def _install() -> None:
         finally:
             block_spec_var.reset(token)
         if isinstance(backend := cache._backend, P2PKVConnector):
+            install_worker_checks()
             cache._cache_block_keys = partial(backend.link_keys, cache._cache_block_keys)
             if backend.feature.zero_copy:
                 cache.op_batch = ONE_BATCH
         elif isinstance(backend, Placement) and (config := backend.conn_config).backend_name == NAME:
+            install_worker_checks()
             config.p2pkv_options = from_environment(Options, VARIABLES)
             config.p2pkv_layout = _layout(config.p2pkv_options, conn_id(config), cache.block_spec)
 

@@ -72,13 +72,19 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
 
 
 def _check_keys(config: Any, library: str) -> None:
+    """Reject settings that change KV without changing the library's keys. The vLLM may be as old as 0.14."""
+    if getattr(config.cache_config, "calculate_kv_scales", False):
+        raise ConfigError(
+            f"each replica calculates its own KV scales, which {library} does not store with the KV cache",
+            hint="Remove --calculate-kv-scales.",
+        )
     media = config.model_config.multimodal_config
-    images = media is not None and not media.language_model_only
+    images = media is not None and not getattr(media, "language_model_only", False)
     if images and library == "LMCache":  # its keys include vLLM's image identifiers, which may be mere counters
         images = media.mm_processor_cache_gb == 0 and not config.cache_config.enable_prefix_caching
     for enabled, what, remedy in (
         (config.lora_config, "LoRA adapters", "Remove --enable-lora"),
-        (config.weight_transfer_config, "updated weights", "Remove --weight-transfer-config"),
+        (getattr(config, "weight_transfer_config", None), "updated weights", "Remove --weight-transfer-config"),
         (config.model_config.enable_prompt_embeds, "prompt embeddings", "Remove --enable-prompt-embeds"),
         (images, "images", "Add --language-model-only"),
     ):

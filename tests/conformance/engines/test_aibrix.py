@@ -1,9 +1,11 @@
 """Tests of the AIBrix connector under AIBrix's own cache manager."""
 
 import asyncio
+import importlib
 import json
 import random
 import sys
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -11,9 +13,10 @@ import torch
 from aibrix_kvcache.l2.connectors import Connector, ConnectorConfig
 from aibrix_kvcache.memory import ExternalMemoryRegion
 from aibrix_kvcache.status import StatusCodes
+from vllm import envs
 from vllm.config import LoRAConfig, MultiModalConfig, WeightTransferConfig, set_current_vllm_config
 
-from p2pkv.connectors import aibrix, priskv
+from p2pkv.connectors import aibrix, aibrix_checks, priskv
 from p2pkv.errors import ConfigError
 from p2pkv.testing import BLOCK_BYTES, check
 from p2pkv.testing.cell import metric, wait_until
@@ -146,6 +149,53 @@ def test_settings_that_make_keys_ambiguous_are_rejected(start, tmp_path, what):
     config.model_config.multimodal_config = MultiModalConfig() if what == "images" else None
     with set_current_vllm_config(config), pytest.raises(ConfigError, match=f"{what} apart"):
         start(AIBrix, "a")
+
+
+def test_settings_of_vllm_0_14_are_understood(start, tmp_path, monkeypatch):
+    def remove(settings, name):
+        delattr(settings, name)
+        monkeypatch.delattr(type(settings), name, raising=False)
+
+    config = make_config(make_model(tmp_path))
+    config.cache_config.enable_prefix_caching = False
+    remove(config, "mamba_config")
+    remove(config, "weight_transfer_config")
+    monkeypatch.delitem(envs.environment_variables, "VLLM_BATCH_INVARIANT")
+    with set_current_vllm_config(config):
+        assert start(AIBrix, "a").store(new_prompt()).is_ok()
+        config.model_config.multimodal_config = MultiModalConfig()
+        remove(config.model_config.multimodal_config, "language_model_only")
+        with pytest.raises(ConfigError, match="images apart"):
+            start(AIBrix, "a")
+        config.cache_config.calculate_kv_scales = True
+        with pytest.raises(ConfigError, match="KV scales"):
+            start(AIBrix, "a")
+
+
+@pytest.mark.parametrize(("module", "name"), aibrix_checks.WORKERS.items())
+def test_engines_that_aibrix_cannot_serve_are_rejected(start, tmp_path, monkeypatch, module, name):
+    def register(layer):
+        worker = SimpleNamespace(no_compile_layers={})
+        with set_current_vllm_config(config):
+            worker_class.register_kv_caches(worker, {"layer": layer})
+        assert worker.kv_caches["layer"] is layer
+
+    flashinfer = SimpleNamespace(FlashInferBackend=SimpleNamespace(get_name=str))
+    monkeypatch.setitem(sys.modules, "vllm.v1.attention.backends.flashinfer", flashinfer)
+    monkeypatch.setitem(sys.modules, "vllm.v1.worker.gpu_model_runner", None)  # AIBrix would patch it for other tests
+    monkeypatch.setenv("VLLM_USE_V2_MODEL_RUNNER", "0")
+    worker_class = getattr(importlib.import_module(f"{aibrix_checks.PACKAGE}.{module}"), name)
+    config = make_config(make_model(tmp_path))
+    start(AIBrix, "a")
+    register(torch.empty(2, 3, 16, 4, 8))
+    register(nhd := torch.empty(3, 2, 16, 4, 8))
+    hnd, packed = torch.empty(3, 2, 4, 16, 8).transpose(2, 3), torch.empty(3, 4, 16, 2 * 8)
+    for layer in (hnd, packed):
+        with pytest.raises(ConfigError, match="wrong bytes"):
+            register(layer)
+    monkeypatch.setenv("VLLM_USE_V2_MODEL_RUNNER", "1")
+    with pytest.raises(ConfigError, match="V2 model runner"):
+        register(nhd)
 
 
 @pytest.mark.parametrize("uses", ["NOTHING", "MPUT_MGET", "ZERO_COPY"])

@@ -173,7 +173,8 @@ def kv_affecting_settings(vllm_config: Any) -> dict[str, str]:
     """
     model = vllm_config.model_config
     parts = [vllm_config, model, model.multimodal_config, vllm_config.cache_config, vllm_config.parallel_config]
-    parts += [vllm_config.lora_config, vllm_config.attention_config, vllm_config.mamba_config]
+    parts += [vllm_config.lora_config, vllm_config.attention_config]
+    parts.append(getattr(vllm_config, "mamba_config", None))  # AIBrix runs in vLLM versions that lack it
     drafter = vllm_config.speculative_config
     if drafter is not None and drafter.method not in CACHELESS_DRAFTERS:
         parts.append(drafter)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import os
 from typing import Any
 
 from vllm import envs
@@ -57,7 +58,9 @@ def _disabled_reason(config: Any) -> str:
         if current_platform.get_cpu_architecture() == CpuArchEnum.RISCV:
             return "vLLM turns prefix caching off on RISC-V"
     backend = getattr(config.attention_config.backend, "name", None)  # None if the workers choose it
-    if envs.VLLM_BATCH_INVARIANT and backend in (None, "FLASHINFER", "TRITON_MLA"):
+    # AIBrix runs in vLLM versions whose ``envs`` lacks this variable.
+    invariant = getattr(envs, "VLLM_BATCH_INVARIANT", os.environ.get("VLLM_BATCH_INVARIANT", "0") != "0")
+    if invariant and backend in (None, "FLASHINFER", "TRITON_MLA"):
         return "with VLLM_BATCH_INVARIANT, vLLM turns prefix caching off for the FlashInfer and Triton MLA backends"
     return _architecture_reason(config)
 
