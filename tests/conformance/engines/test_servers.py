@@ -14,6 +14,7 @@ import requests
 from p2pkv.launch.child import Child
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok
 from p2pkv.scheduler.engines.load import read_load
@@ -177,3 +178,53 @@ def test_vllm_with_lmcaches_server(cell, launch, llama):
         assert max(held_tokens(cell, str(llama), PROMPT).values()) == TOKENS
         pulled = complete(cluster.replicas[1].url, PROMPT)
         assert (pulled.tokens, pulled.cached_tokens) == (cold.tokens, TOKENS)
+
+
+def aibrix_replica(launch, agent, model, *more, **variables):
+    """Start vLLM with AIBrix's connector. Return a function that waits for the server and completes ``PROMPT``."""
+    (port,) = free_ports(1)
+    url = f"http://127.0.0.1:{port}"
+    transfer = {
+        "kv_connector": "AIBrixOffloadingConnector",
+        "kv_connector_module_path": "tests.conformance.replicas.aibrix_on_cpu",
+        "kv_role": "kv_both",
+    }
+    variables["AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND"] = "P2PKV"
+    variables |= engine_environment() | cpu_environment(1) | {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
+    server = launch(
+        agent, "-m", "vllm.entrypoints.cli.main", "serve", model, "--served-model-name=demo", "--host=127.0.0.1",
+        "--port", port, "--dtype=float32", "--enforce-eager", "--max-model-len=2048", "--max-num-seqs=8",
+        "--block-size=64", "--no-enable-prefix-caching", "--kv-transfer-config", json.dumps(transfer), *more,
+        VLLM_USE_V2_MODEL_RUNNER="0", AIBRIX_KV_CACHE_OL_L1_CACHE_ENABLED="0",
+        AIBRIX_KV_CACHE_OL_P2PKV_DEADLINE_MS="20000",
+        AIBRIX_KV_CACHE_OL_TIME_MEASUREMENT_ENABLED="0",  # it uses CUDA events
+        **variables,
+    )  # fmt: skip
+
+    def completed():
+        """Return the output and the tokens that each rank reused, which AIBrix reports only in its log."""
+        server.wait_until(lambda: responds_ok(f"{url}/health"), 600)
+        before, tokens = len(server.log.read_text()), complete(url, PROMPT).tokens
+        return tokens, [int(each) for each in re.findall(r"reused (\d+) tokens", server.log.read_text()[before:])]
+
+    return completed
+
+
+@pytest.mark.long
+def test_vllm_with_aibrix_pulls_from_a_peer(cell, launch, llama):
+    a = aibrix_replica(launch, cell.a, llama, **IN_PROCESS_WORKER)
+    b = aibrix_replica(launch, cell.b, llama, **IN_PROCESS_WORKER, AIBRIX_KV_CACHE_OL_P2PKV_ZERO_COPY="1")
+    before = metric(cell.b, "p2pkv_pulled_blocks_total")
+    tokens, reused = stores(cell, 16, a)
+    assert (reused, b()) == ([], (tokens, [TOKENS]))
+    assert metric(cell.b, "p2pkv_pulled_blocks_total") == before + 16
+    assert a() == (tokens, [TOKENS])
+
+
+@pytest.mark.long
+def test_vllm_with_aibrix_and_tensor_parallelism(cell, launch, llama):
+    replica = aibrix_replica(launch, cell.a, llama, "--tensor-parallel-size=2")
+    tokens, reused = stores(cell, 2 * 16, replica)
+    assert (reused, replica()) == ([], (tokens, [TOKENS, TOKENS]))
+    with cell.killed(cell.a):
+        assert replica() == (tokens, [])
