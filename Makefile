@@ -435,7 +435,7 @@ lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/b
 	@[ -x $(VENV_LOCK)/bin/uv ] || { PYTHON="$(PYTHON)" scripts/make_venv.sh $(VENV_LOCK); \
 	  $(VENV_LOCK)/bin/python -m pip install --quiet uv; }
 	@$(VENV_LOCK)/bin/uv pip compile --quiet --universal --python-version 3.11 $(LOCK_ARGS) --generate-hashes \
-	  --no-annotate --no-header --extra test --extra dev --extra docs --extra bench --extra tokenizers --extra shared --extra router --extra envoy --extra events \
+	  --no-annotate --no-header --extra test --extra dev --extra docs --extra bench --extra tokenizers --extra shared --extra router --extra envoy --extra events --extra tracing \
 	  pyproject.toml requirements/build.in -o requirements/lock.txt
 
 .PHONY: clean
