@@ -17,7 +17,7 @@ RUN find /native -type f ! -name '*.[ch]pp' -delete \
   && sed -E '/^ *(--hash|#)/d; s/ \\$//' lock.txt >constraints.txt \
   && python3 -c "import sys, tomllib; project = tomllib.load(sys.stdin.buffer)['project']; \
 extras = [each for extra in sys.argv[1:] for each in project['optional-dependencies'][extra]]; \
-print(*project['dependencies'], *extras, sep='\n')" tokenizers shared envoy events <pyproject.toml >runtime.txt \
+print(*project['dependencies'], *extras, sep='\n')" tokenizers shared envoy events tracing <pyproject.toml >runtime.txt \
   && rm pyproject.toml lock.txt
 
 FROM ${BASE} AS build

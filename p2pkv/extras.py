@@ -10,7 +10,7 @@ import shlex
 import sys
 from typing import Final, Literal
 
-Extra = Literal["router", "envoy", "shared", "events", "tokenizers"]
+Extra = Literal["router", "envoy", "shared", "events", "tokenizers", "tracing"]
 
 REQUIREMENTS: Final[dict[Extra, tuple[str, ...]]] = {
     "router": ("aiohttp>=3.12",),
@@ -18,6 +18,7 @@ REQUIREMENTS: Final[dict[Extra, tuple[str, ...]]] = {
     "shared": ("obstore>=0.12", "redis>=5"),
     "events": ("pyzmq>=26",),
     "tokenizers": ("tokenizers>=0.20",),
+    "tracing": ("opentelemetry-sdk>=1.36", "opentelemetry-exporter-otlp>=1.36"),
 }
 """The requirements of each optional extra, duplicated from ``pyproject.toml`` because a source checkout on
 ``PYTHONPATH`` has no package metadata. A test checks that the two lists match.

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.agents import Cluster
+from tests.cluster.collector import Collector
 
 with contextlib.suppress(ImportError):  # an engine's environment has no Hypothesis
     from hypothesis import HealthCheck, settings
@@ -63,4 +64,13 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Provide a private cluster, whose agents the test may stop and kill."""
     with Cluster() as made:
         request.node.clusters = [*getattr(request.node, "clusters", []), made]
+        yield made
+
+
+@pytest.fixture
+def collector(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
+    """Yield an OTLP receiver, to which the processes that the test starts export. Its parameter is the protocol."""
+    with Collector(getattr(request, "param", "http/protobuf")) as made:
+        for name, value in made.variables.items():
+            monkeypatch.setenv(name, value)
         yield made

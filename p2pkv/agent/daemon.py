@@ -74,6 +74,7 @@ from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.monitor.miss_summary import FEATURE as MISSES
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
+from p2pkv.tracing.tracer import Tracer
 from p2pkv.wire.checkpoints import FEATURE as CHECKPOINTS
 from p2pkv.wire.curve import FEATURE as CURVE
 from p2pkv.wire.eviction import FEATURE as EVICT
@@ -128,6 +129,7 @@ class Agent:
         self._adoption: Adoption | None = None
         self._started_at = time.monotonic()
         self._exits = AsyncExitStack()  # stops the components, in reverse order of registration
+        self._tracer = Tracer()
         self._prefixes = HotPrefixes()
         self._recordings = Recordings()
 
@@ -187,6 +189,8 @@ class Agent:
             await importing
         else:
             self._import_http()
+        self._tracer.configure("p2pkv-agent")
+        self._exits.push_async_callback(self._tracer.stop)
         network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,
@@ -225,6 +229,7 @@ class Agent:
         retention = Retention(config, state=self.state, network=network, tiers=tiers, transfers=transfers)
         service = CacheService(
             node=node,
+            tracer=self._tracer,
             state=self.state,
             blocks=blocks,
             index=index,

@@ -107,6 +107,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
         tokenizer = RequestTokenizer(client, Tokenizers(own.tokenizers))
         chooser = EngineRanker(observer, fleet, policy, tokenizer, retention_max_s=own.retention_max_s)
         traffic: Traffic = Traffic(chooser, client, observer, own)
+        traffic.tracer.configure("p2pkv-router")
 
         def state() -> str:
             if server.leaving:
@@ -147,7 +148,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             await traffic.prefetches.stop()
             await traffic.leases.finish()
             await chooser.prompts.stop()
-            await asyncio.wait_for(observer.stop(), 5.0)
+            await asyncio.gather(traffic.tracer.stop(), asyncio.wait_for(observer.stop(), 5.0))
 
 
 async def _processor(traffic: Traffic, settings: Settings, ready: Callable[[], bool]) -> EndpointPicker:

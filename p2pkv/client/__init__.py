@@ -15,6 +15,7 @@ from p2pkv.client.client import AgentClient
 from p2pkv.client.holds import Hold
 from p2pkv.client.jobs import JobResult
 from p2pkv.client.region import Region
+from p2pkv.client.tracing import traced
 from p2pkv.types import Layout, Status, Tier
 
 __all__ = [
@@ -29,4 +30,5 @@ __all__ = [
     "Released",
     "Status",
     "Tier",
+    "traced",
 ]

@@ -36,6 +36,7 @@ from p2pkv.client.holds import Hold
 from p2pkv.client.jobs import SOURCE_NAMES, STORED
 from p2pkv.client.link import DEADLINE_MS, Link
 from p2pkv.client.region import Region, Staging
+from p2pkv.client.tracing import current_trace, report_read
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from p2pkv.ranges import Ranges
 from p2pkv.types import MASK64, Layout, Status, Tier
@@ -296,7 +297,8 @@ class Cache:
         keys = block_keys(keys, buffers)
         views = self._views(buffers, writable=True)
         deadline_ms = self._client.deadline_ms if deadline_ms is None else clamped_ms(deadline_ms)
-        deadline = time.monotonic() + deadline_ms / 1000
+        began = time.monotonic()
+        deadline = began + deadline_ms / 1000
         try:
             connection = self._client.connection(deadline)
         except DeadlineExceeded:
@@ -306,6 +308,8 @@ class Cache:
         here = None
         if connection.directory is not None:
             here = connection.directory.copy_local(self.namespace, keys, views, self._block_bytes)
+        if here and current_trace() and any(here):
+            report_read(connection, self.namespace, began, sum(here))
         if here and all(here):
             return [Status.OK] * len(keys)
         rest, statuses = Ranges.where(bytes(here or len(keys)), 0), bytearray([Status.OK]) * len(keys)
@@ -353,6 +357,7 @@ class Cache:
             more=bool(more),
             unplaced=unplaced,
             covered=not attributed,
+            trace=current_trace(),
         )
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         connection = self._client.connection(deadline)
@@ -494,7 +499,15 @@ class Cache:
         keys = block_keys(keys)
         known, first = block_keys(before), whole(first, "first")
         request = MatchKeys(
-            self.namespace, keys, False, *pace_of(pace), first, known, not counted, covered=not attributed
+            self.namespace,
+            keys,
+            False,
+            *pace_of(pace),
+            first,
+            known,
+            not counted,
+            covered=not attributed,
+            trace=current_trace(),
         )
         return self._client.submit(request, "match", len(keys), milliseconds(deadline_ms))
 
@@ -534,7 +547,7 @@ class Cache:
         keys, slots = self._job_of(keys, region, slots)
         deadline_ms = self._client.deadline_ms if deadline_ms is None else milliseconds(deadline_ms)
         block_us, more_ns, _ = pace_of(pace)
-        request = Load(self.namespace, keys, region.number, slots, deadline_ms, block_us, more_ns)
+        request = Load(self.namespace, keys, region.number, slots, deadline_ms, block_us, more_ns, current_trace())
         return self._client.submit(request, "load", len(keys), deadline_ms)
 
     def _job_of(self, keys: Sequence[bytes], region: Region, slots: Sequence[int]) -> tuple[list[bytes], list[int]]:

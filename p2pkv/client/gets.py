@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
+from p2pkv.client.tracing import current_trace
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.types import Status
 from p2pkv.wire.engine import Get, Got, Keep, Pin, Pinned
@@ -69,7 +70,11 @@ def pin_blocks(
             batch, sent_at = list(keys[first : first + step]), time.monotonic()
             left_ms = max(0, int((deadline - sent_at) * 1000))
             legacy = Keep if hold else Get
-            request = Pin(namespace, pack_hashes(batch), left_ms, hold) if packed else legacy(namespace, batch, left_ms)
+            request = (
+                Pin(namespace, pack_hashes(batch), left_ms, hold, current_trace())
+                if packed
+                else legacy(namespace, batch, left_ms)
+            )
             with contextlib.closing(connection.responses(request, deadline=deadline)) as answers:
                 for answer in answers:
                     pinned, hits = _validate(answer, len(connection.arena), len(batch), block_bytes), []

@@ -193,6 +193,7 @@ class Fetcher:
         until: Callable[[int], float] | None = None,
         source: Source | None = None,
         window: int | None = None,
+        on_pulled: Callable[[Pulled], None] | None = None,
     ) -> asyncio.Future[None]:
         """Start fetching KV blocks that are not in the local block store.
 
@@ -210,6 +211,7 @@ class Fetcher:
                 function is called repeatedly, so the deadline may change.
             source: the only source to read from, whatever the block index says.
             window: about how many blocks may be in flight. Later blocks get their slots as earlier ones are delivered.
+            on_pulled: callback that receives the result of each of this fetch's block requests.
         """
         fetch = FetchRequest(
             self,
@@ -221,6 +223,7 @@ class Fetcher:
             background=background,
             until=until,
             window=window,
+            on_pulled=on_pulled,
             holders=self.holders if source is None else lambda part: [(range(len(part)), [source])],
         )
         fetch.start()

@@ -103,6 +103,7 @@ class FetchRequest:
         until: Callable[[int], float] | None,
         window: int | None,
         holders: HoldersOf,
+        on_pulled: Callable[[Pulled], None] | None,
     ) -> None:
         self._fetcher = fetcher
         self.namespace = chain.namespace
@@ -110,6 +111,7 @@ class FetchRequest:
         self._deadline = deadline
         self._places = places
         self._until = until
+        self._on_pulled = on_pulled
         self._pulls: dict[Batch, Pull] = {}
         self._loop = asyncio.get_running_loop()
         self.done: asyncio.Future[None] = self._loop.create_future()
@@ -433,7 +435,10 @@ class FetchRequest:
         else:
             failed = b"".join(bytes([status]) * len(positions) for status, positions in failures.items() if result)
         received = len(batch.positions) - missing
-        fetcher.on_pulled(Pulled(batch.source, transport.name, took_s, received, pull.received_bytes, failed))
+        pulled = Pulled(batch.source, transport.name, took_s, received, pull.received_bytes, failed)
+        fetcher.on_pulled(pulled)
+        if self._on_pulled is not None:
+            self._on_pulled(pulled)
         if missing:
             fetcher.destination.publish()  # announces the evictions that made space for these slots
         if time.monotonic() > self._deadline + OVERRUN_GRACE_S:

@@ -21,6 +21,7 @@ from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX, NODES_MAX, REGION_FILES_MAX, REPLICAS_MAX
+from p2pkv.wire.trace import ReportRead, TraceContext
 
 Slots = Annotated[list[U32], Meta(max_length=KEYS_MAX)]
 PerKey = Annotated[bytes, Meta(max_length=KEYS_MAX)]
@@ -133,6 +134,7 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     deadline_ms: U32
     prefill_us: U32 = 0
     prefill_more_ns: U32 = 0
+    trace: TraceContext | None = None
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True):
@@ -159,6 +161,7 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
     keys: PackedHashes
     deadline_ms: U32
     hold: bool = False
+    trace: TraceContext | None = None
 
 
 class Pinned(msgspec.Struct, frozen=True, array_like=True):
@@ -260,6 +263,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     unplaced: bool = False
     reported: bool = False
     covered: bool = False
+    trace: TraceContext | None = None
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):
@@ -417,6 +421,7 @@ CODEC: Final = Codec(
         EngineType.MATCH: MatchKeys,
         EngineType.MATCHED: Matched,
         EngineType.REPORT_PREFILL: ReportPrefill,
+        EngineType.REPORT_READ: ReportRead,
         EngineType.OK: Ok,
         EngineType.PREFETCH: Prefetch,
         EngineType.REPLICATE: Replicate,

@@ -54,6 +54,7 @@ class EngineType(enum.IntEnum):
     LEASE_RUNS = 107
     RUNS_LEASED = 108
     UPDATE_PAGES = 109
+    REPORT_READ = 110
 
 
 ENGINE_PROTOCOL_MIN: Final = 3

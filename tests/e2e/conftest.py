@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ from p2pkv.errors import ConfigError
 from p2pkv.launch.cluster import Cluster, warm
 from p2pkv.launch.engine import find_vllm_python
 from p2pkv.launch.model import make_model
+from tests.cluster.collector import Collector
+from tests.e2e.newest import LINES, start_fleet
 from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files, voice
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -32,7 +35,8 @@ ORDER = {
     "test_pages.py": 0,
     "test_hybrid.py": 0,
     "test_multi_node.py": 0,
-    "test_newest_vllm.py": 0,
+    "test_newest_vllm.py": -1,
+    "test_tracing.py": -1,
     "test_verify_causes.py": 0,
     "test_busy_source.py": 2,
 }
@@ -75,6 +79,36 @@ def hybrid_model(vllm_python: Path, tmp_path_factory: pytest.TempPathFactory) ->
     folder = tmp_path_factory.mktemp("models") / "hybrid"
     subprocess.run([vllm_python, Path(__file__).with_name("tiny_hybrid.py"), folder], check=True)
     return folder
+
+
+@pytest.fixture(scope="session")
+def newest_collector() -> Iterator[Collector]:
+    """Yield the OTLP receiver of the :func:`newest` fleet."""
+    with Collector("grpc") as made:
+        yield made
+
+
+@pytest.fixture(scope="session", params=LINES)
+def _newest(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, newest_collector: Collector
+) -> Iterator[tuple[Cluster, ExitStack]]:
+    with ExitStack() as exits:
+        yield (
+            exits.enter_context(start_fleet(request.param, tmp_path_factory.mktemp("newest"), newest_collector)),
+            exits,
+        )
+
+
+@pytest.fixture
+def newest(_newest: tuple[Cluster, ExitStack], request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """Yield two replicas of the newest vLLM. Several files share them, and the last test frees their memory."""
+    cluster, exits = _newest
+    request.node.clusters = [cluster]  # failure reports include its logs
+    yield cluster
+    users = [item for item in request.session.items if "_newest" in item.fixturenames]
+    last_by_line = {item.callspec.params["_newest"]: item for item in users}
+    if request.node in last_by_line.values():
+        exits.close()
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pkv.client import gets
+from p2pkv.client import gets, traced
 from p2pkv.connectors.pages import direct, pool, worker
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.prefill_report import PrefillReport
@@ -18,6 +18,7 @@ from p2pkv.wire.fields import pack_hashes
 from p2pkv.wire.pages import UPDATE_PAGES_MAX
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
+from tests.cluster.collector import new_trace
 from tests.cluster.transports import NIXL, TCP, options
 from tests.pages.engine import LAYOUT, block_of
 
@@ -181,3 +182,23 @@ def test_report_after_the_agents_death_goes_to_the_next_agent(cluster, monkeypat
         a.launch()
         a.ready()
         eventually(lambda: a.metric("p2pkv_prompt_tokens_total") == 7, 60)
+
+
+@pytest.mark.parametrize("kind", [NIXL])
+def test_direct_read_and_its_fallback_are_traced(collector, cluster, start, kind, monkeypatch):
+    a, b = cluster.start(2, **options(kind))
+    monkeypatch.setattr(direct, "PROBE_S", 30.0)
+    start(a).compute(keys := new_keys(4), range(4))
+    visible(b.open(LAYOUT), keys)
+    reader, tokens = start(b), 4 * LAYOUT.block_tokens
+
+    def sources(count):
+        with traced(headers := new_trace()):
+            assert reader.workers[0].load(LAYOUT, keys, range(4), time.monotonic() + 60)
+        spans = collector.wait(headers, "p2pkv.load.source", count)
+        assert {each.values("peer", "tier") for each in spans} == {(a.node, "hbm")}
+        return [(each.attributes["transport"] == "direct", *each.values("tokens", "error.type")) for each in spans]
+
+    assert sources(1) == [(True, tokens, None)]
+    monkeypatch.setattr(direct.DirectReader, "read", Mock(side_effect=PeerUnavailable("another rail")))
+    assert sources(2) == [(True, 0, "lost"), (False, tokens, None)]

@@ -54,7 +54,11 @@ def test_the_connector_offers_all_of_a_long_prompt(cluster, groups, tokens, stor
     (agent,) = cluster.start(capacity="256MiB", program=COMMAND)
     finest = min(size for size, _ in groups)
     request = SimpleNamespace(
-        num_preemptions=0, request_id="r", num_tokens=tokens + 1, block_hashes=hashes(tokens // finest)
+        num_preemptions=0,
+        trace_headers=None,
+        request_id="r",
+        num_tokens=tokens + 1,
+        block_hashes=hashes(tokens // finest),
     )
     layouts = [
         make_layout(64, group=n, block_tokens=size, hash_block_tokens=finest, window_tokens=window)
@@ -78,7 +82,9 @@ def test_connector_counts_unanswered_lookups(cluster):
         agent.socket, "scheduler", [make_layout(64, block_tokens=16, hash_block_tokens=16)], ["w"], pages=8, save=False
     )
     lookups = Lookups(pool, ConnectorOptions(lookup_deadline_ms=20), PrefillPace(), [lambda end: 0])
-    request = SimpleNamespace(num_preemptions=0, request_id="r", num_tokens=161, block_hashes=hashes(10))
+    request = SimpleNamespace(
+        num_preemptions=0, trace_headers=None, request_id="r", num_tokens=161, block_hashes=hashes(10)
+    )
     agent.stop_tree()
     try:
         assert eventually(lambda: (offer := lookups.find(request, 0, Limits())) is not None and [offer]) == [0]

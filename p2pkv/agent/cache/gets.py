@@ -13,6 +13,7 @@ from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.limits import HOLD_S
+from p2pkv.wire.trace import TraceContext
 
 
 class BlockGet(BlockReader):
@@ -37,19 +38,29 @@ class BlockGet(BlockReader):
         wait_for_room: bool,
         on_settled: Callable[[SettledBlocks], None],
         on_done: Callable[[BlockGet], None],
+        trace: TraceContext | None = None,
     ) -> None:
-        super().__init__(service, chain, deadline_s, holder, lease_ttl_s)
+        super().__init__(service, chain, deadline_s, holder, lease_ttl_s, trace)
         self._wait_for_room = wait_for_room
-        self._on_settled = on_settled
+        self._deliver = on_settled
         self._on_done = on_done
         self._waiting = EMPTY
         self._retry: asyncio.Handle | None = None
 
     def start(self, positions: Ranges | None = None) -> None:
         """Pin the KV blocks that are in the arena, and start fetching the missing ones. The default is all blocks."""
-        self._when_verified(lambda: self._start(Ranges.span(0, len(self._keys)) if positions is None else positions))
+        wanted = Ranges.span(0, len(self._keys)) if positions is None else positions
+        self._start_spans(wanted)
+        self._when_verified(lambda: self._start(wanted))
+
+    def _on_settled(self, settled: SettledBlocks) -> None:
+        self._deliver(settled)
+        if self._spans is not None:
+            self._spans.on_settled(settled.positions, settled.status)
 
     def _start(self, positions: Ranges) -> None:
+        if self._spans is not None:
+            self._spans.local = self._local(positions)
         try:
             if positions:
                 self._request(positions)
@@ -115,3 +126,5 @@ class BlockGet(BlockReader):
     def _end_if_idle(self) -> None:
         if not self._fetches and self._retry is None:
             self._on_done(self)
+            if self._spans is not None:
+                self._spans.end(cancelled=self._cancelled)

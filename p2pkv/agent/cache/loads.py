@@ -19,6 +19,7 @@ from p2pkv.transport.io_workers import CopyOperation
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done
 from p2pkv.wire.engine_types import BlockOrigin
+from p2pkv.wire.trace import TraceContext
 
 COPY_BYTES: Final = 4 << 30
 """Maximum number of bytes that a load request copies out of the arena under one lease.
@@ -50,8 +51,9 @@ class RegionLoad(BlockReader):
         slots: Sequence[int],
         deadline_s: float,
         holder: int,
+        trace: TraceContext | None = None,
     ) -> None:
-        super().__init__(service, Chain.of(namespace, keys), deadline_s, holder, service.lease_ttl_s)
+        super().__init__(service, Chain.of(namespace, keys), deadline_s, holder, service.lease_ttl_s, trace)
         self._region = region
         self._addresses = region.addresses(slots)
         self._block_bytes = service.store.block_bytes(namespace)
@@ -75,6 +77,7 @@ class RegionLoad(BlockReader):
         """
         self._prefill, self._on_done = prefill, on_done
         self._region.acquire()
+        self._start_spans(Ranges.span(0, len(self._chain)))
         self._when_verified(lambda: self._start(race))
 
     def _start(self, race: EngineDeadlines) -> None:
@@ -89,6 +92,8 @@ class RegionLoad(BlockReader):
         positions = Ranges.span(0, len(self._chain))
         if local := self._local(positions):
             self._start_copy(local, BlockOrigin.LOCAL)
+        if self._spans is not None:
+            self._spans.local = local
         if not (missing := positions - local):
             return
         if self._prefill is not None:
@@ -124,6 +129,8 @@ class RegionLoad(BlockReader):
         positions.fill(self._statuses, Status.OK)
         positions.fill(self._sources, source)
         self._record_progress()
+        if self._spans is not None:
+            self._spans.on_settled(positions, Status.OK)
 
     def _end_if_idle(self) -> None:
         if self._fetches or self._copies:  # these may still write into the region
@@ -136,6 +143,10 @@ class RegionLoad(BlockReader):
         except Exception as error:  # report even a bug: the engine waits until it gets a response
             result = error
         self._on_done(self, result)
+        if self._spans is not None:
+            for status in set(self._statuses) - {Status.OK}:
+                self._spans.on_settled(Ranges.where(self._statuses, status), status)
+            self._spans.end(cancelled=self._cancelled)
 
     def _result(self) -> Done:
         """Build the LOAD response with the status of each KV block, and update the cache statistics unless the load was

@@ -19,6 +19,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
+from p2pkv.wire.trace import TraceContext
 
 DEADLINE_TOLERANCE: Final = 0.05
 """Fraction of its remaining time by which a request's deadline may differ from that of a read that it joins. Ranks
@@ -47,6 +48,7 @@ class PinRequest:
         wait_for_room: bool,
         respond: Callable[[SettledBlocks, bool], None],
         on_done: Callable[[PinRequest], None],
+        trace: TraceContext | None = None,
     ) -> None:
         self._service = service
         self._deadline = time.monotonic() + deadline_s
@@ -55,6 +57,7 @@ class PinRequest:
         self._counted = counted
         self._wait_for_room = wait_for_room
         self._respond = respond
+        self._trace = trace
         self._on_done = on_done
         self._reads: set[BlockGet | SharedGet] = set()
         self._settled = 0
@@ -72,6 +75,7 @@ class PinRequest:
             wait_for_room=self._wait_for_room,
             on_settled=lambda settled: self._deliver(chain, settled),
             on_done=self.on_read_ended,
+            trace=self._trace,
         )
         self.on_read_started(get)
         get.start(positions)
@@ -141,7 +145,9 @@ class SharedGet:
     each block once. ``holder`` owns the leases that keep the blocks pinned for ranks that have yet to join.
     """
 
-    def __init__(self, service: CacheService, chain: Chain, deadline_s: float, holder: int) -> None:
+    def __init__(
+        self, service: CacheService, chain: Chain, deadline_s: float, holder: int, trace: TraceContext | None = None
+    ) -> None:
         self._store = service.store
         self._chain = chain
         self._deadline = time.monotonic() + deadline_s
@@ -158,6 +164,7 @@ class SharedGet:
             wait_for_room=True,
             on_settled=self._on_settled,
             on_done=self._on_done,
+            trace=trace,
         )
 
     def add(self, request: PinRequest) -> None:

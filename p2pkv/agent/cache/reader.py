@@ -16,11 +16,13 @@ import msgspec
 
 from p2pkv.agent.cache.borrowed_reads import TURN_POLL_S, TURN_WAIT_MAX_S
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.cache.spans import LoadSpans
 from p2pkv.fetch.destination import Fetched
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
+from p2pkv.wire.trace import TraceContext
 
 
 class SettledBlocks(msgspec.Struct, frozen=True):
@@ -61,6 +63,7 @@ class BlockReader(ABC):
         deadline_s: float,
         holder: int,
         lease_ttl_s: float,
+        trace: TraceContext | None,
     ) -> None:
         self._service = service
         self._namespace = chain.namespace
@@ -75,6 +78,8 @@ class BlockReader(ABC):
         self._verifying: asyncio.Task[None] | None = None
         self._oversized: Chain | None = None  # the prompt, if it exceeds the arena or its tenant's quota
         self._waiting_since = 0.0  # when the request first had to wait for capacity; 0 if it never had to
+        self._trace = trace
+        self._spans: LoadSpans | None = None
 
     def cancel(self) -> None:
         """Cancel the request's fetches. Native I/O threads may keep writing to the destination memory briefly after
@@ -91,6 +96,12 @@ class BlockReader(ABC):
     @abstractmethod
     def _end_if_idle(self) -> None:
         """Complete the read request if it has no pending fetches, retries or copies."""
+
+    def _start_spans(self, positions: Ranges) -> None:
+        """Start recording the read of these blocks if it is traced."""
+        if self._trace is None or (layout := self._service.store.layout(self._namespace)) is None:
+            return
+        self._spans = self._service.spans.start_load(self._trace, layout, len(positions), time.monotonic())
 
     def _when_verified(self, begin: Callable[[], None]) -> None:
         """Call ``begin`` once the request's adopted blocks have been verified, or at once if none needs that."""
@@ -224,7 +235,14 @@ class BlockReader(ABC):
 
         left_s = self._deadline - time.monotonic()
         fetching = self._service.fetcher.fetch(
-            self._chain, left_s, on_fetched, positions=part, places=places, until=until, window=self._window(part)
+            self._chain,
+            left_s,
+            on_fetched,
+            positions=part,
+            places=places,
+            until=until,
+            window=self._window(part),
+            on_pulled=self._spans.on_pulled if self._spans else None,
         )
         if borrowed:
             reads.on_fetch_started(borrowed_bytes, time.monotonic())

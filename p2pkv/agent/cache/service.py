@@ -12,6 +12,7 @@ from typing import Final
 
 from p2pkv.agent.cache.borrowed_reads import BorrowedReads
 from p2pkv.agent.cache.capacity_wait import CapacityWait
+from p2pkv.agent.cache.spans import CacheSpans
 from p2pkv.agent.cache.stats import CacheStats
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.forward import Forwarder
@@ -26,6 +27,7 @@ from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.ranges import Ranges
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.store.verifier import Verifier
+from p2pkv.tracing.tracer import Tracer
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, NodeMatch
@@ -66,6 +68,7 @@ class CacheService:
         forwarder: Forwarder | None = None,
         verifier: Verifier | None = None,
         on_read_failed: Callable[[Chain, bytes], None] = lambda chain, statuses: None,
+        tracer: Tracer | None = None,
     ) -> None:
         self.node = node
         self.state = state
@@ -84,6 +87,7 @@ class CacheService:
         self.stats = CacheStats(self.store, self.prefill_rates)
         self.borrowed_reads = BorrowedReads(self.store)
         self.capacity_wait = CapacityWait()
+        self.spans = CacheSpans(tracer or Tracer(), node)
         self._index = index
 
     def plan(self, chain: Chain, prefill: Prefill | None, deadline_s: float = math.inf) -> Plan:

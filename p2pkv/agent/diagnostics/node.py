@@ -97,6 +97,8 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
     if text := plane.tiers.prefaulter.numa_problem:
         todo = "Prefault the whole arena while every NUMA node has free memory (docs/large-nodes.md)."
         yield Finding("numa-uneven", WARNING, text, todo)
+    if text := plane.service.spans.tracer.problem:
+        yield Finding("traces-lost", WARNING, text, "Search the agent's log for p2pkv.tracing.")
     if not plane.engines.connections:
         text = "no engine is connected, so no blocks are stored or requested on this node"
         todo = f"Check that the engine is configured with a p2pkv connector and the socket {plane.engines.path}."

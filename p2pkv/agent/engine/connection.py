@@ -64,6 +64,7 @@ from p2pkv.wire.limits import HOLD_S
 from p2pkv.wire.pages import PACKED_PAGES
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
+from p2pkv.wire.trace import FEATURE as TRACING
 
 log = logging.getLogger(__name__)
 
@@ -258,6 +259,8 @@ class EngineConnection:
             self._context.deadline_ms,
             [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES, PREFILL_REPORTS],
         )
+        if service.spans.tracer.enabled:
+            ready.features.append(TRACING)
         descriptors: list[int] = []
         try:
             descriptors.append(service.blocks.arena.readonly_fd())
@@ -338,6 +341,7 @@ class EngineConnection:
             wait_for_room=not (pin.hold or self._long_leases),
             respond=respond,
             on_done=self._pending_gets.discard,
+            trace=pin.trace,
         )
         self._pending_gets.add(request)
         try:

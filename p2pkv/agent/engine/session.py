@@ -5,6 +5,7 @@ Requests are validated immediately. If the response has to wait, it is returned 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -55,6 +56,7 @@ from p2pkv.wire.engine import (
 from p2pkv.wire.fields import Delete, unpack_hashes
 from p2pkv.wire.pages import AttachPool, AttachWorker
 from p2pkv.wire.retention import EndRetention, Retain
+from p2pkv.wire.trace import ReportRead
 
 DEADLINE_MS_MAX: Final = 600_000
 
@@ -70,6 +72,7 @@ Request = (
     | Retain
     | EndRetention
     | ReportPrefill
+    | ReportRead
     | PagesRequest
 )
 RequestWithFds = MapRegion | AttachPool | AttachWorker
@@ -140,6 +143,9 @@ class EngineSession:
                 return store_blocks(self._service, prompt, region, message.slots, left_s, self._still_there)
             case ReportPrefill():
                 return self._count_prefill(message)
+            case ReportRead():
+                self._service.spans.record_read(message, self.check_namespace(message.namespace))
+                return Ok()
             case Open():
                 return self._open(message.layout)
             case UnmapRegion():
@@ -168,6 +174,7 @@ class EngineSession:
                 return self.pages.handle(message)
 
     def _match(self, message: MatchKeys) -> Matched:
+        began = time.monotonic()
         layout = self.check_namespace(message.namespace)
         self.pages.on_prefix_hit(message.namespace, message.before)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
@@ -179,6 +186,8 @@ class EngineSession:
                 self._holder, chain, found, layout.block_tokens, own_blocks
             )
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
+        if message.trace is not None:
+            self._service.spans.record_lookup(message.trace, layout, found, began)
         return found
 
     def _count_prefill(self, report: ReportPrefill) -> Ok:
@@ -209,7 +218,7 @@ class EngineSession:
             message.namespace,
             message.keys,
             request,
-            lambda _: SharedGet(self._service, blocks(), deadline_s(message), replica.holder),
+            lambda _: SharedGet(self._service, blocks(), deadline_s(message), replica.holder, message.trace),
         )
 
     def load(self, message: Load, on_done: OnDone) -> None:
@@ -217,7 +226,9 @@ class EngineSession:
         set.
         """
         region, left_s = self._check_transfer(message), deadline_s(message)
-        load = RegionLoad(self._service, message.namespace, message.keys, region, message.slots, left_s, self._holder)
+        load = RegionLoad(
+            self._service, message.namespace, message.keys, region, message.slots, left_s, self._holder, message.trace
+        )
         self.loads.add(load)
         load.start(self._deadlines, _prefill(message), on_done)
 

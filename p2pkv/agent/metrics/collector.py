@@ -26,6 +26,7 @@ from p2pkv.gossip.joining import JoinFailure
 from p2pkv.gossip.views import PeerState
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.memory import available_memory
+from p2pkv.tracing.tracer import SPANS_HELP
 from p2pkv.web.prometheus import counter, gauge, unknown
 from p2pkv.wire.peer import PoolUsage
 
@@ -96,6 +97,7 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     text = "Pairs of layouts of one model in the cell that cannot share blocks."
     yield gauge("p2pkv_layout_mismatches", text, len(layouts.mismatches))
     yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
+    yield counter("p2pkv_trace_spans", SPANS_HELP, plane.service.spans.tracer.health.spans, by="state")
 
 
 def _kept(plane: DataPlane) -> Iterator[Metric]:

@@ -22,6 +22,7 @@ import msgspec
 
 from p2pkv.client.connection import Connection
 from p2pkv.client.gets import PinnedPart, get_through_agent
+from p2pkv.client.tracing import report_read
 from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
 from p2pkv.connectors.pages.device import Device, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
@@ -203,8 +204,14 @@ class PageWorker:
         rest = Ranges.span(0, len(keys))
         if self._direct is not None and self._direct.usable:
             for lease in agent.lease(namespace, keys, sum(part.length for part in parts), deadline):
-                positions = lease.positions
-                intact = self._read(connection, layout, lease, positions.pick(pages), deadline)
+                positions, began, intact = lease.positions, time.monotonic(), b""
+                try:
+                    intact = self._read(connection, layout, lease, positions.pick(pages), deadline)
+                finally:
+                    lost = 0 if intact else len(positions)
+                    if lost or not self._own.rank:  # the first rank's success stands for all
+                        loaded, missed = intact.count(1), intact.count(0)
+                        report_read(connection, namespace, began, loaded, node=lease.node, missed=missed, lost=lost)
                 rest = (rest | positions) - positions.having(intact[: len(positions)])
         copy = partial(self._copy_out, agent, parts, rest.pick(pages))
         statuses = get_through_agent(connection, namespace, rest.pick(keys), layout.block_bytes, copy, deadline)

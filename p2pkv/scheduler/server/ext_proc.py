@@ -142,6 +142,7 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
                         await context.write(response)
                     message = response = None  # they may hold a request's body, for as long as the response lasts
             except Refused as refused:
+                routed.spans.on_refused(refused.status)
                 immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
                 immediate.status.code = refused.status
                 await context.write(ext.ProcessingResponse(immediate_response=immediate))
@@ -159,6 +160,7 @@ class _Stream:
         self._streams = self._bypassed = self._is_stored = False
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
+        self._path = ""
         self._tunnel = False
         self._correction: UsageCorrection | None = None
         self._model = ""  # set if a sidecar runs the handoff
@@ -223,6 +225,8 @@ class _Stream:
         if len(message.request_headers.headers.headers) > HEADERS_MAX:
             raise self._traffic.refuse(431, f"the request has more than {HEADERS_MAX} headers")
         self._headers = _headers(message.request_headers)
+        self._path = unquote(self._headers.get(":path", "").partition("?")[0])
+        self._routed.spans.start(self._headers.get(":method", ""), self._path, self._headers)
         self._subset = _subset(message)
         buffers = self._request_mode in (DUPLEX, ProcessingMode.BUFFERED)
         self._routed.admit(self._headers.get("content-length", "") if buffers else "")
@@ -271,7 +275,7 @@ class _Stream:
         """Choose the engines for a request, and return an ext_proc response that gives their addresses to Envoy.
         ``field`` selects whether the response answers Envoy's headers message or its body message.
         """
-        routed, path = self._routed, unquote(self._headers.get(":path", "").partition("?")[0])
+        routed, path = self._routed, self._path
         sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
         await routed.choose(
             path,
@@ -291,7 +295,7 @@ class _Stream:
             await prefill.run(path, routed.fields, forwarded)
             routed.go_to(prefill.handoff.decoder if prefill.succeeded else routed.order[0])
             routed.end_prefill()
-        added += routed.engine_headers()
+        added += routed.start_attempt()
         # Envoy retries with the same headers, so a fallback must have the rank that they name.
         first, *others = (each.endpoint for each in routed.order)
         others = [each for each in others if not routed.rank or routed.rank < len(each.engine.ranks)]

@@ -134,6 +134,7 @@ class Exchange:
                 raise self._traffic.refuse(504, "the engine did not respond within router.silence_s") from None
             except FAILURES as error:
                 outcome, cause = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN, reason(error)
+            routed.spans.on_outcome(outcome)
             # A prefiller's offer is valid for one read. Its blocks may hold another prompt's KV afterwards.
             load_failed, handshake = handshake is not None and outcome == 500, None
             if load_failed and routed.prefill is not None:
@@ -232,7 +233,7 @@ class Exchange:
         """
         scope = self._request.scope
         target = scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b"")
-        own = dict(self._routed.engine_headers())
+        own = dict(self._routed.start_attempt())
         headers = [*((name, value) for name, value in self._headers() if name not in own), *own.items()]
         resources = resources or self._open
         url = candidate.endpoint.url + target.decode("latin-1")

@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.queue import DropReason, ReleaseReason
 from p2pkv.scheduler.server.traffic import HandoffResult, Traffic
+from p2pkv.tracing.tracer import SPANS_HELP
 from p2pkv.web.prometheus import counter, gauge
 
 
@@ -25,6 +26,7 @@ class _RouterCollector(Collector):
         yield from self._prefills()
         yield from self._queue()
         yield from self._protections()
+        yield counter("p2pkv_router_trace_spans", SPANS_HELP, self._traffic.tracer.health.spans, by="state")
 
     def _protections(self) -> Iterator[Metric]:
         protections = self._traffic.protections

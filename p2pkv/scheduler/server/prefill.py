@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from p2pkv.scheduler.engines.client import FAILURES, read_limited, reason
@@ -36,19 +36,31 @@ class RemotePrefill:
 
     Args:
         delegated: True if llm-d's sidecar will call the prefiller, so that the router cannot see it finish.
+        trace_headers: the headers that replace the client's trace context.
 
     Attributes:
         result: how the prefill ended, or None while it runs.
+        ended_at: when the prefiller failed or its blocks became available, or None.
         rejection: the status and body with which the prefiller rejected the request as invalid, or None.
         usage: what was cached before the prefill, or None if the prefill cannot have changed the decoder's count.
     """
 
-    def __init__(self, traffic: Traffic, chosen: RoutingDecision, handoff: Handoff, *, delegated: bool = False) -> None:
+    def __init__(
+        self,
+        traffic: Traffic,
+        chosen: RoutingDecision,
+        handoff: Handoff,
+        *,
+        delegated: bool = False,
+        trace_headers: Mapping[str, str] = {},
+    ) -> None:
         self.handoff = handoff
         self.delegated = delegated
         self.result: HandoffResult | None = None
         self.rejection: tuple[int, bytes] | None = None
         self.usage: CacheUsage | None = None
+        self.ended_at: float | None = None
+        self._trace_headers = trace_headers
         self._traffic = traffic
         self._chosen = chosen
         self._endpoint = endpoint = handoff.prefiller.endpoint
@@ -71,7 +83,7 @@ class RemotePrefill:
         """Remove the request from the prefiller's load. Further calls have no effect."""
         if self._queue_number is None:
             return
-        now = time.monotonic()
+        self.ended_at = now = time.monotonic()
         self._endpoint.pace.end(self._queue_number, now, measured_tokens)
         self._queue_number = None
         if self._in_flight is not None:
@@ -82,6 +94,8 @@ class RemotePrefill:
 
     def record(self, result: HandoffResult, problem: str = "") -> None:
         """Set the result, and report the prefiller's ``problem`` if there is one."""
+        if self.result is None:
+            self.ended_at = time.monotonic()
         self.result = result
         if problem:
             self._traffic.report("handoff", f"prefiller {self._endpoint.url} {problem}")
@@ -119,7 +133,10 @@ class RemotePrefill:
     async def _call(self, path: str, body: bytes, headers: Iterable[tuple[str, str]]) -> bytes | None:
         """Return the prefiller's response, or record why there is no successful one and return None."""
         endpoint, at = self._endpoint, self.handoff.prefiller
-        sent = [(name, value) for name, value in headers if name not in _OMITTED_HEADERS]
+        sent = [
+            (name, value) for name, value in headers if name not in _OMITTED_HEADERS and name not in self._trace_headers
+        ]
+        sent += self._trace_headers.items()
         sent += [] if endpoint.rank is None else [(RANK_HEADER, str(endpoint.rank))]
         posting = asyncio.ensure_future(self._post(endpoint.url + path, body, sent))
         try:

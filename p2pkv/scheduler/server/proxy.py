@@ -121,6 +121,7 @@ class _Forward:
                 message = "the router does not forward routes that change or expose an engine (router.allow_paths)"
                 raise self._traffic.refuse(404, message)
             with RoutedRequest(self._traffic) as routed:
+                routed.spans.start(request.method, path, request.headers)
                 routed.admit(request.headers.get("content-length", ""))  # the first read sends "100 Continue"
                 await self._read(parts, routed)
                 # The client's only remaining message is its disconnect, which must also stop the engine.

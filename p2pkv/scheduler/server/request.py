@@ -8,6 +8,8 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from starlette.requests import ClientDisconnect
+
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
@@ -15,7 +17,7 @@ from p2pkv.scheduler.requests.body import JsonObject, RequestBody
 from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, RESPONSES, only_tokenizes
 from p2pkv.scheduler.requests.tokens import THREAD_BYTES
 from p2pkv.scheduler.requests.usage import CacheUsage, UsageCorrection
-from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
+from p2pkv.scheduler.routing.disaggregation import Handoff, Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
 from p2pkv.scheduler.routing.leases import LeaseResult
@@ -27,7 +29,8 @@ from p2pkv.scheduler.server.held import HeldRequest
 from p2pkv.scheduler.server.prefill import RemotePrefill
 from p2pkv.scheduler.server.retry import EVENT_BYTES_MAX, error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.selection import EngineSelection, unavailable
-from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Traffic
+from p2pkv.scheduler.server.spans import RequestSpans
+from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Refused, Traffic
 from p2pkv.scheduler.server.waiting import WaitingPrompts
 
 AGENT_KNOWN_AFTER: Final = 10
@@ -60,6 +63,7 @@ class RoutedRequest:
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
+        self.spans = RequestSpans(traffic.tracer)
         self.body = b""
         self.fields = _NO_FIELDS
         self.order: list[Candidate] = []
@@ -93,7 +97,7 @@ class RoutedRequest:
         self._admitted = self._traffic.open <= self._traffic.settings.requests_max
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._traffic.open -= 1
         if self._waiting is not None:
             self._waiting.close()
@@ -108,6 +112,9 @@ class RoutedRequest:
             self._chosen.prepared.prompt.on_failure()
         self._release_engine()
         self._waiting = None  # it refers to this object
+        if isinstance(error, Exception) and not isinstance(error, ClientDisconnect):
+            self.spans.on_refused(error.status if isinstance(error, Refused) else 500)
+        self.spans.end(self._prompt_tokens, self._cached_tokens)
 
     def admit(self, content_length: str) -> None:
         """Check the request against the router's limits before its body is read. ``content_length`` is the value of
@@ -213,6 +220,7 @@ class RoutedRequest:
             return
         held = HeldRequest(traffic, prepared, selection, self._start)
         self._held = held if queue.rejects else None
+        self.spans.on_queued()
         await held.wait(len(self.body))
 
     def _awaits_first_token(self) -> bool:
@@ -232,12 +240,14 @@ class RoutedRequest:
         if self._held is None:
             self.go_to(options[0])
             return options[0]
+        self.spans.on_queued()
         await self._held.wait(len(self.body), (each.endpoint.engine for each in options))
         assert self._current is not None
         return self._current
 
     def _start(self, chosen: RoutingDecision) -> None:
         """Add the request to the load of the first engine in ``chosen``, or to that of its prefiller."""
+        self.spans.on_picked(chosen)
         if self._chosen is None:
             self._chosen, self.order, self._fallback = chosen, chosen.order, chosen.prepared.fallback
         else:  # a retry
@@ -247,9 +257,13 @@ class RoutedRequest:
             self.go_to(chosen.order[0])
             return
         delegated = self._has_sidecar and handoff.transfer is not Transfer.CELL
-        self.prefill = self._last_prefill = RemotePrefill(self._traffic, chosen, handoff, delegated=delegated)
+        self.prefill = self._last_prefill = self._start_prefill(chosen, handoff, delegated=delegated)
         self._expected_at = handoff.decoder.endpoint
         self._expected_at.expected += 1
+
+    def _start_prefill(self, chosen: RoutingDecision, handoff: Handoff, *, delegated: bool = False) -> RemotePrefill:
+        headers = self.spans.start_handoff(chosen.request.tokens)
+        return RemotePrefill(self._traffic, chosen, handoff, delegated=delegated, trace_headers=headers)
 
     def end_prefill(self) -> None:
         """Count the result of the request's prefill on a prefiller, if it has one."""
@@ -259,6 +273,7 @@ class RoutedRequest:
         prefill.end()
         if result := HandoffResult.DELEGATED if prefill.delegated else prefill.result:
             self._traffic.handoffs[prefill.handoff.transfer, result] += 1
+        self.spans.end_handoff(prefill, result)
         if not prefill.succeeded:
             self._chosen = self._chosen._replace(handoff=None, reason=Reason.FAILED)
 
@@ -271,7 +286,7 @@ class RoutedRequest:
         placement = place_prefill(policy, engines, [decoder], request, chosen.match)
         if placement.handoff is not None:
             self._chosen = chosen._replace(handoff=placement.handoff, reason=placement.reason)
-            self.prefill = RemotePrefill(self._traffic, chosen, placement.handoff)
+            self.prefill = self._start_prefill(chosen, placement.handoff)
         return self.prefill
 
     def needs_prefiller(self, decoder: Candidate) -> bool:
@@ -335,9 +350,10 @@ class RoutedRequest:
             self._expected_at.expected -= 1
             self._expected_at = None
 
-    def engine_headers(self) -> list[tuple[str, str]]:
-        """Return the headers that the current engine must receive. They replace any that the client sent."""
+    def start_attempt(self) -> list[tuple[str, str]]:
+        """Start the span of a request to the current engine, and return the headers that replace the client's."""
         headers = [] if self.rank is None else [(RANK_HEADER, str(self.rank))]
+        headers += self.spans.start_attempt((self._current or self.order[0]).endpoint).items()
         return headers if self._prefill_usage is None else [*headers, ("accept-encoding", "identity")]
 
     @property
@@ -379,6 +395,7 @@ class RoutedRequest:
         once for each engine.
         """
         self._succeeded = False
+        self.spans.on_failure(failure)
         if self._current is None or self._chosen is None or self._current.endpoint.engine in self._failed_at:
             return
         self._failed_at.add(engine := self._current.endpoint.engine)
@@ -414,6 +431,7 @@ class RoutedRequest:
         engine, model, fleet = at.endpoint.engine, chosen.request.model, traffic.chooser.fleet
         for each in {engine, at.endpoint}:
             each.answered += 1
+        self.spans.on_response(status, at.endpoint)
         self._succeeded = 200 <= status < 300
         unlisted = model and model not in engine.models
         if (

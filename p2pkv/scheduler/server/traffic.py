@@ -25,6 +25,7 @@ from p2pkv.scheduler.routing.protection import Protections
 from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, ReleaseReason, RequestQueue
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.responses import StoredResponses
+from p2pkv.tracing.tracer import Tracer
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class Traffic:
             self.queue = RequestQueue(settings.requests_max, HOLD_S, rejects=False)
         objectives = (each.rpartition("=") for each in settings.priorities)
         self.priorities = {name.lower(): int(priority) for name, _, priority in objectives}
+        self.tracer = Tracer()
         self.log = LimitedLog(log)
         self._reports: dict[tuple[str, str], tuple[float, str]] = {}
         self.prefills: Counter[tuple[str, Reason]] = Counter()
@@ -154,4 +156,5 @@ class Traffic:
             *(("engine", each) for each in fleet.faults),
             *(("engine", f"engine {each.url} {text}") for each in fleet.all if (text := each.health.problem(now))),
             *(("plugin", each) for each in self.chooser.policy.failures()),
+            *([("tracing", self.tracer.problem)] if self.tracer.problem else []),
         ]

@@ -22,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from p2pkv.client.connection import Connection
+from p2pkv.client.tracing import sampled_context
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -325,7 +326,7 @@ class Lookups:
             except P2PKVError as error:
                 return "" if isinstance(error, Busy) else "unavailable"
             if shard and self._agents is not None and not lookup.repeated:
-                self._agents.lookups.append((shard, query))
+                self._agents.lookups.append((shard, msgspec.structs.replace(query, trace=None)))
             if query.before:
                 lookup.reported.add(group)
             del lookup.unsent[group]
@@ -354,6 +355,16 @@ class Lookups:
                 before = keys_of(request, layout, range(first))
         keys = list(chain.from_iterable(keys_of(request, layout, run) for run in runs))
         resumes = request.num_preemptions > 0  # finding its own blocks again is no reuse
+        trace = None if lookup.repeated else sampled_context(request.trace_headers)  # a long wait adds no spans
         return MatchKeys(
-            layout.namespace, keys, False, *pace, first, before, lookup.repeated, reported=True, covered=resumes
+            layout.namespace,
+            keys,
+            False,
+            *pace,
+            first,
+            before,
+            lookup.repeated,
+            reported=True,
+            covered=resumes,
+            trace=trace,
         )

@@ -13,6 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadat
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.types import Layout
 from p2pkv.wire.engine import MatchKeys
+from p2pkv.wire.trace import TraceContext
 
 
 class Blocks(NamedTuple):
@@ -42,6 +43,7 @@ class Load(NamedTuple):
     """The request's priority. Lower is more urgent."""
     rejected: bool = False
     """Whether the workers must report a failure instead of loading. vLLM accepts failures only from them."""
+    trace: TraceContext | None = None
 
     @property
     def pages(self) -> list[int]:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from p2pkv.client.tracing import sampled_context
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
@@ -205,4 +206,5 @@ class Requests:
         # The engine would prefill these requests one after another, so the timeout is the sum of their prefill times.
         prefill_total_s = max(LOAD_S_MIN, sum(each.prefill_s for each in self._loading.values()))
         timeout_s = min(self._options.load_deadline_ms / 1000, prefill_total_s)
-        self._new.append(Load(name, groups, timeout_s, priority=request.priority, rejected=unaligned))
+        trace = sampled_context(request.trace_headers)
+        self._new.append(Load(name, groups, timeout_s, priority=request.priority, rejected=unaligned, trace=trace))

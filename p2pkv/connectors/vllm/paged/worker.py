@@ -20,6 +20,7 @@ from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from p2pkv.client.tracing import in_trace
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import Device, HostDevice
 from p2pkv.connectors.pages.direct import LateRead
@@ -299,15 +300,17 @@ class WorkerSide:
             return False
         busy = frozenset(load.pages) if load.busy_pages is None else load.busy_pages
         if not busy or step_start.query():
-            return self._load_groups(load.groups, deadline)
+            return self._load_groups(load, load.groups, deadline)
         in_use = [(group, list(map(busy.__contains__, group.pages))) for group in load.groups]
         now = [group.where(list(map(operator.not_, flags))) for group, flags in in_use]
         later = [group.where(flags) for group, flags in in_use]
-        if not self._load_groups(now, deadline):
+        if not self._load_groups(load, now, deadline):
             return False
         waiting_since = time.monotonic()
         step_start.synchronize()
-        return self._load_groups(later, deadline + time.monotonic() - waiting_since)  # a prefill would have waited too
+        deadline += time.monotonic() - waiting_since  # a prefill would have waited too
+        return self._load_groups(load, later, deadline)
 
-    def _load_groups(self, groups: list[Blocks], deadline: float) -> bool:
-        return all(self._pages and self._pages.load(*group, deadline) for group in groups if group.keys)
+    def _load_groups(self, load: Load, groups: list[Blocks], deadline: float) -> bool:
+        with in_trace(load.trace):
+            return all(self._pages and self._pages.load(*group, deadline) for group in groups if group.keys)

@@ -18,6 +18,7 @@ from vllm.logger import init_logger
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from p2pkv.client import traced
 from p2pkv.config import parse_size
 from p2pkv.connectors.options import parse_options, require_known
 from p2pkv.connectors.verify_reports import VerifyReports
@@ -76,6 +77,11 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         """Learn the size of the GPU's KV cache. vLLM calls this in the scheduler, before the first request."""
         super().bind_kv_cache_manager(kv_cache_manager)
         self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config.max_num_batched_tokens)
+
+    def on_new_request(self, request: Any) -> None:
+        """Add a request, and pass on its trace context, which vLLM does not give to tiers."""
+        with traced(request.trace_headers):
+            super().on_new_request(request)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """Return vLLM's result, but defer a request whose load could deadlock the engine."""

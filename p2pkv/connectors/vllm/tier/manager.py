@@ -48,6 +48,7 @@ from vllm.v1.kv_offload.tiering.base import SecondaryTierManager, TransferJob
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.client import AgentClient, JobResult
+from p2pkv.client.tracing import current_trace, in_trace
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.vllm.common import metrics, versions
@@ -72,6 +73,7 @@ from p2pkv.types import Layout, Status
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pages import PagesChanged
+from p2pkv.wire.trace import TraceContext
 
 logger = init_logger("vllm.p2pkv")
 
@@ -148,6 +150,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._lookups = LookupTable(deadline_s=self._options.lookup_deadline_ms / 1000)
         self._lost = LostChunks(self._options.lookup_deadline_ms / 1000)
         self._polled_at = time.monotonic()
+        self._traces: dict[str, TraceContext] = {}  # of the unfinished requests that are sampled
         self._postponed: set[tuple[str, int]] = set()  # (request, group) that send no more queries in this step
         self._positions: tuple[str, Mapping[OffloadKey, int]] = ("", {})  # of the request that sent the last query
         self._prefetches: set[int] = set()
@@ -233,6 +236,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
         """Apply a new request's retention hints, and return an empty offloading context."""
         self._retention.on_new_request(req_context.req_id, req_context.kv_hints, lambda: self._chains(req_context))
+        if trace := current_trace():
+            self._traces[req_context.req_id] = trace
         return internals.RequestContext()
 
     def _chains(self, req_context: ReqContext) -> Chains:
@@ -360,6 +365,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     def on_request_finished(self, req_context: ReqContext) -> None:
         """Drop the state of a finished request. The request's in-flight loads and stores run to completion."""
         self._retention.on_finished(req_context.req_id)
+        self._traces.pop(req_context.req_id, None)
         if self._planner is not None:
             self._planner.forget(req_context.req_id)
         self._lookups.finished(req_context.req_id)
@@ -417,9 +423,10 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             pace = self._rate_from(key, req_context) if is_chain else PrefillRate()
             before = _preceding_hashes(key, positions, first) if is_chain else []
             counted = not self._lookups.repeats(request_id)
-            query_id = session.caches[group].submit_match(
-                hashes, pace=pace, first=first, before=before, counted=counted
-            )
+            with in_trace(self._traces.get(request_id) if counted else None):
+                query_id = session.caches[group].submit_match(
+                    hashes, pace=pace, first=first, before=before, counted=counted
+                )
         except P2PKVError as error:
             if isinstance(error, Busy) and self._lookups.expects_response() and not self._skips_lookups():
                 self._postponed.add((request_id, group))  # earlier queries fill the socket
@@ -511,7 +518,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             return
         self._lookups.loading(req_context.req_id)
         session = self._current_session()
-        self._transfers.submit(job_metadata, session, lambda key: self._rate_from(key, req_context))
+        trace = self._traces.get(req_context.req_id)
+        self._transfers.submit(job_metadata, session, lambda key: self._rate_from(key, req_context), trace=trace)
 
     def _on_loaded(self, request_id: str, done: list[OffloadKey], failed: list[OffloadKey]) -> None:
         self._prefill_rate.loaded(request_id, time.monotonic())

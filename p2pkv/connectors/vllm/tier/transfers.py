@@ -21,6 +21,7 @@ from vllm.logger import init_logger
 from vllm.v1.kv_offload.base import OffloadKey, get_offload_block_hash, get_offload_group_idx
 from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 
+from p2pkv.client.tracing import in_trace
 from p2pkv.connectors.vllm.common import metrics
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.tier.internals import DEFERS_RELEASE
@@ -29,6 +30,7 @@ from p2pkv.errors import AgentUnavailable, Busy, P2PKVError
 from p2pkv.paths import find_socket
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import PrefillRate
+from p2pkv.wire.trace import TraceContext
 
 if TYPE_CHECKING:
     from p2pkv.client import AgentClient
@@ -65,6 +67,7 @@ class _Job:
     request_id: str
     is_load: bool
     submitted: float
+    trace: TraceContext | None
     parts: int = 0  # client jobs still open
     failed: list[OffloadKey] = field(default_factory=list)
     done: list[OffloadKey] = field(default_factory=list)
@@ -116,6 +119,7 @@ class Transfers:
         session: TierSession | None,
         pace_from: Callable[[OffloadKey], PrefillRate] | None,
         skipped: Container[OffloadKey] = (),
+        trace: TraceContext | None = None,
     ) -> None:
         """Start a vLLM load or store job. A job that cannot be started fails immediately.
 
@@ -123,7 +127,7 @@ class Transfers:
         block's position in the prompt. For a store job, ``pace_from`` is None, and ``skipped`` keys are left out.
         """
         is_load = pace_from is not None
-        job = _Job(metadata.job_id, metadata.req_context.req_id, is_load, time.monotonic())
+        job = _Job(metadata.job_id, metadata.req_context.req_id, is_load, time.monotonic(), trace)
         by_group: defaultdict[int, tuple[list[OffloadKey], list[int]]] = defaultdict(lambda: ([], []))
         for key, slot in zip(metadata.keys, metadata.chunk_ids.tolist(), strict=True):
             if key in skipped or not (is_load or self._shares(key)):
@@ -162,7 +166,8 @@ class Transfers:
             return cache.store(hashes, session.region, slots)
         job.due = job.submitted + self._options.load_deadline_ms / 1000 + LATE_S
         left_ms = max(1, self._options.load_deadline_ms - int((time.monotonic() - job.submitted) * 1000))
-        return cache.load(hashes, session.region, slots, deadline_ms=left_ms, pace=pace)
+        with in_trace(job.trace):
+            return cache.load(hashes, session.region, slots, deadline_ms=left_ms, pace=pace)
 
     def _send(self, job: _Job) -> None:
         """Send the unsent batches of a load or store job to the agent. If the agent is busy, the remaining batches wait

@@ -69,6 +69,7 @@ class FakeFetcher:
         places: Sequence[int],
         until: Callable[[int], float] | None,
         window: int | None,
+        on_pulled: object,
     ) -> asyncio.Task[object]:
         self.window = window
         self.keys, self.places = [chain.hashes[i] for i in positions], [places[i] for i in positions if places]
