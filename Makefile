@@ -315,7 +315,7 @@ test-vllm-versions: environments ## both vLLM connectors against every supported
 test-vllm-newest: environments ## both connectors, also in real engines, against the newest vLLM on the package index
 	@version=$$($(BIN)/python scripts/vllm_sources.py --print-newest); \
 	$(MAKE) --no-print-directory -o environments test-vllm-versions vllm-newest VLLM_VERSIONS=$$version VLLM_NEWEST=$$version; \
-	CI=true TEST_SHORT=0 TEST_VLLM_VERSION=$$version $(PYTEST) tests/e2e/test_newest_vllm.py -m e2e
+	CI=true TEST_SHORT=0 TEST_VLLM_VERSION=$$version $(PYTEST) tests/e2e/test_newest_vllm.py tests/e2e/test_tracing.py -m e2e
 
 # --------------------------------------------------------------------------------------------------------------- checks
 

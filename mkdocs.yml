@@ -48,6 +48,7 @@ nav:
       - KV events: kv-events.md
   - Operations:
       - Dashboard: dashboard.md
+      - Tracing: tracing.md
       - Miss causes: hit-rate.md
       - Troubleshooting: runbook.md
       - Eviction tuning: eviction.md

@@ -159,6 +159,7 @@ class Agent:
         """Build all components. None of them accepts connections from peers or engines yet."""
         recent_log = RecentLog()
         self._exits.callback(recent_log.close)
+        self._exits.push_async_callback(self._tracer.stop)
         self._tokenizers = Tokenizers(self.config.http.tokenizers if self.config.http.enabled else ())
         identity = self._identity or Identity.load(self.config.state_dir, with_keeper=bool(self.config.store.keeper))
         self._exits.callback(identity.close)
@@ -171,8 +172,9 @@ class Agent:
         self.diagnostics = Diagnostics(self.plane)
         self.ops = Operations(self.plane, self._roster, self._recordings, recent_log)
 
-    def _import_http(self) -> None:
-        """Import the HTTP server. This blocks for 0.5 s or more, so call it before anything depends on the loop."""
+    def _load_services(self) -> None:
+        """Import the HTTP server and the tracer. This blocks for 0.5 s or more, so nothing may need the loop yet."""
+        self._tracer.configure("p2pkv-agent")
         if self.config.http.enabled:
             importlib.import_module("p2pkv.agent.http.app")
 
@@ -184,13 +186,11 @@ class Agent:
         ownership = OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
         tenants = Tenants(config.engine.tenants)
         if (adoption := self._adoption) is not None:
-            importing = asyncio.get_running_loop().run_in_executor(None, self._import_http)  # adoption releases the GIL
-            await adoption.open(partial(create_store, config))
+            importing = asyncio.get_running_loop().run_in_executor(None, self._load_services)
+            await adoption.open(partial(create_store, config))  # releases the GIL
             await importing
         else:
-            self._import_http()
-        self._tracer.configure("p2pkv-agent")
-        self._exits.push_async_callback(self._tracer.stop)
+            self._load_services()
         network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,

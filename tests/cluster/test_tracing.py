@@ -19,7 +19,8 @@ PROTOCOLS = ["grpc", "http/protobuf"]
 
 
 def put(cache, count):
-    assert all(cache.put(keys := new_keys(count), blocks_of(keys, BLOCK)))
+    keys = new_keys(count)
+    assert all(cache.put(keys, blocks_of(keys, BLOCK)))
     return keys
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.collector import CALLER, new_trace
 from tests.router.engines import Engine
 from tests.router.envoy import BODY_MODES, EnvoyProcess
-from tests.router.process import RouterProcess, ask, by
+from tests.router.process import RouterProcess, ask
 from tests.router.test_prefillers import as_sglang, as_vllm, complete
 from tests.router.test_queue import Overloaded
 
@@ -62,7 +62,7 @@ def test_each_attempt_has_its_own_span(collector):
     with Engine("first") as first, Engine("second") as second:
         first.status, second.waiting = 503, 5
         with RouterProcess([first.address, second.address]) as router:
-            assert by(complete(router, SECRET, **(headers := new_trace()))) == "second"
+            complete(router, SECRET, **(headers := new_trace()))
             request, children = spans(collector, headers)
     assert [(each.id, *each.values("engine", "error.type")) for each in children["forward"]] == [
         (parent_at(first), first.address, "503"),
