@@ -83,7 +83,8 @@ $(VENV)/.stamp-native: $(NATIVE_SOURCES) $(VENV)/.stamp-tools
 	@$(BIN)/cmake -S . -B $(VENV)/native -G Ninja --log-level=WARNING -DCMAKE_BUILD_TYPE=Release \
 	  -DCMAKE_CXX_COMPILER="$(CXX)" -DCMAKE_MAKE_PROGRAM="$(abspath $(BIN))/ninja" \
 	  -DPython_EXECUTABLE="$(abspath $(BIN))/python" >/dev/null
-	@MAKEFLAGS= $(BIN)/cmake --build $(VENV)/native | grep -v -E '^\[[0-9]+/[0-9]+\] |^ninja: ' || [ $${PIPESTATUS[0]} -eq 0 ]
+	@MAKEFLAGS= $(BIN)/cmake --build $(VENV)/native | \
+	  sed -u -E 's|^\[([0-9]+0)/([0-9]+)\] .*|setup: built \1 of \2 files|; /^\[[0-9]+\/[0-9]+\] |^ninja: /d'
 	@$(BIN)/cmake --install $(VENV)/native --prefix . >/dev/null
 	@touch $@
 
