@@ -16,7 +16,7 @@ RUN find /native -type f ! -name '*.[ch]pp' -delete \
   && find /native -type d -empty -delete \
   && sed -E '/^ *(--hash|#)/d; s/ \\$//' lock.txt >constraints.txt \
   && python3 -c "import sys, tomllib; project = tomllib.load(sys.stdin.buffer)['project']; \
-extras = [each for extra in sys.argv[1:] for each in project['optional-dependencies'][extra]]; \
+extras = [each for extra in sys.argv[1:] for each in project['optional-dependencies'].get(extra, ())]; \
 print(*project['dependencies'], *extras, sep='\n')" tokenizers shared envoy events tracing <pyproject.toml >runtime.txt \
   && rm pyproject.toml lock.txt
 
