@@ -104,6 +104,11 @@ class Channel:
 
     # --- requests ---
 
+    @property
+    def in_flight(self) -> int:
+        """The number of requests whose responses have not been read."""
+        return len(self._inboxes) + len(self._callbacks)
+
     def request(self, message: msgspec.Struct, kind: type[A], *, deadline: float, fds: tuple[int, ...] = ()) -> A:
         """Send a request and wait for its single response, which must be of type ``kind``.
 
@@ -127,6 +132,8 @@ class Channel:
 
         Raises the same errors as :meth:`request`.
         """
+        if self.in_flight >= IN_FLIGHT_MAX:
+            self.pump()  # submitted requests may have been answered long ago
         inbox: deque[msgspec.Struct] = deque()
         with self._lock:
             request_id = self._new_id()
@@ -281,7 +288,7 @@ class Channel:
     def _new_id(self) -> int:
         if self.broken is not None:
             raise self._unavailable()
-        if len(self._inboxes) + len(self._callbacks) >= IN_FLIGHT_MAX:
+        if self.in_flight >= IN_FLIGHT_MAX:
             raise Busy("too many requests to the agent are in flight", limit=IN_FLIGHT_MAX)
         while True:
             request_id = next(self._ids) % PROBE_ID

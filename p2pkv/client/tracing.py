@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 import re
 import time
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from typing import Final
 
+from p2pkv.client.channel import IN_FLIGHT_MAX
 from p2pkv.client.connection import Connection
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.wire.trace import FEATURE, TRACEPARENT_CHARS, TRACESTATE_CHARS_MAX, ReportRead, TraceContext
 
+log = logging.getLogger("p2pkv.client")
+
+REPORT_BELOW: Final = IN_FLIGHT_MAX // 8
+"""Number of requests in flight from which reads are not reported, so that spans leave room for lookups and loads."""
 _SAMPLED: Final = r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f][13579bdf](-.*)?"
 """A valid ``traceparent`` with the sampled flag. Versions after 00 may append fields."""
 
@@ -67,4 +74,12 @@ def report_read(
     report = ReportRead(namespace, trace, int((time.monotonic() - began) * 1e6), node, loaded, missed, lost)
     with contextlib.suppress(P2PKVError):  # a read must not fail for its span
         connection.pump()  # a client with only local hits reads responses nowhere else
-        connection.submit(report, lambda response: None)
+        if connection.in_flight < REPORT_BELOW:
+            connection.submit(report, lambda response: None)
+            return
+    _warn_of_lost_reports()
+
+
+@functools.cache
+def _warn_of_lost_reports() -> None:
+    log.warning("some traced reads have no span, because the agent is busy or unavailable; this is logged only once")
