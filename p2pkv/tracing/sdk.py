@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import os
 import socket
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from opentelemetry import trace
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -16,6 +18,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 import p2pkv
 from p2pkv.tracing.health import ExportHealth
+from p2pkv.tracing.variables import ExportSettings
 
 _W3C: Final = TraceContextTextMapPropagator()
 
@@ -28,15 +31,17 @@ class Pipeline:
         ValueError: a variable is invalid.
     """
 
-    def __init__(self, service: str, exporters: Sequence[str], protocol: str, health: ExportHealth) -> None:
+    def __init__(self, service: str, exporters: Sequence[str], settings: ExportSettings, health: ExportHealth) -> None:
         sdk_log = logging.getLogger("opentelemetry")
         sdk_log.handlers, sdk_log.propagate = [health], False
         sdk_log.setLevel(logging.WARNING)
         defaults = {"service.name": service, "service.version": p2pkv.__version__, "host.name": socket.gethostname()}
         resource = Resource.create(defaults).merge(OTELResourceDetector().detect())
         self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-        for exporter in [_exporter(name, protocol, health) for name in exporters]:
-            self._provider.add_span_processor(BatchSpanProcessor(exporter))
+        for exporter in [
+            _OtlpExporter(settings, health) if name == "otlp" else ConsoleSpanExporter() for name in exporters
+        ]:
+            self._provider.add_span_processor(BatchSpanProcessor(exporter, max_export_batch_size=settings.batch_spans))
         self.tracer = self._provider.get_tracer("p2pkv", p2pkv.__version__)
         self.health = health
 
@@ -103,33 +108,49 @@ class Span:
         return self._offset_ns + int((time.monotonic() if at is None else at) * 1e9)
 
 
-class _CountingExporter(SpanExporter):
-    def __init__(self, exporter: SpanExporter, health: ExportHealth) -> None:
-        self._exporter, self._health = exporter, health
+class _OtlpExporter(SpanExporter):
+    """The SDK's exporter for the configured protocol, with its results counted."""
+
+    def __init__(self, settings: ExportSettings, health: ExportHealth) -> None:
+        self._health, self._rejected = health, 0
+        create = self._over_grpc if settings.protocol == "grpc" else self._over_http
+        self._exporter = create(settings)
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        result = SpanExportResult.FAILURE
+        result, self._rejected = SpanExportResult.FAILURE, 0
         try:
             result = self._exporter.export(spans)
         finally:
-            self._health.on_exported(len(spans), succeeded=result is SpanExportResult.SUCCESS)
+            self._health.on_exported(len(spans), succeeded=result is SpanExportResult.SUCCESS, rejected=self._rejected)
         return result
 
     def shutdown(self) -> None:
         self._exporter.shutdown()
 
+    def _over_grpc(self, settings: ExportSettings) -> SpanExporter:
+        from grpc import Compression
+        from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
 
-def _exporter(name: str, protocol: str, health: ExportHealth) -> SpanExporter:
-    if name == "console":
-        return ConsoleSpanExporter()
-    if name != "otlp":
-        raise ValueError(f"OTEL_TRACES_EXPORTER has {name!r}, not otlp, console or none")
-    if protocol == "grpc":
-        from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as over_grpc
+        methods = {"none": Compression.NoCompression, "gzip": Compression.Gzip, "deflate": Compression.Deflate}
+        return OTLPSpanExporter(timeout=settings.timeout_s, compression=methods[settings.compression])
 
-        return _CountingExporter(over_grpc.OTLPSpanExporter(), health)
-    if protocol == "http/protobuf":
-        from opentelemetry.exporter.otlp.proto.http import trace_exporter as over_http
+    def _over_http(self, settings: ExportSettings) -> SpanExporter:
+        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 
-        return _CountingExporter(over_http.OTLPSpanExporter(), health)
-    raise ValueError(f"the OTLP protocol is {protocol!r}, not grpc or http/protobuf")
+        session = None
+        # A credential provider brings its own session, and it is the SDK's choice whether requests is installed.
+        if not any(name.startswith("OTEL_") and name.endswith("_CREDENTIAL_PROVIDER") for name in os.environ):
+            with contextlib.suppress(ImportError):
+                import requests
+
+                session = requests.Session()
+                session.hooks["response"].append(self._on_response)
+        return OTLPSpanExporter(timeout=settings.timeout_s, session=session)
+
+    def _on_response(self, response: Any, **_: object) -> None:
+        """Read ``partial_success``, which the SDK ignores. Its gRPC exporter has no such hook."""
+        from google.protobuf.message import DecodeError
+        from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceResponse
+
+        with contextlib.suppress(DecodeError):  # such as a proxy's error page
+            self._rejected = ExportTraceServiceResponse.FromString(response.content).partial_success.rejected_spans

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import threading
 import time
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from p2pkv.extras import install_hint
 from p2pkv.tracing.health import ExportHealth
+from p2pkv.tracing.variables import exporter_names, prepare_environment, read_settings
 
 if TYPE_CHECKING:
     from p2pkv.tracing.sdk import Pipeline, Span
@@ -41,28 +41,30 @@ class Tracer:
     def problem(self) -> str:
         """Why spans that the operator has asked for may be missing, or ""."""
         lagging = "spans may be lost: the OpenTelemetry collector is unreachable, too slow, or rejects them"
-        return self._setup_problem or (lagging if self.health.degraded else "")
+        return self._setup_problem or (lagging + self.health.hint if self.health.degraded else "")
 
     def configure(self, service: str) -> None:
         """Start exporting if the environment asks for it. Unusable settings cause a warning, never a failed start.
 
         Importing the SDK blocks, so call this before anything depends on the event loop.
         """
-        if not (exporters := _exporters()):
+        if not (exporters := exporter_names()):
             return
-        # gRPC's fork handlers wait for running calls, so a slow collector would delay the start of child processes.
-        os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-        protocol = _otlp_variable("PROTOCOL") or "grpc"
+        prepare_environment()
         try:
+            settings = read_settings()
+            self.health = ExportHealth(settings.secrets, settings.hint)
             from p2pkv.tracing.sdk import Pipeline
 
-            self._pipeline = Pipeline(service, exporters, protocol, self.health)
+            self._pipeline = Pipeline(service, exporters, settings, self.health)
         except ImportError as error:
             cause = f"the OpenTelemetry SDK is not installed ({error}). Run: {install_hint('tracing')}"
         except Exception as error:  # the SDK has no common type for invalid settings
-            cause = f"one of them is invalid: {error}"
+            cause = f"one of them is invalid: {self.health.redact(str(error))}"
         else:
-            log.info("exporting traces to %s", " and ".join(exporters).replace("otlp", f"OTLP over {protocol}"))
+            log.info(
+                "exporting traces to %s", " and ".join(exporters).replace("otlp", f"OTLP over {settings.protocol}")
+            )
             return
         self._setup_problem = f"tracing is disabled: OTEL_* variables ask for it, but {cause}"
         log.warning("%s", self._setup_problem)
@@ -82,19 +84,3 @@ class Tracer:
         until = time.monotonic() + FLUSH_S
         while flushing.is_alive() and not self.health.failing and time.monotonic() < until:
             await asyncio.sleep(FLUSH_POLL_S)
-
-
-def _exporters() -> list[str]:
-    """Return the names of the configured exporters. Unlike the SDK, assume no collector on localhost."""
-    if _variable("OTEL_SDK_DISABLED") == "true":
-        return []
-    names = _variable("OTEL_TRACES_EXPORTER") or ("otlp" if _otlp_variable("ENDPOINT") else "")
-    return sorted({name.strip() for name in names.split(",")} - {"", "none"})
-
-
-def _otlp_variable(name: str) -> str:
-    return _variable(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or _variable(f"OTEL_EXPORTER_OTLP_{name}")
-
-
-def _variable(name: str) -> str:
-    return os.environ.get(name, "").strip().lower()

@@ -44,6 +44,7 @@ class Collector:
 
         self._messages = trace_service_pb2
         self.spans: list[Span] = []
+        self.rejected = 0
         self.url = f"http://127.0.0.1:{self._serve_grpc() if protocol == 'grpc' else self._serve_http()}"
         self.variables = {
             "OTEL_EXPORTER_OTLP_ENDPOINT": self.url,
@@ -71,7 +72,7 @@ class Collector:
             for scope in process.scope_spans
             for span in scope.spans
         ]
-        return self._messages.ExportTraceServiceResponse()
+        return self._messages.ExportTraceServiceResponse(partial_success={"rejected_spans": self.rejected})
 
     def trace(self, headers: Any, name: str = "") -> list[Span]:
         """Return the spans of a trace that have arrived, in that order."""
@@ -101,9 +102,10 @@ class Collector:
             def do_POST(self) -> None:
                 assert self.path == "/v1/traces"
                 body = self.rfile.read(int(self.headers["content-length"]))
-                collector.Export(collector._messages.ExportTraceServiceRequest.FromString(body))
+                response = collector.Export(collector._messages.ExportTraceServiceRequest.FromString(body))
                 self.send_response_only(200)
                 self.end_headers()
+                self.wfile.write(response.SerializeToString())
 
         server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
