@@ -89,7 +89,7 @@ def test_dead_collector_delays_neither_requests_nor_exit(cluster, monkeypatch, p
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{dead.getsockname()[1]}")
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", protocol)
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", str(FOREVER_MS))
-        monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Bearer s3cret")
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer s3cret")
         monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "8")
         monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "4")
         [agent] = cluster.start()
@@ -110,3 +110,30 @@ def test_agent_that_does_not_trace_serves_traced_calls(cluster):
         assert cache.match(keys).local == 1
         assert cache.get_into(keys, [bytearray(BLOCK) for _ in keys]) == [True, False]
     assert agent.metric('p2pkv_trace_spans_total{state="recorded"}') == 0
+
+
+@pytest.mark.parametrize("collector", ["grpc"], indirect=True)
+def test_endpoint_without_a_scheme_gets_a_hint(collector, cluster, monkeypatch):
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url.removeprefix("http://"))
+    [agent] = cluster.start()
+    get(agent.open(LAYOUT), new_keys(1))
+    eventually(lambda: b"must start with http://" in agent.http("/v1/status")[1])
+    assert "ssl_transport_security" not in agent.log()
+
+
+def test_late_and_cancelled_loads_are_errors(collector, cluster):
+    a, b = cluster.start(2)
+    with closing(Engine(b, LAYOUT)) as engine:
+        cache = engine.cache
+        visible(cache, remote := put(a.open(LAYOUT), 2))
+        local = put(cache, 1)
+        with traced(late := new_trace()), cache.hold(local, deadline_ms=1), cache.hold(local):
+            first = collector.wait(late, "p2pkv.load")[0]
+        assert first.values("tokens", "timeout_tokens", "error.type") == (0, 16, "timeout")
+        a.stop_tree()
+        with traced(headers := new_trace()):
+            cache.load(remote, engine.region, [0, 1], deadline_ms=30_000)
+        for _ in range(10):  # each takes a turn of the agent's event loop, which starts the fetch
+            cache.match(remote)
+    assert sources(collector, headers) == [("peer", "dram", a.node, 0, 0, "cancelled")]
+    assert collector.trace(headers, "p2pkv.load")[0].values("cancelled_tokens", "timeout_tokens") == (32, None)

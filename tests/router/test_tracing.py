@@ -1,6 +1,8 @@
 """The router's spans, as a proxy and behind a real Envoy. The engines are stand-ins."""
 
 import contextlib
+import json
+import urllib.request
 
 import pytest
 
@@ -38,6 +40,7 @@ def test_context_and_sampling_reach_the_engine_through_the_queue(collector, mode
         held = fleet.hold(SECRET, headers := new_trace())
         fleet.hold(SECRET, gone := new_trace()).close()
         assert spans(collector, gone)[1]["queue"][0].attributes["error.type"] == "cancelled"
+        assert spans(collector, gone)[0].attributes["gen_ai.request.model"] == "m"
         fleet.relieve()
         assert held.getresponse().read()
         request, children = spans(collector, headers)
@@ -95,3 +98,29 @@ def test_handoff_is_the_prefillers_parent(collector, set_kind):
             if set_kind is as_vllm:
                 prefiller.status = 500
                 assert hand_off(router, 2)[0].attributes["error.type"] == "failed"
+
+
+def test_streams_have_status_200_and_say_how_they_ended(collector):
+    error, endless = 'data: {"error": {"code": %d}}', [": ping"] * 3_000
+    body = json.dumps(SECRET | {"stream": True, "max_tokens": 1}).encode()
+    with (
+        Engine("a") as engine,
+        RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [engine.address]) as envoy,
+    ):
+        for fronts, events, expected in [
+            ((router, envoy), ["data: 0"], None),
+            ((router, envoy), ["data: 0", *endless], "cancelled"),
+            ((router, envoy), ["data: [DONE]", *endless], None),
+            ((router, envoy), ["data: 0", error % 400], "400"),
+            ((router,), ["data: 0", error % 500, *endless], "mid_response"),
+            ((router,), [error % 500], "500"),
+        ]:
+            engine.stream_events = events
+            for front in fronts:
+                sent = urllib.request.Request(f"{front.url}/v1/completions", body, headers := new_trace())
+                with urllib.request.urlopen(sent, timeout=30) as answer:
+                    any(b"ping" in line for line in answer)
+                request, children = spans(collector, headers)
+                for each in request, children["forward"][-1]:
+                    assert each.values("http.response.status_code", "error.type") == (200, expected)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 
 from p2pkv.agent.cache.reader import BlockReader, SettledBlocks
@@ -56,7 +57,8 @@ class BlockGet(BlockReader):
     def _on_settled(self, settled: SettledBlocks) -> None:
         self._deliver(settled)
         if self._spans is not None:
-            self._spans.on_settled(settled.positions, settled.status)
+            late = settled.status == Status.OK and time.monotonic() > self._deadline  # the client has stopped waiting
+            self._spans.on_settled(settled.positions, Status.TIMEOUT if late else settled.status)
 
     def _start(self, positions: Ranges) -> None:
         if self._spans is not None:
@@ -127,4 +129,4 @@ class BlockGet(BlockReader):
         if not self._fetches and self._retry is None:
             self._on_done(self)
             if self._spans is not None:
-                self._spans.end(cancelled=self._cancelled)
+                self._spans.end()

@@ -146,7 +146,7 @@ class RegionLoad(BlockReader):
         if self._spans is not None:
             for status in set(self._statuses) - {Status.OK}:
                 self._spans.on_settled(Ranges.where(self._statuses, status), status)
-            self._spans.end(cancelled=self._cancelled)
+            self._spans.end()
 
     def _result(self) -> Done:
         """Build the LOAD response with the status of each KV block, and update the cache statistics unless the load was

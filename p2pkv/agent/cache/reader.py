@@ -86,6 +86,8 @@ class BlockReader(ABC):
         this returns.
         """
         self._cancelled = True
+        if self._spans is not None:
+            self._spans.cancelled = True
         for fetching in self._fetches:
             self._service.fetcher.cancel(fetching)
 

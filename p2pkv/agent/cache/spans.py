@@ -48,7 +48,7 @@ class CacheSpans:
     def start_load(self, context: TraceContext, layout: Layout, blocks: int, began: float) -> LoadSpans | None:
         """Start recording a load, or return None if this agent does not sample it."""
         span = self._start("p2pkv.load", context, layout, blocks, began)
-        return None if span is None else LoadSpans(span, layout, began)
+        return None if span is None else LoadSpans(span, layout, blocks, began)
 
     def record_read(self, report: ReportRead, layout: Layout) -> None:
         """Record a load that the client executed itself."""
@@ -73,6 +73,7 @@ class _Totals:
     ended: float = 0.0
     transport: str | None = None
     blocks: int = 0
+    cancelled: bool = False
     failed: Counter[int] = field(default_factory=Counter)  # by status
 
 
@@ -81,11 +82,13 @@ class LoadSpans:
 
     Attributes:
         local: the positions that were in the arena at the start.
+        cancelled: whether the load has been cancelled.
     """
 
-    def __init__(self, span: Span, layout: Layout, began: float) -> None:
+    def __init__(self, span: Span, layout: Layout, blocks: int, began: float) -> None:
         self.local = EMPTY
-        self._span, self._layout, self._began = span, layout, began
+        self.cancelled = False
+        self._span, self._layout, self._blocks, self._began = span, layout, blocks, began
         self._sources: dict[Source | str, _Totals] = {}
         self._statuses: Counter[int] = Counter()
 
@@ -100,6 +103,7 @@ class LoadSpans:
         totals = self._add(pulled.source, time.monotonic() - pulled.took_s, pulled.blocks)
         totals.transport = pulled.transport if pulled.source.is_peer else None
         totals.failed.update(pulled.failed)
+        totals.cancelled = self.cancelled
 
     def end_with(self, report: ReportRead) -> None:
         """End a load that consists of one reported read."""
@@ -109,7 +113,7 @@ class LoadSpans:
         self._statuses.update({Status.OK: report.loaded, **totals.failed})
         self.end()
 
-    def end(self, *, cancelled: bool = False) -> None:
+    def end(self) -> None:
         """End all spans."""
         loaded = self._statuses.pop(Status.OK, 0)
         if (joined := loaded - sum(each.blocks for each in self._sources.values())) > 0:
@@ -118,9 +122,15 @@ class LoadSpans:
             span = self._span.child("p2pkv.load.source", totals.began)
             span.set(_describe(source) | {"p2pkv.transport": totals.transport})
             self._set_result(span, totals.blocks, totals.failed)
+            if totals.cancelled:
+                span.fail("cancelled")
             span.end(totals.ended)
+        if self.cancelled:
+            del self._statuses[Status.TIMEOUT]  # the status of every unfinished block
         self._set_result(self._span, loaded, +self._statuses)
-        if cancelled:
+        if self.cancelled:
+            unfinished = self._blocks - loaded - self._statuses.total()
+            self._span.set({"p2pkv.cancelled_tokens": unfinished * self._layout.block_tokens})
             self._span.fail("cancelled")
         self._span.end()
 

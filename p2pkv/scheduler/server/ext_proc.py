@@ -142,7 +142,7 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
                         await context.write(response)
                     message = response = None  # they may hold a request's body, for as long as the response lasts
             except Refused as refused:
-                routed.spans.on_refused(refused.status)
+                routed.spans.on_error(refused.status)
                 immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
                 immediate.status.code = refused.status
                 await context.write(ext.ProcessingResponse(immediate_response=immediate))
@@ -329,11 +329,13 @@ class _Stream:
                 routed.abandon()
                 routed.go_to(fallback)
         added = routed.on_response(int(status) if status.isdecimal() else 0)
-        if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
-            routed.on_end()
         mutation = _set(added)
         content_type = headers.get("content-type", "").lower()
         self._streams = status == "200" and content_type.startswith("text/event-stream")
+        if self._streams:
+            routed.spans.on_stream()
+        if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
+            routed.on_end()
         self._correction = routed.usage_correction(content_type)
         if self._correction is not None and self._response_mode == ProcessingMode.NONE:
             routed.on_usage_uncorrected("Envoy's response_body_mode is NONE; set it to STREAMED")

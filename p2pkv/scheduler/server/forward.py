@@ -101,11 +101,13 @@ class Exchange:
             try:
                 reply = await self._best_reply()
                 if self._head_sent and not reply.is_stream:
+                    self._routed.spans.on_error(reply.outcome if reply.outcome >= 400 else 502)
                     abort_response(self._request.scope)
                     return
                 added = self._routed.on_response(reply.outcome)
-            except Refused:
+            except Refused as refused:
                 if self._head_sent:
+                    self._routed.spans.on_error(refused.status)
                     abort_response(self._request.scope)
                     return
                 raise
@@ -134,7 +136,7 @@ class Exchange:
                 raise self._traffic.refuse(504, "the engine did not respond within router.silence_s") from None
             except FAILURES as error:
                 outcome, cause = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN, reason(error)
-            routed.spans.on_outcome(outcome)
+            routed.spans.on_outcome(outcome, is_stream=reply is not None and reply.is_stream)
             # A prefiller's offer is valid for one read. Its blocks may hold another prompt's KV afterwards.
             load_failed, handshake = handshake is not None and outcome == 500, None
             if load_failed and routed.prefill is not None:
@@ -263,6 +265,8 @@ class Exchange:
         if self._head_sent:
             return
         self._head_sent, response, headers = True, reply.response, []
+        if reply.is_stream:
+            self._routed.spans.on_stream()
         origin = reply.candidate.endpoint.url.encode() + b"/"
         for name, value in response.raw_headers:
             lower = name.lower().decode("latin-1")

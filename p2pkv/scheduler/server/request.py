@@ -113,7 +113,7 @@ class RoutedRequest:
         self._release_engine()
         self._waiting = None  # it refers to this object
         if isinstance(error, Exception) and not isinstance(error, ClientDisconnect):
-            self.spans.on_refused(error.status if isinstance(error, Refused) else 500)
+            self.spans.on_error(error.status if isinstance(error, Refused) else 500)
         self.spans.end(self._prompt_tokens, self._cached_tokens)
 
     def admit(self, content_length: str) -> None:
@@ -194,7 +194,10 @@ class RoutedRequest:
         body = await asyncio.to_thread(RequestBody, *arguments) if large else RequestBody(*arguments)
         await chooser.wait_informed()
         selection = EngineSelection(traffic, body, only, has_sidecar)
-        engines = await selection.find(headers.get("authorization", ""))
+        try:
+            engines = await selection.find(headers.get("authorization", ""))
+        finally:
+            self.spans.set_model(body.model, chooser.fleet.has_served)
         self.fields, self.stateful = body.json, selection.stateful
         self._has_sidecar = has_sidecar
         self._is_inference = body.prompt is not None or (bool(body.model) and not only_tokenizes(path))
@@ -403,6 +406,7 @@ class RoutedRequest:
 
     def on_end(self) -> None:
         """Record that the response has ended normally. A successful inference shows that the engine is healthy."""
+        self.spans.stop_awaiting_end()
         if self._partial_line and self._succeeded:
             self.on_chunk(b"\n")
         if self._current is not None and self._succeeded and self._is_inference:
@@ -497,6 +501,7 @@ class RoutedRequest:
 
     def on_body_bypassed(self) -> None:
         """Record that the caller will not pass the response body to :meth:`on_chunk` after all."""
+        self.spans.stop_awaiting_end()
         if self._current is not None and self._queue_number is not None:
             self._current.endpoint.pace.stop_observing(self._queue_number)
 
@@ -520,7 +525,10 @@ class RoutedRequest:
             self._succeeded = False
             if is_failure(status):
                 self.on_failure(Failure.MID_RESPONSE, f"its stream reported error {status}")
+            else:
+                self.spans.on_error(status)
             return
+        self.spans.on_chunk(chunk)
         if self._path == RESPONSES and self._queue_number is not None and not self._has_response_id:
             self._has_response_id = self._traffic.responses.created(chunk, at.endpoint)
         if is_first_token:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from http import HTTPMethod
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from p2pkv.tracing.sdk import Span
 
 _STATUS: Final = "http.response.status_code"
+_LAST_EVENT: Final = re.compile(
+    rb"^(data: ?\[DONE]|event: ?(message_stop|response\.(completed|incomplete)))", re.MULTILINE
+)
 
 
 class RequestSpans:
@@ -31,7 +35,8 @@ class RequestSpans:
         self._queue: Span | None = None
         self._handoff: Span | None = None
         self._attempt: Span | None = None
-        self._status: int | None = None
+        self._status: int | None = None  # of the outcome; a stream reports its errors under HTTP status 200
+        self._is_stream, self._awaits_end = False, True
         self._has_stale_state = False
 
     def start(self, method: str, path: str, headers: Mapping[str, str]) -> None:
@@ -43,6 +48,11 @@ class RequestSpans:
         span.set({"http.request.method": method if method in HTTPMethod.__members__ else "_OTHER"})
         span.set({"http.route": path if path in PROMPT_ROUTES else None})
         self._prepare = span.child("p2pkv.router.prepare")
+
+    def set_model(self, model: str, is_known: Callable[[str], bool]) -> None:
+        """Record the requested model, unless only the client knows that name."""
+        if self._request is not None and is_known(model):
+            self._request.set({"gen_ai.request.model": model})
 
     def on_queued(self, at: float | None = None) -> None:
         """Record that the request is ready for an engine."""
@@ -59,7 +69,6 @@ class RequestSpans:
         self._queue.set({"p2pkv.priority": chosen.held[1] if chosen.held else None})
         self._queue.end(request.now)
         self._queue = None
-        self._request.set({"gen_ai.request.model": request.model if request.model in best.endpoint.models else None})
         pick = self._request.child("p2pkv.router.pick", request.now)
         pick.set(
             {
@@ -103,12 +112,12 @@ class RequestSpans:
         self._attempt.set(_engine(engine))
         return self._headers(self._attempt)
 
-    def on_outcome(self, outcome: int) -> None:
-        """Record an attempt's HTTP status, or ``NOT_SENT`` or ``BROKEN``. A failure ends its span."""
+    def on_outcome(self, outcome: int, *, is_stream: bool = False) -> None:
+        """Record an attempt's effective status, or ``NOT_SENT`` or ``BROKEN``. A failure ends its span."""
         if (span := self._attempt) is None:
             return
         responded = outcome not in (NOT_SENT, BROKEN)
-        span.set({_STATUS: outcome if responded else None})
+        span.set({_STATUS: 200 if is_stream else outcome if responded else None})
         if not responded or outcome >= 400:
             span.fail(str(outcome) if responded else Failure.CONNECTION.value)
             span.end()
@@ -124,6 +133,7 @@ class RequestSpans:
         self._attempt.end()
         if failure is Failure.MID_RESPONSE:
             self._request.fail(failure.value)
+            self.stop_awaiting_end()
 
     def on_response(self, status: int, engine: Endpoint) -> None:
         """Record the engine's response that the client gets."""
@@ -132,8 +142,21 @@ class RequestSpans:
             self._attempt.set(_engine(engine))
             self.on_outcome(status)
 
-    def on_refused(self, status: int) -> None:
-        """Record that the client gets the router's own error response."""
+    def on_stream(self) -> None:
+        """Record that the client gets an event stream, with HTTP status 200."""
+        self._is_stream = True
+
+    def on_chunk(self, chunk: bytes) -> None:
+        """Look for a stream's last event, after which clients may disconnect before the body ends."""
+        if self._request is not None and self._request.recording and _LAST_EVENT.search(chunk):
+            self.stop_awaiting_end()
+
+    def stop_awaiting_end(self) -> None:
+        """Record that the response has ended, or that the router will not see its end."""
+        self._awaits_end = False
+
+    def on_error(self, status: int) -> None:
+        """Record that the router has refused the request, or that its stream ends with an error."""
         self._status = status
         self._fail_phases(str(status))
 
@@ -141,12 +164,13 @@ class RequestSpans:
         """End all spans, with the usage that the engine has reported."""
         if (span := self._request) is None:
             return
-        if self._status is None:
+        if self._status is None or (self._status == 200 and self._is_stream and self._awaits_end):
             self._fail_phases("cancelled")
             span.fail("cancelled")
-        elif self._status >= 500:
+        elif self._status >= (400 if self._is_stream else 500):
             span.fail(str(self._status))
-        span.set({_STATUS: self._status, "p2pkv.prompt_tokens": prompt_tokens, "p2pkv.cached_tokens": cached_tokens})
+        span.set({_STATUS: 200 if self._is_stream else self._status})
+        span.set({"p2pkv.prompt_tokens": prompt_tokens, "p2pkv.cached_tokens": cached_tokens})
         for each in filter(None, (self._prepare, self._queue, self._attempt, span)):
             each.end()
 
