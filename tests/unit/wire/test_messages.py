@@ -16,6 +16,7 @@ from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
 from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.trace import ReportRead, TraceContext
 
 pytestmark = pytest.mark.deep
 
@@ -205,6 +206,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(peer.PeerError, names, names, st.lists(names, max_size=3)),
     ],
     "engine": [
+        st.builds(ReportRead, u64, st.builds(TraceContext, names, names), u64, u64, u32, u32, u32),
         *PASSED_ON,
         st.builds(pages.AskFabric),
         st.builds(pages.Fabric, st.booleans(), st.dictionaries(names, names, max_size=2)),
