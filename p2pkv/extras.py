@@ -28,3 +28,11 @@ REQUIREMENTS: Final[dict[Extra, tuple[str, ...]]] = {
 def install_hint(extra: Extra) -> str:
     """Return the shell command that installs an extra's dependencies into the running interpreter's environment."""
     return shlex.join([sys.executable, "-m", "pip", "install", *REQUIREMENTS[extra]])
+
+
+def reinstall_hint(package: str) -> str:
+    """Return the shell command that restores the files of a package, in its installed version if it has one."""
+    from importlib import metadata  # slow to import, and rarely needed
+
+    pinned = [f"{package}=={each.version}" for each in metadata.distributions(name=package)] or [package]
+    return shlex.join([sys.executable, "-m", "pip", "install", "--no-deps", "--force-reinstall", pinned[0]])
