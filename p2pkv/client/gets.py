@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.client.tracing import current_trace
+from p2pkv.client.tracing import current_trace, report_read
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.types import Status
 from p2pkv.wire.engine import Get, Got, Keep, Pin, Pinned
@@ -65,6 +65,7 @@ def pin_blocks(
     packed = PACKED_READS in connection.ready.features
     step = KEYS_MAX if packed else GET_KEYS
     statuses[:] = bytes([Status.LOST]) * len(keys)
+    began = time.monotonic()
     try:
         for first in range(0, len(keys), step):
             batch, sent_at = list(keys[first : first + step]), time.monotonic()
@@ -90,6 +91,8 @@ def pin_blocks(
     except InvalidArgument:
         raise
     except DeadlineExceeded:
+        if unanswered := statuses.count(Status.LOST):
+            report_read(connection, namespace, began, 0, timed_out=unanswered)
         statuses[:] = statuses.replace(bytes([Status.LOST]), bytes([Status.TIMEOUT]))
     except RemoteProtocolError as error:
         connection.mark_broken(str(error))

@@ -66,12 +66,20 @@ def sampled_context(headers: Mapping[str, object] | None) -> TraceContext | None
 
 
 def report_read(
-    connection: Connection, namespace: int, began: float, loaded: int, *, node: int = 0, missed: int = 0, lost: int = 0
+    connection: Connection,
+    namespace: int,
+    began: float,
+    loaded: int,
+    *,
+    node: int = 0,
+    missed: int = 0,
+    lost: int = 0,
+    timed_out: int = 0,
 ) -> None:
     """Send :class:`ReportRead` if the read is traced. Never blocks. ``began`` is a ``time.monotonic()`` time."""
     if (trace := current_trace()) is None or FEATURE not in connection.ready.features:
         return
-    report = ReportRead(namespace, trace, int((time.monotonic() - began) * 1e6), node, loaded, missed, lost)
+    report = ReportRead(namespace, trace, int((time.monotonic() - began) * 1e6), node, loaded, missed, lost, timed_out)
     with contextlib.suppress(P2PKVError):  # a read must not fail for its span
         connection.pump()  # a client with only local hits reads responses nowhere else
         if connection.in_flight < REPORT_BELOW:

@@ -31,7 +31,8 @@ class ReportRead(msgspec.Struct, frozen=True, array_like=True):
     """A client's report of a traced read that has just ended, and that the agent did not execute. The response is OK.
 
     The source is the arena if ``node`` is 0, and otherwise the pages of an engine on that node. ``missed`` blocks were
-    overwritten during the read, and ``lost`` blocks were in a transfer that failed.
+    overwritten during the read, and ``lost`` blocks were in a transfer that failed. A report with ``timed_out``
+    blocks has no source: the client has stopped waiting for the agent, which may not have read its request yet.
     """
 
     namespace: U64
@@ -41,3 +42,4 @@ class ReportRead(msgspec.Struct, frozen=True, array_like=True):
     loaded: U32
     missed: U32
     lost: U32
+    timed_out: U32 = 0

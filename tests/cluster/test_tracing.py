@@ -137,3 +137,15 @@ def test_late_and_cancelled_loads_are_errors(collector, cluster):
             cache.match(remote)
     assert sources(collector, headers) == [("peer", "dram", a.node, 0, 0, "cancelled")]
     assert collector.trace(headers, "p2pkv.load")[0].values("cancelled_tokens", "timeout_tokens") == (32, None)
+
+
+def test_client_reports_its_timeout_to_a_stalled_agent(collector, cluster):
+    [agent] = cluster.start()
+    cache = agent.open(LAYOUT)
+    agent.stop_tree()
+    headers = get(cache, new_keys(2), 50)
+    agent.continue_tree()
+    assert collector.wait(headers, "p2pkv.client_timeout")[0].values("requested_tokens", "error.type") == (
+        32,
+        "timeout",
+    )

@@ -51,9 +51,13 @@ class CacheSpans:
         return None if span is None else LoadSpans(span, layout, blocks, began)
 
     def record_read(self, report: ReportRead, layout: Layout) -> None:
-        """Record a load that the client executed itself."""
+        """Record a load that the client executed itself, or has stopped waiting for."""
         began = max(0.0, time.monotonic() - report.took_us / 1e6)
-        if load := self.start_load(report.trace, layout, report.loaded + report.missed + report.lost, began):
+        if report.timed_out:
+            if span := self._start("p2pkv.client_timeout", report.trace, layout, report.timed_out, began):
+                span.fail("timeout")
+                span.end()
+        elif load := self.start_load(report.trace, layout, report.loaded + report.missed + report.lost, began):
             load.end_with(report)
 
     def _start(self, name: str, context: TraceContext, layout: Layout, blocks: int, began: float) -> Span | None:
