@@ -45,6 +45,7 @@ engines:
   group: 7841
 
 # Host directory that holds the node's identity and the keeper's socket. Do not mount it in engine pods.
+# It must differ from engines.directory.
 stateDirectory: /var/lib/p2pkv
 
 # Volume for the disk tier, if config.disk.path is set (docs/tiers.md). If empty, those paths are mounted from the host,
@@ -56,9 +57,9 @@ diskVolume: {}
 # For a bucket or Redis, put credentials in extraEnv and allow the traffic in networkPolicy.egress instead.
 sharedVolume: {}
 
-# UID and GID of the agent and the keeper. A change empties the memory tier.
+# UID and GID of agents, keepers and routers. A change empties the memory tier.
 user: 7841
-# SELinux options of the agent pods. If SELinux is enforcing, as on OpenShift, agents need {type: spc_t} to write to
+# SELinux options of the agent and keeper pods. If SELinux is enforcing, as on OpenShift, agents need {type: spc_t} to write to
 # the node's directories.
 seLinuxOptions: {}
 # Run an init container (root, with only CAP_CHOWN) that makes `user` the owner of the host directories. Each must be dedicated
@@ -77,7 +78,8 @@ resources:
 keeper:
   # true, false or auto. auto: true, unless image.tag or image.digest pins a release up to 1.1.0.
   enabled: auto
-  # A complete image reference. If empty, keepers start with the agents' image, and upgrades do not change it.
+  # A complete image reference. If empty, keepers start with the agents' image, and keep it until an upgrade
+  # changes their pod template or image.repository.
   # Set this if you render manifests without cluster access (Argo CD, helm template), or each new image replaces the keepers.
   image: ""
   # The chart adds memory and huge pages. A keeper uses CPU only to allocate the arena.
@@ -90,7 +92,7 @@ keeper:
 
 # Allow the agent to lock memory, as RDMA and config.store.lock_memory require. Kubernetes cannot raise that limit for non-root
 # users, so the agent then runs as root with CAP_IPC_LOCK as its only capability. Leave this false if the container
-# runtime has LimitMEMLOCK=infinity.
+# runtime has LimitMEMLOCK=infinity. The keeper runs as the agent's user, so a change empties the memory tier.
 memlock: false
 
 rdma:
@@ -109,8 +111,8 @@ keys:
   # An existing Secret with the cell's key file under "keys" (docs/keys.md). If empty, the chart generates one on first install.
   # Set this if you render manifests without cluster access (Argo CD, helm template), or each run generates a new key.
   secret: ""
-# Tokens that authorize `p2pkv drain` and `p2pkv evict` (docs/security.md). Generated like the key, unless
-# `secret` names an existing Secret with the token file under "tokens".
+# Tokens that authorize administrative commands, such as `p2pkv drain` and `p2pkv evict` (docs/security.md). Generated like
+# the key, unless `secret` names an existing Secret with the token file under "tokens".
 tokens:
   secret: ""
 
@@ -126,14 +128,14 @@ tls:
 
 # Run only on nodes with a standard GPU label (NVIDIA, AMD, GKE, AKS, EKS, Karpenter). If false, only nodeSelector applies.
 gpuNodesOnly: true
-# Affinity of the agent pods. Overrides gpuNodesOnly.
+# Affinity of the agent pods. Overrides gpuNodesOnly. Keepers run on the agents' nodes.
 affinity: {}
 nodeSelector: {}
 tolerations:
   - {key: nvidia.com/gpu, operator: Exists}
   - {key: amd.com/gpu, operator: Exists}
-# An existing PriorityClass for agents and keepers. If empty, the chart creates one that outranks other workloads. Otherwise a
-# pending pod could take an agent's memory during a rollout, and leave the node without an agent.
+# An existing PriorityClass for agents and keepers. If empty, the chart creates one that outranks other workloads. Without a
+# high priority, a pending pod could take an agent's memory during a rollout, and leave the node without an agent.
 priorityClassName: ""
 # Set this to false if you may not create cluster-scoped objects, or if p2pkv must never preempt a pod.
 createPriorityClass: true
@@ -141,6 +143,7 @@ createPriorityClass: true
 # How many agents are updated at the same time.
 maxUnavailable: 1
 # How long a stopping agent may hand blocks to peers, if no keeper has its memory. 0 disables the handover.
+# A larger config.peer.hand_over_s takes precedence.
 drainSeconds: 30
 # How long an agent may take to start before the kubelet restarts it. 0: 7 s per GiB of config.store.capacity, and at least
 # 1800 s. That covers allocating and locking the arena and registering it with eight RDMA ports.
@@ -191,7 +194,8 @@ router:
     # The Secret, and the entry in it, that holds the engines' API key, if they require one.
     secret: ""
     key: api-key
-  # A complete EndpointPickerConfig (docs/router.md). If empty, the router picks the engine with the lowest expected TTFT.
+  # A complete EndpointPickerConfig (docs/router-policy.md). If empty, the router picks the engine with the lowest expected TTFT,
+  # and holds requests under overload (docs/router-queue.md).
   policy: {}
   # Scheduling of the router pods. They need no GPU.
   nodeSelector: {}
@@ -221,7 +225,7 @@ router:
     requests: {cpu: "1", memory: 1Gi}
 
 networkPolicy:
-  # Restrict agent traffic to other agents, routers, DNS and the rules below.
+  # Restrict agent traffic to other agents, routers, DNS and the rules below. Deny all keeper traffic.
   enabled: true
   # Additional clients of the HTTP port (metrics, cache queries), as NetworkPolicyPeers.
   httpFrom:
