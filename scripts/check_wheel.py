@@ -19,6 +19,7 @@ NEEDED = (
     "p2pkv/agent/dashboard/static/index.html",
     "/licenses/LICENSE",
     "/licenses/NOTICE",
+    *(f"/licenses/third_party/{name}/LICENSE" for name in ("nanobind", "robin_map", "xxhash")),
     "xxhash/LICENSE",
 )
 EXTENSIONS = ("p2pkv/_native", "p2pkv/index/_core", "p2pkv/gossip/_gossip")
