@@ -70,8 +70,9 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         rows.append(("memory", _kept_text(memory)))
     rows += _hit_rows(report)
     rows += _titled("pool", pool_lines(report.get("pool")))
-    engines = report["engines"]
-    rows.append(("engines", f"{len(engines)}" + (f": {', '.join(engines[:8])}" if engines else "")))
+    names = report["engines"]  # an engine's scheduler and each of its workers connect separately
+    connections = f"{len(names)} connection{'s' * (len(names) != 1)}"
+    rows.append(("engines", f"{connections}: {', '.join(names[:8])}" if names else connections))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
     rows += _titled("prompts", miss_lines(report, _width() - MARGIN))
     rows += _titled("capacity", curve_lines(report, _width() - MARGIN))
