@@ -8,7 +8,7 @@ COMMANDS: Final[dict[str, str]] = {
     "router": "Route requests to the engine with the lowest TTFT.",
     "status": "Show a node's usage, hit rate and problems.",
     "top": "Show live usage and throughput for all nodes.",
-    "drain": "Hand hot blocks to peers before this node is stopped.",
+    "drain": "Hand cached blocks to peers before this node is stopped.",
     "evict": "Evict or count the blocks of a node or the cell.",
     "retain": "Keep a prompt in the cache for a time.",
     "release": "End a lease that keeps a prompt in the cache.",

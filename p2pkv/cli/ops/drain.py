@@ -1,4 +1,4 @@
-"""``p2pkv drain``: prepare a node for shutdown by handing its hot blocks to peers."""
+"""``p2pkv drain``: prepare a node for shutdown by handing its blocks to peers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def drain(
     config: ConfigOption = None,
     json_: JsonOption = False,
 ) -> None:
-    """Drain a node before shutdown. The node stops storing new blocks, hands its hot blocks in memory and on disk to
+    """Drain a node before shutdown. The node stops storing new blocks, hands its blocks in memory and on disk to
     peers, and reports the blocks that have no other copy.
 
     The node keeps serving its blocks until it is stopped. Pressing Ctrl-C does not cancel the drain.
