@@ -122,7 +122,8 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
             log.info("%s evicted %d blocks, %d bytes", user, evicted.blocks, evicted.size)
         return as_json(evicted, notes=notes + eviction.notes)
 
-    @app.get("/v1/evict", summary="Wait up to a minute for a cell-wide eviction.", **protected_route(Evicted))
+    @app.get("/v1/evict", summary="Wait up to a minute for a cell-wide eviction.",
+             **protected_route(Evicted, None, 400))  # fmt: skip
     async def eviction_result(request: Request, job: Annotated[str, Query(max_length=16)] = "") -> Response:
         admit(request, EVICT)
         return as_json(await ops.evictions.result(job, EVICT_WAIT_S))
@@ -170,9 +171,9 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         return as_json(SupportResponse(settings, ops.recent_log.lines()))
 
 
-def protected_route(response_type: Any, body: Any = None) -> dict[str, Any]:
+def protected_route(response_type: Any, body: Any = None, *error_statuses: int) -> dict[str, Any]:
     """Return the OpenAPI arguments of a route that requires a token (see :func:`.openapi.route_schema`)."""
-    route = route_schema(response_type, body, 401, 403)
+    route = route_schema(response_type, body, 401, 403, *error_statuses)
     route.setdefault("openapi_extra", {})["security"] = SECURITY
     return route
 
