@@ -15,8 +15,9 @@ from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, MESSAGES, RESPONS
 
 with warnings.catch_warnings(action="ignore"):
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
-    if importlib.util.find_spec("meteorjson") is None:  # newer sources import it for their HTTP layer only
-        sys.modules["meteorjson"] = MagicMock()
+    for name in ("orjson", "meteorjson"):  # newer sources import one of them, for their HTTP layer only
+        if importlib.util.find_spec(name) is None:
+            sys.modules[name] = MagicMock()
     from vllm.entrypoints.anthropic.protocol import AnthropicMessagesRequest
     from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
     from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
