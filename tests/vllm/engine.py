@@ -227,7 +227,7 @@ class Engine:
             found[:] = self.lookup(request, keys)
             return set(found) <= final
 
-        eventually(look, why="lookups end")
+        eventually(look, 60, why="lookups end")
         return found
 
     def store(self, request: ReqContext, keys: Sequence[bytes], blocks: Sequence[int]) -> None:

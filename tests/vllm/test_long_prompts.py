@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import warnings
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -106,4 +107,4 @@ def test_the_tier_loads_more_chunks_than_one_message_holds(cluster, tmp_path):
     with Engine(make_config(make_model(tmp_path), tier={"socket": agent.socket}, extra=extra)) as engine:
         put(agent, engine.tier._layouts[0], chain := hashes(chunks))
         keys = [make_offload_key(each, 0) for each in chain]
-        assert engine.settled(engine.request("a", keys), keys) == [LookupResult.HIT] * chunks
+        assert Counter(engine.settled(engine.request("a", keys), keys)) == {LookupResult.HIT: chunks}

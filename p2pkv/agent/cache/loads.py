@@ -199,6 +199,8 @@ class RegionLoad(BlockReader):
             if not waiting or self._cancelled or time.monotonic() >= self._deadline:
                 return
             if not pinned.positions:
+                if self._region.copies and self._local(waiting):  # not a stall: those copies will release their leases
+                    self._waiting_since = time.monotonic()
                 pause_s = self._retry_pause_s(len(waiting))
                 if pause_s is None:
                     (waiting & Ranges.where(self._statuses, Status.TIMEOUT)).fill(self._statuses, Status.BUSY)
@@ -216,6 +218,7 @@ class RegionLoad(BlockReader):
         """
         service, base = self._service, self._service.blocks.arena.base_address
         positions = pinned.positions[: max(1, COPY_BYTES // self._block_bytes)]
+        self._region.copies += 1
         try:
             copied = await service.io.copy_blocks(
                 CopyOperation.COPY,
@@ -226,6 +229,7 @@ class RegionLoad(BlockReader):
                 deadline_s=max(0.0, self._deadline - time.monotonic()),
             )
         finally:
+            self._region.copies -= 1
             lease_valid = service.blocks.release(pinned.lease, self._holder)
         if lease_valid:
             if loaded := positions.having(copied.ok):

@@ -55,6 +55,8 @@ class MappedRegion:
             _native.address_of(mapped) - first * self.slot_bytes
             for mapped, first in zip(self._maps, self._firsts, strict=True)
         ]
+        self.copies = 0
+        """The number of running copies from the arena into this region. Each holds one of the engine's leases."""
         self._users = 0
         self._idle = asyncio.Event()
         self._idle.set()

@@ -14,6 +14,7 @@ import xxhash
 
 from p2pkv import memfd
 from p2pkv.agent.cache import loads, writer
+from p2pkv.agent.cache.capacity_wait import STALL_S
 from p2pkv.agent.cache.gets import BlockGet
 from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.regions import MappedRegion
@@ -321,6 +322,33 @@ async def test_a_long_local_load_is_copied_under_several_leases(bench: Bench, mo
     assert (await bench.load()).statuses == bytes([Status.OK]) * SLOTS
     assert [bench.slot(slot) for slot in range(SLOTS)] == contents
     assert len(set(released)) == 2
+
+
+@pytest.mark.parametrize(("copying", "status"), [(True, Status.OK), (False, Status.BUSY)])
+async def test_load_at_the_lease_limit_outwaits_only_copies(bench, monkeypatch, copying, status):
+    """The engine's leases stay at their limit for five times the stall timeout."""
+    clock, freed, pin, copy = [1.0], asyncio.Event(), bench.store.pin_range, bench.io.copy_blocks
+    for module in ("loads", "reader", "capacity_wait"):
+        monkeypatch.setattr(f"p2pkv.agent.cache.{module}.time", SimpleNamespace(monotonic=lambda: clock[0]))
+
+    async def slow_copy(*arguments, **options):
+        await freed.wait()
+        return await copy(*arguments, **options)
+
+    def pin_at_limit(namespace, keys, *arguments, **options):
+        clock[0] += STALL_S / 2
+        if clock[0] > 5 * STALL_S:
+            freed.set()
+        return pin(namespace, keys if freed.is_set() else [], *arguments, **options)
+
+    bench.put(KEYS[0])
+    monkeypatch.setattr(bench.io, "copy_blocks", slow_copy)
+    earlier = [bench.load(KEYS[:1], 600.0)] if copying else []
+    monkeypatch.setattr(bench.store, "pin_range", pin_at_limit)
+    done = await bench.load(KEYS[:1], 600.0)
+    freed.set()
+    await asyncio.gather(*earlier)
+    assert list(done.statuses) == [status]
 
 
 @pytest.mark.parametrize("status", [Status.OK, Status.BUSY, Status.NO_SPACE])
