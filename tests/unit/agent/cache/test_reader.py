@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import mmap
 import os
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
@@ -327,7 +328,8 @@ async def test_a_long_local_load_is_copied_under_several_leases(bench: Bench, mo
 @pytest.mark.parametrize(("copying", "status"), [(True, Status.OK), (False, Status.BUSY)])
 async def test_load_at_the_lease_limit_outwaits_only_copies(bench, monkeypatch, copying, status):
     """The engine's leases stay at their limit for five times the stall timeout."""
-    clock, freed, pin, copy = [1.0], asyncio.Event(), bench.store.pin_range, bench.io.copy_blocks
+    start = time.monotonic() + 3_600  # so that no lease expires by the real clock
+    clock, freed, pin, copy = [start], asyncio.Event(), bench.store.pin_range, bench.io.copy_blocks
     for module in ("loads", "reader", "capacity_wait"):
         monkeypatch.setattr(f"p2pkv.agent.cache.{module}.time", SimpleNamespace(monotonic=lambda: clock[0]))
 
@@ -337,7 +339,7 @@ async def test_load_at_the_lease_limit_outwaits_only_copies(bench, monkeypatch, 
 
     def pin_at_limit(namespace, keys, *arguments, **options):
         clock[0] += STALL_S / 2
-        if clock[0] > 5 * STALL_S:
+        if clock[0] > start + 5 * STALL_S:
             freed.set()
         return pin(namespace, keys if freed.is_set() else [], *arguments, **options)
 
