@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from p2pkv import __version__
 from p2pkv.cli import main
 from p2pkv.cli.manifests.pods import DEFAULT_GRACE_S, PRE_STOP_S
 from p2pkv.scheduler.engines.fleet import DNS_INTERVAL_S
@@ -37,7 +38,7 @@ def connect(tmp_path, capsys):
         path = tmp_path / "manifest"
         path.write_text(manifest if isinstance(manifest, str) else yaml.safe_dump(manifest), encoding=encoding)
         with pytest.raises(SystemExit) as exited:
-            main(["connect", str(path), "--image", "p2pkv:1.1.0", *arguments])
+            main(["connect", str(path), "--image", f"p2pkv:{__version__}", *arguments])
         printed = capsys.readouterr()
         assert exited.value.code == code, printed.err
         assert not (code and printed.out), "kubectl must not receive a partial manifest"
@@ -61,7 +62,7 @@ def test_only_the_engine_is_connected_and_only_once(connect, container):
     assert {each["mountPath"] for each in engine["volumeMounts"]} == {"/run/p2pkv", "/p2pkv"}
     assert proxy == {"name": "proxy", "image": "x"}
     assert connect(once).out == once
-    assert connect(once, "--image", "new:2").out == once.replace("p2pkv:1.1.0", "new:2")
+    assert connect(once, "--image", "new:2").out == once.replace(f"p2pkv:{__version__}", "new:2")
 
 
 @pytest.mark.parametrize(
