@@ -1,6 +1,7 @@
 """Child process that measures lookup latency while another thread applies a million index changes per second.
 
-Its argument is the number of lookups per case. It prints one line of JSON.
+Its argument is the number of lookups per case. It prints one line of JSON with percentiles, because the samples would
+exceed the limit of a line.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.bench.harness.child import answer
+from p2pkv.bench.harness.report import Row, percentile, rounded
 from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.bench.index.workload_process import numbers
 from p2pkv.bench.index.workloads import CHAIN, make, queries
@@ -38,21 +40,17 @@ ROUNDS: Final = 10
 """Rounds per case. The cases are interleaved, so that background load affects them equally."""
 
 
-class ConcurrentResult(msgspec.Struct, frozen=True):
-    """Results of the benchmark of index lookups during concurrent writes.
-
-    Attributes:
-        idle: lookup latencies in seconds with no writer thread.
-        writer: lookup latencies in seconds while a thread inserts and removes entries.
-        growth: lookup latencies in seconds while a thread only inserts entries.
-        rates: the index entries written per second in each case.
-        wrong: the number of results that differed from the reference implementation, during or after the writes.
+class ConcurrentRow(Row, frozen=True, kw_only=True):
+    """Result row for prefix index lookup latency in one of three cases: no concurrent writes, concurrent inserts and
+    removals, or concurrent inserts only. ``wrong`` counts the results that differ from the reference index's.
     """
 
-    idle: list[float]
-    writer: list[float]
-    growth: list[float]
-    rates: dict[str, float]
+    case: str
+    entries_per_s: float | None
+    samples: int
+    p50_us: float | None
+    p99_us: float | None
+    p99_99_us: float | None
     wrong: int
 
 
@@ -113,7 +111,7 @@ def batches_of(seed: int) -> list[bytes]:
     return [rng.randbytes(8 * BATCH) for _ in range(BATCHES)]
 
 
-def measure(samples: int) -> ConcurrentResult:
+def measure(samples: int) -> list[ConcurrentRow]:
     """Measure index lookup latency with no writer, a steady-state writer and an insert-only writer, interleaving the
     three cases. The insert-only case uses a separate index, which keeps growing.
     """
@@ -157,9 +155,18 @@ def measure(samples: int) -> ConcurrentResult:
         with IndexWriter(growing, None, iter(batches_of(1 + turn))) as writer:
             growth += time_lookups(growing)
             rates["growth"].append(writer.rate)
-    return ConcurrentResult(
-        idle, concurrent, growth, {case: sum(found) / ROUNDS for case, found in rates.items()}, wrong
-    )
+    return [
+        ConcurrentRow(
+            case=case,
+            entries_per_s=rounded(sum(rates.get(case, ())) / ROUNDS),
+            samples=len(times),
+            p50_us=rounded(percentile(times, 50) * 1e6),
+            p99_us=rounded(percentile(times, 99) * 1e6),
+            p99_99_us=rounded(percentile(times, 99.99) * 1e6),
+            wrong=wrong if case == "writer" else 0,
+        )
+        for case, times in (("idle", idle), ("writer", concurrent), ("growth", growth))
+    ]
 
 
 if __name__ == "__main__":

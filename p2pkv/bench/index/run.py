@@ -21,7 +21,7 @@ from p2pkv.bench.harness import http_client, report
 from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile, ratio, rounded
-from p2pkv.bench.index.concurrent_writes import ENTRIES_PER_S, ConcurrentResult
+from p2pkv.bench.index.concurrent_writes import ENTRIES_PER_S, ConcurrentRow
 from p2pkv.bench.index.http_server import ServerInfo
 from p2pkv.bench.index.large import LargeIndexResult
 from p2pkv.bench.index.ownership_log import LogResult
@@ -105,20 +105,6 @@ class StoreRow(Row, frozen=True, kw_only=True):
     us_per_event: float | None
     rss_bytes_per_entry: float | None
     memory_bytes_per_entry: float | None
-
-
-class ConcurrentRow(Row, frozen=True, kw_only=True):
-    """Result row for prefix index lookup latency in one of three cases: no concurrent writes, concurrent inserts and
-    removals, or concurrent inserts only.
-    """
-
-    case: str
-    entries_per_s: float | None
-    samples: int
-    p50_us: float | None
-    p99_us: float | None
-    p99_99_us: float | None
-    wrong: int
 
 
 class HttpRow(Row, frozen=True, kw_only=True):
@@ -234,23 +220,11 @@ def measure(way: str, workload: str, nodes: int, blocks: int, event: int, progre
     return rows
 
 
-def measure_concurrent(samples: int, progress: Progress) -> list[Row]:
+def measure_concurrent(samples: int, progress: Progress) -> list[ConcurrentRow]:
     """Measure lookup latency with a concurrent writer."""
     progress.say(f"index: {samples} lookups with a concurrent writer at {ENTRIES_PER_S} entries/s")
     with start_module("index.concurrent_writes", str(samples)) as child:
-        found = msgspec.json.decode(child.line(CHILD_S), type=ConcurrentResult)
-    return [
-        ConcurrentRow(
-            case=case,
-            entries_per_s=rounded(found.rates.get(case, 0.0)),
-            samples=len(times),
-            p50_us=rounded(percentile(times, 50) * 1e6),
-            p99_us=rounded(percentile(times, 99) * 1e6),
-            p99_99_us=rounded(percentile(times, 99.99) * 1e6),
-            wrong=found.wrong if case == "writer" else 0,
-        )
-        for case, times in (("idle", found.idle), ("writer", found.writer), ("growth", found.growth))
-    ]
+        return msgspec.json.decode(child.line(CHILD_S), type=list[ConcurrentRow])
 
 
 def measure_http(quick: bool, progress: Progress) -> HttpRow:

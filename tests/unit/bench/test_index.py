@@ -47,10 +47,13 @@ def test_workload_process_measures_the_requested_workload() -> None:
 
 
 def test_lookups_are_correct_with_a_concurrent_writer() -> None:
-    found = concurrent_writes.measure(500)
-    assert found.wrong == 0
-    assert [len(times) for times in (found.idle, found.writer, found.growth)] == [500] * 3
-    assert min(found.rates.values()) > 0
+    rows = concurrent_writes.measure(500)
+    assert [(row.case, row.samples, row.wrong, row.entries_per_s > 0) for row in rows] == [
+        ("idle", 500, 0, False),
+        ("writer", 500, 0, True),
+        ("growth", 500, 0, True),
+    ]
+    assert len(msgspec.json.encode(rows)) < 1_000, "the child's reply must not grow with the samples"
 
 
 def test_http_responses_match_the_reference() -> None:
