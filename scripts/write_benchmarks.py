@@ -115,17 +115,12 @@ def turns_by_source(report: Report, *, real: bool) -> dict[str, list[Report]]:
 
 def node_bytes_table(report: Report) -> str:
     """Return the event loop's time for the longest prompt of real blocks, and the rates that would fill the loop."""
-
-    def cost(ms_per_gb: float | None) -> str:
-        rate = f" ({1000 / ms_per_gb:,.0f} GB/s)" if ms_per_gb and ms_per_gb > 0 else ""
-        return figure(ms_per_gb) + rate
-
     rows = []
     for name, turns in turns_by_source(report, real=True).items():
         row = max(turns, key=lambda each: each["blocks"])
-        rows.append(
-            [name, row["loop_ms"], row["us_per_block"], cost(row["ms_per_gb"]), cost(row["marginal_ms_per_gb"])]
-        )
+        total = row["ms_per_gb"]
+        rate = f" ({1000 / total:,.0f} GB/s)" if total and total > 0 else ""
+        rows.append([name, row["loop_ms"], row["us_per_block"], figure(total) + rate, row["marginal_ms_per_gb"]])
     return table(["Source", "Turn, ms", "Per block, µs", "Total, ms per GB", "Marginal, ms per GB"], rows)
 
 
@@ -191,9 +186,10 @@ def fleet_table(report: Report) -> str:
         for row in steady
     ]
     failed, equal = sum(row["failed"] for row in steady), 100 * min(row["equal_share"] for row in steady)
+    outputs = "All outputs" if equal == 100 else f"In each row, at least {equal:.4g} % of the outputs"
     return (
-        f"{table(head, rows)}\n\n{failed} of {sum(row['requests'] for row in steady):,} requests failed. In each row, "
-        f"at least {equal:.4g} % of the outputs equal those of vLLM alone."
+        f"{table(head, rows)}\n\n{failed} of {sum(row['requests'] for row in steady):,} requests failed. "
+        f"{outputs} equal those of vLLM alone."
     )
 
 
@@ -252,17 +248,11 @@ def targets_table(reports: dict[str, Report]) -> str:
 
 
 def overrides_table(reports: dict[str, Report]) -> str:
-    """Return the non-default settings of each published run, with a warning about those that used LRU."""
+    """Return the non-default settings of each published run."""
     used = {name: report["overrides"] for name, report in reports.items() if report.get("overrides")}
-    text = table(
+    return table(
         ["Run", "Non-default settings"], ([f"`{name}`", describe_overrides(each, "`")] for name, each in used.items())
     )
-    if lru := [f"`{name}`" for name, each in used.items() if each.get("agents", {}).get("store.eviction") == "lru"]:
-        text += (
-            f"\n\n**The figures of {', '.join(lru)} were measured with LRU eviction, which also disables the pool.** "
-            "The commands use the default policy, so their results can differ."
-        )
-    return text
 
 
 TABLES: dict[str, Callable[[Report], str]] = {

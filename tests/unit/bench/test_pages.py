@@ -96,7 +96,7 @@ def test_node_sections_survive_a_failed_cell(script, monkeypatch):
     monkeypatch.setattr(node, "measure", measure)
     monkeypatch.setattr(node, "measure_scheduler", lambda progress: scheduler)
     assert "| disk | 40.7 | 40.7 | 133 | 40.7 |" in publish(script, "node", node=node.run())
-    assert "| disk | 17.7 | 46 | 11 (91 GB/s) | 4.77 (210 GB/s) |" in publish(script, "node_bytes")
+    assert "| disk | 17.7 | 46 | 11 (91 GB/s) | 4.77 |" in publish(script, "node_bytes")
     assert "| dense, 64 tokens | 0.0 (9.0) | 1.0 (9.0) | 2.0 (9.0) |" in publish(script, "node_scheduler")
     assert "| `node.failed_cases` | 1 |" in publish(script, "targets")
 
@@ -116,7 +116,7 @@ def test_ttft_section_names_the_worst_request(script):
     assert (script.PUBLISHED / "ttft.svg").read_text().startswith("<svg")
 
 
-def test_lru_warning_lasts_until_the_run_is_replaced(script):
+def test_overrides_are_listed_until_the_run_is_replaced(script):
     old = make_report("stress", [], [], overrides={"agents": {"store.eviction": "lru"}})
-    assert "`stress` were measured with LRU" in publish(script, "overrides", stress=old)
-    assert "LRU" not in publish(script, "overrides", stress=make_report("stress", [], []))
+    assert "| `stress` | `store.eviction=lru` (agents) |" in publish(script, "overrides", stress=old)
+    assert "lru" not in publish(script, "overrides", stress=make_report("stress", [], []))
