@@ -4,7 +4,7 @@ Three processes run: the Mooncake master, a holder that contributes a memory seg
 memory. The reader's hot cache is disabled, so every read goes to the holder. All three processes are idle between
 reads.
 
-The baseline uses the wheel's defaults and peer-to-peer handshakes (``P2PHANDSHAKE``). Buffers are registered once.
+The baseline uses pooled connections and peer-to-peer handshakes (``P2PHANDSHAKE``). Buffers are registered once.
 Single blocks are read with ``get_into``, and batches with ``batch_get_into``.
 
 Each Mooncake client listens on all interfaces, on ports that it chooses, regardless of its configuration. These ports
@@ -41,7 +41,7 @@ BASELINE: Final = Baseline(
     "mooncake",
     "tcp",
     "The Mooncake wheel needs libibverbs.so.1: run apt-get install libibverbs1, or the equivalent.",
-    env={"MC_LOG_LEVEL": "ERROR", "MC_STORE_LOCAL_HOT_CACHE_SIZE": "0"},
+    env={"MC_LOG_LEVEL": "ERROR", "MC_STORE_LOCAL_HOT_CACHE_SIZE": "0", "MC_TCP_ENABLE_CONNECTION_POOL": "1"},
 )
 SPARE_BYTES: Final = 64 << 20
 """Extra segment capacity beyond the blocks, because the Mooncake master starts evicting at 90 % usage."""

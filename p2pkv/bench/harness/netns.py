@@ -152,6 +152,11 @@ class Network:
         for name in (*self.names, self._switch):
             delete(name)
 
+    def use_cubic(self) -> None:
+        """Make connections between the hosts use CUBIC, Linux's default, whatever the machine is configured with."""
+        for name in self.names:
+            run("ip", "-n", name, "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", "cubic")
+
     def rate(self, host: int, bits_per_s: float | None) -> None:
         """Limit a host's egress rate with a token bucket and a 20 ms queue. None removes the limit."""
         device = [*self.prefix(host), "tc", "qdisc"]
