@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pkv.bench.fleet.changes import PERIODS, ROLL
+from p2pkv.bench.fleet.changes import PERIODS
 from p2pkv.bench.fleet.plot import LABELS
 from p2pkv.bench.fleet.results import NOT_APPLICABLE
 from p2pkv.bench.harness.report import describe_overrides
@@ -194,10 +194,8 @@ def fleet_table(report: Report) -> str:
 
 
 def changes_table(report: Report) -> str:
-    """Return each system's hit rate and served requests in the period after each change of the fleet."""
-    measured = {row.get("period") for row in report["rows"]}
-    shown = [each for each in PERIODS if {each, NOT_APPLICABLE.get(each, each)} & measured]
-    head = ["System", *map(str.capitalize, shown), "Failed requests"]
+    """Return each system's hit rate and throughput in the period after each change of the fleet."""
+    head = ["System", *map(str.capitalize, PERIODS), "Failed requests"]
     periods: dict[str, list[Report]] = {}
     for row in report["rows"]:
         if "period" in row:
@@ -209,10 +207,8 @@ def changes_table(report: Report) -> str:
 
 
 def _period_cell(row: Report) -> str:
-    if row["period"] == NOT_APPLICABLE[ROLL]:
-        return NOT_APPLICABLE[ROLL]
-    duration = f" in {row['seconds']:.0f} s" if row["period"] == ROLL else ""
-    return f"{100 * (row['hit_rate'] or 0):.0f} % ({row['requests'] - row['failed']}{duration})"
+    cell = f"{100 * (row['hit_rate'] or 0):.0f} % ({(row['requests'] - row['failed']) / row['seconds']:.1f})"
+    return f"{cell}, {row['period']}" if row["period"] in NOT_APPLICABLE.values() else cell
 
 
 def _label(system: str) -> str:
