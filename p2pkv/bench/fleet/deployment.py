@@ -90,6 +90,7 @@ def deployed(system: str, hardware: Hardware, shape: Shape, logs: Path) -> Itera
         netns.inside(network.names[-1]),
         contextlib.closing(Deployment(system, hardware, shape, network, Path(scratch), logs)) as deployment,
     ):
+        network.use_cubic()
         deployment.start()
         yield deployment
 

@@ -44,7 +44,7 @@ def two_hosts() -> Iterator[Hosts]:
         yield Hosts(link=f"loopback ({why})")
         return
     with Network(2) as network:
-        network.use_cubic()  # only p2pkv avoids BBR, so BBR would handicap the baselines
+        network.use_cubic()
         yield hosts_of(network)
 
 

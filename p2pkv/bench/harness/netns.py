@@ -153,7 +153,10 @@ class Network:
             delete(name)
 
     def use_cubic(self) -> None:
-        """Make connections between the hosts use CUBIC, Linux's default, whatever the machine is configured with."""
+        """Make connections between the hosts use CUBIC, Linux's default, whatever the machine is configured with.
+
+        Of the compared systems, only p2pkv avoids BBR, so a machine that defaults to it would handicap the others.
+        """
         for name in self.names:
             run("ip", "-n", name, "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", "cubic")
 
