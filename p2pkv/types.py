@@ -6,6 +6,7 @@ All values are immutable and hashable. This module performs no I/O.
 from __future__ import annotations
 
 import enum
+import functools
 from typing import Any, Final
 
 import msgspec
@@ -165,8 +166,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             found.append(f"rank {self.rank} is not below world {self.world}")
         for name in self.__struct_fields__:
             value = getattr(self, name)
-            if isinstance(value, str) and len(value) > 512:
-                found.append(f"{name} is longer than 512 characters")
+            if isinstance(value, str) and len(value) > LAYOUT_TEXT_MAX:
+                found.append(f"{name} is longer than {LAYOUT_TEXT_MAX} characters")
         return found
 
 
@@ -174,6 +175,25 @@ LAYOUT_IDENTITY: Final = (
     "model", "revision", "kv_dtype", "rank", "world", "engine", "group", "tenant", "lora", "cache_salt",
 )  # fmt: skip
 LAYOUT_OPTIONAL: Final = ("window_tokens", "hash_lookahead_tokens")
+LAYOUT_TEXT_MAX: Final = 512
+GROUPS_ITEM: Final = "groups"
+"""The name of the item of ``engine_format`` that has a digest of the layouts of all of an engine's KV cache groups."""
+
+
+@functools.lru_cache(maxsize=1_024)
+def namespace_of(layout: Layout) -> int:
+    """Return the namespace ID of a KV cache layout. The result is memoized, because computing the ID takes as long as
+    hashing a long prompt.
+    """
+    return layout.namespace
+
+
+def layout_id(namespace: int) -> int:
+    """Shorten a namespace ID to a positive number that a Prometheus sample, which is a double, holds exactly.
+
+    As a label, the ID would add a series with every weight update.
+    """
+    return namespace >> 12 or 1
 
 
 class NodeId(int):

@@ -48,8 +48,6 @@ class ReconnectThread:
     def start(self) -> None:
         """Start the thread and wait for its first attempt to connect. An unreachable agent is not an error.
 
-        Nor is a conflicting layout: in a rolling update, the engine that has it exits only once this one is ready.
-
         Raises:
             InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
         """

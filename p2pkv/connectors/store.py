@@ -86,6 +86,7 @@ class Store:
         self.close = self.client.close
         self._deadline_ms = options.deadline_ms
         self._caches: dict[Layout, Cache] = {}
+        self._opened: list[Layout] = []  # at startup
         self._recipes: dict[Layout, bool] = {}  # each recipe, encoded as a layout -> whether it has been sent
         self._metric = metric
         self._healthy = True
@@ -95,16 +96,24 @@ class Store:
         an error.
 
         Raises:
-            LayoutMismatch, InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
+            InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
         """
+        self._opened.append(layout)
+        if self._metric is not None:
+            self._metric.publish_layouts(self._opened)
         try:
             self._cache(layout)
-        except (LayoutMismatch, InvalidArgument):
+        except InvalidArgument:
             self.close()
             raise
         except P2PKVError as error:
             self._on_failure(error)
         return layout
+
+    def withdraw(self) -> None:
+        """Tell routers that the engine no longer loads blocks."""
+        if self._metric is not None:
+            self._metric.publish_layouts(())
 
     def describe(self, layout: Layout, recipe: KeyRecipe) -> None:
         """Record how the engine hashes tokens into cache keys for a layout, so that routers can compute the keys.

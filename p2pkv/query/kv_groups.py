@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.index.hashing import KEY_BYTES
-from p2pkv.types import Layout
+from p2pkv.types import Layout, layout_id
+from p2pkv.types import namespace_of as namespace_of
 
 PER_GROUP_FIELDS: Final = frozenset({"group", "block_tokens", "block_bytes", "hash_block_tokens", "window_tokens"})
 """The names of the KV cache layout fields that may differ between the KV cache groups of one engine."""
@@ -52,14 +53,6 @@ class LayoutView(Layout, frozen=True, kw_only=True):
 def stored_layout(layout: Layout) -> Layout:
     """Return the underlying layout of a :class:`LayoutView`. Any other layout is returned unchanged."""
     return layout.stored if isinstance(layout, LayoutView) else layout
-
-
-@functools.lru_cache(maxsize=1_024)
-def namespace_of(layout: Layout) -> int:
-    """Return the namespace ID of a KV cache layout. The result is memoized, because computing the ID takes as long as
-    hashing a long prompt.
-    """
-    return layout.namespace
 
 
 class PromptKeys(NamedTuple):
@@ -127,10 +120,29 @@ class PromptKeys(NamedTuple):
         return self.all_stored() if self.all_stored else zip(self.groups, self.keys, strict=True)
 
 
+def by_layout(prompts: Sequence[PromptKeys]) -> dict[int | None, Sequence[PromptKeys]]:
+    """Group a prompt's keys by the layout IDs of their caches. None, the unknown layout, maps to all of them."""
+    found: dict[int, list[PromptKeys]] = {}
+    for prompt in prompts:
+        for layout in prompt.groups:
+            found.setdefault(layout_id(namespace_of(layout)), []).append(prompt)
+    return {None: prompts} | found
+
+
+def in_layout(prompts: Sequence[PromptKeys], layout: int | None) -> Sequence[PromptKeys]:
+    """Return the keys that an engine can load, given the layout ID that it reports."""
+    return by_layout(prompts).get(layout, ())
+
+
 def common_fields(layout: Layout) -> tuple[object, ...]:
     """Return the values of the layout fields that are identical for all KV cache groups and shards of one engine."""
     fields = layout.asdict() | {"rank": 0, "order": "" if layout.engine == PAGED_ENGINE else layout.order}
     return tuple(value for name, value in fields.items() if name not in PER_GROUP_FIELDS)
+
+
+def is_one_engine(layouts: Collection[Layout]) -> bool:
+    """Return whether layouts with equal :func:`common_fields` can be one engine's. Otherwise their blocks differ."""
+    return len({(each.rank, each.group) for each in layouts}) == len(layouts)
 
 
 def leading(groups: Sequence[Layout]) -> int:

@@ -7,6 +7,8 @@ This module therefore needs no state that is shared between processes.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
 from vllm.v1.kv_offload.base import (
     OffloadingCounterMetadata,
@@ -15,7 +17,9 @@ from vllm.v1.kv_offload.base import (
     OffloadingMetricMetadata,
 )
 
+from p2pkv.connectors.agent_metric import LAYOUT_HELP, NODE_HELP, reported_layout
 from p2pkv.errors import Busy, P2PKVError
+from p2pkv.types import Layout
 
 LOOKUP_BLOCKS = "vllm:p2pkv_lookup_blocks"
 LOOKUP_FAILURES = "vllm:p2pkv_lookup_failures"
@@ -30,6 +34,7 @@ STORE_REJECTED = "vllm:p2pkv_store_rejected"
 STORE_SECONDS = "vllm:p2pkv_store_seconds"
 AGENT_CONNECTED = "vllm:p2pkv_agent_connected"
 AGENT_NODE = "vllm:p2pkv_agent_node"
+LAYOUT_ID = "vllm:p2pkv_layout_id"
 SHARING_DISABLED = "vllm:p2pkv_sharing_disabled"
 
 # From a lookup at the local agent (tens of microseconds) to the timeouts (seconds).
@@ -83,10 +88,8 @@ def definitions() -> dict[str, OffloadingMetricMetadata]:
         ),
         STORE_SECONDS: OffloadingHistogramMetadata("Duration of store jobs, in seconds.", buckets=_SECONDS),
         AGENT_CONNECTED: OffloadingGaugeMetadata("1 while the p2pkv agent is responding, otherwise 0."),
-        AGENT_NODE: OffloadingGaugeMetadata(
-            "1 for the node of the p2pkv agent in use, 0 for previous ones. Also labeled with cache name and tenant.",
-            ("node", "cache", "tenant"),
-        ),
+        AGENT_NODE: OffloadingGaugeMetadata(NODE_HELP, ("node", "cache", "tenant")),
+        LAYOUT_ID: OffloadingGaugeMetadata(LAYOUT_HELP),
         SHARING_DISABLED: OffloadingGaugeMetadata(
             "1 while the engine serves without sharing its KV cache, by the check that failed.", ("check",)
         ),
@@ -116,6 +119,7 @@ class TierStats:
         self._connected: bool | None = None  # whether the agent responded to the last request
         self._node = 0
         self._check = ""
+        self._layouts: Sequence[Layout] | None = None
 
     def count(self, name: str, value: int, label: str | None = None) -> None:
         """Increment the named counter by ``value``. An increment of 0 is not recorded."""
@@ -145,6 +149,12 @@ class TierStats:
                 if name:
                     self._stats.set_gauge(SHARING_DISABLED, value, (name,))
             self._check = check
+
+    def record_layouts(self, layouts: Sequence[Layout]) -> None:
+        """Update the gauge that tells routers which blocks the engine can load."""
+        if layouts != self._layouts:
+            self._layouts = layouts
+            self._stats.set_gauge(LAYOUT_ID, float(reported_layout(layouts)), ())
 
     def failure_reason(self, error: P2PKVError) -> str:
         """Return the ``reason`` metric label for a request that could not be sent to the agent.

@@ -2,7 +2,7 @@
 of p2pkv's offloading tier, but are defined here because they must work when vLLM's offloading modules have changed.
 
 The connector's scheduler side reports its statistics whenever they change, and vLLM forwards them to its front-end
-process. The p2pkv router reads these metrics to determine which node an engine runs on.
+process. The p2pkv router reads these metrics to determine an engine's node and layout.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+
+from p2pkv.connectors.agent_metric import LAYOUT_HELP
 
 
 class _Counter(NamedTuple):
@@ -62,6 +64,7 @@ class ConnectorStats(KVConnectorStats):  # type: ignore[misc]
 
     * ``agent``: the agent's node ID, the cache name and the tenant. Empty while disconnected.
     * ``shards``: the node ID of each shard's agent, or "" if it has none. Empty for an engine with one shard.
+    * ``layout``: the ID of the engine's layout, or 0 if it loads no blocks. It may then be missing.
     * ``disabled``: the failed check because of which the engine does not share, or "".
     * Each key of :data:`COUNTERS`: the counter's increments, by label value.
     """
@@ -112,6 +115,7 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
             "shard",
             "node",
         )
+        self._layout = gauge("vllm:p2pkv_layout_id", LAYOUT_HELP)
         self._disabled = gauge(
             "vllm:p2pkv_sharing_disabled", "1 while a failed check keeps the engine from sharing.", "check"
         )
@@ -129,6 +133,8 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
         labels, agent = self.per_engine_labelvalues[engine_idx], transfer_stats_data["agent"]
         shards = transfer_stats_data.get("shards", ())
         self._connected.labels(*labels).set(bool(agent) and all(shards))
+        if "layout" in transfer_stats_data or not agent:
+            self._layout.labels(*labels).set(transfer_stats_data.get("layout", 0))
         for shard, node in enumerate(shards):
             if (previous := self._shard_nodes.get((engine_idx, shard), node)) != node or not node:
                 self._shard_node.labels(*labels, shard, previous).set(0)
