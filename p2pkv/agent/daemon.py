@@ -470,10 +470,12 @@ class Agent:
     def _publish_metadata(self) -> None:
         """Advertise this node's current KV-cache layouts, transports and HTTP address to its peers."""
         plane = self.plane
+        layouts = plane.tiers.blocks.layouts.advertised
         card = msgspec.structs.replace(
             plane.network.card,
             http=format_address(Address(self.config.http.host, self.http_port)) if self.http_port else "",
-            layouts=plane.tiers.blocks.layouts.advertised,
+            layouts=layouts,
+            idle_namespaces=plane.tiers.blocks.layouts.idle_among(layouts),
             transports=plane.transfers.transports.names(),
             arena_bytes=plane.store.stats().capacity_bytes,
         )

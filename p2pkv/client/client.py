@@ -39,8 +39,8 @@ class AgentClient(Link):
         """Open the cache namespace for KV blocks of the model and block format that ``layout`` describes.
 
         Raises:
-            LayoutMismatch: another engine uses the same cache with a different KV cache layout. The error's ``fields``
-                attribute lists the differences.
+            LayoutMismatch: this or another client uses the same cache with a different KV cache layout, unless they
+                are two of p2pkv's connectors. The error's ``fields`` attribute lists the differences.
             InvalidArgument: the layout is invalid.
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from p2pkv.errors import RemoteProtocolError
-from p2pkv.gossip.addresses import format_address, http_of, incarnation_of, parse
+from p2pkv.gossip.addresses import http_of, incarnation_of, parse
 from p2pkv.gossip.auth.sealed import Incarnation
-from p2pkv.gossip.views import PeerState, PeerView, layout_conflicts
+from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId, clean_node_name, format_node
 from p2pkv.wire.peer import NodeMetadata, unpack_node_metadata
@@ -70,7 +70,6 @@ class Cell:
         """Cache of decoded node metadata, by node id. Each entry is valid only for the (instance, metadata version,
         address) stored with it.
         """
-        self._conflicts: dict[int, tuple[str, ...]] = {}
 
     @property
     def incarnation(self) -> Incarnation:
@@ -150,27 +149,8 @@ class Cell:
         return self._card_of(member) if member is not None else None
 
     def forget(self, node: int) -> None:
-        """Drop the cached metadata and the recorded KV cache layout conflicts of a node that is no longer a cluster
-        member.
-        """
+        """Drop the cached metadata of a node that is no longer a cluster member."""
         self._cards.pop(node, None)
-        self._conflicts.pop(node, None)
-
-    def find_conflicts(self, node: int) -> bool:
-        """Compare a peer's KV cache layouts with this node's layouts. If the set of conflicts has changed, log the
-        conflicts and return True.
-        """
-        view = self.peer(node)
-        if view is None:
-            return False
-        conflicts, lines = layout_conflicts(self.card.layouts, view.card.layouts)
-        if conflicts == view.conflicts:
-            return False
-        self._conflicts[node] = conflicts
-        for line in lines:
-            self._counters["layout_conflicts"] += 1
-            log.error("layout conflict with peer %s at %s: %s", self.label(node), format_address(view.address), line)
-        return True
 
     def _view(self, member: Member) -> PeerView:
         card = self._card_of(member)
@@ -178,7 +158,7 @@ class Cell:
             node=NodeId(member.node), epoch=member.epoch, address=card.address, state=_STATES[member.state],
             age_ms=(monotonic() - member.heard_at) * 1e3, seq=member.seq, entries=self._index.count(member.slot),
             card=card, rtt_ms=member.rtt_s * 1e3 if member.rtt_s >= 0 else None,
-            conflicts=self._conflicts.get(member.node, ()), slot=member.slot,
+            slot=member.slot,
         )  # fmt: skip
 
     def _card_of(self, member: Member) -> NodeMetadata:

@@ -117,12 +117,12 @@ class PeerNetwork:
         connection. The callback takes ownership of the socket. No bytes after the HELLO message have been read.
         """
         self.on_peer_change: Callable[[PeerView], None] = lambda _: None
-        """Callback invoked when a peer's liveness state, metadata or KV cache layout conflicts change. It is not
-        invoked for changes to the peer's entries in the block index.
+        """Callback invoked when a peer's liveness state or metadata changes. It is not invoked for
+        changes to the peer's entries in the block index.
         """
         self.changes = 0
-        """A counter that is incremented whenever cluster membership changes, or when a peer's liveness state, metadata
-        or KV cache layout conflicts change.
+        """A counter that is incremented whenever cluster membership changes, or when a peer's liveness state or
+        metadata changes.
         """
         self.load_bytes: Callable[[], int] = lambda: 0
         """Callback that returns the number of bytes of KV blocks that this node is currently serving to other nodes.
@@ -282,9 +282,6 @@ class PeerNetwork:
             return
         self.cell.card = card
         self._publish_metadata()
-        for peer in self.peers():
-            if self.cell.find_conflicts(peer.node):
-                self._notify_peer_change(peer.node)
         self._process_output()
 
     def _publish_metadata(self) -> None:
@@ -507,7 +504,6 @@ class PeerNetwork:
             )  # fmt: skip
             log.log(logging.WARNING if failure else logging.INFO, "%s", line)
         if kind == "card":
-            self.cell.find_conflicts(node)
             self._note_sampling(node)
         elif kind == "renewed":
             self._control.forget(node)

@@ -1,4 +1,4 @@
-"""Detects nodes that cache the same model with different KV cache layouts. This module performs no I/O.
+"""Detects engines that cache the same model with different KV cache layouts. This module performs no I/O.
 
 Two engines share KV blocks only if their layouts are equal. If any layout field differs, both engines work normally,
 but neither gets cache hits on the other's blocks. A mismatch causes no error, so it can be found only by comparing the
@@ -7,13 +7,12 @@ layouts.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.index.adapter_keys import is_adapter_version
 from p2pkv.index.key_recipe import decode_recipe, is_recipe
-from p2pkv.types import Layout
+from p2pkv.types import GROUPS_ITEM, Layout
 
 INTENTIONAL_FIELDS: Final = ("model", "tenant", "lora", "cache_salt", "rank", "group")
 """KV cache layout fields that are meant to keep caches separate, such as the model and the tenant. A difference in
@@ -34,12 +33,18 @@ the advice that is listed first is used.
 """
 DEFAULT_ADVICE: Final = "Start both engines with the same settings (docs/sharing.md)."
 TEXT_MAX: Final = 160
+NOTHING: Final = "nothing"
+ITEM_LISTS: Final = ("engine_format", "order")
+"""The layout fields that are lists of items, separated by slashes. Most items have the form ``name=value``."""
+GPU_ITEM: Final = "engine_format.gpu"
+GROUPS_DIGEST: Final = f"engine_format.{GROUPS_ITEM}"
 
 
 class Mismatch(NamedTuple):
-    """Two groups of nodes that cache the same model with different KV cache layouts.
+    """Two groups of nodes whose engines cache the same model with different KV cache layouts. They may overlap.
 
-    Each item of ``fields`` is a tuple of a layout field's name, its value on ``nodes``, and its value on ``others``.
+    Each item of ``fields`` is a tuple of a name, its value on ``nodes``, and its value on ``others``. The name is that
+    of a layout field, or ``field.item`` for an item of a list.
     """
 
     model: str
@@ -48,18 +53,32 @@ class Mismatch(NamedTuple):
     others: tuple[str, ...]
 
     @property
+    def field_names(self) -> set[str]:
+        """The names of the layout fields that differ."""
+        return {name.partition(".")[0] for name, _, _ in self.fields}
+
+    @property
+    def isolates(self) -> bool:
+        """Whether one of ``others`` has no engine with the layout of ``nodes``."""
+        return not set(self.others).issubset(self.nodes)
+
+    @property
+    def gpus_differ(self) -> bool:
+        """Whether the engines run on different GPU architectures, which no setting changes."""
+        return any(name == GPU_ITEM and NOTHING not in values for name, *values in self.fields)
+
+    @property
     def advice(self) -> str:
         """Advice for the operator on fixing this KV cache layout mismatch, so that the two groups of nodes can share KV
         blocks.
         """
-        differing = {name for name, _, _ in self.fields}
-        return next((advice for name, advice in ADVICE.items() if name in differing), DEFAULT_ADVICE)
+        if self.gpus_differ:
+            return "Engines share only with those on the same GPU architecture (docs/sharing.md)."
+        return next((advice for name, advice in ADVICE.items() if name in self.field_names), DEFAULT_ADVICE)
 
 
 def mismatches(layouts: Mapping[str, Sequence[Layout]]) -> list[Mismatch]:
-    """Find the nodes whose KV cache layout for a model differs from the model's most common layout.
-
-    A node that also has the most common layout is not reported.
+    """Compare each layout of a model with the layout that the most nodes have, for each rank and KV cache group.
 
     Args:
         layouts: each node's layouts, by node name.
@@ -78,27 +97,48 @@ def mismatches(layouts: Mapping[str, Sequence[Layout]]) -> list[Mismatch]:
             caches.setdefault(cache, {}).setdefault(layout, set()).update(names)
     found: dict[Mismatch, None] = {}  # ranks and groups of one engine mostly differ in the same fields
     for nodes_of in caches.values():
-        common = min(nodes_of, key=lambda layout: (-len(nodes_of[layout]), _sorted_names(nodes_of[layout])))
-        for other, nodes in nodes_of.items():
-            if isolated := nodes - nodes_of[common]:  # a node with both layouts shares with both groups
-                fields = tuple(differing(common, other))
-                found[Mismatch(common.model, fields, _sorted_names(nodes_of[common]), _sorted_names(isolated))] = None
+        if len(nodes_of) < 2:
+            continue
+        names_of = {layout: _sorted_names(nodes) for layout, nodes in nodes_of.items()}
+        # Ties are broken alike for all groups of an engine, and on all nodes.
+        common, *others = sorted(
+            names_of, key=lambda each: (-len(names_of[each]), names_of[each], each.engine_format, repr(each))
+        )
+        for other in others:
+            mismatch = Mismatch(common.model, _differing(common, other), names_of[common], names_of[other])
+            if mismatch.isolates or not _may_be_one_engine(common, other, mismatch.field_names):
+                found[mismatch] = None
     return list(found)
 
 
-def differing(one: Layout, other: Layout) -> Iterable[tuple[str, str, str]]:
-    """Yield (field name, first value, second value) for each field in which two KV cache layouts differ. Long string
-    values are shortened to the parts that differ.
-    """
+def _may_be_one_engine(one: Layout, other: Layout, fields: set[str]) -> bool:
+    """Return whether two layouts may be KV cache groups of LMCache's server, which does not number them."""
+    lmcache = one.engine.startswith("lmcache/") and other.engine.startswith("lmcache/")
+    return lmcache and fields <= {"engine", "kv_dtype", "block_bytes"}
+
+
+def _differing(one: Layout, other: Layout) -> tuple[tuple[str, str, str], ...]:
+    """Return (name, first value, second value) for each field or item in which two KV cache layouts differ."""
+    found: list[tuple[str, str, str]] = []
     for name in one.__struct_fields__:
-        ours, theirs = getattr(one, name), getattr(other, name)
-        if ours == theirs or name in INTENTIONAL_FIELDS:
-            continue
-        if isinstance(ours, str) and len(ours) + len(theirs) > TEXT_MAX:
-            our_parts, their_parts = (re.split(r"[/,;]\s*", text) for text in (ours, theirs))
-            ours = "/".join(part for part in our_parts if part not in their_parts)
-            theirs = "/".join(part for part in their_parts if part not in our_parts)
-        yield name, str(ours)[:TEXT_MAX] or "nothing", str(theirs)[:TEXT_MAX] or "nothing"
+        ours, theirs = str(getattr(one, name)), str(getattr(other, name))
+        if ours != theirs:
+            items = list(_differing_items(name, ours, theirs)) if name in ITEM_LISTS else []
+            found += items or [(name, ours, theirs)]
+    found = [each for each in found if each[0] != GROUPS_DIGEST] or found  # that digest changes with every other field
+    return tuple((name, ours[:TEXT_MAX] or NOTHING, theirs[:TEXT_MAX] or NOTHING) for name, ours, theirs in found)
+
+
+def _differing_items(field: str, ours: str, theirs: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the items that differ between two lists. Those without a name are combined under the field's name."""
+    our_items, their_items = ours.split("/"), theirs.split("/")
+    values: dict[str, tuple[list[str], list[str]]] = {}
+    for side, (items, others) in enumerate([(our_items, their_items), (their_items, our_items)]):
+        for item in (each for each in items if each not in others):
+            name, equals, value = item.partition("=")
+            values.setdefault(f"{field}.{name}" if equals else field, ([], []))[side].append(value if equals else item)
+    for name, (first, second) in values.items():
+        yield name, "/".join(first), "/".join(second)
 
 
 def _sorted_names(nodes: set[str]) -> tuple[str, ...]:

@@ -1,15 +1,13 @@
-"""Read-only snapshots of the state of gossip peers, and a function that compares a peer's KV cache layouts with this
-node's layouts.
-"""
+"""Read-only snapshots of the state of gossip peers, and which layouts their engines use."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from p2pkv.gossip.mismatches import mismatches
-from p2pkv.types import Layout, NodeId, format_node
+from p2pkv.index.key_recipe import is_recipe
+from p2pkv.types import Layout, NodeId, format_node, namespace_of
 from p2pkv.wire.peer import Address, NodeMetadata
 
 
@@ -34,7 +32,6 @@ class PeerView:
     entries: int  # its entries in the local index
     card: NodeMetadata
     rtt_ms: float | None
-    conflicts: tuple[str, ...]  # layout fields that keep the two from sharing a model's cache
     slot: int  # in the index
 
     @property
@@ -55,13 +52,14 @@ class PeerView:
         return self.state is PeerState.ALIVE
 
 
-def layout_conflicts(ours: Sequence[Layout], theirs: Sequence[Layout]) -> tuple[tuple[str, ...], list[str]]:
-    """Compare this node's KV cache layouts with a peer's layouts for the same models. Return the sorted names of the
-    layout fields that differ, and one log line for each mismatch.
-    """
-    found = mismatches({"here": ours, "there": theirs}) if ours != theirs else []
-    lines = []
-    for model, fields, _, _ in found:
-        details = ", ".join(f"{name} is {other} on the peer but {own} here" for name, own, other in fields)
-        lines.append(f"model {model}: {details}; the two nodes cannot share blocks")
-    return tuple(sorted({name for each in found for name, _, _ in each.fields})), lines
+def layouts_in_use(card: NodeMetadata) -> Sequence[Layout]:
+    """Return a node's layouts that running engines use. For an agent of 1.0.0, return all of them."""
+    idle = set(card.idle_namespaces or ())
+    return [each for each in card.layouts if namespace_of(each) not in idle] if idle else card.layouts
+
+
+def is_replaced(layout: Layout, in_use: Collection[Layout]) -> bool:
+    """Return whether running engines serve a layout's model and tenant, but none of them with that layout."""
+    return layout not in in_use and any(
+        (each.model, each.tenant) == (layout.model, layout.tenant) and not is_recipe(each) for each in in_use
+    )

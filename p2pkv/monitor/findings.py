@@ -13,6 +13,8 @@ from p2pkv.wire.peer import DIAGNOSTICS_MAX
 ERROR: Final = "error"
 WARNING: Final = "warning"
 NOTE: Final = "note"
+NAMED_MAX: Final = 4
+"""Maximum number of nodes, seeds or models listed in one finding."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -38,3 +40,8 @@ def as_findings(problems: Sequence[tuple[str, str]]) -> list[Finding]:
     if len(texts) > DIAGNOSTICS_MAX:
         texts[DIAGNOSTICS_MAX - 1 :] = [f"{len(texts) - DIAGNOSTICS_MAX + 1} more problems"]
     return [Finding("router-degraded", WARNING, text, "The router's log has the details.") for text in texts]
+
+
+def abbreviate(names: Sequence[str], separator: str = ", ") -> str:
+    """Join the first ``NAMED_MAX`` names, and append "and N more" if any names were omitted."""
+    return separator.join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")

@@ -31,7 +31,7 @@ from p2pkv.query.engine_prompts import (
 )
 from p2pkv.query.kv_groups import Groups as Groups
 from p2pkv.query.kv_groups import PromptKeys as PromptKeys
-from p2pkv.query.kv_groups import common_fields, leading, namespace_of
+from p2pkv.query.kv_groups import common_fields, is_one_engine, leading, namespace_of
 from p2pkv.query.shards import in_order, join_shards
 from p2pkv.query.types import PromptQuery
 from p2pkv.types import DEFAULT_TENANT, VLLM_ALGORITHMS, Layout
@@ -144,7 +144,7 @@ def _by_engine(layouts: list[Layout]) -> list[Groups]:
             engines.setdefault(common_fields(layout), []).append(layout)
     found = list(sglang_caches(filter(is_sglang, layouts)))
     for groups in engines.values():
-        if len({(layout.rank, layout.group) for layout in groups}) == len(groups):
+        if is_one_engine(groups):
             found.append(in_order(groups))
         else:  # several engines that differ in their blocks
             found += [(layout,) for layout in groups]

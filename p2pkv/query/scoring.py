@@ -4,7 +4,8 @@ no I/O.
 ``/query`` and ``/query_by_hash`` use the response format of Mooncake's conductor indexer (Mooncake RFC 1403): the
 number of prefix *tokens* by tenant, instance and storage medium. Instances are identified by node id.
 
-Blocks in shared storage are equally close to every node, so they are not credited to the node that publishes them.
+Blocks in shared storage are equally close to every node, so they are not credited to the node that publishes them. Nor
+is a node credited with blocks of a layout that its engines have replaced.
 
 For a model with several KV cache groups, a node's cached prefix is the longest prefix for which every group has the
 required blocks (:mod:`p2pkv.query.kv_groups`). Its length is counted in blocks of the first full-attention group, or of
@@ -16,16 +17,17 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.views import is_replaced, layouts_in_use
 from p2pkv.index.hashing import KEY_BYTES, hbm_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.query.coverage import NO_SLOT, NOT_HELD, Coverage
 from p2pkv.query.coverage import ByTier as ByTier
-from p2pkv.query.kv_groups import PromptKeys, namespace_of
+from p2pkv.query.kv_groups import PromptKeys, namespace_of, stored_layout
 from p2pkv.query.types import Conductor, ConductorHit, LookupResponse, LookupRow, ScoredNode, ScoreResponse, Tiers
 from p2pkv.store.dram import DramStore
 from p2pkv.types import DEFAULT_TENANT, Layout, NodeId, Tier
@@ -101,6 +103,26 @@ def holdings(cell: IndexedCell, prompt: PromptKeys) -> Iterator[Holding]:
             yield node, depth, by_tier
 
 
+def _loadable(cell: IndexedCell, prompt: PromptKeys, prompts: Sequence[PromptKeys]) -> Iterator[Holding]:
+    """Return the :func:`holdings` of one of ``prompts`` that the nodes' engines could load."""
+    found = holdings(cell, prompt)
+    return (each for each in found if not _has_replaced(cell, each[0], prompt)) if _several(prompts) else found
+
+
+def _several(prompts: Sequence[PromptKeys]) -> bool:
+    """Return whether a model has several caches. If not, the metadata of a thousand nodes need not be read."""
+    return any(each.groups != prompts[0].groups for each in prompts)
+
+
+def _has_replaced(cell: IndexedCell, node: int, prompt: PromptKeys) -> bool:
+    """Return whether a node's engines of a prompt's model all use other layouts."""
+    card = cell.network.card if node == cell.node else cell.network.card_of(node)
+    layout = stored_layout(prompt.lead[0])
+    if card is None or namespace_of(layout) not in (card.idle_namespaces or ()):
+        return False
+    return is_replaced(layout, layouts_in_use(card))
+
+
 def _is_local(tier: int) -> bool:
     return tier not in (Tier.GONE, Tier.SHARED)
 
@@ -109,7 +131,7 @@ def _tokens(layout: Layout, keys: bytes) -> int:
     return len(keys) // KEY_BYTES * layout.block_tokens
 
 
-def query_prompts(cell: IndexedCell, prompts: Iterable[PromptKeys], *, only: str | None = None) -> Conductor:
+def query_prompts(cell: IndexedCell, prompts: Sequence[PromptKeys], *, only: str | None = None) -> Conductor:
     """Build a response in the format of Mooncake's conductor API. If ``only`` is set, the response is restricted to
     that instance.
     """
@@ -118,7 +140,7 @@ def query_prompts(cell: IndexedCell, prompts: Iterable[PromptKeys], *, only: str
         lead, _ = prompt.lead
         block_tokens = lead.block_tokens
         instances = answer.setdefault(lead.tenant or DEFAULT_TENANT, {})
-        for node, depth, (hbm, dram, ssd, shared) in holdings(cell, prompt):
+        for node, depth, (hbm, dram, ssd, shared) in _loadable(cell, prompt, prompts):
             name, tokens = str(node), depth * block_tokens
             if only is not None and name != only:
                 continue
@@ -137,7 +159,7 @@ class _Node(NamedTuple):
 
 
 def score(
-    cell: IndexedCell, prompts: Iterable[PromptKeys], *, tokens: int | None, candidates: Sequence[str] | None
+    cell: IndexedCell, prompts: Sequence[PromptKeys], *, tokens: int | None, candidates: Sequence[str] | None
 ) -> ScoreResponse:
     """Return the number of blocks that each candidate node would fetch, and the number of tokens that it would prefill,
     to serve a prompt. For each node, the KV cache that needs the least work is used.
@@ -151,7 +173,7 @@ def score(
     nodes = [_Node(mine, 0.0, cell.store.layouts())]
     nodes += [_Node(str(peer.node), peer.age_ms, peer.card.layouts) for peer in cell.network.peers() if peer.alive]
     best: dict[str, ScoredNode] = {}
-    longest = 0
+    longest, several = 0, _several(prompts)
     for prompt in prompts:
         lead, keys = prompt.lead
         total = _tokens(lead, keys) if tokens is None else tokens
@@ -162,6 +184,8 @@ def score(
         for node in nodes:
             slot = slots.get(node.name, NO_SLOT)
             if (wanted is not None and node.name not in wanted) or not (served := pool.served_by(slot, node.layouts)):
+                continue
+            if several and _has_replaced(cell, int(node.name, 16), prompt):
                 continue
             depth, tiers = found.get(node.name, NOT_HELD)
             fetch_blocks, fetch_bytes = pool.lacking(slot, served, hbm_depths.get(slot, 0))
@@ -187,7 +211,7 @@ def _work(candidate: ScoredNode) -> tuple[int, int]:
     return candidate.compute_tokens, candidate.fetch_bytes
 
 
-def weighted_scores(cell: IndexedCell, prompts: Iterable[PromptKeys]) -> dict[str, float]:
+def weighted_scores(cell: IndexedCell, prompts: Sequence[PromptKeys]) -> dict[str, float]:
     """Return a score for each node, keyed by its agent's address.
 
     The score is the number of prompt prefix blocks that the node holds, weighted by storage tier (:data:`WEIGHTS`). For
@@ -197,7 +221,7 @@ def weighted_scores(cell: IndexedCell, prompts: Iterable[PromptKeys]) -> dict[st
     addresses[NodeId(cell.node)] = format_address(cell.network.card.address)
     scores: dict[str, float] = {}
     for prompt in prompts:
-        for node, _, by_tier in holdings(cell, prompt):
+        for node, _, by_tier in _loadable(cell, prompt, prompts):
             if (address := addresses.get(node)) is not None:
                 value = sum(weight * blocks for weight, blocks in zip(WEIGHTS, by_tier, strict=True))
                 scores[address] = max(scores.get(address, 0.0), round(value, 3))

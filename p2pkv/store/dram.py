@@ -155,7 +155,6 @@ class DramStore:
             raise InvalidArgument(str(error), capacity_bytes=capacity_bytes, extent_bytes=extent_bytes) from error
         self._lease_bytes_max = limits.bytes_per_holder_max
         self._layouts: dict[int, Layout] = {}
-        self._identities: dict[tuple[object, ...], Layout] = {}
         self._tokens: dict[Hashable, int] = {}
         self._next_token = count(TOKENS_FROM)
         self._mover = None if copy is None else partial(_move, self.core, copy)
@@ -167,8 +166,7 @@ class DramStore:
 
         Raises:
             InvalidArgument: the layout is malformed.
-            LayoutMismatch: a different layout is registered for the same cache (model, revision, rank, etc.). The error
-                lists the fields that differ.
+            LayoutMismatch: a different layout has the same namespace ID.
             OutOfSpace: a block is too large for the arena, or there are too many namespaces.
         """
         namespace = layout.namespace
@@ -178,14 +176,8 @@ class DramStore:
         problems = layout.problems()
         if problems:
             raise InvalidArgument("the layout is malformed: " + "; ".join(problems))
-        for other in (known, self.same_cache(layout)):
-            if other is not None:
-                fields = layout.conflicts(other)
-                raise LayoutMismatch(
-                    "another engine already uses this cache with a different KV block layout",
-                    fields=fields,
-                    hint=f"Make all engines of this model agree on {', '.join(fields)}" if fields else "",
-                )
+        if known is not None:
+            raise LayoutMismatch("another layout has the same namespace ID", namespace=f"{namespace:016x}")
         if len(self._layouts) >= NAMESPACES_MAX:
             raise OutOfSpace("too many namespaces", hint="Drop those that no engine uses", namespaces=NAMESPACES_MAX)
         slot_bytes = slot_bytes_for(layout.block_bytes)
@@ -202,7 +194,7 @@ class DramStore:
                 hint="Give the agent a larger arena, or the engine smaller blocks",
                 slot_bytes=slot_bytes,
             )
-        self._layouts[namespace] = self._identities[layout.identity] = layout
+        self._layouts[namespace] = layout
         return namespace
 
     def block_bytes(self, namespace: int) -> int:
@@ -214,14 +206,6 @@ class DramStore:
         """Return the KV cache layout of a namespace, or None if the namespace is not registered."""
         return self._layouts.get(namespace)
 
-    def same_cache(self, layout: Layout) -> Layout | None:
-        """Return the registered KV cache layout that has the same identity (model, revision, rank, etc.) as ``layout``,
-        or None if there is none.
-
-        The returned layout may differ from ``layout`` in the fields that describe the byte format of a block.
-        """
-        return self._identities.get(layout.identity)
-
     def layouts(self) -> list[Layout]:
         """Return the KV cache layouts that are registered with the DRAM tier, oldest first."""
         return list(self._layouts.values())
@@ -232,8 +216,7 @@ class DramStore:
         Leased and reserved arena slots stay allocated until their lease or write ends. The store is locked for the
         whole call, which stalls native I/O threads for about 0.5 s per 300,000 blocks.
         """
-        if (layout := self._layouts.pop(namespace, None)) is not None:
-            del self._identities[layout.identity]
+        self._layouts.pop(namespace, None)
         return self.core.drop(namespace)
 
     def clear(self, namespace: int) -> None:

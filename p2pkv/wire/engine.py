@@ -60,8 +60,8 @@ class Ready(msgspec.Struct, frozen=True, array_like=True):
 class Open(msgspec.Struct, frozen=True, array_like=True):
     """An engine's request to use a KV cache layout on this connection.
 
-    The response is OPENED. If the layout conflicts with a layout that is already in use, the response is an ERROR with
-    code "layout" that lists the conflicting fields.
+    The response is OPENED. If the layout conflicts with one that is in use, the response may be an ERROR with code
+    "layout" that lists the fields. That does not apply between the engines of p2pkv's connectors.
     """
 
     layout: Layout

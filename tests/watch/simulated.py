@@ -79,7 +79,7 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
         return PeerView(
             node=NodeId(names[i]), epoch=1, address=address, state=PeerState.UNREACHABLE if lost else PeerState.ALIVE,
             age_ms=9e4 if lost else rng.random() * 300, seq=1, entries=rng.randrange(16_000), card=card,
-            rtt_ms=rng.random() if i else None, conflicts=(), slot=i,
+            rtt_ms=rng.random() if i else None, slot=i,
         )  # fmt: skip
 
     def known(i: int) -> StatsSample:

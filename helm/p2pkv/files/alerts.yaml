@@ -131,7 +131,7 @@ groups:
   - name: p2pkv.cell
     rules:
       - alert: P2pkvLayoutsDiffer
-        # Every agent sees the same mismatch. It is expected while a model is being updated.
+        # Every agent sees the same mismatch. It is expected while a model is being updated, and with two kinds of GPU.
         expr: max by (job) (p2pkv_layout_mismatches) > 0
         for: 1h
         labels: { severity: warning }

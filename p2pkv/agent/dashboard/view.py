@@ -189,7 +189,6 @@ def _me(card: NodeMetadata, blocks: int) -> PeerView:
         entries=blocks,
         card=card,
         rtt_ms=None,
-        conflicts=(),
         slot=0,
     )
 

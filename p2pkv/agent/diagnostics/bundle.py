@@ -7,8 +7,9 @@ from functools import partial
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.history import History
+from p2pkv.agent.diagnostics.layouts import LayoutFindings
 from p2pkv.agent.diagnostics.miss_window import MissWindow
-from p2pkv.agent.diagnostics.node import LayoutFindings, faults, own_findings
+from p2pkv.agent.diagnostics.node import faults, own_findings
 from p2pkv.agent.diagnostics.node_stats import LocalNodeStats
 from p2pkv.agent.diagnostics.pool_usage import PoolMeter
 from p2pkv.agent.diagnostics.routers import RouterFindings

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import p2pkv
-from p2pkv.agent.diagnostics.node import CLUSTER, abbreviate, by_level
+from p2pkv.agent.diagnostics.node import CLUSTER, by_level
 from p2pkv.monitor.examiner import FEATURE, PeerExamination, name_of
-from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding
+from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding, abbreviate
 from p2pkv.wire.peer import OBSERVER
 
 CLOCK_MS: Final = 1_000.0

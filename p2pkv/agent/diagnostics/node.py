@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final
-
-import msgspec
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
@@ -17,23 +13,15 @@ from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.pool.peers import LOWER_TIERS
-from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.index_budget import sampling_of
-from p2pkv.gossip.mismatches import Mismatch, mismatches
 from p2pkv.gossip.views import PeerState
-from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding
-from p2pkv.query.kv_groups import PER_GROUP_FIELDS, namespace_of
+from p2pkv.monitor.findings import ERROR, NAMED_MAX, NOTE, WARNING, Finding, abbreviate
 from p2pkv.store.memory import AvailableMemory, available_memory
-from p2pkv.types import LAYOUT_IDENTITY, Status
-from p2pkv.wire.peer import NodeMetadata
+from p2pkv.types import Status
 from p2pkv.wire.pool import FEATURE as POOL
 
-log = logging.getLogger(__name__)
-
-NAMED_MAX: Final = 4
-"""Maximum number of nodes, seeds or models listed in one finding."""
 RESIDENCE_S_MIN: Final = 600.0
 """Minimum expected lifetime of a KV block in the arena, in seconds. If blocks are evicted sooner, they are rarely
 reused, and the arena is reported as full.
@@ -50,10 +38,6 @@ FAILED: Final = "failed: "
 NOT_SAVED: Final = "not saved: "
 """Name prefix of the counters of KV blocks that could not be saved from GPU memory. The cause is appended."""
 MEMORY_SHARE: Final = 0.05
-COMPARE_S: Final = 5.0
-"""Interval in seconds between checks for KV-cache layout mismatches across nodes. Each check updates the log and the
-metrics.
-"""
 CLUSTER: Final = "p2pkv doctor --cluster"
 
 
@@ -217,94 +201,6 @@ def _index(network: PeerNetwork) -> Iterator[Finding]:
     yield Finding("index-sampled", NOTE, text, todo)
 
 
-class LayoutFindings:
-    """Detects KV-cache layout mismatches that prevent nodes serving the same model from sharing blocks.
-
-    The comparison is slow for a thousand nodes, so it runs in a thread, and only after the layouts or the peers have
-    changed.
-    """
-
-    def __init__(self, network: PeerNetwork, layouts: Layouts) -> None:
-        self._network = network
-        self._layouts = layouts
-        self._compared: tuple[int, NodeMetadata] | None = None
-        self.mismatches: dict[Mismatch, Finding] = {}
-        """The KV-cache layout mismatches found by the latest comparison of all nodes."""
-
-    async def now(self) -> list[Finding]:
-        """Return the diagnostic findings for KV-cache layout mismatches between nodes, and log any new mismatch.
-
-        The layouts are compared again only if they have changed.
-        """
-        self._publish_idle()
-        network = self._network
-        if self._compared != (now := (network.changes, network.card)):
-            cards = {peer.label: peer.card for peer in network.peers() if peer.alive}
-            cards[network.label(network.card.node)] = network.card
-            found = await asyncio.to_thread(mismatches_in_use, cards)
-            known = set(map(_cause, self.mismatches))
-            for each in [each for each in found if _cause(each) not in known][:NAMED_MAX]:
-                if any(name in LAYOUT_IDENTITY for name, _, _ in each.fields):  # gossip logs the others as conflicts
-                    log.warning("%s. %s", found[each].text, each.advice)
-            self.mismatches, self._compared = found, now
-        return list(self.mismatches.values())[:NAMED_MAX]
-
-    async def watch(self) -> None:
-        """Check for KV-cache layout mismatches periodically, so that logs and metrics stay current without a status
-        request.
-        """
-        self._publish_idle()
-        while True:
-            await asyncio.sleep(COMPARE_S)
-            await self.now()
-
-    def _publish_idle(self) -> None:
-        """Advertise which of this node's layouts no running engine uses."""
-        card = self._network.card
-        idle = sorted(namespace_of(each) for each in card.layouts if each not in self._layouts.in_use)
-        self._network.set_card(msgspec.structs.replace(card, idle_namespaces=idle))
-
-
-def mismatches_in_use(cards: Mapping[str, NodeMetadata]) -> dict[Mismatch, Finding]:
-    """Return one mismatch and its finding for each pair of caches that running engines use, errors first.
-
-    Agents of 1.0.0 do not report which layouts are in use, so a mismatch that depends on them is only a warning.
-    """
-    layouts = {}
-    for name, card in cards.items():
-        idle = set(card.idle_namespaces or ())
-        layouts[name] = [each for each in card.layouts if not idle or namespace_of(each) not in idle]
-    confirmed = {name: each for name, each in layouts.items() if cards[name].idle_namespaces is not None}
-    found: dict[tuple[object, ...], tuple[Mismatch, Finding]] = {}
-    for compared in [confirmed] if len(confirmed) == len(layouts) else [confirmed, layouts]:
-        for each in mismatches(compared):
-            found.setdefault(_cause(each), (each, _mismatch_finding(each, confirmed=compared is confirmed)))
-    return dict(found.values())
-
-
-def _cause(mismatch: Mismatch) -> tuple[object, ...]:
-    """Return a key that identifies the pair of caches in a mismatch, and is equal for all their KV cache groups.
-
-    The key consists of the model and the differing fields that all groups have in common. If there are no such fields,
-    the nodes identify the caches.
-    """
-    per_group = PER_GROUP_FIELDS | {"order"}
-    fields = tuple((name, frozenset(values)) for name, *values in mismatch.fields if name not in per_group)
-    return mismatch.model, fields or frozenset((mismatch.nodes, mismatch.others))
-
-
-def _mismatch_finding(mismatch: Mismatch, *, confirmed: bool) -> Finding:
-    seeds = any(name == "hash_seed" for name, _, _ in mismatch.fields)
-    fields = [f"{name} is {other} at the former, {usual} at the latter" for name, usual, other in mismatch.fields]
-    nodes = f"{abbreviate(mismatch.others)} and {abbreviate(mismatch.nodes)}"
-    text = f"{mismatch.model}: {nodes} share no block: {abbreviate(fields, '; ')}"
-    if not confirmed:
-        text += " (older agents do not report whether these engines are still running)"
-    return Finding(
-        "hash-seeds-differ" if seeds else "layouts-differ", ERROR if confirmed else WARNING, text, mismatch.advice
-    )
-
-
 def faults(plane: DataPlane) -> Counter[str]:
     """Return the error and eviction counters since startup, and the number of blocks received from peers."""
     stats = plane.store.stats()
@@ -375,8 +271,3 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
         cause = "readers had pinned the evictable blocks" if plane.store.evicts else "store.eviction is none"
         text = f"{counts['no space']} blocks found no free slot in the last hour: {cause}"
         yield Finding("arena-full", NOTE, text, "Give the agent more memory: store.capacity.")
-
-
-def abbreviate(names: Sequence[str], separator: str = ", ") -> str:
-    """Join the first ``NAMED_MAX`` names, and append "and N more" if any names were omitted."""
-    return separator.join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")

@@ -124,6 +124,7 @@ class EngineSession:
         self._holder = holder
         self._still_there = is_connected
         self._layouts: dict[int, Layout] = {}  # by namespace, most recently used last
+        self._in_use: dict[Layout, Layout] = {}  # those that no later one has replaced, by _role()
         self._regions: dict[int, MappedRegion] = {}
         self._unmapping: set[MappedRegion] = set()
         self._prompts = EnginePrompts(context.order, context.listeners)
@@ -256,8 +257,9 @@ class EngineSession:
         self._prompts.finish_lookup()
         for load in self.loads:
             load.cancel()
-        for layout in self._layouts.values():
+        for layout in self._in_use.values():
             self._service.blocks.layouts.close(layout)
+        self._in_use.clear()
         self._layouts.clear()
 
     async def unmap_all(self) -> None:
@@ -284,13 +286,18 @@ class EngineSession:
 
     def _open_cache(self, layout: Layout) -> Opened:
         self._context.tenants.check(self._user, layout)
-        if layout.namespace in self._layouts:
-            self.check_namespace(layout.namespace)
-        else:
-            self._service.blocks.layouts.open(layout)
-            self._layouts[layout.namespace] = layout
-            if len(self._layouts) > NAMESPACES_MAX:  # for example, new weights at every training step
-                self._service.blocks.layouts.close(self._layouts.pop(next(iter(self._layouts))))
+        layouts, role = self._service.blocks.layouts, _role(layout)
+        if (replaced := self._in_use.get(role)) != layout:
+            layouts.open(layout, self._in_use.values())
+            self._in_use[role] = layout
+            if replaced is not None:
+                layouts.close(replaced)
+        self._layouts[layout.namespace] = layout
+        self.check_namespace(layout.namespace)
+        if len(self._layouts) > NAMESPACES_MAX:  # for example, new weights at every training step
+            oldest = self._layouts.pop(next(iter(self._layouts)))
+            if self._in_use.get(_role(oldest)) == oldest:
+                layouts.close(self._in_use.pop(_role(oldest)))
         return Opened(layout.namespace)
 
     def check_namespace(self, namespace: int) -> Layout:
@@ -322,6 +329,14 @@ class EngineSession:
                 "the slots of the engine's shared memory region are smaller than a block", slot=region.slot_bytes
             )
         return region
+
+
+def _role(layout: Layout) -> Layout:
+    """Return a key that is equal for a layout and the one that replaces it on the same connection.
+
+    After a weight update, ``P2PKVOffloadingConnector`` opens a new revision, and has no request to close the old one.
+    """
+    return layout.replace(revision="") if layout.engine == "vllm" else layout
 
 
 def _prefill(message: MatchKeys | Load) -> Prefill | None:

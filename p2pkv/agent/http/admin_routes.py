@@ -15,7 +15,6 @@ from fastapi import FastAPI, Query, Request
 from fastapi.responses import Response
 
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.diagnostics.node import abbreviate
 from p2pkv.agent.http.auth import DRAIN, EVICT, RECORD, RETAIN, SUPPORT, NotAllowed, Tokens
 from p2pkv.agent.http.errors import HttpError
 from p2pkv.agent.http.openapi import route_schema
@@ -41,6 +40,7 @@ from p2pkv.agent.ops.types import (
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.monitor.findings import abbreviate
 from p2pkv.store.shared.urls import without_password
 from p2pkv.types import DEFAULT_TENANT, Layout
 from p2pkv.wire.eviction import PROMPT_BLOCKS_MAX, ROWS_MAX, MissingNode, Selection

@@ -133,7 +133,8 @@ def build_app(
 
     @app.get("/v1/nodes", summary="List this node and its peers.", **route_schema(Nodes))
     async def nodes() -> Response:
-        return as_json(views.nodes(plane))
+        await diagnostics.layouts.now()
+        return as_json(views.nodes(plane, diagnostics.layouts.by_peer))
 
     @app.get("/v1/cell", summary="Get the dashboard's data for all nodes.", **route_schema(CellResponse))
     async def cell() -> Response:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.gossip.addresses import format_address
 from p2pkv.query.types import Blocks, LocalNodeInfo, NamespaceBlocks, Nodes, PeerRow, SeedRow
 
 
-def nodes(plane: DataPlane) -> Nodes:
+def nodes(plane: DataPlane, layout_conflicts: Mapping[int, list[str]]) -> Nodes:
     """Describe this node, its peers, and the seeds that it could not join."""
     stats = plane.store.stats()
     return Nodes(
@@ -40,7 +42,7 @@ def nodes(plane: DataPlane) -> Nodes:
                 entries=peer.entries,
                 transports=peer.card.transports,
                 transport=plane.transfers.transports.pick(int(peer.node)).name,
-                layout_conflicts=list(peer.conflicts),
+                layout_conflicts=layout_conflicts.get(peer.node, []),
             )
             for peer in plane.network.peers()
         ],

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from p2pkv.query.kv_groups import common_fields
+from p2pkv.query.kv_groups import common_fields, is_one_engine
 from p2pkv.types import DIGEST_NAMESPACE_BIT, Layout
 
 MODEL: Final = "{model}"
@@ -31,7 +31,11 @@ def live(in_use: Iterable[Layout]) -> Caches:
     for layout in in_use:
         if layout.namespace & DIGEST_NAMESPACE_BIT and not layout.rank:
             found[layout.model][common_fields(layout)].add(layout)
-    return {model: frozenset(*caches.values()) if len(caches) == 1 else frozenset() for model, caches in found.items()}
+    return {
+        model: frozenset(first if not others and is_one_engine(first) else ())
+        for model, caches in found.items()
+        for first, *others in [caches.values()]
+    }
 
 
 def current(now: Caches, kept: Collection[Layout], before: Caches) -> Caches:

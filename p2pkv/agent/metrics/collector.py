@@ -14,7 +14,7 @@ import p2pkv
 from p2pkv import _native
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
-from p2pkv.agent.diagnostics.node import LayoutFindings
+from p2pkv.agent.diagnostics.layouts import LayoutFindings
 from p2pkv.agent.kept.runs import Cause
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.metrics import blocks, hit_rate
@@ -96,6 +96,8 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     yield gauge("p2pkv_engines_not_sharing", text, len(engines.failed_checks()))
     text = "Pairs of layouts of one model in the cell that cannot share blocks."
     yield gauge("p2pkv_layout_mismatches", text, len(layouts.mismatches))
+    text = "Peers whose engines cannot share a model's blocks with this node's."
+    yield gauge("p2pkv_peers_with_other_layouts", text, len(layouts.by_peer))
     yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
     yield counter("p2pkv_trace_spans", SPANS_HELP, plane.service.spans.tracer.health.spans, by="state")
 
@@ -131,8 +133,6 @@ def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
         if seed.why is not None:
             why[seed.why.code] += 1
     yield gauge("p2pkv_seeds_refused", "Seeds that this node failed to join, by reason.", why, by="reason")
-    others = sum(bool(peer.conflicts) for peer in known)
-    yield gauge("p2pkv_peers_with_other_layouts", "Peers that have the same cache with a conflicting layout.", others)
     held = index.stats()
     yield gauge("p2pkv_index_entries", "(node, block) entries in the index.", held.entries)
     yield gauge("p2pkv_index_keys", "Blocks in the index.", held.keys)

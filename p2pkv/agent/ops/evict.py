@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Final
 
 from p2pkv.agent.cache.delete import POLL_S, WRITE_WAIT_S, delete_local
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.diagnostics.node import abbreviate
 from p2pkv.agent.diagnostics.tiers import without_block_names
 from p2pkv.agent.ops.types import Evicted, EvictedNamespace
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.monitor.findings import abbreviate
 from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.eviction import Selection

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 
 from p2pkv.index.chain import Chain
-from p2pkv.query.kv_groups import common_fields, namespace_of, needed_range
+from p2pkv.query.kv_groups import common_fields, is_one_engine, namespace_of, needed_range
 from p2pkv.store.eviction.checkpoints import SHARED_BRANCHES, Checkpoint, CheckpointTable
 from p2pkv.types import Layout
 
@@ -23,7 +23,9 @@ def groups_of(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
     """Return the KV groups of a layout's engine and shard: first those with full attention, each kind in order."""
     common = common_fields(layout)
     groups = [each for each in layouts if each.rank == layout.rank and common_fields(each) == common]
-    return sorted(groups, key=lambda each: (bool(each.window_tokens), each.group))
+    return sorted(
+        groups if is_one_engine(groups) else [layout], key=lambda each: (bool(each.window_tokens), each.group)
+    )
 
 
 def states_of(lookup: Chain, cached: Cached) -> list[Chain]:

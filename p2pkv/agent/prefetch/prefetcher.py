@@ -222,12 +222,5 @@ class Prefetcher:
             await asyncio.sleep(INDEX_POLL_S)
 
     def peer_layouts(self) -> list[Layout]:
-        """Return the distinct KV-cache layouts advertised by live peers, excluding layouts that conflict with a layout
-        registered on this node.
-        """
-        found: dict[int, Layout] = {}
-        for peer in self._network.peers():
-            if peer.alive:
-                found.update((layout.namespace, layout) for layout in peer.card.layouts)
-        local_layouts = self._service.store.layouts()
-        return [layout for layout in found.values() if not any(layout.conflicts(other) for other in local_layouts)]
+        """Return the distinct KV-cache layouts advertised by live peers."""
+        return list(dict.fromkeys(each for peer in self._network.peers() if peer.alive for each in peer.card.layouts))

@@ -17,6 +17,7 @@ from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.tiers.intake import FREE, Intake
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.views import is_replaced, layouts_in_use
 from p2pkv.query.shards import lookup_only
 from p2pkv.types import DEFAULT_TENANT, Layout
 from p2pkv.wire.engine import Warm, Warming
@@ -137,10 +138,15 @@ class WarmUp:
     async def _warm_until(self, run: _Progress) -> str:
         """List and fetch the peers' most recently used blocks. Return the reason why the warm-up ended."""
         in_use = self._service.blocks.layouts.in_use
-        remote = lookup_only(in_use, (peer.card.layouts for peer in self._network.peers() if peer.alive))
+        cards = [peer.card for peer in self._network.peers() if peer.alive]
+        remote = lookup_only(in_use, (card.layouts for card in cards))
         own = {layout for layout in in_use if layout not in remote or self._service.store.count(layout.namespace)}
-        listings = [(layout, HotKeysClient(self._network, layout.namespace, self._usable, self._service.node))
-                 for layout in self._prefetcher.peer_layouts() if not in_use or layout in own]  # fmt: skip
+        at_peers = {layout for card in cards for layout in layouts_in_use(card)}
+        listings = [
+            (layout, HotKeysClient(self._network, layout.namespace, self._usable, self._service.node))
+            for layout in self._prefetcher.peer_layouts()
+            if (layout in own if in_use else not is_replaced(layout, at_peers))
+        ]
         listings = [(layout, peers) for layout, peers in listings if peers.selected]
         if not listings:
             return "no peer has blocks that this node's engines use" if in_use else "no peer has any blocks"
@@ -202,7 +208,7 @@ class WarmUp:
         """
         block_bytes, step = layout.block_bytes, max(1, STEP_BYTES // layout.block_bytes)
         for first in range(0, len(page), step):
-            if not self._adopt(run, layout):  # an engine of another tenant or layout has started meanwhile
+            if not self._adopt(run, layout):  # an engine of another tenant has started meanwhile
                 break
             admitted = self._intake.admit(layout, page[first : first + step], FREE)
             fetched = await self._intake.pull(admitted, STEP_S)

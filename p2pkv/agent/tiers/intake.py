@@ -100,7 +100,7 @@ class Intake:
         """Register a layout that passes :meth:`check`, and return its namespace.
 
         Raises:
-            Busy, LayoutMismatch, InvalidArgument, OutOfSpace: this node takes no blocks of the layout.
+            Busy, InvalidArgument, OutOfSpace: this node takes no blocks of the layout.
         """
         self.check(layout)
         return self._layouts.adopt(layout)

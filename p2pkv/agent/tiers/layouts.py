@@ -1,9 +1,8 @@
 """Tracks the KV-cache layouts on this node. A layout describes the format of a model's KV blocks. Layouts are either
 opened by local engines or learned from peers.
 
-Two layouts conflict if they describe different formats for the same cache. An engine cannot open a layout that
-conflicts with the layout of another running engine. If no engine is using the conflicting layout, that layout is
-dropped together with its blocks.
+Each layout has its own namespace, so engines with different layouts run side by side. The blocks of a layout that no
+engine uses are evicted like any others, and a layout that has been replaced is dropped once it is empty.
 
 The number of layouts is limited. When an engine opens a layout beyond the limit, the least recently used layout is
 dropped, preferring layouts that no engine has open. The placeholders that publish versions of LoRA adapters never
@@ -18,10 +17,11 @@ from typing import Final
 
 from p2pkv.agent.kept.adoption import LayoutChange
 from p2pkv.agent.kept.journal import Journal
-from p2pkv.errors import InvalidArgument, LayoutMismatch
+from p2pkv.errors import InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, adapter_of, is_adapter_version
+from p2pkv.index.key_recipe import decode_recipe, is_recipe, reference_to
 from p2pkv.store.dram import NAMESPACES_MAX, DramStore
-from p2pkv.types import Layout
+from p2pkv.types import Layout, namespace_of
 
 ADVERTISED_MAX: Final = 128
 """Maximum number of KV-cache layouts advertised to peers. The value is enough for two models with eight ranks and eight
@@ -29,6 +29,12 @@ KV-cache groups each.
 
 An engine opens a new layout with every weight update, so the list of layouts keeps growing. The list must be bounded,
 because every change sends the whole list to all peers.
+"""
+SWEEP_S: Final = 60.0
+"""Interval in seconds between searches for replaced layouts. A layout must be unused and empty throughout one."""
+CONNECTOR_ENGINES: Final = frozenset({"vllm", "vllm-pages", "sglang", "lmcache", "aibrix", "tensorrt-llm", "priskv"})
+"""The ``engine`` of the layouts of p2pkv's own connectors, up to any slash. They are recognized by name, so that those
+of older versions coexist too. Other clients are promised ``LayoutMismatch`` instead (docs/client.md).
 """
 
 
@@ -61,7 +67,8 @@ class Layouts:
         self._on_change = on_change
         self._on_dropped = on_dropped
         self._open: Counter[Layout] = Counter()  # the layouts that live engines use
-        self._identities: dict[tuple[object, ...], Layout] = {}  # the open layout of each cache
+        self._unused: set[int] = set()  # the namespaces that have been unused and empty since the last sweep
+        self._sweep_at = 0.0
         self._registered: dict[int, Layout] = {}  # the store's layouts by namespace, most recently used last
         self._journal: Journal[LayoutChange] | None = None
 
@@ -81,15 +88,23 @@ class Layouts:
 
     @property
     def advertised(self) -> list[Layout]:
-        """The KV-cache layouts to advertise to peers: adapter versions, then the others, most recently used last."""
+        """The KV-cache layouts to advertise to peers: adapter versions, then the others, most recently used last.
+        Beyond the limit, those that no engine uses are left out first.
+        """
         layouts = list(self._registered.values())
         others = [each for each in layouts if not is_adapter_version(each)]
+        if len(others) > ADVERTISED_MAX:
+            others.sort(key=self._open.__contains__)
         return [*filter(is_adapter_version, layouts), *others[-ADVERTISED_MAX:]]
 
     @property
     def in_use(self) -> Collection[Layout]:
         """The KV-cache layouts that are in use by running engines on this node."""
         return self._open.keys()
+
+    def idle_among(self, layouts: Sequence[Layout]) -> list[int]:
+        """Return the sorted namespaces of those layouts that no running engine uses."""
+        return sorted(namespace_of(each) for each in layouts if each not in self._open)
 
     def allows(self, tenant: str) -> bool:
         """Return whether ``engine.tenants`` permits a tenant on this node."""
@@ -108,28 +123,33 @@ class Layouts:
         """Whether nothing shows yet which tenants this node is for."""
         return not (self._configured or self._opened or any(tenants_of(self._registered.values())))
 
-    def open(self, layout: Layout) -> int:
+    def open(self, layout: Layout, own: Collection[Layout] = ()) -> int:
         """Open a KV-cache layout for an engine, and return the ID of the namespace that holds the layout's blocks.
 
+        Args:
+            own: the layouts that the engine has already opened.
+
         Raises:
-            LayoutMismatch: another running engine on this node uses the same cache with a different layout.
-            InvalidArgument: the layout is invalid, or its blocks do not fit in the arena.
+            LayoutMismatch: the layout conflicts with one of ``own``, or, unless it is a connector's, with that of
+                another running engine.
+            InvalidArgument, OutOfSpace: the layout is invalid, or its blocks do not fit in the arena.
         """
         if problems := layout.problems():
             raise InvalidArgument("the layout is invalid: " + "; ".join(problems))
-        if fields := layout.conflicts(other := self._identities.get(layout.identity, layout)):
-            differences = ", ".join(f"{f} is {getattr(layout, f)!r}, but {getattr(other, f)!r} there" for f in fields)
-            raise LayoutMismatch(
-                f"another engine on this node uses this cache with another layout: {differences}",
-                fields=fields,
-                hint="Start both engines with the same settings, or give them different revisions or tenants.",
-            )
-        predecessor = self._store.same_cache(layout)
-        if predecessor is not None and predecessor != layout:
-            self._drop(predecessor.namespace)
-        namespace = self._register(layout, for_engine=True)
-        self._open[layout] += 1
-        self._identities[layout.identity] = layout
+        for other in own if layout.engine.partition("/")[0] in CONNECTOR_ENGINES else self._open:
+            if other.revision == layout.revision and (fields := layout.conflicts(other)):
+                values = ", ".join(f"{f} is {getattr(layout, f)!r}, but {getattr(other, f)!r} there" for f in fields)
+                raise LayoutMismatch(
+                    f"another engine on this node uses this cache with another layout: {values}",
+                    fields=fields,
+                    hint="Start both engines with the same settings, or give them different revisions or tenants.",
+                )
+        self._open[layout] += 1  # first, so that the layout is not advertised as idle
+        try:
+            namespace = self._register(layout, for_engine=True)
+        except P2PKVError:
+            self.close(layout)
+            raise
         self._prune_versions(layout)
         return namespace
 
@@ -145,7 +165,7 @@ class Layouts:
         """Record that an engine has stopped using a KV-cache layout. The layout's blocks stay in the block store."""
         self._open[layout] -= 1
         if self._open[layout] <= 0:
-            del self._open[layout], self._identities[layout.identity]
+            del self._open[layout]
             self._prune_versions(layout)
 
     def _prune_versions(self, changed: Layout) -> None:
@@ -162,12 +182,45 @@ class Layouts:
         if dropped:
             self._on_change()
 
+    def sweep(self, now: float, count_on_disk: Callable[[int], int]) -> None:
+        """Drop the layouts that have stayed unused and empty, and whose model and tenant have another layout here.
+
+        A model's last layout stays, because it assigns the node to its tenant and describes blocks in shared storage.
+        """
+        if now < self._sweep_at:
+            return
+        self._sweep_at = now + SWEEP_S
+        caches = {namespace: each for namespace, each in self._registered.items() if not is_recipe(each)}
+        unused = {
+            namespace
+            for namespace, each in caches.items()
+            if each not in self._open and not self._store.count(namespace) and not count_on_disk(namespace)
+        }
+        expired, self._unused = unused & self._unused, unused
+        successors = {
+            (each.model, each.tenant, opened)
+            for namespace, each in caches.items()
+            if namespace not in unused
+            for opened in (False, namespace in self._opened)  # an adopted layout does not assign the tenant
+        }
+        dropped = [n for n in expired if (caches[n].model, caches[n].tenant, n in self._opened) in successors]
+        references = set(map(reference_to, dropped))
+        dropped += [
+            namespace
+            for namespace, each in self._registered.items()
+            if is_recipe(each) and each not in self._open and decode_recipe(each)[0] in references
+        ]
+        for namespace in dropped:
+            self._drop(namespace)
+        if dropped:
+            self._on_change()
+
     def adopt(self, layout: Layout) -> int:
         """Register a KV-cache layout that was learned from a peer, without waiting for a local engine to open the
         layout. Return the layout's namespace ID. The caller checks the tenant.
 
         Raises:
-            LayoutMismatch, InvalidArgument, OutOfSpace: this node cannot store blocks with the layout.
+            InvalidArgument, OutOfSpace: this node cannot store blocks with the layout.
         """
         return self._register(layout, for_engine=False)
 
@@ -184,6 +237,7 @@ class Layouts:
             self._registered[self._store.register(layout)] = layout
             self._record(namespace)
             self._on_change()
+        self._unused.discard(namespace)
         if for_engine and namespace not in self._opened:
             self._opened[namespace] = layout.tenant
             self._record(namespace)

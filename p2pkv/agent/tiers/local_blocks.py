@@ -210,7 +210,7 @@ class LocalBlocks:
                 text = "the disk has a cache of %s for tenant %r, which is not in engine.tenants; it is not served"
                 log.warning(text, layout.model, layout.tenant or DEFAULT_TENANT)
                 continue
-            with contextlib.suppress(P2PKVError):  # a cache has one layout at a time; an engine's OPEN decides which
+            with contextlib.suppress(P2PKVError):  # its blocks do not fit in this arena, or the table is full
                 self.layouts.adopt(layout)
         self.publish()
 
@@ -365,7 +365,8 @@ class LocalBlocks:
 
     def tick(self) -> None:
         """Expire leases, run the lower tiers' maintenance, and publish the changes. Called about once a second."""
-        self.store.expire(time.monotonic())
+        self.store.expire(now := time.monotonic())
+        self.layouts.sweep(now, self.disk.store.count if self.disk else lambda namespace: 0)
         if self.disk is not None:
             self.disk.tick()
         if self.shared is not None:

@@ -234,18 +234,12 @@ async def test_data_connections_are_handed_over_as_bare_sockets(nodes: Any) -> N
         await b.net.open_data(99, 1.0)
 
 
-async def test_metadata_change_propagates_and_conflicts_are_logged(
-    nodes: Any, layout: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_metadata_change_propagates(nodes: Any, layout: Any) -> None:
     a = await nodes(1, card_fields={"layouts": [layout()]})
     b = await nodes(2, a)
     await a.until(lambda: a.net.peer(2) is not None and a.net.peer(2).alive)
-    with caplog.at_level(logging.ERROR):
-        b.net.set_card(msgspec.structs.replace(b.net.card, layouts=[layout(kv_dtype="fp8", order="HND")]))
-        await a.until(lambda: a.net.peer(2).conflicts == ("kv_dtype", "order"))
-        await b.until(lambda: b.net.peer(1).conflicts == ("kv_dtype", "order"))
-    assert "order is HND on the peer but nothing here" in caplog.text
-    assert a.net.peer(2).card.layouts[0].order == "HND"
+    b.net.set_card(msgspec.structs.replace(b.net.card, layouts=[layout(order="HND")]))
+    await a.until(lambda: a.net.peer(2).card.layouts == [layout(order="HND")])
 
 
 async def test_only_the_slow_reader_is_disconnected(nodes: Any) -> None:

@@ -14,7 +14,7 @@ from p2pkv.wire.peer import OBSERVER, Address, NodeMetadata
 
 def peer(node, port, *features):
     card = NodeMetadata(node, 1, Address("127.0.0.1", port), "", "", [], [], features=list(features))
-    return PeerView(node, 1, card.address, PeerState.ALIVE, 0, 0, 0, card, None, (), node)
+    return PeerView(node, 1, card.address, PeerState.ALIVE, 0, 0, 0, card, None, node)
 
 
 def test_absent_agent_is_remembered_for_a_day_or_until_it_is_replaced():

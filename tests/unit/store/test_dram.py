@@ -465,17 +465,11 @@ def test_index_keys_match_replayed_events(bench: MakeBench) -> None:
 # ---- layouts
 
 
-def test_a_layout_that_describes_the_same_cache_differently_is_refused_by_field(
-    bench: MakeBench, layout: MakeLayout
-) -> None:
-    b = bench()
-    assert b.store.register(layout(PAGE)) == b.namespace
-    with pytest.raises(LayoutMismatch) as caught:
-        b.store.register(layout(PAGE, block_tokens=32, order="HND"))
-    assert set(caught.value.fields) == {"block_tokens", "order"}
-    assert b.store.layouts() == [layout(PAGE)]
+def test_layouts_of_one_model_get_separate_namespaces(bench: MakeBench, layout: MakeLayout) -> None:
+    b, other = bench(), layout(PAGE, block_tokens=32, order="HND")
+    assert b.store.register(other) != b.namespace == b.store.register(layout(PAGE))
     b.store.drop_namespace(b.namespace)
-    b.store.register(layout(PAGE, block_tokens=32, order="HND"))
+    assert b.store.layouts() == [other]
 
 
 def test_two_layouts_with_one_fingerprint_are_refused(

@@ -15,10 +15,13 @@ import p2pkv
 from p2pkv.agent.cache.stats import ServiceStats
 from p2pkv.agent.diagnostics.cell import cell_findings
 from p2pkv.agent.diagnostics.history import History
-from p2pkv.agent.diagnostics.node import FAILED, _blocks, is_short, mismatches_in_use
+from p2pkv.agent.diagnostics.layouts import mismatches_in_use
+from p2pkv.agent.diagnostics.node import FAILED, _blocks, is_short
+from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.gossip.mismatches import mismatches
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.monitor.examiner import FEATURE, PeerExamination
+from p2pkv.monitor.findings import Finding
 from p2pkv.store.memory import AvailableMemory
 from p2pkv.types import Layout, NodeId
 from p2pkv.wire.peer import UNREACHABLE_PEERS_MAX, Address, Diagnostic, Examined, NodeMetadata
@@ -29,7 +32,7 @@ LAYOUT = Layout(model="m", revision="r", kv_dtype="bfloat16", block_tokens=16, b
 
 def peer(node: int, state: PeerState = PeerState.ALIVE, *, features: Sequence[str] = (FEATURE,)) -> PeerView:
     card = NodeMetadata(node, 1, Address("10.0.0.1", 7841), "", "", [], ["tcp"], features=[*features])
-    return PeerView(NodeId(node), 1, card.address, state, 1.0, 1, 1, card, 0.1, (), 1)
+    return PeerView(NodeId(node), 1, card.address, state, 1.0, 1, 1, card, 0.1, 1)
 
 
 def report(**changes: Any) -> Examined:
@@ -128,8 +131,41 @@ def test_layouts_that_never_match_are_named_by_field_and_node() -> None:
 def test_caches_that_are_kept_apart_on_purpose_are_no_mismatch() -> None:
     tenant, adapter = LAYOUT.replace(tenant="t"), LAYOUT.replace(lora="l")
     assert mismatches({"a": [LAYOUT], "b": [tenant], "c": [adapter], "d": [LAYOUT.replace(model="n")]}) == []
-    both = [LAYOUT, LAYOUT.replace(revision="s")]
-    assert mismatches({"a": both, "b": [LAYOUT]}) == [], "the first has an engine for each"
+
+
+def findings_of(**nodes: list[Layout]) -> list[Finding]:
+    cards = {n: NodeMetadata(1, 1, Address("", 0), "", "", each, [], idle_namespaces=[]) for n, each in nodes.items()}
+    return list(mismatches_in_use(cards).values())
+
+
+def test_ranks_and_groups_of_one_engine_are_no_mismatch() -> None:
+    shards = [LAYOUT.replace(world=2, rank=r, group=g, order=f"{r}{g}") for r in range(2) for g in range(2)]
+    assert not findings_of(a=as_one_cache(shards))
+    assert not findings_of(a=[LAYOUT.replace(engine=f"lmcache/{size}", block_bytes=size) for size in (1, 2)])
+
+
+def test_layouts_side_by_side_are_a_warning_and_an_isolated_node_is_an_error() -> None:
+    newer = LAYOUT.replace(revision="s")
+    [found] = findings_of(a=[LAYOUT, newer], b=[LAYOUT])
+    assert found.level == "warning" and "engines on a and on a, b share no block: revision is s at" in found.text
+    assert [each.level for each in findings_of(a=[newer], b=[LAYOUT])] == ["error"]
+
+
+def test_other_gpus_are_a_warning_that_names_every_differing_item() -> None:
+    one, other = (
+        LAYOUT.replace(engine_format=f"vllm-0.36/same=1/gpu={gpu}/" + "/".join(f"file{n}={gpu}" for n in range(5)))
+        for gpu in ("sm90", "sm100")
+    )
+    [found] = findings_of(a=[one], b=[other])
+    assert found.level == "warning" and "engine_format.gpu is sm100 at the former, sm90 at the latter" in found.text
+    assert "engine_format.file4" in found.text and "same" not in found.text
+
+
+def test_engines_that_differ_in_one_group_are_reported_once_by_that_group() -> None:
+    one, other = (as_one_cache([LAYOUT, LAYOUT.replace(group=1, order=f"tp{size}/cpu")]) for size in (2, 4))
+    [found] = findings_of(a=one, b=other)
+    assert found.text.endswith("share no block: order is tp4 at the former, tp2 at the latter")
+    assert len(findings_of(a=one + other)) == 1
 
 
 def test_long_fields_are_reduced_to_their_differences() -> None:

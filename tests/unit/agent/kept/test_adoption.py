@@ -127,13 +127,13 @@ async def test_file_with_an_unknown_format(kept, name):
 
 
 async def test_layouts_tenants_and_prompt_order_are_resumed(kept):
-    node, replaced = await kept(), BLUE.replace(block_tokens=32)
-    await node.put(8, replaced)
+    node, other = await kept(), BLUE.replace(block_tokens=32)
+    await node.put(8, other)
     node.plane.tiers.blocks.layouts.adopt(RED)
     keys = await stopped_with_blocks(node)
     node = await kept()
     tiers = node.plane.tiers
-    assert set(node.network.card.layouts) == {BLUE, RED} and tiers.store.stats().blocks_live == 8
+    assert set(node.network.card.layouts) == {BLUE, RED, other} and tiers.store.stats().blocks_live == 16
     assert tiers.blocks.layouts.serves("blue") and not tiers.blocks.layouts.serves("red")
     assert tiers.prompts.complete(Chain.of(BLUE.namespace, keys[-1:])).hashes == keys
 

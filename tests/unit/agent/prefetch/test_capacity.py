@@ -66,7 +66,7 @@ class Scene:
         self.layouts = Layouts(self.store, lambda: None, lambda: None)
         self._listed = {layout.namespace: keys for layout, keys in told.items()}
         self._handlers: dict[type[msgspec.Struct], Callable[[object, msgspec.Struct], Any]] = {}
-        card = SimpleNamespace(features=[FEATURE], layouts=list(told), samples_memory=False)
+        card = SimpleNamespace(features=[FEATURE], layouts=list(told), samples_memory=False, idle_namespaces=None)
         self.node_id = PEER  # the scene also stands in for the peer's link
         self._peer = SimpleNamespace(node=PEER, alive=True, card=card)
         service: Any = SimpleNamespace(
@@ -203,11 +203,8 @@ async def test_proposal_and_warm_up_do_not_share_free_memory() -> None:
     assert scene.here(told) + scene.here(proposed) == 300 - 250 - 6
 
 
-@pytest.mark.parametrize(
-    "odd", [LAYOUT.replace(engine_format="older"), LAYOUT.replace(model="big", block_bytes=MIB * 99)]
-)
-async def test_warm_up_skips_and_reports_an_unusable_layout(odd: Layout) -> None:
-    other = LAYOUT.replace(model="another")
+async def test_warm_up_skips_and_reports_an_unusable_layout() -> None:
+    odd, other = LAYOUT.replace(model="big", block_bytes=MIB * 99), LAYOUT.replace(engine_format="older")
     told = {LAYOUT: keys_of("a", 3), odd: keys_of("odd", 3), other: keys_of("b", 3)}
     scene = Scene(64, told)
     state = await scene.warmed()

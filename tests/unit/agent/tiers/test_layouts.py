@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.agent.tiers.layouts import ADVERTISED_MAX, Layouts
+from p2pkv.agent.tiers.layouts import ADVERTISED_MAX, SWEEP_S, Layouts
 from p2pkv.errors import LayoutMismatch, OutOfSpace
+from p2pkv.index.key_recipe import SGLANG, KeyRecipe
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout, Status
 from tests.unit.store.single_blocks import SingleBlockStore
@@ -18,12 +19,19 @@ OTHER = LAYOUT.replace(block_tokens=32, block_bytes=2 * PAGE)
 class Scene:
     def __init__(self) -> None:
         self.changes = self.drops = 0
+        self.now = 0.0
         self.store = SingleBlockStore(64 * PAGE)
         self.layouts = Layouts(self.store, self._changed, self._dropped)
 
     def put(self, namespace: int) -> None:
         block = self.store.reserve(namespace, bytes(32), 0.0)
         assert not isinstance(block, Status) and self.store.commit(block, bytes(16), 0.0)
+
+    def swept(self, times: int, on_disk: int = 0) -> list[Layout]:
+        for _ in range(times):
+            self.now += SWEEP_S
+            self.layouts.sweep(self.now, lambda namespace: on_disk)
+        return self.layouts.advertised
 
     def _changed(self) -> None:
         self.changes += 1
@@ -40,30 +48,69 @@ def test_adopted_layout_is_advertised_once_and_can_be_opened() -> None:
     assert (scene.changes, scene.drops) == (1, 0)
 
 
-def test_engine_layout_replaces_an_adopted_one() -> None:
-    scene = Scene()
-    scene.put(scene.layouts.adopt(LAYOUT))
-    scene.layouts.open(OTHER)
-    assert scene.store.layouts() == [OTHER] and scene.drops == 1
-
-
-def test_peer_layout_never_replaces_an_open_one() -> None:
-    scene = Scene()
-    scene.layouts.open(LAYOUT)
-    with pytest.raises(LayoutMismatch):
-        scene.layouts.adopt(OTHER)
-    with pytest.raises(LayoutMismatch):
-        scene.layouts.open(OTHER)
-    assert scene.store.layouts() == [LAYOUT]
-
-
-def test_closed_layout_is_replaced_by_its_successor() -> None:
-    scene = Scene()
-    namespace = scene.layouts.open(LAYOUT)
-    scene.put(namespace)
+def test_adopted_closed_and_open_layouts_keep_their_blocks() -> None:
+    scene, third = Scene(), LAYOUT.replace(order="HND")
+    scene.put(scene.layouts.adopt(third))
+    scene.put(scene.layouts.open(LAYOUT))
     scene.layouts.close(LAYOUT)
     scene.layouts.open(OTHER)
-    assert scene.store.layouts() == scene.layouts.advertised == [OTHER] and scene.drops == 1
+    assert [scene.store.count(each.namespace) for each in (third, LAYOUT)] == [1, 1] and not scene.drops
+
+
+@pytest.mark.parametrize("engine", ["vllm", "vllm-pages", "sglang", "lmcache/1f", "aibrix/x", "tensorrt-llm", "priskv"])
+def test_connectors_conflict_only_with_their_own_layouts(engine: str) -> None:
+    scene, one, other = Scene(), LAYOUT.replace(engine=engine), OTHER.replace(engine=engine)
+    assert scene.layouts.open(one) != scene.layouts.open(other)
+    with pytest.raises(LayoutMismatch):
+        scene.layouts.open(other, [one])
+
+
+def test_other_clients_conflict_with_running_engines() -> None:
+    scene = Scene()
+    scene.layouts.open(LAYOUT)
+    scene.layouts.adopt(OTHER)
+    with pytest.raises(LayoutMismatch):
+        scene.layouts.open(OTHER)
+
+
+def test_rejected_layout_is_not_in_use() -> None:
+    scene = Scene()
+    with pytest.raises(OutOfSpace):
+        scene.layouts.open(LAYOUT.replace(block_bytes=128 * PAGE))
+    assert not scene.layouts.in_use
+
+
+def test_replaced_layout_is_dropped_with_its_recipe_once_it_stays_empty() -> None:
+    scene, recipe = Scene(), KeyRecipe(SGLANG, "m", 16).as_layout(LAYOUT)
+    for each in LAYOUT, recipe:
+        scene.layouts.open(each)
+        scene.layouts.close(each)
+    scene.layouts.open(OTHER)
+    scene.put(LAYOUT.namespace)
+    assert LAYOUT in scene.swept(2)
+    scene.store.clear(LAYOUT.namespace)
+    assert LAYOUT in scene.swept(2, on_disk=1)
+    assert LAYOUT in scene.swept(1)
+    scene.layouts.adopt(LAYOUT)  # a peer is about to send blocks
+    assert LAYOUT in scene.swept(1)
+    assert scene.swept(1) == scene.store.layouts() == [OTHER]
+
+
+def test_layout_that_assigns_the_tenant_is_not_dropped() -> None:
+    scene, blue = Scene(), LAYOUT.replace(tenant="blue")
+    scene.layouts.open(blue)
+    scene.layouts.close(blue)
+    scene.put(scene.layouts.adopt(OTHER.replace(tenant="blue")))
+    scene.put(scene.layouts.adopt(OTHER))
+    assert blue in scene.swept(3) and not scene.layouts.serves("")
+
+
+def test_open_layout_is_advertised_before_newer_unused_ones() -> None:
+    scene = Scene()
+    scene.layouts.open(LAYOUT)
+    for number in range(ADVERTISED_MAX):
+        scene.layouts.adopt(LAYOUT.replace(order=str(number)))
+    assert LAYOUT in scene.layouts.advertised
 
 
 def test_layout_limit_drops_least_recently_used_closed_first() -> None:

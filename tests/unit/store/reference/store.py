@@ -164,7 +164,7 @@ class ReferenceStore:
 
         Raises:
             InvalidArgument: the layout is malformed.
-            LayoutMismatch: another layout of the same cache is registered; names the fields that differ.
+            LayoutMismatch: another layout has the same namespace.
             OutOfSpace: one block is larger than the arena, or too many namespaces.
         """
         namespace = layout.namespace
@@ -174,14 +174,8 @@ class ReferenceStore:
         problems = layout.problems()
         if problems:
             raise InvalidArgument("the layout is malformed: " + "; ".join(problems))
-        for space in self._spaces.values():
-            fields = layout.conflicts(space.layout)
-            if fields or space is known:
-                raise LayoutMismatch(
-                    "another engine already uses this cache with a different KV block layout",
-                    fields=fields,
-                    hint=f"Make all engines of this model agree on {', '.join(fields)}" if fields else "",
-                )
+        if known is not None:
+            raise LayoutMismatch("another layout has the same namespace ID")
         if len(self._spaces) >= NAMESPACES_MAX:
             raise OutOfSpace("too many namespaces", hint="Drop those that no engine uses", namespaces=NAMESPACES_MAX)
         slot_bytes = slot_bytes_for(layout.block_bytes)

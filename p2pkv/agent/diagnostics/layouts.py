@@ -1,0 +1,138 @@
+"""Reports running engines of one model that cannot share blocks because their layouts differ, on any nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from p2pkv.agent.tiers.layouts import Layouts
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.mismatches import GROUPS_DIGEST, Mismatch, mismatches
+from p2pkv.gossip.views import layouts_in_use
+from p2pkv.monitor.findings import ERROR, NAMED_MAX, WARNING, Finding, abbreviate
+from p2pkv.query.kv_groups import PER_GROUP_FIELDS
+from p2pkv.types import Layout
+from p2pkv.wire.peer import NodeMetadata
+
+log = logging.getLogger(__name__)
+
+COMPARE_S: Final = 5.0
+"""Interval in seconds between comparisons of the layouts. Each one updates the log and the metrics."""
+
+
+class LayoutFindings:
+    """Compares the layouts of the cell's running engines.
+
+    The comparison is slow for a thousand nodes, so it runs in a thread, and only after the layouts or the peers have
+    changed.
+
+    Attributes:
+        mismatches: the result of the latest comparison.
+        by_peer: the fields that keep a peer's engines from sharing with this node's, for the peers that have any.
+    """
+
+    def __init__(self, network: PeerNetwork, layouts: Layouts) -> None:
+        self._network = network
+        self._layouts = layouts
+        self._compared: tuple[int, NodeMetadata] | None = None
+        self.mismatches: dict[Mismatch, Finding] = {}
+        self.by_peer: dict[int, list[str]] = {}
+
+    async def now(self) -> list[Finding]:
+        """Return the findings, and log those that are new."""
+        self._publish_idle()
+        network = self._network
+        if self._compared != (now := (network.changes, own := network.card)):
+            peers = {peer.label: peer.card for peer in network.peers() if peer.alive}
+            found, self.by_peer = await asyncio.to_thread(
+                lambda: (mismatches_in_use(peers | {network.label(own.node): own}), _by_peer(own, peers))
+            )
+            # The nodes and values change throughout a rolling update, which is logged once.
+            known = set(map(_subject, self.mismatches))
+            for each in [each for each in found if _subject(each) not in known][:NAMED_MAX]:
+                log.warning("%s. %s", found[each].text, each.advice)
+            self.mismatches, self._compared = found, now
+        return list(self.mismatches.values())[:NAMED_MAX]
+
+    async def watch(self) -> None:
+        """Compare the layouts periodically, so that logs and metrics stay current without a status request."""
+        self._publish_idle()
+        while True:
+            await asyncio.sleep(COMPARE_S)
+            await self.now()
+
+    def _publish_idle(self) -> None:
+        """Advertise which of this node's layouts no running engine uses."""
+        card = self._network.card
+        self._network.set_card(msgspec.structs.replace(card, idle_namespaces=self._layouts.idle_among(card.layouts)))
+
+
+def mismatches_in_use(cards: Mapping[str, NodeMetadata]) -> dict[Mismatch, Finding]:
+    """Return one mismatch and its finding for each pair of caches that running engines use, errors first.
+
+    Agents of 1.0.0 do not report which layouts are in use, so a mismatch that depends on them is only a warning.
+    """
+    layouts = {name: layouts_in_use(card) for name, card in cards.items()}
+    confirmed = {name: each for name, each in layouts.items() if cards[name].idle_namespaces is not None}
+    found: dict[tuple[object, ...], tuple[Mismatch, Finding]] = {}
+    for compared in [confirmed] if len(confirmed) == len(layouts) else [confirmed, layouts]:
+        # Of an engine's KV cache groups, the one that differs most explains the mismatch best.
+        for each in sorted(mismatches(compared), key=lambda each: -len(_subject(each)[1])):
+            if compared is confirmed or each.isolates:  # a node of 1.0.0 lists every revision that it has seen
+                found.setdefault(_cause(each), (each, _finding(each, confirmed=compared is confirmed)))
+    return dict(sorted(found.values(), key=lambda each: each[1].level != ERROR))
+
+
+def _by_peer(own: NodeMetadata, peers: Mapping[str, NodeMetadata]) -> dict[int, list[str]]:
+    """Return the value of :attr:`LayoutFindings.by_peer`."""
+    nodes_by_layouts: dict[frozenset[Layout], list[int]] = {}
+    for card in peers.values():
+        nodes_by_layouts.setdefault(frozenset(layouts_in_use(card)), []).append(card.node)
+    found, ours = dict[int, list[str]](), layouts_in_use(own)
+    for theirs, nodes in nodes_by_layouts.items():
+        isolating = [each for each in mismatches({"here": ours, "there": list(theirs)}) if each.isolates]
+        if fields := sorted({name for each in isolating for name in each.field_names}):
+            found |= dict.fromkeys(nodes, fields)
+    return found
+
+
+def _subject(mismatch: Mismatch) -> tuple[str, frozenset[str]]:
+    """Return the model of a mismatch, and the names of the fields and items that explain it."""
+    return mismatch.model, frozenset(name for name, _, _ in mismatch.fields if name != GROUPS_DIGEST)
+
+
+def _cause(mismatch: Mismatch) -> tuple[object, ...]:
+    """Return a key that identifies the pair of caches in a mismatch, and is equal for all their KV cache groups.
+
+    The key consists of the model and the differing fields that all groups have in common. If there are no such fields,
+    the nodes identify the caches.
+    """
+    fields = tuple(
+        (name, frozenset(values))
+        for name, *values in mismatch.fields
+        if name != GROUPS_DIGEST and name.partition(".")[0] not in PER_GROUP_FIELDS | {"order"}
+    )
+    return mismatch.model, fields or frozenset((mismatch.nodes, mismatch.others))
+
+
+def _finding(mismatch: Mismatch, *, confirmed: bool) -> Finding:
+    """Describe a mismatch. It is an error only if a setting cuts a node off from the model's usual layout.
+
+    Layouts side by side on a node, and a fleet with two kinds of GPU, do not change the exit code of ``p2pkv status``.
+    """
+    shown, rest = mismatch.fields[:NAMED_MAX], mismatch.fields[NAMED_MAX:]
+    values = "; ".join(f"{name} is {other} at the former, {usual} at the latter" for name, usual, other in shown)
+    engines = f"engines on {abbreviate(mismatch.others)} and on {abbreviate(mismatch.nodes)}"
+    text = f"{mismatch.model}: {engines} share no block: {values}"
+    if rest:
+        text += f"; also {', '.join(name for name, _, _ in rest)}"
+    if not confirmed:
+        text += " (older agents do not report whether these engines are still running)"
+    level = ERROR if confirmed and mismatch.isolates and not mismatch.gpus_differ else WARNING
+    return Finding(
+        "hash-seeds-differ" if "hash_seed" in mismatch.field_names else "layouts-differ", level, text, mismatch.advice
+    )
