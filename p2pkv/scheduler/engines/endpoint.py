@@ -86,6 +86,8 @@ class Endpoint:
         self.node = node
         self.shard_nodes: tuple[int, ...] = ()
         """The node id of each shard's agent, or 0 for a shard without one. Empty unless the engine reports shards."""
+        self.layout: int | None = None
+        """The last known value of ``load.layout``."""
         self._reported_shards: tuple[int, ...] = ()
         self._node_alive = True
         self._busy_at = -math.inf
@@ -274,6 +276,8 @@ class Endpoint:
             if not rank.load.node:  # a rank names its agent only after its first request
                 rank.node = self.node
             rank.take(load, now)
+            if rank.layout is None:
+                rank.layout = self.layout
 
     def reject_rank(self, rank: Endpoint, now: float) -> None:
         """Avoid a rank that the engine has rejected. If that is its first rank, the engine numbers its ranks in another
@@ -296,7 +300,7 @@ class Endpoint:
         elif not self.stalled and now - self._progress_at >= STALL_S:
             self.stalled, self.paused_until = True, now + TRIAL_S
         self.load, self.node, self.seen_at = load, load.node or self.node, now
-        self.mode = load.mode
+        self.mode, self.layout = load.mode, load.layout
         self.on_scrape()
         if load.node or load.shard_nodes:
             self.shard_nodes = self._reported_shards = load.shard_nodes

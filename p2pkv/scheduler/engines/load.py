@@ -37,6 +37,8 @@ _FIELDS: Final = {
     "vllm:nixl_num_failed_transfers_total": "nixl",
     "vllm:p2pkv_agent_node": "agent",
     "vllm:p2pkv_shard_node": "shard",
+    "vllm:p2pkv_layout_id": "layout",
+    "vllm:p2pkv_sharing_disabled": "disabled",
     # SGLang has no "generated", which turns stall detection off: it counts generated tokens only when a request ends,
     # and it refreshes its request gauges only periodically, so a healthy engine can look stalled.
     "sglang:num_queue_reqs": "waiting",
@@ -47,7 +49,9 @@ _FIELDS: Final = {
     "sglang:num_running_reqs": "running",
     "sglang:token_usage": "kv_usage",
     "sglang:p2pkv_agent_node": "agent",
+    "sglang:p2pkv_layout_id": "layout",
     "lmcache:p2pkv_agent_node": "agent",
+    "lmcache:p2pkv_layout_id": "layout",
     "trtllm:num_requests_waiting": "waiting",
     "trtllm:num_requests_running": "running",
     "trtllm:kv_cache_utilization": "kv_usage",
@@ -98,6 +102,9 @@ class EngineLoad(NamedTuple):
     ``node`` is the node id of the engine's agent. ``cache`` and ``tenant`` are the model name and tenant name under
     which the engine stores KV blocks. These three fields come from a metric that p2pkv's connectors add.
 
+    ``layout`` identifies the blocks that the engine can load (:func:`p2pkv.types.layout_id`). It is 0 if the engine
+    loads none, and None if that is unknown, as with the connectors of p2pkv 1.2.0 and earlier.
+
     ``shard_nodes`` has the node id of each shard's agent, or 0 for a shard without one. It is empty unless the engine
     reports several shards. ``former_nodes`` lists the agents that shards used earlier, as (shard, node id).
 
@@ -120,6 +127,7 @@ class EngineLoad(NamedTuple):
     former_nodes: tuple[tuple[int, int], ...] = ()
     ranks: tuple[EngineLoad, ...] = ()
     mode: str = ""
+    layout: int | None = None
 
 
 def read_load(text: str) -> EngineLoad:
@@ -187,7 +195,15 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
         shard_nodes=tuple(nodes.get(shard, 0) for shard in range(max(nodes, default=-1) + 1)),
         former_nodes=tuple(former[rank]),
         mode="nixl" if series["nixl"] else next(modes, ""),
+        layout=_layout(set(series["layout"].values()), has_reported=bool(agent or total("disabled"))),
     )
+
+
+def _layout(values: set[float], *, has_reported: bool) -> int | None:
+    """Return the layout on which an engine's schedulers agree. A gauge is also 0 before the engine's first step."""
+    if len(layouts := values - {0}) == 1:
+        return int(layouts.pop())
+    return 0 if values == {0} and has_reported else None
 
 
 def _node(labels: dict[str, str]) -> int:

@@ -177,6 +177,10 @@ class Continuation:
             or (self.rewritten and self.turn is not None and self.turn.value.endpoint is not endpoint)
         )
 
+    def continues_in(self, layout: int | None) -> bool:
+        """Return whether the later turns may be cached in a layout. They are not if another one has served them."""
+        return self.turn is None or layout is None or self.turn.value.endpoint.layout in (None, layout)
+
     def extend(self, match: PrefixMatch, now: float) -> PrefixMatch:
         """Add the later turns to the lookup of the known part."""
         if self.exact or not match.keys:

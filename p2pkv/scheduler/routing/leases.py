@@ -22,6 +22,7 @@ from p2pkv.errors import Busy, InvalidArgument, P2PKVError, PeerUnavailable
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.hashing import index_keys
+from p2pkv.query.kv_groups import in_layout
 from p2pkv.query.retained_blocks import blocks_to_retain
 from p2pkv.scheduler.requests.session import credentials
 from p2pkv.scheduler.routing.fallbacks import RECENT_S
@@ -73,8 +74,9 @@ class Leases:
         self._requests: dict[asyncio.Task[None], LeaseRequest] = {}
         self._failed_at, self._failure = -math.inf, ""
 
-    def submit(self, request: LeaseRequest, node: int) -> None:
+    def submit(self, request: LeaseRequest, node: int, layout: int | None = None) -> None:
         """Start to retain or release a prompt, through the agent ``node`` if that is alive.
+        ``layout`` is that of the engine that has served the prompt.
 
         A release keeps its place among the lease's other requests, however long those wait for their tokens. They only
         add to the lease, so they need no order among themselves.
@@ -87,7 +89,7 @@ class Leases:
             for task, each in self._requests.items()
             if each.lease_id == request.lease_id and bool(each.ttl_s) != bool(request.ttl_s)
         ]
-        task = self._pending.start(self._run(request, node, earlier), "retention lease")
+        task = self._pending.start(self._run(request, node, layout, earlier), "retention lease")
         self._requests[task] = request
         task.add_done_callback(self._requests.pop)
 
@@ -102,12 +104,14 @@ class Leases:
         """Return the latest failure as a (kind, message) pair, if it is recent."""
         return [("retention", self._failure)] if now - self._failed_at < RECENT_S else []
 
-    async def _run(self, request: LeaseRequest, node: int, earlier: list[asyncio.Task[None]]) -> None:
+    async def _run(
+        self, request: LeaseRequest, node: int, layout: int | None, earlier: list[asyncio.Task[None]]
+    ) -> None:
         if earlier:
             await asyncio.wait(earlier)
         try:
             if request.ttl_s:
-                await self._retain(request, node)
+                await self._retain(request, node, layout)
             else:
                 query = request.prompt.reading.query
                 tenant = "" if query.tenant_id in (None, DEFAULT_TENANT) else query.tenant_id
@@ -116,13 +120,14 @@ class Leases:
         except P2PKVError as error:
             self._on_failure(LeaseResult.REFUSED if isinstance(error, Busy) else LeaseResult.FAILED, error.message)
 
-    async def _retain(self, request: LeaseRequest, node: int) -> None:
+    async def _retain(self, request: LeaseRequest, node: int, layout_id: int | None) -> None:
         requested_at = time.monotonic()
         reading = await request.prompt.exact()
         if not reading.tokens.packed:
             raise InvalidArgument("the router could not tokenize it")
         index, ttl_ms = self._observer.index, math.ceil(request.ttl_s * 1000)
         prompts = self._observer.resolve(reading.query, reading.tokens.packed)
+        prompts = in_layout(prompts, layout_id) or prompts  # the engine may not have reported a weight update yet
         found = blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of)))
         if parts := [part async for part in found]:
             agent = self._agent(node)

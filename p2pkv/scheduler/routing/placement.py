@@ -48,7 +48,8 @@ class Engines(NamedTuple):
     def supports(self, endpoint: Endpoint, transfer: Transfer, match: PrefixMatch) -> bool:
         """Return whether an engine can take part in a transfer."""
         if transfer is Transfer.CELL:  # the router must be able to see the blocks arrive
-            return bool(match.keys) and endpoint.may_have_agent and endpoint.mode not in ("prefill", "decode")
+            is_indexed = bool(match.of(endpoint).keys)
+            return is_indexed and endpoint.may_have_agent and endpoint.mode not in ("prefill", "decode")
         if transfer is Transfer.NIXL:
             return endpoint.mode == "nixl" or (self.assume_nixl and endpoint.kind != "sglang")
         return endpoint.needs_prefiller(prefillers_exist=True) or endpoint.mode == "prefill"
@@ -140,11 +141,12 @@ def place_prefill(
             for each in engines.prefillers
             if engines.supports(each, transfer, match)
             and same_weights((each, decoder.endpoint), request.model)
+            and (transfer is not Transfer.CELL or _may_share(each, decoder.endpoint))
             and (required or not each.paused(request.now))
         ]
         if usable and not decoder.endpoint.is_prefiller:
             prefiller = ordered(policy.prefill, usable, request, match)[0]
-            handoff = plan_handoff(prefiller, decoder, request, match, transfer)
+            handoff = plan_handoff(prefiller, decoder, request, match.of(decoder.endpoint), transfer)
             if required:
                 return Placement(order, handoff, Reason.REQUIRED)
             preferred = prefers_handoff(handoff, decoder, request, policy.threshold)
@@ -152,6 +154,10 @@ def place_prefill(
                 order, handoff if preferred else None, Reason.THRESHOLD if policy.threshold else Reason.COST
             )
     return Placement(order, None, reason)
+
+
+def _may_share(one: Endpoint, other: Endpoint) -> bool:
+    return one.layout is None or other.layout in (None, one.layout)
 
 
 def same_weights(engines: Sequence[Endpoint], model: str) -> bool:
@@ -189,10 +195,11 @@ def place_with_capacity(
     candidates = predict(_shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy, request, match)
     candidates.sort(key=_patient_cost_s)
     computing = placement.order[0] if placement.handoff is None else placement.handoff.prefiller
-    if match.in_flight is not None:
-        for each in candidates:
-            if each.endpoint is match.in_flight[0] and computing.prefill_s - each.prefill_s > each.queue_s / PATIENCE:
-                return each.endpoint
+    for each in candidates:
+        if (in_flight := match.of(each.endpoint).in_flight) is None or each.endpoint is not in_flight[0]:
+            continue
+        if computing.prefill_s - each.prefill_s > each.queue_s / PATIENCE:
+            return each.endpoint
     fallbacks = [each for each in candidates if each.endpoint in engines.decoders]
     choices = [(placement.order[0], fallbacks)]
     if placement.handoff is not None:
@@ -222,8 +229,14 @@ def ordered(
 
 def _shortlist(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint]:
     """Select a shortlist of engines to score: the engines with the longest cached prefixes, and the least loaded
-    engines. Among engines with equal prefixes, the less loaded engine is preferred.
+    engines. Among engines with equal prefixes, the less loaded engine is preferred. Each layout gets its own
+    shortlist, because a node's prefix is useful only to its engines of that layout.
     """
+    if match.by_layout:
+        groups: dict[int | None, list[Endpoint]] = {}
+        for each in engines:
+            groups.setdefault(each.layout, []).append(each)
+        return [each for group in groups.values() for each in _shortlist(group, match.of(group[0]))]
     offset = random.randrange(len(engines))
     idlest = sorted(
         [*engines[offset:], *engines[:offset]], key=lambda each: each.load.waiting + each.load.running + each.active

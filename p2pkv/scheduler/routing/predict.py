@@ -68,6 +68,12 @@ class PrefixMatch(NamedTuple):
     """The fraction of the prompt that this router has recently sent to each data-parallel rank. The ranks of a node
     share its agent, so the index does not show which of them has the prefix in its own GPU memory.
     """
+    by_layout: Mapping[int | None, PrefixMatch] = MappingProxyType({})
+    """The match for each value of ``Endpoint.layout``, if the engines have several. This one is then the longest."""
+
+    def of(self, endpoint: Endpoint) -> PrefixMatch:
+        """Return the match among the blocks that have an engine's layout."""
+        return self.by_layout.get(endpoint.layout, NO_MATCH) if self.by_layout else self
 
     def loadable_by(self, endpoint: Endpoint) -> bool:
         """Return whether an engine has all its agents, and is not known to be sharded differently from this cache."""
@@ -106,10 +112,24 @@ def uncached_tokens(request: Request, match: PrefixMatch) -> int:
     return max(0, request.tokens - blocks * match.block_tokens)
 
 
+def longest_of(matches: Mapping[int | None, PrefixMatch]) -> PrefixMatch:
+    """Combine the matches of several layouts."""
+    best = max(matches.values(), key=lambda each: (each.reach * each.block_tokens, bool(each.keys)))
+    return best._replace(by_layout=matches) if len(matches) > 1 else best
+
+
 def predict(endpoints: Sequence[Endpoint], request: Request, match: PrefixMatch) -> list[Candidate]:
     """Predict a request's TTFT at each engine, and return one :class:`Candidate` per engine."""
     usual_s = usual_token_s(endpoints)
-    return [_candidate(each, request, match, each.pace.expected_s(usual_s, request.now)) for each in endpoints]
+    candidates = [_candidate(e, request, match.of(e), e.pace.expected_s(usual_s, request.now)) for e in endpoints]
+    return [_in_blocks_of(match, each) for each in candidates] if match.by_layout else candidates
+
+
+def _in_blocks_of(match: PrefixMatch, candidate: Candidate) -> Candidate:
+    """Count a candidate's tiers in the blocks of ``Request.blocks``, so that scorers can compare layouts."""
+    block_tokens = match.of(candidate.endpoint).block_tokens
+    hbm, dram, ssd, shared = (blocks * block_tokens // match.block_tokens for blocks in candidate.by_tier)
+    return candidate._replace(by_tier=(hbm, dram, ssd, shared))
 
 
 def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s: float) -> Candidate:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from p2pkv.query.kv_groups import by_layout, in_layout
 from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, with_ranks
 from p2pkv.scheduler.engines.fleet import Fleet
 from p2pkv.scheduler.plugins import Candidate, Request, session_hash
@@ -29,7 +31,7 @@ from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
 from p2pkv.scheduler.routing.leases import LeaseRequest, lease_id_of
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, Placement, ordered, place, place_prefill
-from p2pkv.scheduler.routing.predict import PrefixMatch
+from p2pkv.scheduler.routing.predict import PrefixMatch, longest_of
 from p2pkv.scheduler.routing.prompt_reader import Prompt, PromptReader, Reading
 
 START_S: Final = 2.0
@@ -103,11 +105,10 @@ class RoutingDecision(NamedTuple):
     reason: Reason | None
     held: tuple[float, int] | None = None
 
-    @property
-    def indexed(self) -> bool:
-        """Whether the prefix index locates the whole prompt."""
+    def indexed_at(self, endpoint: Endpoint) -> bool:
+        """Return whether the prefix index locates the whole prompt in an engine's layout."""
         reading = self.prepared.prompt.reading
-        return bool(self.match.keys) and reading.tokens.complete and reading.fallback is None
+        return bool(self.match.of(endpoint).keys) and reading.tokens.complete and reading.fallback is None
 
     @property
     def worth_holding(self) -> bool:
@@ -118,7 +119,7 @@ class RoutingDecision(NamedTuple):
         """Return the number of tokens that an engine computes, or 0 if the TTFT does not show its prefill rate because
         the request waits, reads blocks, or has a hit of unknown length.
         """
-        exact = not at.queue_s and not at.read_s and self.match.keys and not self.match.history
+        exact = not at.queue_s and not at.read_s and self.match.of(at.endpoint).keys and not self.match.history
         return self.request.tokens - at.local if exact and not self.prepared.prompt.estimated else 0
 
 
@@ -197,21 +198,31 @@ class EngineRanker:
 
     def look_up(self, prepared: PreparedRequest, engines: Engines, now: float) -> tuple[Request, PrefixMatch]:
         """Return what is cached of a prompt now, and the request as plugins see it."""
-        prompt, tokens, prefixes = prepared.prompt, prepared.request.tokens, prepared.prefixes
-        match = self._observer.match(prompt.reading.keys, continued=prompt.estimated)
-        keys, has_state = match.keys[: match.checkpoint], match.checkpoint is not None
-        if in_flight := self._in_flight.longest(keys, match.reach, now, whole_only=has_state):
-            match = match._replace(in_flight=in_flight)
-        if prompt.continuation is not None:
-            match = prompt.continuation.extend(match, now)
-        if prefixes.size_bytes:
-            if self.history and (shares := _not_overloaded(self.history.shares(prefixes, now), engines.decoders)):
-                blocks = tokens // match.block_tokens
-                limit = blocks if match.checkpoint is None else match.checkpoint
-                history = {engine: min(int(share * blocks), limit) for engine, share in shares.items()}
-                match = match._replace(history=history)
+        prompt, tokens = prepared.prompt, prepared.request.tokens
+        keys = by_layout(prompt.reading.keys)
+        layouts = {each.layout for each in itertools.chain(engines.decoders, engines.prefillers, engines.spare)}
+        shares, resident = dict[Endpoint, float](), dict[Endpoint, float]()
+        if prepared.prefixes.size_bytes:
+            if self.history:
+                shares = _not_overloaded(self.history.shares(prepared.prefixes, now), engines.decoders)
             if self._resident:
-                match = match._replace(resident=self._resident.shares(prefixes, now))
+                resident = self._resident.shares(prepared.prefixes, now)
+
+        def match_in(layout: int | None) -> PrefixMatch:
+            match = self._observer.match(keys.get(layout, ()), continued=prompt.estimated)
+            known, has_state = match.keys[: match.checkpoint], match.checkpoint is not None
+            if in_flight := self._in_flight.longest(known, match.reach, now, whole_only=has_state):
+                match = match._replace(in_flight=in_flight)
+            if prompt.continuation is not None and prompt.continuation.continues_in(layout):
+                match = prompt.continuation.extend(match, now)
+            if not shares and not resident:
+                return match
+            blocks = tokens // match.block_tokens
+            limit = blocks if match.checkpoint is None else match.checkpoint
+            history = {engine: min(int(share * blocks), limit) for engine, share in shares.items()}
+            return match._replace(history=history, resident=resident)
+
+        match = longest_of({layout: match_in(layout) for layout in layouts or {None}})
         by_length = prompt.estimated if match.keys else bool(match.history)
         blocks = tokens // match.block_tokens if by_length else len(match.keys)
         return prepared.request._replace(blocks=blocks, now=now), match
@@ -242,9 +253,9 @@ class EngineRanker:
             placement = place_prefill(self.policy, engines, order, request, match)
         return RoutingDecision(prepared, engines, request, match, order, placement.handoff, placement.reason)
 
-    def is_cached(self, prompt: Reading) -> bool:
-        """Return whether the index now lists all blocks of a prompt that a decoder could use."""
-        match = self._observer.match(prompt.keys)
+    def is_cached(self, prompt: Reading, prefiller: Endpoint) -> bool:
+        """Return whether the index now lists all of a prefiller's blocks of a prompt that a decoder could use."""
+        match = self._observer.match(in_layout(prompt.keys, prefiller.layout))
         usable = min(len(match.keys), (prompt.tokens.length - 1) // match.block_tokens)
         return match.reach >= (usable if match.checkpoint is None else match.checkpoint)
 
@@ -265,7 +276,8 @@ class EngineRanker:
             self.policy.prefill.picked(chosen.request, candidate)
         if candidate.endpoint.rank is not None:
             self._resident.add(chosen.prepared.prefixes, candidate.endpoint, chosen.request.now)
-        keys, known = chosen.match.keys[: chosen.match.checkpoint], chosen.match.reach
+        match = chosen.match.of(candidate.endpoint)
+        keys, known = match.keys[: match.checkpoint], match.reach
         prompt, endpoint = chosen.prepared.prompt, candidate.endpoint
         in_flight = self._in_flight.add(endpoint, keys, known) if len(keys) > known else None
         if in_flight is None and keys and prompt.estimated:  # the blocks after the known keys

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
+from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.placement import Engines, place_with_capacity
 from p2pkv.scheduler.routing.predict import predict, uncached_tokens, usual_token_s
@@ -154,5 +155,8 @@ class HeldRequest:
             return
         request, match = self._chooser.look_up(self._prepared, engines, time.monotonic())
         best = min(predict(engines.decoders, request, match), key=lambda each: each.ttft_s)
-        if node := prefetch_node(best, match):
-            self._traffic.prefetches.submit(lambda: self._chooser.prompts.block_hashes(self._prepared.prompt), node)
+        if node := prefetch_node(best, match.of(best.endpoint)):
+            self._traffic.prefetches.submit(lambda: self._block_hashes(best.endpoint.layout), node)
+
+    async def _block_hashes(self, layout: int | None) -> Sequence[PromptKeys]:
+        return in_layout(await self._chooser.prompts.block_hashes(self._prepared.prompt), layout)

@@ -66,7 +66,7 @@ class RemotePrefill:
         self._endpoint = endpoint = handoff.prefiller.endpoint
         now = time.monotonic()
         self._in_flight = traffic.chooser.picked(chosen, handoff.prefiller, prefill=True)
-        if not chosen.indexed or not endpoint.has_agents:
+        if not chosen.indexed_at(endpoint) or not endpoint.has_agents:
             traffic.chooser.history.add(chosen.prepared.prefixes, endpoint, now)
         self._queue_number: int | None = endpoint.pace.begin(
             now, handoff.prefiller.prefill_s, streams=not delegated, read_s=handoff.prefiller.read_s
@@ -107,8 +107,8 @@ class RemotePrefill:
         at = self.handoff.prefiller
         predicted = CacheUsage(max(at.local + at.pulled, self.handoff.decoder.local))
         if response is None:
-            if self.result is HandoffResult.FAILED and self._chosen.indexed:  # it may have saved some blocks
-                self.usage = predicted
+            if self.result is HandoffResult.FAILED and self._chosen.indexed_at(self._endpoint):
+                self.usage = predicted  # it may have saved some blocks
             return None
         self.usage = reported_usage(response) or predicted
         if not nixl:
@@ -183,7 +183,7 @@ class RemotePrefill:
             return
         began = time.monotonic()
         while not published and time.monotonic() < began + PUBLISH_TIMEOUT_S:
-            published = self._traffic.chooser.is_cached(prompt)
+            published = self._traffic.chooser.is_cached(prompt, self._endpoint)
             await asyncio.sleep(INDEX_POLL_S)  # also after the last check, as a margin for the decoder's agent
         self._endpoint.publish_s += PUBLISH_WEIGHT * (time.monotonic() - began - self._endpoint.publish_s)
         if published:

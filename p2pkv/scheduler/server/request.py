@@ -107,7 +107,7 @@ class RoutedRequest:
             self._count(self._chosen, self._current)
             self._compare_usage(self._chosen, self._current)
             if (lease := self._chosen.prepared.lease) is not None:
-                self._traffic.leases.submit(lease, self._current.endpoint.node)
+                self._traffic.leases.submit(lease, self._current.endpoint.node, self._current.endpoint.layout)
         elif self._chosen is not None:
             self._chosen.prepared.prompt.on_failure()
         self._release_engine()
@@ -339,7 +339,7 @@ class RoutedRequest:
         self._stop_expecting()
         self._current = candidate
         self._in_flight = chooser.picked(self._chosen, candidate)
-        if not self._chosen.indexed or not engine.has_agents:
+        if not self._chosen.indexed_at(engine) or not engine.has_agents:
             self._history_keys = chooser.history.add(self._chosen.prepared.prefixes, engine, now)
         # A first token that depends on a running prefill says nothing about this engine's queue.
         alone = self.prefill is None or self.prefill.handoff.transfer is not Transfer.BOOTSTRAP

@@ -312,7 +312,7 @@ async def test_only_new_tokens_count_for_a_handoff(cell, monkeypatch):
     assert prefill.result == "incomplete", "the decoder waits for the new blocks, not only for the known ones"
     exact = await chosen.prepared.prompt.exact()
     cell.observer.index.apply(4, exact.keys[0].keys[0], Tier.DRAM)
-    assert cell.router.is_cached(exact)
+    assert cell.router.is_cached(exact, cell.fleet.all[0])
     assert await cell.waits([*chat(5), message("assistant", "long", 4_000), message("user", 0)]) == "prefill"
 
 
