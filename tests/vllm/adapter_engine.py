@@ -43,7 +43,7 @@ class _Model(engine._Model, SupportsLoRA):
 ModelRegistry.register_model(ARCHITECTURE, _Model)
 
 
-def _add_lora_manager(worker, config):
+def add_lora_manager(worker, config):
     manager = LRUCacheWorkerLoRAManager(config, torch.device("cpu"), {})
     alone = SimpleNamespace(world_size=1, rank_in_group=0)
     with set_current_vllm_config(config), patch.object(parallel_state, "_TP", alone):
@@ -64,7 +64,7 @@ class _PagedExecutor(paged_engine.Executor):
     def __init__(self, config, *arguments):
         super().__init__(config, *arguments)
         for worker in self.processes:
-            _add_lora_manager(worker, config)
+            add_lora_manager(worker, config)
 
     def collective_rpc(self, method, args=()):
         self.calls += 1
@@ -82,7 +82,7 @@ class _TierExecutor:
 
     def __init__(self, config):
         self.processes = [SimpleNamespace(model_runner=SimpleNamespace())]
-        _add_lora_manager(self.processes[0], config)
+        add_lora_manager(self.processes[0], config)
 
     def collective_rpc(self, method, args=()):
         self.calls += 1

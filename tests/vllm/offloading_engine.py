@@ -52,6 +52,24 @@ def make_group(kind, layer):
     return kv_cache.KVCacheGroup.from_layers({layer: config})
 
 
+def make_cache(config, kinds, pages):
+    """Return the KV cache of groups that share one tensor, and enter it in ``config`` as vLLM's planning does."""
+    config.cache_config.num_gpu_blocks = pages
+    if "state" in kinds and not HAS_LAYER_CONFIGS:
+        config.cache_config.mamba_cache_mode = "align"
+    groups = [make_group(kind, f"model.layers.{n}.attn") for n, kind in enumerate(kinds)]
+    size = pages * PAGE_BYTES
+    tensors = [
+        kv_cache.KVCacheTensor(size=size, layers=list(each.layer_names), layer_stride=size, block_stride=PAGE_BYTES)
+        for each in groups
+    ]
+    cache = plan_kv_cache(pages, tensors, groups)
+    sizes = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
+    if resolve := getattr(kv_cache_utils, "resolve_cache_hit_alignment_tokens", None):
+        cache.hash_block_size, cache.cache_hit_alignment_tokens = sizes[1], resolve(cache, config, *sizes)
+    return cache
+
+
 class OffloadingEngine:
     """An engine core whose chunks have one block. ``plain`` selects vLLM's ``OffloadingConnector``."""
 
@@ -64,19 +82,8 @@ class OffloadingEngine:
         if not plain:
             config.kv_transfer_config.kv_connector = "P2PKVOffloadingConnector"
             config.kv_transfer_config.kv_connector_module_path = "p2pkv.connectors.vllm"
-        config.cache_config.num_gpu_blocks = pages
-        if "state" in kinds and not HAS_LAYER_CONFIGS:
-            config.cache_config.mamba_cache_mode = "align"
-        groups = [make_group(kind, f"model.layers.{n}.attn") for n, kind in enumerate(kinds)]
-        size = pages * PAGE_BYTES
-        tensors = [
-            kv_cache.KVCacheTensor(size=size, layers=list(each.layer_names), layer_stride=size, block_stride=PAGE_BYTES)
-            for each in groups
-        ]
-        cache = plan_kv_cache(pages, tensors, groups)
+        cache = make_cache(config, kinds, pages)
         _, self.hash_tokens = sizes = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
-        if resolve := getattr(kv_cache_utils, "resolve_cache_hit_alignment_tokens", None):
-            cache.hash_block_size, cache.cache_hit_alignment_tokens = self.hash_tokens, resolve(cache, config, *sizes)
         self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), *sizes)
         self.offloading = self.scheduler.connector.connector_scheduler
         self.tier = self.offloading.manager.secondary_tiers[0]

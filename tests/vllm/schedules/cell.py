@@ -1,0 +1,90 @@
+"""The agents and files that all scenarios of a process share."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Callable, Collection
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Final, Self
+
+from p2pkv.client.cache import Cache
+from p2pkv.launch.agent import agent_arguments
+from tests.cluster.agents import Cluster, make_layout
+from tests.vllm.adapter_engine import ARCHITECTURE
+from tests.vllm.engine import make_model
+
+AGENTS: Final = 3
+PATIENCE_S: Final = 60.0
+"""The time after which a wait counts as a hang."""
+_CAPACITY: Final = "32MiB"
+_SETTINGS: Final = {"peer.flush_ms": 1, "peer.hold_ms": 0, "store.prefault": 0}
+_MARKER_BYTES: Final = 4096
+
+
+class Hang(AssertionError):
+    """An engine or an agent does not reach the expected state."""
+
+
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    """Poll a condition. Unlike ``eventually``, poll fast enough for the many short waits of a scenario."""
+    started = time.monotonic()
+    while not condition():
+        if (waited_s := time.monotonic() - started) > PATIENCE_S:
+            raise Hang(f"timed out waiting until {what}")
+        time.sleep(0.0003 + waited_s / 20)
+
+
+class Cell:
+    """Connected agents and a model folder. A context manager. Each scenario uses a tenant of its own."""
+
+    def __enter__(self) -> Self:
+        self._cluster, self._tenants = Cluster(), itertools.count()
+        self._closing = ThreadPoolExecutor(16, thread_name_prefix="close")
+        self._closed: list[Future[None]] = []
+        self.directory = self._cluster.directory
+        try:
+            self.model = make_model(self.directory, architectures=[ARCHITECTURE])
+            self.agents = self._cluster.start(AGENTS, capacity=_CAPACITY, settings=_SETTINGS)
+            self._connect()
+        except BaseException:
+            self._cluster.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._cluster:
+            self._closing.shutdown()
+        for each in self._closed:
+            each.result()
+
+    def new_tenant(self) -> str:
+        """Return a tenant that no scenario has used."""
+        return f"scenario-{next(self._tenants)}"
+
+    def close_later(self, close: Callable[[], None]) -> None:
+        """Close a replica in the background, because its threads take longer to exit than a scenario to run."""
+        self._closed = [each for each in self._closed if not each.done() or each.exception()]
+        self._closed.append(self._closing.submit(close))
+
+    def restart(self, node: int) -> None:
+        """Kill an agent, and start another one on its socket."""
+        agent = self.agents[node]
+        agent.end()
+        seeds = [each.address for each in self.agents if each is not agent]
+        agent.arguments = agent_arguments(capacity=_CAPACITY, transport="tcp", seeds=seeds, settings=_SETTINGS)
+        agent.launch()
+        agent.ready()
+        self._connect()
+
+    def spread(self, source: int, nodes: Collection[int]) -> None:
+        """Wait until other agents have learned of a new block of ``source``, and so of its earlier ones."""
+        if others := [self._markers[node] for node in nodes if node != source]:
+            keys = [os.urandom(32)]
+            self._markers[source].put(keys, [bytes(_MARKER_BYTES)], deadline_ms=20_000)
+            wait_until(lambda: all(each.match(keys, deadline_ms=20_000).anywhere for each in others), "blocks spread")
+
+    def _connect(self) -> None:
+        self._cluster.connected()
+        self._markers: list[Cache] = [agent.open(make_layout(_MARKER_BYTES)) for agent in self.agents]

@@ -1,0 +1,195 @@
+"""Generates the scenario of a seed.
+
+Each seed enables only some kinds of operations, so that the remaining ones interact more often.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from typing import Final
+
+from tests.vllm.schedules.scenario import (
+    Abort,
+    Ask,
+    FailLoad,
+    Finish,
+    LoadAdapter,
+    Operation,
+    OtherLoad,
+    Pause,
+    Read,
+    Reset,
+    ResetEncoder,
+    RestartAgent,
+    Resume,
+    Scenario,
+    Settings,
+    Step,
+    Update,
+    WriteAdapter,
+)
+from tests.vllm.schedules.texts import IMAGE_TOKENS, TEXT_TOKENS, TEXTS
+
+MODELS: Final = (
+    *[("full",)] * 5, ("window",), ("full", "window"), ("full", "fine"), ("state",), ("state", "full"),
+    ("state", "full"),
+)  # fmt: skip
+ADAPTERS: Final = 2
+
+
+def generate(seed: int) -> Scenario:
+    """Return the scenario of a seed."""
+    rng = random.Random(seed)
+    settings = _settings(rng)
+    return Scenario(settings, list(_Operations(rng, settings).generate()))
+
+
+def _settings(rng: random.Random) -> Settings:
+    kinds, asynchronous = rng.choice(MODELS), rng.random() < 0.4
+    if rng.random() < 0.6:
+        transfer = {"save": rng.random() < 0.7}
+    else:
+        sizes = {"chunk_blocks": 1 if "fine" in kinds else rng.choice((1, 1, 2)), "pool_chunks": rng.choice((24, 128))}
+        transfer = {"connector": "offloading", **sizes}
+    longest = sum({"full": 14, "window": 14, "fine": 54, "state": 4}[kind] for kind in kinds)  # pages of one request
+    return Settings(
+        nodes=rng.choice(((0, 1), (0, 1), (0, 0), (0, 1, 2), (0, 0, 1))),
+        kinds=kinds,
+        pages=longest + rng.choice((1, 1, 4, 8, 48)),
+        priorities=rng.random() < 0.6,
+        step_tokens=rng.choice((40, 80, 128, 256)),
+        chunk_tokens=rng.choice((0, 16, 24, 48, 64)),
+        reserve_prompt=rng.random() < 0.6,
+        retention=rng.choice((None, None, 0)),
+        asynchronous=asynchronous,
+        lagging=asynchronous and rng.random() < 0.6,
+        drafts=rng.choice((0, 0, 0, 1, 3)),
+        encoder_tokens=IMAGE_TOKENS * rng.choice((0, 0, 0, 2, 8)),
+        adapter_slots=rng.choice((0, 0, 0, 0, 0, 1, ADAPTERS)),
+        other=rng.choice(("", "", "", "", "first", "last")),
+        transfer_steps=rng.choice((0, 1, 1, 1, 2, 4)),
+        **transfer,
+    )
+
+
+class _Operations:
+    """The generator of one scenario's operations."""
+
+    def __init__(self, rng: random.Random, settings: Settings) -> None:
+        self._rng, self._settings = rng, settings
+        self._replicas = range(len(settings.nodes))
+        self._texts = rng.sample(range(TEXTS), rng.randint(2, TEXTS))
+        self._weights = [0 for _ in self._replicas]
+        self._asked: dict[tuple[int, int], None] = {}  # texts and their adapters, oldest first
+
+    def generate(self) -> Iterator[Operation]:
+        """Yield the operations."""
+        rng = self._rng
+        rates = {self._burst: 8, self._steps: 3, self._finish: 2, self._read: 1}
+        optional = {self._abort: 2, self._reset: 2, self._pause: 1, self._update: 2, self._fail_load: 1}
+        rates |= {kind: rate for kind, rate in optional.items() if rng.random() < 0.45}
+        if self._settings.adapter_slots:
+            rates[self._replace_adapter] = 3
+        if rng.random() < 0.06:  # a restart takes as long as several scenarios
+            rates[self._restart] = 1
+        replica = 0
+        for kind in rng.choices(list(rates), list(rates.values()), k=rng.randint(6, 24)):
+            if rng.random() < 0.3:
+                replica = rng.choice(self._replicas)
+            yield from kind(replica)
+        yield from self._audit()
+
+    def _audit(self) -> Iterator[Operation]:
+        """Let an empty replica with the same weights read what the others have published."""
+        for replica in self._replicas:
+            yield Finish(replica)
+        reader = self._rng.choice(self._replicas)
+        for weights in {each for replica, each in enumerate(self._weights) if replica != reader}:
+            yield from (Pause(reader), Update(reader, weights), Resume(reader))
+            for text, adapter in list(self._asked)[-5:]:
+                yield Read(reader, text, self._rng.choice((1, 1, 2)), self._rng.random() < 0.4, adapter)
+
+    def _adapter(self) -> int:
+        return self._rng.randint(0, ADAPTERS) if self._settings.adapter_slots else 0
+
+    def _burst(self, replica: int) -> Iterator[Operation]:
+        for _ in range(self._rng.choice((1, 2, 3, 6))):
+            yield self._ask(replica)
+            if self._rng.random() < 0.8:
+                yield Step(replica, self._rng.randint(1, 3))
+
+    def _ask(self, replica: int) -> Ask:
+        rng, text, adapter, other = self._rng, self._rng.choice(self._texts), self._adapter(), None
+        self._asked[text, adapter] = self._asked.pop((text, adapter), None)
+        if self._settings.other and rng.random() < 0.4:
+            blocks = rng.randint(1, 6)
+            other = OtherLoad(blocks, rng.randint(0, blocks), rng.random() < 0.5, rng.random() < 0.85)
+        return Ask(
+            replica,
+            text,
+            tokens=rng.choice((TEXT_TOKENS, rng.randint(1, TEXT_TOKENS), 16 * rng.randint(1, 10) + rng.randint(0, 1))),
+            outputs=rng.choice((1, rng.randint(1, 8), rng.randint(8, 40))),
+            priority=rng.randrange(3) if self._settings.priorities else 0,
+            turn=rng.random() < 0.2,
+            adapter=adapter,
+            inplace=bool(adapter) and rng.random() < 0.15,
+            other=other,
+        )
+
+    def _steps(self, replica: int) -> Iterator[Operation]:
+        yield Step(replica, self._rng.randint(1, 12))
+
+    def _finish(self, replica: int) -> Iterator[Operation]:
+        yield Finish(replica)
+
+    def _read(self, replica: int) -> Iterator[Operation]:
+        rng = self._rng
+        yield Read(replica, rng.choice(self._texts), rng.randint(1, 4), rng.random() < 0.3, self._adapter())
+
+    def _abort(self, replica: int) -> Iterator[Operation]:
+        yield Abort(replica, self._rng.randrange(4))
+
+    def _reset(self, replica: int) -> Iterator[Operation]:
+        rng = self._rng
+        if rng.random() < 0.8:
+            yield Reset(replica, running=rng.random() < 0.6, connector=rng.random() < 0.7)
+        if self._settings.encoder_tokens and rng.random() < 0.4:
+            yield ResetEncoder(replica)
+
+    def _pause(self, replica: int, *meanwhile: Operation) -> Iterator[Operation]:
+        rng = self._rng
+        yield Pause(replica, rng.choice(("abort", "keep")), clear := rng.random() < 0.7, clear and rng.random() < 0.3)
+        yield from meanwhile
+        yield Resume(replica)
+
+    def _update(self, first: int) -> Iterator[Operation]:
+        rng, weights = self._rng, self._rng.randrange(3)
+        for replica in self._replicas:
+            if replica != first and rng.random() < 0.3:
+                continue
+            self._weights[replica] = weights
+            update = Update(replica, weights, rng.choice(("update_weights", "reload_weights")))
+            if rng.random() < 0.3:
+                yield from self._pause(replica, update)
+                continue
+            for optional in (self._finish, self._reset):
+                if rng.random() < 0.5:
+                    yield from optional(replica)
+            yield update
+            if rng.random() < 0.6:
+                yield from self._reset(replica)
+
+    def _replace_adapter(self, replica: int) -> Iterator[Operation]:
+        rng, adapter = self._rng, self._rng.randint(1, ADAPTERS)
+        if rng.random() < 0.8:
+            yield WriteAdapter(adapter, rng.randint(1, 3))
+        for each in self._replicas:
+            if rng.random() < 0.6:
+                yield LoadAdapter(each, adapter, unload=rng.random() < 0.3)
+
+    def _fail_load(self, replica: int) -> Iterator[Operation]:
+        yield FailLoad(replica)
+
+    def _restart(self, replica: int) -> Iterator[Operation]:
+        yield RestartAgent(replica)

@@ -1,0 +1,237 @@
+"""vLLM's own engine core, scheduler and connector around one worker of the hash model."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import itertools
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from vllm import SamplingParams
+from vllm.config import KVTransferConfig, SpeculativeConfig
+from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.v1.engine import core as engine_core
+from vllm.v1.request import Request, RequestStatus
+
+from tests.vllm.engine import make_config
+from tests.vllm.offloading_engine import PAGE_BYTES, make_cache
+from tests.vllm.paged_engine import connector
+from tests.vllm.schedules import other_connector
+from tests.vllm.schedules.oracle import Oracle, Query
+from tests.vllm.schedules.runner import Chunk
+from tests.vllm.schedules.scenario import Ask, Settings
+from tests.vllm.schedules.texts import IMAGE_TOKENS, TOKENS_MAX, Prompt
+from tests.vllm.schedules.transfers import OffloadingTransfers, PagedTransfers, Transfers
+from tests.vllm.schedules.worker import Executor, Plan, Worker, children
+
+_arrivals = itertools.count()
+
+
+@functools.cache
+def _resolved_config(model: Path, adapter_slots: int) -> Any:
+    """Return a configuration to copy from, because resolving one takes longer than a scenario."""
+    arguments: dict[str, Any] = {"max_model_len": TOKENS_MAX, "max_num_seqs": 8, "enable_prefix_caching": True}
+    if adapter_slots:
+        arguments |= {"enable_lora": True, "max_loras": adapter_slots, "max_cpu_loras": adapter_slots}
+    return make_config(model, kv_transfer_config=connector(None), async_scheduling=False, **arguments)
+
+
+def _transfer_config(settings: Settings, socket: str, tenant: str) -> KVTransferConfig:
+    own = connector(socket, tenant=tenant, lookup_wait_ms=20_000 if settings.transfer_steps else 1)
+    if settings.connector == "paged":
+        own["kv_connector_extra_config"] |= {"save": settings.save, "direct": False}
+    else:
+        pool_bytes = settings.pool_chunks * settings.chunk_blocks * PAGE_BYTES
+        own["kv_connector"] = "P2PKVOffloadingConnector"
+        own["kv_connector_extra_config"] |= {"blocks_per_chunk": settings.chunk_blocks, "cpu_bytes_to_use": pool_bytes}
+    if settings.connector == "none":
+        own = other_connector.CONFIG | {"kv_load_failure_policy": "recompute"}
+    elif settings.other:
+        both = [other_connector.CONFIG, own] if settings.other == "first" else [own, other_connector.CONFIG]
+        own = own | {"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": both}}
+        del own["kv_connector_module_path"]
+    return KVTransferConfig(engine_id=f"p2pkv-test-{uuid.uuid4().hex[:12]}", **own)
+
+
+def _config(model: Path, settings: Settings, socket: str, tenant: str) -> Any:
+    config = copy.copy(_resolved_config(model, settings.adapter_slots))
+    config.kv_transfer_config = _transfer_config(settings, socket, tenant)
+    config.cache_config, config.scheduler_config = copy.copy(config.cache_config), copy.copy(config.scheduler_config)
+    config.cache_config.prefix_cache_retention_interval = settings.retention
+    scheduler = config.scheduler_config
+    scheduler.policy = "priority" if settings.priorities else "fcfs"
+    scheduler.max_num_batched_tokens = scheduler.max_num_scheduled_tokens = settings.step_tokens
+    scheduler.long_prefill_token_threshold = settings.chunk_tokens
+    scheduler.scheduler_reserve_full_isl = settings.reserve_prompt
+    scheduler.async_scheduling = settings.asynchronous
+    if settings.drafts:  # set afterwards, because the CPU platform rejects it
+        config.speculative_config = SpeculativeConfig(
+            method="ngram",
+            num_speculative_tokens=settings.drafts,
+            target_model_config=config.model_config,
+            target_parallel_config=config.parallel_config,
+        )
+    return config
+
+
+class _Core(engine_core.EngineCore):
+    """An engine core with a given KV cache, which reports each reset of all caches that hold KV."""
+
+    def __init__(self, config: Any, executor: Executor, cache: Any, on_reset: Callable[[bool], None]) -> None:
+        self._cache, self._on_reset = cache, on_reset
+        # These change the whole process, which an engine normally has to itself.
+        with patch.multiple(engine_core, freeze_gc_heap=lambda: None, enable_envs_cache=lambda: None):
+            super().__init__(config, lambda _: executor, False)
+
+    def _initialize_kv_caches(self, vllm_config: Any) -> Any:
+        return self._cache
+
+    def reset_prefix_cache(self, reset_running_requests: bool = False, reset_connector: bool = False) -> bool:
+        if emptied := super().reset_prefix_cache(reset_running_requests, reset_connector):
+            self._on_reset(reset_connector)
+        return emptied
+
+
+class Replica:
+    """One engine. ``core`` is vLLM's ``EngineCore``, and statistics are added to ``counts``."""
+
+    def __init__(
+        self, number: int, settings: Settings, model: Path, socket: str, tenant: str, counts: Counter[str]
+    ) -> None:
+        self._settings, self._counts, self._steps = settings, counts, 0
+        self._oracle = Oracle(number, settings, counts)
+        self._allocated: set[int] = set()  # since the last step
+        self.queries: dict[str, Query] = {}
+        config = _config(model, settings, socket, tenant)
+        cache = make_cache(config, settings.kinds, settings.pages)
+        if "state" in settings.kinds and not cache.needs_kv_cache_zeroing:  # from 0.36 on, vLLM's planner sets it
+            cache.needs_kv_cache_zeroing = True
+        self.worker = Worker(number, settings, config, cache, self._oracle, self.queries)
+        self._executor = Executor(config, self.worker, self._plan, lagging=settings.lagging)
+        self.core = _Core(config, self._executor, cache, self._on_reset)
+        self.scheduler = self.core.scheduler
+        self._add_encoder(settings.encoder_tokens)
+        self._record_allocations()
+        self.transfers = self._find_transfers()
+        if settings.transfer_steps:
+            self.worker.while_step_runs = self._pace_transfers
+        else:
+            self.transfers.release()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether vLLM's busy loop would run another step."""
+        return self.scheduler.has_requests() or bool(self.core.batch_queue)
+
+    def step(self) -> bool:
+        """Run one iteration of vLLM's busy loop, and return whether it scheduled any token."""
+        _, executed = self.core.step_fn()
+        self.core.post_step(executed)
+        return executed
+
+    def add(self, ask: Ask, prompt: Prompt, adapter: Any, adapter_contents: set[int]) -> Request:
+        """Queue a request. ``adapter`` is its ``LoRARequest``, or None."""
+        arrival = next(_arrivals)
+        features = [
+            MultiModalFeatureSpec(None, "image", each.identifier, PlaceholderRange(each.offset, IMAGE_TOKENS))
+            for each in prompt.images
+        ]
+        request = Request(
+            f"request {arrival}",
+            list(prompt.tokens),
+            SamplingParams(max_tokens=min(ask.outputs, TOKENS_MAX - len(prompt.tokens)), ignore_eos=True),
+            None,
+            arrival_time=arrival,
+            mm_features=features,
+            lora_request=adapter,
+            priority=ask.priority,
+            block_hasher=self.core.request_block_hasher,
+        )
+        request.other_load = ask.other
+        self.queries[request.request_id] = Query(request.request_id, ask, prompt.images, adapter_contents)
+        self.core.add_request(request)
+        return request
+
+    def catch_up(self) -> None:
+        """Let a lagging worker run the steps that are in flight."""
+        self._executor.catch_up()
+
+    def close(self) -> None:
+        """Shut down both sides of the connector."""
+        self.transfers.release()
+        self.worker.shutdown()
+        self.scheduler.shutdown()
+
+    def _add_encoder(self, tokens: int) -> None:
+        """Size the scheduler's encoder cache, which vLLM derives from the processor of a real multimodal model."""
+        self.scheduler.max_num_encoder_input_tokens = self.scheduler.encoder_cache_manager.cache_size = tokens
+        self.scheduler.encoder_cache_manager.reset()
+
+    def _record_allocations(self) -> None:
+        pool = self.scheduler.kv_cache_manager.block_pool
+        allocate = pool.get_new_blocks
+
+        def recorded(*arguments: Any, **named: Any) -> Any:
+            blocks = allocate(*arguments, **named)
+            self._allocated.update(block.block_id for block in blocks)
+            return blocks
+
+        pool.get_new_blocks = recorded
+
+    def _find_transfers(self) -> Transfers:
+        if self._settings.connector == "none":
+            return Transfers()
+        own = 1 if self._settings.other == "first" else 0
+        sides = children(self.scheduler.connector)[own], children(self.worker.connector)[own]
+        if self._settings.connector == "paged":
+            return PagedTransfers(*sides, self.worker.pages, self._counts)
+        return OffloadingTransfers(*sides, self._counts)
+
+    def _pace_transfers(self) -> None:
+        self._steps += 1
+        if self._steps % self._settings.transfer_steps == 0:
+            self.transfers.finish()
+
+    def _on_reset(self, with_connector: bool) -> None:
+        if with_connector or self._settings.connector != "offloading":  # the CPU pool is vLLM's own cache
+            self.catch_up()
+            self._oracle.on_emptied()
+
+    def _plan(self, planned: Any) -> Plan:
+        chunks, requests = list(self._chunks(planned)), self.scheduler.requests.values()
+        waiting = [each for each in requests if each.status == RequestStatus.WAITING_FOR_REMOTE_KVS]
+        hits = {each.request_id: each.num_computed_tokens for each in waiting}
+        hits |= {chunk.query.name: chunk.start for chunk in chunks if chunk.admitted}
+        loading = set()
+        for name, tokens in hits.items():
+            tables = self.scheduler.kv_cache_manager.get_block_ids(name)
+            for table, size in zip(tables, self.worker.pages.block_tokens, strict=True):
+                loading.update(table[: -(-tokens // size)])
+        allocated, self._allocated = self._allocated, set()
+        self._counts.update(
+            {
+                "steps": 1,
+                "steps behind another in flight": bool(self.core.batch_queue),
+                "preemptions": len(planned.preempted_req_ids or ()),
+                "drafts": sum(chunk.drafts for chunk in chunks),
+                "encoder runs": len(planned.scheduled_encoder_inputs),
+            }
+        )
+        return Plan(chunks, allocated, loading & allocated, bool(requests))
+
+    def _chunks(self, planned: Any) -> Iterator[Chunk]:
+        cached = planned.scheduled_cached_reqs
+        resumed = getattr(cached, "resumed_req_ids", ())  # vLLM's first model runner gets them as cached requests
+        changes = {new.req_id: (True, new.block_ids, new.num_computed_tokens) for new in planned.scheduled_new_reqs}
+        for name, pages, start in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
+            changes[name] = name in resumed, pages or (), start
+        for name, count in planned.num_scheduled_tokens.items():
+            request, (admitted, pages, start) = self.scheduler.requests[name], changes[name]
+            drafts = len(planned.scheduled_spec_decode_tokens.get(name, ()))
+            tokens = list(request.all_token_ids)
+            yield Chunk(self.queries[name], request.lora_request, admitted, pages, tokens, start, count, drafts)

@@ -1,0 +1,207 @@
+"""Executes a scenario."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+from vllm.lora.request import LoRARequest
+from vllm.v1.core.sched.interface import PauseState
+from vllm.v1.request import Request, RequestStatus
+
+from tests.vllm.adapter_engine import write_adapter
+from tests.vllm.engine import BLOCK_TOKENS
+from tests.vllm.schedules import scenario as op
+from tests.vllm.schedules.cell import Cell, Hang, wait_until
+from tests.vllm.schedules.generate import ADAPTERS
+from tests.vllm.schedules.replica import Replica
+from tests.vllm.schedules.scenario import Operation, Scenario, Settings
+from tests.vllm.schedules.texts import TOKENS_MAX, Prompt, text
+
+STEPS_MAX: Final = 20_000
+"""The number of steps after which an engine that is still busy counts as hung."""
+NEXT_TURN: Final = (7, 8, 9, 10, 11)
+"""The tokens that follow an answer in the next turn."""
+RESET_REFUSED: Final = "Failed to reset"
+"""The start of the error with which vLLM answers a reset while pages are in use. The engine continues."""
+
+
+def run(cell: Cell, scenario: Scenario) -> Counter[str]:
+    """Execute a scenario, and return its statistics.
+
+    Raises:
+        WrongKV: a replica has read wrong KV that is not its own fault.
+        Hang: an engine does not become idle, or does not reconnect to its agent.
+        Exception: an engine has crashed.
+    """
+    with contextlib.ExitStack() as stack:
+        running = _Run(cell, scenario.settings, stack)
+        replicas = range(len(scenario.settings.nodes))
+        for operation in (*scenario.operations, *map(op.Resume, replicas), *map(op.Finish, replicas)):
+            running.apply(operation)
+        return running.counts
+
+
+class _Run:
+    """The replicas of one scenario, which ``stack`` closes."""
+
+    def __init__(self, cell: Cell, settings: Settings, stack: contextlib.ExitStack) -> None:
+        self._cell, self._settings, self.counts = cell, settings, Counter[str]()
+        tenant = cell.new_tenant()
+        self._folder = cell.directory / tenant
+        stack.callback(shutil.rmtree, self._folder, ignore_errors=True)
+        self._replicas: list[Replica] = []
+        for number, node in enumerate(settings.nodes):
+            self._replicas.append(Replica(number, settings, cell.model, cell.agents[node].socket, tenant, self.counts))
+            stack.callback(cell.close_later, self._replicas[-1].close)
+        self._requests: list[tuple[op.Ask, Prompt, Request]] = []
+        self._stepped: set[int] = set()  # the replicas that may have blocks that their peers do not know yet
+        self._contents = {0: 0}  # of the adapters' files
+        for adapter in range(1, ADAPTERS + 1):
+            self._write_adapter(adapter, 1)
+
+    def apply(self, operation: Operation) -> None:
+        """Execute one operation."""
+        if isinstance(operation, op.WriteAdapter):
+            self._write_adapter(operation.adapter, operation.content)
+            return
+        number = operation.replica
+        replica = self._replicas[number]
+        core = replica.core
+        match operation:
+            case op.Ask():
+                self._settle(number)
+                self._ask(operation, self._prompt(operation.text, operation.turn, operation.tokens))
+            case op.Read():
+                self._read(operation)
+            case op.Step(count=count):
+                self._run(number, count)
+            case op.Finish():
+                self._run(number)
+            case op.Abort(index=index):
+                if names := [name for name, each in replica.scheduler.requests.items() if not each.is_finished()]:
+                    core.abort_requests([names[index % len(names)]])
+            case op.Reset(running=running, connector=connector):
+                self._reset(functools.partial(core.reset_prefix_cache, running, connector))
+            case op.ResetEncoder():
+                core.reset_encoder_cache()
+            case op.Pause():
+                self._pause(operation)
+            case op.Resume():
+                core.wake_up() if core.model_executor.is_sleeping else core.resume_scheduler()
+            case op.Update(weights=weights, method=method):
+                if core.model_executor.is_sleeping:
+                    core.model_executor.wake_up()  # the scheduler stays paused
+                core.collective_rpc(method, args=(weights,))
+            case op.LoadAdapter(adapter=adapter, unload=unload):
+                if self._settings.adapter_slots:
+                    core.remove_lora(adapter) if unload else core.add_lora(self._adapter(adapter, inplace=True))
+            case op.FailLoad():
+                replica.transfers.fail_next_load = True
+            case op.RestartAgent():
+                self._cell.restart(self._settings.nodes[number])
+                self.counts["agent restarts"] += 1
+
+    def _run(self, number: int, steps: int | None = None, until: Callable[[], bool] = lambda: False) -> None:
+        """Run at most ``steps`` steps, or otherwise until the engine is idle or ``until`` holds."""
+        replica, idle = self._replicas[number], 0
+        for _ in range(steps or STEPS_MAX):
+            if until() or not replica.has_work:
+                return
+            self._stepped.add(number)
+            idle = 0 if replica.step() else idle + 1
+            if idle > 8:
+                time.sleep(0.001)  # as vLLM's own loop does, so that a hang lasts longer than any timeout
+        if steps is None:
+            states = Counter(each.status.name for each in replica.scheduler.requests.values())
+            raise Hang(f"replica {number} does not become idle; its requests are {dict(states)}")
+
+    def _settle(self, reader: int) -> None:
+        """Wait until a replica can find the blocks that the others have published."""
+        if not self._settings.transfer_steps or self._settings.connector == "none":
+            return
+        nodes = self._settings.nodes
+        for number, (replica, node) in enumerate(zip(self._replicas, nodes, strict=True)):
+            agent = int(self._cell.agents[node].node, 16)
+            wait_until(functools.partial(replica.transfers.is_attached, agent), f"replica {number} is attached")
+        for number in self._stepped - {reader}:
+            wait_until(self._replicas[number].transfers.is_published, f"replica {number} has published its blocks")
+            self._cell.spread(nodes[number], nodes)
+        self._stepped &= {reader}
+
+    def _prompt(self, number: int, turn: bool, tokens: int) -> Prompt:
+        for ask, prompt, request in reversed(self._requests if turn else ()):
+            answered = request.status == RequestStatus.FINISHED_LENGTH_CAPPED and ask.outputs > 1
+            if ask.text == number and answered and request.num_tokens + len(NEXT_TURN) < TOKENS_MAX:
+                return Prompt((*request.all_token_ids, *NEXT_TURN), prompt.images)
+        return text(number, images=bool(self._settings.encoder_tokens)).prefix(tokens)
+
+    def _ask(self, ask: op.Ask, prompt: Prompt) -> Request:
+        settings, replica = self._settings, self._replicas[ask.replica]
+        ask = replace(ask, adapter=ask.adapter if settings.adapter_slots else 0, other=self._other_load(ask))
+        contents = {self._contents[ask.adapter]}
+        if ask.adapter:
+            replica.catch_up()
+            contents |= {replica.worker.adapter_content(ask.adapter)} - {0}
+        request = replica.add(ask, prompt, self._adapter(ask.adapter, inplace=ask.inplace), contents)
+        self._requests.append((ask, prompt, request))
+        self.counts["requests"] += 1
+        return request
+
+    def _other_load(self, ask: op.Ask) -> op.OtherLoad | None:
+        """Restrict a load of the other connector to what vLLM supports."""
+        if ask.other is None or not self._settings.other:
+            return None
+        load = replace(ask.other, valid=0) if ask.adapter else ask.other  # it cannot tell an adapter's versions apart
+        by_block = load.by_block and self._settings.kinds == ("full",)  # other groups cannot resume at any block
+        return replace(load, by_block=by_block, synchronous=load.synchronous and by_block)
+
+    def _read(self, read: op.Read) -> None:
+        self._settle(read.replica)
+        whole, stride = self._prompt(read.text, read.turn, TOKENS_MAX), read.blocks * BLOCK_TOKENS
+        for end in range(stride + 1, len(whole.tokens) + stride, stride):
+            request = self._ask(op.Ask(read.replica, read.text, end, adapter=read.adapter), whole.prefix(end))
+            self._run(read.replica, until=request.is_finished)
+            if end == stride + 1:  # a connector notices new weights only with a request, and then reconnects
+                self._settle(read.replica)
+
+    def _reset(self, reset: Callable[[], Any]) -> None:
+        try:
+            reset()
+        except RuntimeError as error:
+            if not str(error).startswith(RESET_REFUSED):
+                raise
+            self.counts["refused resets"] += 1
+
+    def _pause(self, pause: op.Pause) -> None:
+        """Pause as ``EngineCoreProc`` does, which completes the pause once the engine is idle."""
+        replica = self._replicas[pause.replica]
+        core = replica.core
+        if core.model_executor.is_sleeping:
+            return
+        if pause.mode == "abort":
+            replica.scheduler.finish_requests(None, RequestStatus.FINISHED_ABORTED)
+        replica.scheduler.set_pause_state(PauseState.PAUSED_ALL if pause.mode == "keep" else PauseState.PAUSED_NEW)
+        self._run(pause.replica)
+        self._reset(lambda: core.sleep(1, pause.mode) if pause.sleep else core.pause_scheduler(pause.mode, pause.clear))
+
+    def _adapter(self, number: int, *, inplace: bool) -> LoRARequest | None:
+        path = str(self._folder / str(number))
+        return LoRARequest(f"adapter {number}", number, path, load_inplace=inplace) if number else None
+
+    def _write_adapter(self, adapter: int, content: int) -> None:
+        if not self._settings.adapter_slots:
+            return
+        # Each adapter has other contents, so that a mix-up of two adapters is wrong.
+        self._contents[adapter] = content = 10 * adapter + content
+        write_adapter(self._folder / str(adapter), content)
+        for replica in self._replicas:
+            for name in replica.scheduler.requests:
+                if (query := replica.queries[name]).ask.adapter == adapter:
+                    query.adapter_contents.add(content)

@@ -1,0 +1,96 @@
+"""Paces and disturbs the transfers of p2pkv's connectors. Only this module reads their private attributes."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Sequence
+from concurrent import futures
+from typing import Any
+
+from vllm.v1.kv_offload.base import get_offload_block_hash, get_offload_group_idx
+
+from tests.vllm.schedules.pages import Pages
+
+
+class Transfers:
+    """The transfers of a replica without p2pkv, of which there are none."""
+
+    fail_next_load = False
+
+    def finish(self) -> None:
+        """Let the transfers in flight end, and wait for them."""
+
+    def release(self) -> None:
+        """Stop holding transfers back."""
+
+    def is_attached(self, node: int) -> bool:
+        """Return whether the connector has a session with this agent, under its current layouts."""
+        return True
+
+    def is_published(self) -> bool:
+        """Return whether the connector has told its agent about all finished blocks."""
+        return True
+
+
+class PagedTransfers(Transfers):
+    """The loads of a ``P2PKVConnector``, which start only in :meth:`finish` until they are released."""
+
+    def __init__(self, scheduler: Any, worker: Any, pages: Pages, counts: Counter[str]) -> None:
+        assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
+        self._pool, self._worker, self._pages = scheduler._scheduler.pool, worker.p2pkv_worker, pages
+        self._counts, self._allowed, self._released = counts, threading.Event(), False
+        self._load, self._worker._pages.load = self._worker._pages.load, self._paced_load
+
+    def finish(self) -> None:
+        self._allowed.set()
+        futures.wait(self._worker._loads)
+        if not self._released:
+            self._allowed.clear()
+
+    def release(self) -> None:
+        self._released = True
+        self._allowed.set()
+
+    def is_attached(self, node: int) -> bool:
+        connection = self._pool.connection
+        return connection is not None and connection.ready.node == self._worker._pages.node == node
+
+    def is_published(self) -> bool:
+        return not self._pool._has_unsent()
+
+    def _paced_load(self, layout: Any, keys: Sequence[bytes], pages: Sequence[int], deadline: float) -> bool:
+        self._allowed.wait()
+        loaded = self._load(layout, keys, pages, deadline)
+        if self.fail_next_load:
+            self.fail_next_load = loaded = False
+            self._pages.zero(pages[len(pages) // 2 :])  # the pages of a failed load are undefined
+        self._counts["failed loads"] += not loaded
+        return loaded
+
+
+class OffloadingTransfers(Transfers):
+    """The copies of a ``P2PKVOffloadingConnector``: between the pages, the CPU pool and the agent."""
+
+    def __init__(self, scheduler: Any, worker: Any, counts: Counter[str]) -> None:
+        (self._tier,) = scheduler.connector_scheduler.manager.secondary_tiers
+        assert not self._tier._disabled, f"the connector does not share: {self._tier._notice.check}"
+        self._copies, self._counts = worker.connector_worker.worker, counts
+        self._submit, self._tier._transfers.submit = self._tier._transfers.submit, self._disturbed_submit
+
+    def finish(self) -> None:
+        self._copies.wait(set(self._copies._pending))
+        while self._tier._transfers:
+            self._tier._poll_agent(1)
+
+    def is_attached(self, node: int) -> bool:
+        connection = self._tier._client.live
+        return self._tier._session.current is not None and connection is not None and connection.ready.node == node
+
+    def _disturbed_submit(self, job: Any, session: Any, *arguments: Any, **named: Any) -> None:
+        if self.fail_next_load and job.is_promotion and session is not None and self._tier._client.live:
+            self.fail_next_load = False
+            key = list(job.keys)[len(job.keys) // 2]
+            session.caches[get_offload_group_idx(key)].delete([get_offload_block_hash(key)], deadline_ms=20_000)
+            self._counts["failed loads"] += 1
+        self._submit(job, session, *arguments, **named)
