@@ -12,7 +12,7 @@ The remaining modules are shared between connectors:
 * ``store`` stores and loads KV blocks for all connectors except vLLM's.
 * ``reconnect`` keeps a connector connected to its agent.
 * ``options`` parses connector options.
-* ``identity`` and ``weights`` identify the model.
+* ``identity`` identifies the model, with ``files``, ``weights``, ``gpu`` and ``format_items``.
 * ``adapter_files`` identifies a LoRA adapter, and ``adapter_publisher`` tells routers the result.
 * ``agent_metric`` tells routers which agent an engine uses.
 * ``pages`` shares GPU KV pages directly with peers.

@@ -32,12 +32,13 @@ from p2pkv import _native
 from p2pkv.client import Hold
 from p2pkv.connectors.aibrix_checks import install_worker_checks
 from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
-from p2pkv.connectors.identity import digest, model_fields_from_engine
+from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.identity import model_fields_from_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.store import Segments, Store, count_leading, gather, key_of, scatter
-from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument, LayoutMismatch
+from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument
 from p2pkv.types import Layout, Status
 
 NAME: Final = "P2PKV"
@@ -130,7 +131,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         """
         try:
             self._store.open(self._layout)
-        except (LayoutMismatch, InvalidArgument) as error:
+        except InvalidArgument as error:
             return AIBrixStatus(StatusCodes.DENIED, error)
         return AIBrixStatus.ok()
 

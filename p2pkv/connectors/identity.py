@@ -5,70 +5,83 @@ Most engines' cache keys hash only the tokens, so the keys alone cannot distingu
 
 from __future__ import annotations
 
-import hashlib
+import functools
 import sys
-from types import SimpleNamespace
-from typing import Any
+import uuid
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
+from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.model import ModelFiles, identify
+from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.format_items import format_items
+from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.weights import weights_identity
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 
 
-def digest(value: object) -> str:
-    """Return a short hash of a value's ``repr``. The caller must ensure that the ``repr`` is identical in every
-    process.
-    """
-    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
+class ModelIdentity(NamedTuple):
+    """The ``model``, ``revision`` and ``tenant`` fields of a KV cache layout, and items for its ``engine_format``."""
+
+    fields: dict[str, Any]
+    items: dict[str, str]
 
 
-def model_fields_from_files(options: StoreOptions, model: str, revision: str | None, loading: Any) -> dict[str, Any]:
-    """Return the ``model``, ``revision`` and ``tenant`` fields of a KV cache layout, given a model's directory or its
-    name on the Hugging Face Hub.
-
-    Args:
-        loading: the engine's weight loading configuration. It must have the attributes ``load_format`` and
-            ``download_dir``.
+def identity_from_files(options: StoreOptions, engine: str, files: ModelFiles) -> ModelIdentity:
+    """Identify the model of an engine that has read ``files`` since its process started. If they identify nothing,
+    report that under the name ``engine``, and return an identity that no other engine has.
 
     Raises:
-        ConfigError: the weights cannot be identified.
+        ConfigError: the engine's settings do not permit identifying the weights.
     """
-    try:
-        named = SimpleNamespace(model=model, revision=revision)
-        name, weights = weights_identity(named, loading, need_revision=not options.revision)
-    except ConfigError as error:
-        raise ConfigError(error.message, hint='Set the p2pkv option "revision" to identify the weights.') from error
-    return {"model": options.model or name, "revision": options.revision or weights, "tenant": options.tenant}
+    record = Record.at_process_start()
+    return _identity(options, engine, files.model.model_name, lambda: identify(files, record, options.revision))
 
 
 def model_fields_from_engine(options: StoreOptions, library: str, model: str = "") -> dict[str, Any]:
     """Return the fields of a KV cache layout that identify the model, for a cache library such as LMCache or AIBrix.
 
-    If the library runs inside vLLM, the fields are derived from vLLM's configuration. Otherwise they come from the
-    connector options.
+    If the library runs inside a vLLM worker, the fields describe that worker. Otherwise they come from the connector
+    options.
 
     Raises:
         ConfigError: the model cannot be identified, or vLLM uses a feature that the library's cache keys do not account
             for, such as LoRA adapters.
     """
     if "vllm.config" in sys.modules:
-        from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
+        from p2pkv.connectors.vllm.common.engine_identity import engine_identity
         from p2pkv.connectors.vllm.common.introspection import find_vllm_config
+        from p2pkv.connectors.vllm.common.loaded_files import source_of
         from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 
         if (config := find_vllm_config()) is not None:
             require_prefix_reuse(config)
             _check_keys(config, library)
-            fields = model_fields_from_files(
-                options, config.model_config.model, config.model_config.revision, config.load_config
-            )
-            return fields | {"engine_format": f"in-vllm/{digest(kv_affecting_settings(config))}"}
+            name = source_of(config.model_config, None).model_name
+            fields, items = _identity(options, library, name, lambda: engine_identity(config, None, options.revision))
+            version = ".".join(sys.modules["vllm"].__version__.split(".")[:2])
+            return fields | {"engine_format": format_items(f"in-vllm-{version}", items)}
     if not options.revision or not (options.model or model):
         raise ConfigError(
             f"cannot determine which weights the KV cache belongs to: {library} does not report them",
             hint='Set the p2pkv options "model" and "revision". Use equal values only for replicas with equal KV.',
         )
     return {"model": options.model or model, "revision": options.revision, "tenant": options.tenant}
+
+
+_notice = functools.cache(SharingNotice)  # the loaded model stays unknown for as long as the process lives
+
+
+def _identity(
+    options: StoreOptions, engine: str, name: str, read: Callable[[], tuple[str, dict[str, str]]]
+) -> ModelIdentity:
+    try:
+        weights, items = read()
+    except (UnknownFiles, CheckFailed) as failure:
+        _notice(options.socket, engine).disable(failure.check, failure.detail)
+        weights, items = f"own-{uuid.uuid4().hex}", {}
+    return ModelIdentity({"model": options.model or name, "revision": weights, "tenant": options.tenant}, items)
 
 
 def _check_keys(config: Any, library: str) -> None:

@@ -12,10 +12,16 @@ CONNECTORS: Final = ("P2PKVConnector", "P2PKVOffloadingConnector")
 
 
 def register() -> None:
-    """Register p2pkv's connectors with vLLM. Also register p2pkv as an L2 cache backend of AIBrix if
-    ``AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND`` is set to ``P2PKV``.
+    """Register p2pkv's connectors with vLLM, and record the state of the model's files before vLLM reads them. Also
+    register p2pkv as an L2 cache backend of AIBrix if ``AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND`` is set to ``P2PKV``.
     """
     register_connectors()
+    try:
+        importlib.import_module("p2pkv.connectors.vllm.common.early_hooks").install()
+    except Exception as error:  # a changed vLLM may raise any type, and engines that do not use p2pkv run this too
+        logging.getLogger("vllm.p2pkv").warning(
+            "p2pkv: cannot record the model's files before vLLM reads them: %r", error
+        )
     if os.environ.get("AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND", "").strip().upper() == "P2PKV":
         importlib.import_module("p2pkv.connectors.aibrix")
 

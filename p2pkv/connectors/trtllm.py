@@ -15,7 +15,6 @@ import os
 from array import array
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import tensorrt_llm
@@ -24,7 +23,11 @@ from tensorrt_llm._utils import local_mpi_size, mpi_rank
 
 from p2pkv import _native, memfd
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, enter_device
-from p2pkv.connectors.identity import digest, model_fields_from_files
+from p2pkv.connectors.files.model import ModelFiles
+from p2pkv.connectors.files.source import Part, Source
+from p2pkv.connectors.format_items import digest, format_items
+from p2pkv.connectors.gpu import gpu_architecture
+from p2pkv.connectors.identity import identity_from_files
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.store import Store, count_leading, log
 from p2pkv.errors import ConfigError
@@ -101,6 +104,14 @@ class _Request:
     blocks: int = 0
 
 
+def _model_files(llm_args: Any) -> ModelFiles:
+    load_format = getattr(llm_args.load_format, "name", llm_args.load_format).lower()
+    model, others = Source(str(llm_args.model), llm_args.revision, load_format=load_format), {}
+    if isinstance(tokenizer := getattr(llm_args, "tokenizer", None), str | os.PathLike):  # or a loaded tokenizer
+        others["tokenizer"] = Source(str(tokenizer), llm_args.tokenizer_revision, part=Part.NO_WEIGHTS)
+    return ModelFiles(model, others, getattr(llm_args, "trust_remote_code", False))
+
+
 class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
     """Loads and saves the KV pages of one TensorRT-LLM rank. Raises ``ConfigError`` for unsupported engine settings."""
 
@@ -135,18 +146,19 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
         self._pages = kv_cache_tensor.view(torch.uint8)
         if self._pages.is_cuda:
             self._thread.submit(enter_device, self._pages.device.index).result()
-        loading = SimpleNamespace(load_format=getattr(info.load_format, "name", info.load_format).lower())
+        fields, items = identity_from_files(self._options, f"tensorrt-llm rank {self._rank}", _model_files(info))
         values = [getattr(info, name, None) for name in ("dtype", "max_seq_len", "model_kwargs", "attn_backend")]
         values.append(str(getattr(info, "quant_config", None)))
+        items = {"gpu": gpu_architecture(), "arguments": digest(values)} | items
         layout = Layout(
             engine="tensorrt-llm",
-            engine_format=f"{tensorrt_llm.__version__}/{digest(values)}",
+            engine_format=format_items(tensorrt_llm.__version__, items),
             kv_dtype=str(page.dtype).removeprefix("torch."),
             block_tokens=info.kv_cache_config.tokens_per_block,
             block_bytes=page.nbytes,
             order=str(tuple(page.shape)),
             world=info.tensor_parallel_size,
-            **model_fields_from_files(self._options, str(info.model), info.revision, loading),
+            **fields,
         )
         self.layouts = [layout.replace(rank=rank) for rank in range(layout.world)]
         self.store.open(self.layouts[self._rank])

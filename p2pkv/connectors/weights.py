@@ -15,6 +15,7 @@ the file.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import mmap
@@ -22,14 +23,12 @@ import os
 import re
 import struct
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
-
-from p2pkv.errors import ConfigError
 
 WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 SAMPLED_BYTES: Final = 64 << 20
@@ -49,15 +48,11 @@ training may change only a few rows.
 ROW_BYTES: Final = 64
 OPAQUE_FILE_PARTS: Final = 2048
 """The number of evenly spaced parts that are sampled from a weight file whose tensor locations are unknown."""
+TENSOR_SAMPLES_MIN: Final = 256
+"""The number of samples below which a file's header is not read, because it would exceed the samples' size."""
 READERS: Final = 16
 """The number of weight files read concurrently, to hide the latency of network file systems."""
 HEADER_BYTES_MAX: Final = 100 << 20  # the limit of the safetensors library
-
-REMOTE_LOAD_FORMATS: Final = ("ipc_cache", "model_share", "modelexpress")
-"""Load formats that take the weights from another process, without comparing their values with the model's files."""
-
-COMMIT: Final = re.compile(r"[0-9a-f]{40}")
-HUB_SNAPSHOT: Final = re.compile(r"/models--([^/]+)/snapshots/[^/]+/?$")
 
 
 class TensorRange(NamedTuple):
@@ -69,119 +64,50 @@ class TensorRange(NamedTuple):
     rows: int = 0  # if nonzero, each row is sampled
 
 
-def model_identity(vllm_config: Any, *, need_revision: bool = True) -> tuple[str, str]:
-    """Return the name of a vLLM engine's model, and a fingerprint or commit hash that identifies its weights.
+def weights_fingerprint(files: Mapping[str, Path], unlisted: Collection[str] = ()) -> str:
+    """Return a hash of bytes sampled from every tensor of some weight files, which are given by name.
 
-    A Hugging Face Hub model is named after its repository, even if vLLM was given the path of a local snapshot. Any
-    other model is named after the last component of its path.
-
-    Raises:
-        ConfigError: the weights cannot be identified.
+    For safetensors, the result does not depend on how the tensors are split into files, except for the files named in
+    ``unlisted``, which the model's index omits.
     """
-    return weights_identity(vllm_config.model_config, vllm_config.load_config, need_revision=need_revision)
-
-
-def weights_identity(model_config: Any, load_config: Any, *, need_revision: bool = True) -> tuple[str, str]:
-    """Return the name of a target or draft model, and a fingerprint or commit hash that identifies its weights. See
-    :func:`model_identity`.
-    """
-    name = str(model_config.model or "")
-    if not name:
-        raise ConfigError("cannot share KV blocks: the model's name is unknown")
-    path = Path(name)
-    if path.exists():
-        hub = HUB_SNAPSHOT.search(str(path.absolute())) or HUB_SNAPSHOT.search(str(path.resolve()))
-        model_name = hub[1].replace("--", "/") if hub else path.resolve().name
-    else:
-        model_name = name
-    if not need_revision:
-        return model_name, ""
-    if (source := str(getattr(load_config, "load_format", "auto"))) in ("dummy", *REMOTE_LOAD_FORMATS):
-        raise ConfigError(
-            f"cannot identify the weights: with load_format={source} they do not come from the model's files",
-            hint='Set "revision" in the connector\'s options if all replicas are known to have the same weights.',
-        )
-    if path.exists():
-        return model_name, weights_fingerprint(path)
-    revision = str(getattr(model_config, "revision", None) or "main")
-    snapshot = hub_snapshot(name, revision, getattr(load_config, "download_dir", None))
-    loaded = getattr(getattr(model_config, "hf_config", None), "_commit_hash", None)
-    if snapshot is not None and loaded not in (None, snapshot.name):
-        raise ConfigError(
-            f"model {name!r} moved from commit {loaded} to {snapshot.name} while this engine started",
-            hint="Restart vLLM, preferably with --revision set to a commit.",
-        )
-    if snapshot is not None and any(_weight_files(snapshot)):
-        return model_name, weights_fingerprint(snapshot)
-    if COMMIT.fullmatch(revision):
-        return model_name, revision
-    raise ConfigError(
-        f"cannot identify the weights of {name!r}: {revision!r} is not a commit, and is not in the local Hub cache",
-        hint='Start vLLM with --revision set to a 40-digit commit, or set "revision" in the connector\'s options.',
-    )
-
-
-def hub_snapshot(name: str, revision: str, cache: str | None) -> Path | None:
-    """Return the directory of a Hub model in the local cache, or None if it is not cached."""
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import HFValidationError, LocalEntryNotFoundError
-
-    if os.environ.get("VLLM_USE_MODELSCOPE", "").lower() in ("1", "true"):
-        return None  # ModelScope has its own cache
-    try:
-        return Path(snapshot_download(name, revision=revision, cache_dir=cache, local_files_only=True))
-    except (HFValidationError, LocalEntryNotFoundError, OSError):
-        return None
-
-
-def weights_fingerprint(path: Path) -> str:
-    """Return a fingerprint of the weights in a model directory or single weight file. The
-    fingerprint is a hash of the configuration file and of bytes sampled from every tensor.
-
-    For safetensors, the result does not depend on how the tensors are split into files.
-
-    Raises:
-        ConfigError: the path contains no weight files.
-    """
-    files = list(_weight_files(path))
-    if not files:
-        raise ConfigError(
-            f"cannot identify the model: there are no weights in {path}",
-            hint='Set "revision" in the connector\'s options to identify the weights.',
-            suffixes=WEIGHT_SUFFIXES,
-        )
     with ThreadPoolExecutor(min(READERS, len(files)), thread_name_prefix="p2pkv-weights") as readers:
-        contents = list(readers.map(tensors_of, files))
+        contents = list(readers.map(tensors_of, files.values(), files))
         share = SAMPLED_BYTES // max(1, sum(map(len, contents)))
         share = max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
-        samples = readers.map(lambda file, tensors: list(_samples(file, tensors, share)), files, contents)
-        digest = hashlib.blake2b(digest_size=16)
-        for name, sample in sorted(pair for pairs in samples for pair in pairs):
-            digest.update(f"{name}\0{len(sample)}\0".encode() + sample)
-    for name in ("config.json", "adapter_config.json"):
-        config = (path if path.is_dir() else path.parent) / name
-        if config.is_file():
-            digest.update(config.read_bytes())
-    return "weights-" + digest.hexdigest()
+        samples = readers.map(lambda file, tensors: list(_samples(file, tensors, share)), files.values(), contents)
+        return "weights-" + _digest(
+            (f"{name}/{tensor}" if name in unlisted else tensor, sample)
+            for name, pairs in zip(files, samples, strict=True)
+            for tensor, sample in pairs
+        )
 
 
-def _weight_files(path: Path) -> Iterator[Path]:
-    """Yield the weight files that vLLM may have read. If a directory has safetensors files, vLLM reads only those."""
-    if not path.is_dir():
-        yield path
-        return
-    found = sorted(f for f in path.iterdir() if f.suffix in WEIGHT_SUFFIXES and f.is_file())
-    yield from [f for f in found if f.suffix == ".safetensors"] or found
+def sampled_digest(file: Path, name: str, samples: int) -> str:
+    """Return a hash of about ``samples`` samples of any large file: one for each tensor if that suffices, or else
+    evenly spaced ones.
+    """
+    ranges = [each._replace(rows=0) for each in tensors_of(file, name)] if samples >= TENSOR_SAMPLES_MIN else []
+    if not ranges or sum(bool(each.length) for each in ranges) > samples:
+        ranges = [each for each in ranges if not each.length] + _parts(name, file.stat().st_size, max(1, samples))
+    return _digest(_samples(file, ranges, min(SHARE_BYTES_MAX, SAMPLE_BYTES * max(1, samples // len(ranges)))))
 
 
-def tensors_of(file: Path) -> list[TensorRange]:
+def _digest(samples: Iterable[tuple[str, bytes]]) -> str:
+    digest = hashlib.blake2b(digest_size=16)
+    for name, sample in sorted(samples):
+        digest.update(f"{name!r}\0".encode() + sample)
+    return digest.hexdigest()
+
+
+def tensors_of(file: Path, file_name: str) -> list[TensorRange]:
     """Return the byte ranges of a weight file to sample for the weights fingerprint.
 
     Each range has a name, which is also hashed into the fingerprint. For safetensors, the name includes the tensor's
     dtype and shape. For other formats, the name includes a size and, where available, a checksum.
+    ``file_name`` is the name under which the engine finds the file, which may be a link.
     """
     size = file.stat().st_size
-    if file.suffix == ".safetensors":
+    if file_name.endswith(".safetensors"):
         with file.open("rb") as stream:
             length = struct.unpack("<Q", stream.read(8).ljust(8, b"\0"))[0]
             try:
@@ -196,13 +122,15 @@ def tensors_of(file: Path) -> list[TensorRange]:
             except (ValueError, TypeError, KeyError, AttributeError):
                 pass  # not a valid safetensors file
     named: list[TensorRange] = []
-    if zipfile.is_zipfile(file):  # PyTorch's format: its directory has a checksum of each tensor
-        with zipfile.ZipFile(file) as archive:
-            named = [
-                TensorRange(f"{file.name}/{e.filename}:{e.file_size}:{e.CRC:08x}", 0, 0) for e in archive.infolist()
-            ]
-    step = max(size // OPAQUE_FILE_PARTS, SAMPLE_BYTES)
-    return named + [TensorRange(f"{file.name}:{size}@{at}", at, min(step, size - at)) for at in range(0, size, step)]
+    # PyTorch's format is an archive, whose directory has a checksum of each tensor.
+    with contextlib.suppress(zipfile.BadZipFile, NotImplementedError), zipfile.ZipFile(file) as archive:
+        named = [TensorRange(f"{file_name}/{e.filename}:{e.file_size}:{e.CRC:08x}", 0, 0) for e in archive.infolist()]
+    return named + _parts(file_name, size, OPAQUE_FILE_PARTS)
+
+
+def _parts(name: str, size: int, count: int) -> list[TensorRange]:
+    step = max(-(-size // count), SAMPLE_BYTES)
+    return [TensorRange(f"{name}:{size}@{at}", at, min(step, size - at)) for at in range(0, size, step)]
 
 
 def _samples(file: Path, tensors: Iterable[TensorRange], share: int) -> Iterator[tuple[str, bytes]]:

@@ -17,7 +17,7 @@ from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.platform import create_event_notifier
 
-from p2pkv.connectors.identity import digest
+from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.lmcache.recipes import server_context, server_recipe
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.store import Store, gather, key_of, log, scatter

@@ -14,7 +14,8 @@ from lmcache.inprocess.v1.storage_backend.connector.base_connector import Remote
 from lmcache.inprocess.v1.storage_backend.storage_manager import StorageManager
 
 from p2pkv.connectors.agent_metric import AgentMetric
-from p2pkv.connectors.identity import digest, model_fields_from_engine
+from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.identity import model_fields_from_engine
 from p2pkv.connectors.lmcache.recipes import engine_recipe
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.store import Store, count_leading, gather, key_of, scatter
@@ -34,7 +35,7 @@ class P2PKVAdapter(ConnectorAdapter):  # type: ignore[misc]
         super().__init__("plugin://p2pkv")
 
     def create_connector(self, context: ConnectorContext) -> P2PKVConnector:
-        """Create the connector. May raise ``ConfigError`` or ``LayoutMismatch``, which LMCache logs."""
+        """Create the connector. May raise ``ConfigError``, which LMCache logs."""
         return P2PKVConnector(context.config, context.metadata, context.local_cpu_backend)
 
 

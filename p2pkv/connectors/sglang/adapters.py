@@ -17,9 +17,10 @@ from typing import Any, Final
 import psutil  # type: ignore[import-untyped]  # comes with SGLang
 
 from p2pkv.connectors.adapter_files import content_digest
+from p2pkv.connectors.files.hub import hub_snapshot
 from p2pkv.connectors.sglang.arguments import SUPPORTED, argument
 from p2pkv.connectors.store import log
-from p2pkv.connectors.weights import WEIGHT_SUFFIXES, hub_snapshot
+from p2pkv.connectors.weights import WEIGHT_SUFFIXES
 from p2pkv.errors import ConfigError
 
 CONFIG_FILES: Final = ("adapter_config.json", "added_tokens.json")
@@ -53,7 +54,7 @@ def identify_adapters() -> list[tuple[str, str, str]]:
 def _loaded_content(name: str) -> str:
     """Return the digest of the files that SGLang has loaded for an adapter, or "" if they may have changed since."""
     local = Path(name).is_dir()
-    if (folder := Path(name).absolute() if local else hub_snapshot(name, "main", None)) is None:
+    if (folder := Path(name).absolute() if local else hub_snapshot(name, "main")) is None:
         return ""
     try:
         weights = sorted(folder.glob("*.safetensors")) or sorted(

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import importlib.metadata
+import os
 from operator import attrgetter
-from pathlib import Path
 from typing import Final
 
 import torch
 from sglang.srt import runtime_context
+from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_exec, get_model, get_serving, get_spec
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
-from p2pkv.connectors.identity import digest
+from p2pkv.connectors.files.model import ModelFiles
+from p2pkv.connectors.files.source import Part, Source
+from p2pkv.connectors.format_items import digest, variable_items
+from p2pkv.connectors.gpu import gpu_architecture
 from p2pkv.connectors.store import log
 from p2pkv.errors import ConfigError
 from p2pkv.index.key_recipe import SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
@@ -41,13 +46,35 @@ AFFECTS_KV_IF_SET: Final = (
     "model.indexer_kv_cache_dtype", "exec.kernel.enable_fp4_indexer", "exec.kernel.enable_dsa_fp4_indexer",
     "exec.kernel.enable_flashindexer", "mm.disable_multimodal", "mm.enable_token_space_processor",
     "mm.mm_process_config", "parallel.enable_dsa_cache_layer_split", "spec.speculative_draft_kv_cache_dtype",
+    "spec.speculative_draft_model_quantization",
 )  # fmt: skip
-"""SGLang arguments that affect KV cache values, and that are included in the cache compatibility hash only when they
-are set. Some SGLang versions lack these arguments.
-
-Add newly introduced arguments to this list. An engine that does not set a new argument then keeps its existing hash, so
-old and new engines on a node stay compatible during an upgrade.
-"""
+"""SGLang arguments that affect KV cache values, but that some SGLang versions lack."""
+BACKENDS: Final = (
+    "exec.kernel.attention_backend", "exec.kernel.prefill_attention_backend", "exec.kernel.decode_attention_backend",
+    "exec.kernel.dsa_prefill_backend", "exec.kernel.dsa_decode_backend", "spec.speculative_draft_attention_backend",
+)  # fmt: skip
+"""The arguments that name attention backends. SGLang fills in those that it selects itself."""
+FILES: Final = (
+    "model.quantization_param_path", "model.modelopt_checkpoint_restore_path", "model.decrypted_config_file",
+    "model.decrypted_draft_config_file", "exec.moe.kt_weight_path", "exec.dllm.dllm_algorithm_config",
+    "spec.uno_lora_path",
+)  # fmt: skip
+"""The arguments that point to further files which affect KV values."""
+HARMLESS_VARIABLES: Final = {
+    "addresses, paths, ranks and credentials": r"""
+        (.*_)?(PORT|IP|URL|PEERS|KEY)(_.*)? .*_(DIR|OUT|CONFIG_PATH|APP_PATH) USE_MODELSCOPE HF_.* (.*_)?RANK .*_RANK_.*
+        ROLE_.* RUN_ID PLUGINS RAY_.* DISTRIBUTED_.* ONE_VISIBLE_.* .*NUMA.* .*AFFINITY.*""",
+    "logs, statistics, tests and debugging": r"""
+        (.*_)?(LOG|LOGGING|DEBUG|TRACE|PROFILE|PROFILER|NVTX|METRICS|CHECK|CHECKER|COREDUMP|CRASH|DUMP|TEST)(_.*)?
+        OTLP_.* RECORD_.* IS_IN_CI.* DIAG_.* USAGE_.* DETECT_.* EXPOSE_.*""",
+    "the API, scheduling and sampling": r"""
+        .*(TIMEOUT|INTERVAL|TOOL|GRAMMAR|HEALTH|REQUEST|TOKENIZER|SCHEDULER|BEAM|NEW_TOKEN|SAMPL|REASONING|THINK).*
+        EXA_.* RETRACT_.* .*WAITING.* ALLOW_OVERWRITE_LONGER_CONTEXT_LEN FORCE_SHUTDOWN""",
+    "caches and transports": r"""
+        .*(HICACHE|RADIX|DISAGG|MOONCAKE|NIXL|ZMQ|IPC|NCCL|HUGEPAGE|DEEPEP|EPLB|QUEUE|PREFETCH|COMPACTION|EVICT).*""",
+    "memory, compilation and warm-up": r".*(WARMUP|COMPILE|AUTOTUNE|GRAPH|WORKSPACE|STREAM).* JIT_.* .*_(MB|GB|BYTES)",
+}
+"""Regular expressions for the names, after ``SGLANG_``, of the environment variables that do not count, by reason."""
 
 
 def argument(path: str) -> object:
@@ -58,17 +85,39 @@ def argument(path: str) -> object:
     return getattr(attrgetter(*inner)(section) if inner else section, name, None)
 
 
-def digest_of_arguments() -> str:
-    """Return a hash of the SGLang arguments that affect KV cache values. Two engines share KV blocks only if their
-    hashes are equal.
+def engine_items() -> dict[str, str]:
+    """Return everything that affects this rank's KV values except its files, by name. Two engines share KV blocks only
+    if all items are equal.
     """
-    model, drafts = get_model(), get_spec()
-    scales = model.quantization_param_path and Path(model.quantization_param_path).read_bytes()
-    values = [getattr(model, name, None) for name in AFFECTS_KV]
-    values += [scales, drafts.speculative_algorithm, drafts.speculative_draft_model_path, torch.version.hip]
-    values += attrgetter(*EXECUTION_AFFECTS_KV)(get_exec())
+    values = [getattr(get_model(), name, None) for name in AFFECTS_KV]
+    values += [get_spec().speculative_algorithm, torch.version.hip, *attrgetter(*EXECUTION_AFFECTS_KV)(get_exec())]
     values += [(path, value) for path in AFFECTS_KV_IF_SET if (value := argument(path))]
-    return digest(values)
+    backends = [str(argument(path) or "") for path in BACKENDS]
+    return {
+        "gpu": gpu_architecture(),
+        "attention": "+".join(backends).rstrip("+"),
+        "arguments": digest(values),
+        "transformers": importlib.metadata.version("transformers"),  # it builds the configuration and the processors
+    } | variable_items(dir(envs), "SGLANG_", HARMLESS_VARIABLES)
+
+
+def model_files() -> ModelFiles:
+    """Return the sources that SGLang's arguments name."""
+    model, drafts, others = get_model(), get_spec(), {}
+    main = Source(model.model_path, model.revision, model.download_dir, _format(model.load_format))
+    if (tokenizer := get_serving().tokenizer_path) and tokenizer != main.name:
+        others["tokenizer"] = Source(tokenizer, model.revision, part=Part.NO_WEIGHTS)
+    if (draft := drafts.speculative_draft_model_path) and draft != main.name:
+        load_format = _format(drafts.speculative_draft_load_format or model.load_format)
+        others["draft_model"] = Source(draft, drafts.speculative_draft_model_revision, model.download_dir, load_format)
+    for path in FILES:
+        if isinstance(name := argument(path), str) and os.path.exists(name):
+            others[path.rpartition(".")[2]] = Source(name, part=Part.ANY)
+    return ModelFiles(main, others, bool(model.trust_remote_code))
+
+
+def _format(load_format: object) -> str:
+    return str(getattr(load_format, "value", load_format)).lower()
 
 
 def key_recipe(page_tokens: int) -> KeyRecipe:

@@ -20,7 +20,7 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.observability.metrics_collector import StorageMetrics
 
-from p2pkv.connectors.identity import digest
+from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_backend
@@ -74,7 +74,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     """The HiCache storage backend for p2pkv. HiCache calls it from its own threads.
 
     Raises:
-        ConfigError, LayoutMismatch: this engine's KV cache cannot be shared.
+        ConfigError: this engine's KV cache cannot be shared.
     """
 
     rank_keyed_mha_drafts = True

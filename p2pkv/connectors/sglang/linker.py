@@ -22,7 +22,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import LayerWiseLoa
 
 from p2pkv import _native
 from p2pkv.connectors.cuda_runtime import enter_device, side_stream
-from p2pkv.connectors.identity import digest
+from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool
 from p2pkv.connectors.sglang.pool_groups import pool_group
@@ -79,7 +79,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     All methods run on SGLang's scheduler thread. :meth:`lookup` blocks the scheduler thread while it fetches KV blocks.
 
     Raises:
-        ConfigError, LayoutMismatch: this engine's KV cache cannot be shared.
+        ConfigError: this engine's KV cache cannot be shared.
     """
 
     supported_load_modes = ("layer_wise",)

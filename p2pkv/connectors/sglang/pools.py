@@ -12,16 +12,17 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
-from sglang.srt.runtime_context import get_model, get_serving
+from sglang.srt.runtime_context import get_serving
 from sglang.version import __version__
 
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
 from p2pkv.connectors.agent_metric import AgentMetric
-from p2pkv.connectors.identity import digest, model_fields_from_files
+from p2pkv.connectors.format_items import digest, format_items
+from p2pkv.connectors.identity import identity_from_files
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
 from p2pkv.connectors.sglang.adapters import identify_adapters
-from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, digest_of_arguments, key_recipe
+from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, engine_items, key_recipe, model_files
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.store import LazyKeys, Store, count_leading, key_of
 from p2pkv.errors import ConfigError
@@ -59,16 +60,15 @@ class RankPools:
         ):
             hint = 'Set the p2pkv option "revision", or attach p2pkv when SGLang starts.'
             raise ConfigError("cannot identify the weights of a running SGLang: they may have been updated", hint=hint)
-        model = get_model()
-        self._place, self._values = place, digest_of_arguments()
-        self._fields = model_fields_from_files(options, model.model_path, model.revision, model)
+        name = f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}"
+        self._fields, items = identity_from_files(options, name, model_files())
+        self._place, self._items = place, engine_items() | items
         self._fields["revision"] += f"@{get_serving().weight_version}"
         self._socket, self._adapters = options.socket, identify_adapters()
         self._publisher: AdapterPublisher | None = None
         self.layouts: dict[str, Layout] = {}
         self._first_rank = first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
         metric = AgentMetric("sglang", self._fields["model"], options.tenant) if first_rank else None
-        name = f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}"
         self.store, self.notice = Store(options, name, metric), SharingNotice(options.socket, name)
         self.shares = True
         """Whether this engine loads and stores blocks. False once its weights have been updated in place."""
@@ -81,12 +81,13 @@ class RankPools:
         different tokens. ``page_tokens`` is the number of tokens that a key covers.
 
         Raises:
-            LayoutMismatch, InvalidArgument: the agent rejects the layout.
+            InvalidArgument: the agent rejects the layout.
         """
         at = self._place.shard(replicated=replicated)
+        described = format_items(f"sglang-{__version__}/{at.sizes}", self._items)
         layout = Layout(
             engine="sglang",
-            engine_format=f"sglang-{__version__}/{at.sizes}/{self._values}",
+            engine_format=f"{described}/all={digest(self._items)}",  # routers group pools by the last item
             rank=(at.pp_rank * at.cp_size + at.cp_rank) * at.tp_size + at.tp_rank,
             world=at.pp_size * at.cp_size * at.tp_size,
             kv_dtype=str(dtype).removeprefix("torch."),
@@ -179,6 +180,7 @@ def _hook_updates(updater: type, method: str) -> None:
         for pools in _instances:
             pools.notice.disable("weights_unknown", "the weights were updated in place. Restart the engine.")
             pools.shares = False
+            pools.store.withdraw()
         return update(*arguments, **kwargs)
 
     setattr(updater, method, hooked)

@@ -116,6 +116,11 @@ class BlockIdentity:
         )
         _MaskingHasher(request, lambda it: (mask, self._first_unidentified(it, every_item=stale), private), use)
 
+    def make_private(self, request: Any) -> None:
+        """Give a request private block hashes, so that the blocks that it has yet to cache are never shared."""
+        mask = self._private_mask(uuid.uuid4().bytes)
+        _MaskingHasher(request, lambda _: (mask, sys.maxsize, mask))
+
     def shares(self, block_hash: bytes) -> bool:
         """Return whether a block may be stored, published or loaded now. Any thread may call this."""
         tag = block_hash[TAG]

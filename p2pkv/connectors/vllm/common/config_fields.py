@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import hashlib
+import importlib.metadata
 import json
 import logging
 import os
@@ -19,6 +19,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import torch
+
+from p2pkv.connectors.format_items import digest
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -29,7 +31,7 @@ replaced by their hash.
 
 AFFECTS_KV: Final = "affects KV values"
 LAYOUT: Final = "covered by another layout field, directly or indirectly"
-WEIGHTS: Final = "part of the weights' identity"
+FILES: Final = "names files, whose content is part of the identity"
 INPUT: Final = "affects only the input tokens and media, which block hashes cover"
 OUTPUT: Final = "affects only how the model's output is processed"
 RUNNING: Final = "affects only speed, placement, memory use or rounding"
@@ -38,7 +40,7 @@ DRAFTS: Final = "affects which tokens are proposed, but not the draft model's KV
 FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
     "VllmConfig": {
         AFFECTS_KV: "additional_config diffusion_config",
-        WEIGHTS: "load_config model_share_config",
+        FILES: "load_config model_share_config",
         LAYOUT: """model_config cache_config parallel_config lora_config speculative_config attention_config
             mamba_config quant_config num_hash_lookahead_tokens""",
         INPUT: "ec_transfer_config ec_manager_config ec_events_config",
@@ -50,11 +52,11 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
     "ModelConfig": {
         AFFECTS_KV: """hf_config max_model_len dtype quantization quantization_config disable_sliding_window model_impl
             model_class_overrides code_revision runner convert""",
-        WEIGHTS: "model model_weights revision",
-        LAYOUT: """hf_text_config hf_overrides hf_config_path config_format is_submodel_config multimodal_config
-            word_embeddings_untied_by_checkpoint trust_remote_code""",
-        INPUT: """tokenizer tokenizer_mode tokenizer_revision skip_tokenizer_init enable_prompt_embeds
-            allowed_local_media_path allowed_media_domains io_processor_plugin""",
+        FILES: "model model_weights revision tokenizer tokenizer_revision hf_config_path trust_remote_code",
+        LAYOUT: """hf_text_config hf_overrides config_format is_submodel_config multimodal_config
+            word_embeddings_untied_by_checkpoint tokenizer_mode""",
+        INPUT: """skip_tokenizer_init enable_prompt_embeds allowed_local_media_path allowed_media_domains
+            io_processor_plugin""",
         OUTPUT: """seed return_sampling_mask max_logprobs logprobs_mode use_fp64_gumbel enable_trace_replay
             served_model_name generation_config override_generation_config logits_processors pooler_config
             masked_token_ids""",
@@ -120,7 +122,7 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
     "SpeculativeConfig": {  # the KV of a draft model's layers is stored in the same blocks
         AFFECTS_KV: """method custom_method quantization kv_cache_dtype index_share_for_mtp_iteration speculator_options
             prefill_context_kv_only draft_model_config""",
-        WEIGHTS: "model subfolder revision code_revision draft_load_config",
+        FILES: "model subfolder revision code_revision draft_load_config",
         LAYOUT: """target_model_config target_parallel_config disable_lookahead_block_hashes disable_eagle_block_drop
             draft_tensor_parallel_size draft_decode_context_parallel_size draft_parallel_config""",
         DRAFTS: """num_speculative_tokens num_speculative_tokens_per_batch_size draft_lm_head_quantization
@@ -135,13 +137,14 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "AttentionConfig": {
         AFFECTS_KV: """backend backend_per_kind use_non_causal indexer_kv_dtype indexer_sparse_logits hisparse_config
-            use_prefill_query_quantization disable_flashinfer_q_quantization""",
+            use_prefill_query_quantization disable_flashinfer_q_quantization use_trtllm_attention
+            flashinfer_paged_backend""",
         RUNNING: """minimax_m3_msa_decode_backend flash_attn_version flash_attn_max_num_splits_for_cuda_graph
-            tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph use_trtllm_attention mla_prefill_backend
+            tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph mla_prefill_backend
             trtllm_ragged_backend indexer_decode_cp indexer_logits_dtype indexer_tp_shard_min_rows minimax_m3_indexer_cp
             sparse_mla_shard_q sparse_mla_shard_q_mode sparse_mla_shard_q_min_tokens sparse_mla_force_mqa
             sparse_mla_prefill_workspace_factor flex_attn_block_m flex_attn_block_n flex_attn_q_block_size
-            flex_attn_kv_block_size flashinfer_paged_backend""",
+            flex_attn_kv_block_size""",
     },
 }
 
@@ -156,30 +159,45 @@ LLAMA4_TUNED_ABOVE: Final = 32768
 
 CACHELESS_DRAFTERS: Final = ("ngram", "ngram_gpu", "suffix", "medusa", "mlp_speculator")
 
-ENVIRONMENT: Final = (
-    "VLLM_DEEPEPLL_NVFP4_DISPATCH", "VLLM_FLASHINFER_MOE_A2A_LOW_PRECISION_COMBINE", "VLLM_FP8_MOE_REQUANT",
-    "VLLM_FP8_MOE_REQUANT_ACT", "VLLM_HUMMING_INPUT_QUANT_CONFIG", "VLLM_HUMMING_ONLINE_QUANT_CONFIG",
-    "VLLM_MARLIN_INPUT_DTYPE", "VLLM_ROCM_MUSE_MOE_ONLINE_QUANT", "VLLM_ROCM_QUICK_REDUCE_QUANTIZATION",
-)  # fmt: skip
-"""Environment variables that enable quantization in vLLM but are not reflected in ``VllmConfig``."""
-
 ORIGIN_KEYS: Final = ("_name_or_path", "_commit_hash", "transformers_version")
 """Keys of a Hugging Face model configuration that record only its origin, and are ignored in comparisons."""
 
 
 def kv_affecting_settings(vllm_config: Any) -> dict[str, str]:
     """Return the non-default vLLM settings that affect KV cache values, as a mapping from field name to formatted
-    value.
+    value. A path is left out of the values, because the content of its files counts instead (see :func:`named_paths`).
     """
     model = vllm_config.model_config
-    parts = [vllm_config, model, model.multimodal_config, vllm_config.cache_config, vllm_config.parallel_config]
-    parts += [vllm_config.lora_config, vllm_config.attention_config]
-    parts.append(getattr(vllm_config, "mamba_config", None))  # AIBrix runs in vLLM versions that lack it
+    values = {name: text for part in _parts(vllm_config) for name, text in _kv_settings(part, model, None)}
+    media = model.multimodal_config
+    has_media = media is not None and not getattr(media, "language_model_only", False)
+    if has_media and model.tokenizer_mode != "auto":  # a Mistral tokenizer brings its own processors
+        values["tokenizer_mode"] = _short(str(model.tokenizer_mode))
+    if has_media or getattr(model, "using_transformers_backend", bool)():  # its code computes the inputs or the KV
+        values["transformers"] = importlib.metadata.version("transformers")
+    return values
+
+
+def named_paths(vllm_config: Any) -> list[str]:
+    """Return the existing files and model folders that the settings which affect KV values point to."""
+    paths: list[str] = []
+    for part in _parts(vllm_config):
+        list(_kv_settings(part, vllm_config.model_config, paths))
+    return paths
+
+
+def caching_drafter(vllm_config: Any) -> Any | None:
+    """Return the ``SpeculativeConfig`` if its draft model may store KV in the engine's blocks."""
     drafter = vllm_config.speculative_config
-    if drafter is not None and drafter.method not in CACHELESS_DRAFTERS:
-        parts.append(drafter)
-    values = {name: text for part in parts if part is not None for name, text in _kv_settings(part, model)}
-    return values | {name: _short(os.environ[name]) for name in ENVIRONMENT if os.environ.get(name)}
+    return None if drafter is None or drafter.method in CACHELESS_DRAFTERS else drafter
+
+
+def _parts(vllm_config: Any) -> list[Any]:
+    model = vllm_config.model_config
+    parts = [vllm_config, model, model.multimodal_config, vllm_config.cache_config, vllm_config.parallel_config]
+    parts += [vllm_config.lora_config, vllm_config.attention_config, caching_drafter(vllm_config)]
+    parts.append(getattr(vllm_config, "mamba_config", None))  # AIBrix runs in vLLM versions that lack it
+    return [part for part in parts if part is not None]
 
 
 def classified(kind: str) -> dict[str, str]:
@@ -187,7 +205,8 @@ def classified(kind: str) -> dict[str, str]:
     return {name: reason for reason, names in FIELDS[kind].items() for name in names.split()}
 
 
-def _kv_settings(config: Any, model: Any) -> Iterator[tuple[str, str]]:
+def _kv_settings(config: Any, model: Any, paths: list[str] | None) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each setting that counts. If ``paths`` is given, add to it the paths in them."""
     kind = type(config).__name__
     known = classified(kind)
     prefix = "" if config is model else kind.removesuffix("Config").lower() + "."
@@ -201,14 +220,14 @@ def _kv_settings(config: Any, model: Any) -> Iterator[tuple[str, str]]:
             value = None
         if value is None or value == _default(field):
             continue
-        if field.name not in known:
+        if field.name not in known and paths is None:
             logger.warning(
                 "p2pkv: the vLLM setting %s.%s is unknown to p2pkv, so this engine shares its KV cache only with "
                 "engines that have the same value",
                 kind,
                 field.name,
             )
-        yield prefix + field.name, _short(_text(value))
+        yield prefix + field.name, _short(_text(value, paths))
 
 
 def effective_length(model_config: Any) -> str | None:
@@ -223,7 +242,8 @@ def effective_length(model_config: Any) -> str | None:
         length = None
     found = []
     if "llama4" in str(getattr(model_config.hf_config, "model_type", "")):
-        tuned = getattr(model_config, "override_generation_config", {}).get("attn_temperature_tuning")
+        generation: dict[str, Any] = getattr(model_config, "try_get_generation_config", dict)()
+        tuned = (generation | getattr(model_config, "override_generation_config", {})).get("attn_temperature_tuning")
         found.append(f"tuned={tuned if tuned is not None else length is None or length > LLAMA4_TUNED_ABOVE}")
     for rope in _ropes(getattr(model_config.hf_text_config, "rope_parameters", None)):
         kind = rope.get("rope_type") or rope.get("type") or "default"
@@ -255,7 +275,7 @@ def _default(field: dataclasses.Field[Any]) -> Any:
     return factory() if factory is not dataclasses.MISSING else default
 
 
-def _text(value: Any) -> str:
+def _text(value: Any, paths: list[str] | None) -> str:
     """Format a vLLM setting's value as a string. Equal values produce identical strings in every process."""
     if isinstance(value, enum.Enum):
         return value.name
@@ -264,20 +284,28 @@ def _text(value: Any) -> str:
     if isinstance(value, torch.dtype):
         return str(value).removeprefix("torch.")
     if hasattr(value, "hf_config"):  # a draft model
-        return ", ".join(f"{name}={text}" for name, text in _kv_settings(value, value))
+        return ", ".join(f"{name}={text}" for name, text in _kv_settings(value, value, paths))
     if hasattr(value, "to_dict"):  # a Hugging Face configuration
-        return _text({k: v for k, v in value.to_dict().items() if k not in ORIGIN_KEYS})
+        return _text(value.to_dict(), paths)
     if isinstance(value, Mapping):
-        texts = {str(k): _text(v) for k, v in value.items() if k not in ORIGIN_KEYS}
-        return json.dumps(texts, sort_keys=True)
+        return json.dumps({str(k): _text(value[k], paths) for k in sorted(value, key=str) if k not in ORIGIN_KEYS})
     if isinstance(value, list | tuple):
-        return json.dumps([_text(v) for v in value])
+        return json.dumps([_text(v, paths) for v in value])
     if isinstance(value, set | frozenset):
-        return json.dumps(sorted(_text(v) for v in value))
+        return _text(sorted(value, key=str), paths)
+    if isinstance(value, str | os.PathLike) and _is_input(path := os.fspath(value)):
+        if paths is not None:
+            paths.append(path)
+        return "path"
     return str(value)
 
 
+def _is_input(path: str) -> bool:
+    """Return whether a text names a file or a model's folder. Other folders are remnants of the training."""
+    if "/" not in path and "." not in path:
+        return False
+    return any(map(os.path.isfile, (path, f"{path}/config.json", f"{path}/preprocessor_config.json")))
+
+
 def _short(text: str) -> str:
-    if len(text) <= TEXT_MAX:
-        return text
-    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+    return text if len(text) <= TEXT_MAX else digest(text)

@@ -3,7 +3,7 @@ blocks.
 
 vLLM passes an ``OffloadingConfig`` to each offloading tier. That object has the model name and the block dimensions,
 but identifies neither the model weights nor the block hash algorithm. This module reads the missing information from
-``VllmConfig`` and from the weight files.
+``VllmConfig``, the model's files and the workers.
 
 If a property cannot be determined, an error is raised. Guessing could cause one model to load another model's KV cache.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import platform
 from typing import Any, Final
@@ -24,12 +25,13 @@ from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadingSpec
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
-from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
+from p2pkv.connectors.format_items import format_items
+from p2pkv.connectors.vllm.common.engine_identity import engine_identity
+from p2pkv.connectors.vllm.common.loaded_files import source_of
+from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
 from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 from p2pkv.connectors.vllm.common.sizes import require_chunk_fits
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
-from p2pkv.connectors.weights import REMOTE_LOAD_FORMATS, model_identity, weights_identity
 from p2pkv.errors import ConfigError
 from p2pkv.index.vllm_hashes import VllmHasher
 from p2pkv.types import Layout
@@ -39,10 +41,8 @@ try:
 except ImportError:  # vLLM 0.32
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler import get_sliding_window_size_in_chunks
 
-FORMAT_MAX: Final = 500
-"""Maximum length of the generated ``engine_format`` string, in characters. It stays below the 512 characters that a KV
-cache layout allows for this field.
-"""
+logger = logging.getLogger("vllm.p2pkv")
+
 SEVERAL_HOSTS: Final = (
     "cannot offload the KV cache: this engine has workers on several hosts (or in containers with separate /dev/shm), "
     "and vLLM gives an offloading tier only the memory of the scheduler's host"
@@ -67,8 +67,7 @@ def build_layouts(
         spec: the vLLM ``OffloadingSpec`` for which the offloading tier was created.
         vllm_config: the engine's configuration, or None if it was not found.
         kv_cache_config: vLLM's description of the KV cache groups. If None, attention window sizes are unknown.
-        workers: handle used to check which hosts the engine's workers run on. If None, only the ``mp`` and ``uni``
-            executors are accepted.
+        workers: the engine's workers. If None, only the ``mp`` and ``uni`` executors are accepted.
         block_bytes: size in bytes of one chunk in vLLM's primary (CPU) tier, including the shards of all workers and
             padding.
         model: optional model name to share the cache under, instead of the detected name.
@@ -88,7 +87,7 @@ def build_layouts(
     require_chunk_fits(block_bytes_of(config), config.cache.blocks_per_chunk)
     require_one_node(vllm_config)
     require_one_host(vllm_config, workers)
-    common = common_fields(vllm_config, model, revision, tenant)
+    common = common_fields(vllm_config, workers, model, revision, tenant)
     return {
         group.group_id: checked(
             Layout(
@@ -113,29 +112,32 @@ def block_bytes_of(config: Any) -> int:
     return int(config.worker_kv_bytes_per_block * (1 if config.replicated_layout else config.parallel.world_size))
 
 
-def common_fields(vllm_config: VllmConfig, model: str | None, revision: str | None, tenant: str) -> dict[str, Any]:
+def common_fields(
+    vllm_config: VllmConfig, workers: EngineWorkers | None, model: str | None, revision: str | None, tenant: str
+) -> dict[str, Any]:
     """Return the KV cache layout fields that identify an engine's KV values and block hashes. The ordering of data
     within a block is not included.
 
     Raises:
-        CheckFailed: the weights come from another process, and ``revision`` does not identify them.
+        ConfigError: the engine's settings do not permit sharing.
+        CheckFailed: the model's files do not identify what the engine loaded, or a worker cannot describe itself.
     """
-    if revision is None and (source := str(vllm_config.load_config.load_format)) in REMOTE_LOAD_FORMATS:
-        raise CheckFailed(
-            "weights_unknown",
-            f'with load_format={source}, the weights may differ from the model\'s files. Set the option "revision".',
-        )
-    own_model, own_revision = model_identity(vllm_config, need_revision=revision is None)
+    name = _required(
+        vllm_config.model_config.model and source_of(vllm_config.model_config, None).model_name, "the model"
+    )
     algorithm, seed = hash_identity(vllm_config)
-    values = kv_affecting_settings(vllm_config)
+    weights, items = engine_identity(vllm_config, workers.call if workers else None, revision)
+    logger.info("p2pkv: replicas share with this engine if they also have %s and %s", weights, items)
+    warn_if_path_remains(vllm_config)
     # Replicas beside one agent may differ in max_model_len. Where that affects KV values, they get separate caches.
-    positions = values.pop("max_model_len", "")
+    positions = items.pop("max_model_len", "")
+    version = ".".join(_required(vllm_version, "vLLM's version").split(".")[:2])
     return {
-        "model": model or own_model,
-        "revision": (revision or own_revision) + (positions and f"@{positions}"),
+        "model": model or name,
+        "revision": weights + (positions and f"@{positions}"),
         "hash_algo": algorithm,
         "hash_seed": seed,
-        "engine_format": _engine_format(vllm_config, values),
+        "engine_format": format_items(f"vllm-{version}", items),
         "tenant": tenant,
         # vLLM 0.32 has no lookahead: each hash ends with its own block.
         "hash_lookahead_tokens": getattr(vllm_config, "num_hash_lookahead_tokens", 0),
@@ -267,35 +269,6 @@ def _order(spec: OffloadingSpec) -> str:
     slices = f"tp{parallel.tp_size}.pp{parallel.pp_size}.pcp{parallel.pcp_size}.dcp{parallel.dcp_size}"
     layout = _required(config.kv_cache_layout, "the KV cache layout")
     return f"{layout}/{family}/{slices}/x{config.cache.blocks_per_chunk}/{device}/layers:{layers}"
-
-
-def _engine_format(vllm_config: VllmConfig, values: dict[str, str]) -> str:
-    """Return a string with vLLM's version and the settings that affect KV values.
-
-    Settings are listed by name, so that a layout mismatch error shows which setting differs.
-    """
-    drafter = getattr(vllm_config.speculative_config, "draft_model_config", None)
-    if "speculative.draft_model_config" in values and drafter is not None:
-        values["speculative.weights"] = _draft_weights(drafter, vllm_config)
-    described = "/".join(
-        ["vllm-" + ".".join(_required(vllm_version, "vLLM's version").split(".")[:2])]
-        + [f"{name}={value}" for name, value in values.items()]
-    )
-    if len(described) <= FORMAT_MAX:
-        return described
-    return described[: FORMAT_MAX - 20] + "/..." + hashlib.blake2b(described.encode(), digest_size=8).hexdigest()
-
-
-def _draft_weights(drafter: Any, vllm_config: VllmConfig) -> str:
-    """Return an identifier for a draft model's weights, or the model's name and revision if the weights cannot be
-    identified.
-
-    The fallback is safe, because a draft model does not change the generated text.
-    """
-    try:
-        return weights_identity(drafter, vllm_config.load_config)[1]
-    except ConfigError:
-        return f"{drafter.model}@{drafter.revision}"
 
 
 def _required(value: Any, what: str) -> Any:

@@ -13,7 +13,6 @@ until the engine's thread has verified the weights.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import inspect
 import logging
@@ -28,9 +27,9 @@ from typing import Any, Final
 
 import cloudpickle
 
+from p2pkv.connectors.files.model import current_weights
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
-from p2pkv.connectors.weights import model_identity
-from p2pkv.errors import ConfigError
+from p2pkv.connectors.vllm.common.loaded_files import source_of
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -383,10 +382,8 @@ class EngineWorkers:
         return "weight" in name and any(verb in name for verb in ("update", "load"))
 
     def _weight_files(self) -> str:
-        with contextlib.suppress(ConfigError, OSError):  # then the option "revision" identifies the weights
-            if (config := getattr(self._executor(), "vllm_config", None)) is not None:
-                return model_identity(config)[1]
-        return ""
+        config = getattr(self._executor(), "vllm_config", None)
+        return "" if config is None else current_weights(source_of(config.model_config, config.load_config))
 
     def _on_step(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> None:
         self.weights.engine_thread, self._stepped = threading.get_ident(), True

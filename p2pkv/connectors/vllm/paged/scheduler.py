@@ -140,7 +140,7 @@ class SchedulerSide:
         coordinator, pool = self._manager.coordinator, self._manager.block_pool
         groups = coordinator.single_type_managers
         unneeded = [group.get_num_skipped_tokens for group in groups]
-        common = common_fields(config, options.model, options.revision, options.tenant)
+        common = common_fields(config, self._workers, options.model, options.revision, options.tenant)
         self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
         shards, shapes = _attach_workers(config, self._workers)
         dtype = config.cache_config.cache_dtype

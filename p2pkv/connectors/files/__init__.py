@@ -1,0 +1,9 @@
+"""Identifies a model by its files, for all engines. Every file counts, unless it is known to be harmless.
+
+* ``folder`` lists the files that count, with their state.
+* ``hub`` finds a Hugging Face Hub repository in the local cache.
+* ``source`` locates one path or repository that an engine reads.
+* ``record`` keeps the files' state from before the engine loaded them, and detects changes.
+* ``content`` hashes the files of one source.
+* ``model`` combines all sources of an engine into its identity.
+"""

@@ -1,0 +1,134 @@
+"""Hashes the files of one source, with a bounded amount of reading."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from p2pkv.connectors.files import hub
+from p2pkv.connectors.files.folder import Listing, UnknownFiles
+from p2pkv.connectors.files.source import INDEX_SUFFIX, Location
+from p2pkv.connectors.weights import READERS, WEIGHT_SUFFIXES, sampled_digest, weights_fingerprint
+
+WHOLE_BYTES_MAX: Final = 128 << 20
+"""Maximum total size of the files, other than the weights, that are read in full. The smallest files come first."""
+WHOLE_FILE_BYTES_MAX: Final = 64 << 20
+SAMPLED_FILE_BYTES_MIN: Final = 1 << 20
+"""Minimum size of a file that may be sampled. A smaller one may be a configuration, in which each byte matters."""
+SAMPLES_MAX: Final = 16_384
+"""The number of samples that all sampled files share, other than the weights."""
+
+SAMPLING_DEFAULTS: Final = re.compile(
+    r"_.*|transformers_version|do_sample|temperature|(top|min|typical)_[kp]|.*_penalty|.*_token_ids?|.*suppress_tokens"
+    r"|(max|min)_(length|new_tokens)|num_beams|stop_strings|use_cache|cache_implementation|chat_format"
+)
+"""The keys of ``generation_config.json`` that do not count. Others do: Llama 4 has an attention switch there."""
+_CODE_REFERENCE: Final = re.compile(r'"([-.\w]+/[-.\w]+)--[.\w]+"')
+
+
+class Content(NamedTuple):
+    """The fingerprint of a source's weights ("" if it has none), and the digests of its other files by name.
+
+    ``code`` has the Hub repositories from which its configuration files import classes.
+    """
+
+    weights: str
+    files: dict[str, str]
+    code: set[str]
+
+
+def content_of(location: Location) -> Content:
+    """Hash the files of a location. Equal files give an equal result in any folder, and in any sharding of the weights.
+
+    Raises:
+        UnknownFiles: there are too many small files.
+        OSError, ValueError: a file cannot be read.
+    """
+    listing = location.listing
+    weights, unlisted = _weight_files(listing)
+    others = [name for name in listing.files if name not in weights and name != "model.safetensors" + INDEX_SUFFIX]
+    files = _digests(listing, others)
+    if location.commit:
+        files |= _not_downloaded(location)
+    if (generation := listing.files.get("generation_config.json")) is None or _only_samples(generation):
+        files.pop("generation_config.json", None)
+    texts = (_small_text(listing.files[name]) for name in others if re.fullmatch(r"[^/]*config\.json", name))
+    return Content(
+        weights_fingerprint({name: listing.files[name] for name in weights}, unlisted) if weights else "",
+        dict(sorted(files.items())),
+        {name for text in texts for name in code_repositories(text)},
+    )
+
+
+def code_repositories(text: str) -> list[str]:
+    """Return the Hub repositories that an ``auto_map`` in a JSON text refers to."""
+    return _CODE_REFERENCE.findall(text)
+
+
+def _weight_files(listing: Listing) -> tuple[set[str], set[str]]:
+    """Return the names of the main weight files, and those of them that an existing index does not list."""
+    top = {name for name in listing.files if "/" not in name and name.endswith(WEIGHT_SUFFIXES)}
+    indexed: set[str] = set()
+    if index := listing.files.get("model.safetensors" + INDEX_SUFFIX):
+        with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):  # the engine cannot use it either
+            indexed = set(json.loads(_small_text(index))["weight_map"].values()) & set(listing.files)
+    weights = indexed | {name for name in top if name.endswith(".safetensors")} or top
+    return weights, weights - indexed if indexed else set()
+
+
+def _digests(listing: Listing, names: list[str]) -> dict[str, str]:
+    whole, budget = set(), WHOLE_BYTES_MAX
+    for size, name in sorted((listing.sizes[name], name) for name in names):
+        if size <= min(budget, WHOLE_FILE_BYTES_MAX):
+            whole.add(name)
+            budget -= size
+        elif size < SAMPLED_FILE_BYTES_MIN:
+            raise UnknownFiles(
+                "files_unknown",
+                f"the model has more than {WHOLE_BYTES_MAX >> 20} MiB of small files, such as {listing.files[name]}. "
+                "Move the model to its own folder.",
+            )
+    samples = SAMPLES_MAX // max(1, len(names) - len(whole))
+
+    def digest(name: str) -> str:
+        file = listing.files[name]
+        return _object_id(file, listing.sizes[name]) if name in whole else sampled_digest(file, name, samples)
+
+    with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
+        return dict(zip(names, readers.map(digest, names), strict=True))
+
+
+def _object_id(file: Path, size: int) -> str:
+    """Return git's ID of a file, which the Hub also reports for files that have not been downloaded."""
+    with file.open("rb") as stream:
+        return hashlib.sha1(b"blob %d\0" % size + stream.read(size), usedforsecurity=False).hexdigest()
+
+
+def _not_downloaded(location: Location) -> dict[str, str]:
+    """Return digests that stand for the files that a snapshot lacks, since the engine may yet download them."""
+    listed = {name: entry for path in location.paths for name, entry in hub.listed_files(path).items()}
+    if not listed:
+        return {"commit": location.commit} if location.grows else {}
+    return {
+        name: object_id
+        for name, (size, object_id) in listed.items()
+        if name not in location.listing.files and location.wants(name) and not name.endswith(INDEX_SUFFIX)
+        if size <= WHOLE_FILE_BYTES_MAX or not name.endswith(WEIGHT_SUFFIXES)  # the weights have been loaded by now
+    }
+
+
+def _only_samples(generation_config: Path) -> bool:
+    try:
+        return all(map(SAMPLING_DEFAULTS.fullmatch, json.loads(_small_text(generation_config))))
+    except (ValueError, TypeError):
+        return False
+
+
+def _small_text(file: Path) -> str:
+    with file.open("rb") as stream:
+        return stream.read(WHOLE_FILE_BYTES_MAX).decode(errors="replace")

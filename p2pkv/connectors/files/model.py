@@ -1,0 +1,141 @@
+"""Combines all files that an engine has read into the identity of its model."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from p2pkv.connectors.files import hub
+from p2pkv.connectors.files.content import Content, content_of
+from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.record import Record, bounded
+from p2pkv.connectors.files.source import SAFETENSORS_FORMATS, Location, Part, Source
+from p2pkv.connectors.format_items import digest
+from p2pkv.errors import ConfigError
+
+FILE_FORMATS: Final = (
+    *SAFETENSORS_FORMATS, "mistral", "pt", "npcache", "gguf", "bitsandbytes", "sharded_state", "runai_streamer_sharded",
+)  # fmt: skip
+"""The load formats that are known to take the weights from the model's files."""
+READ_TIMEOUT_S: Final = 300.0
+SET_REVISION: Final = 'Set the p2pkv option "revision" if all replicas are known to have the same weights.'
+
+
+class ModelFiles(NamedTuple):
+    """All sources that an engine reads.
+
+    Attributes:
+        others: further sources by role, such as a tokenizer or a draft model.
+        remote_code: whether the engine runs the models' Python files.
+        code: repositories with such files that only the engine's settings name.
+    """
+
+    model: Source
+    others: Mapping[str, Source] = {}
+    remote_code: bool = False
+    code_revision: str | None = None
+    code: tuple[str, ...] = ()
+
+
+class FilesIdentity(NamedTuple):
+    """The identifier of the weights, and short digests of all other files by name, for ``Layout.engine_format``."""
+
+    weights: str
+    items: dict[str, str]
+
+
+def identify(files: ModelFiles, record: Record, revision: str | None) -> FilesIdentity:
+    """Identify the files that an engine has finished loading.
+
+    Args:
+        record: the state of the files before the engine read them.
+        revision: the operator's name for the weights. If given, the model's weight files are neither read nor checked.
+
+    Raises:
+        ConfigError: the engine's settings do not permit identifying the weights.
+        UnknownFiles: the files have changed or cannot be read, or the weights came from elsewhere.
+    """
+    model = files.model._replace(part=Part.NO_WEIGHTS) if revision else files.model
+    if not revision:
+        _require_from_files(model)
+    content = _read(model, record, beside=True)
+    weights = revision or content.weights or _commit_for_weights(model)
+    items = _items(content.files)
+    if not revision and model.load_format not in SAFETENSORS_FORMATS:
+        items["load_format"] = model.load_format
+    code, has_code = {*content.code, *files.code}, any(name.endswith(".py") for name in content.files)
+    for role, source in files.others.items():
+        other = _read_other(role, source, record, vouched=bool(revision))
+        code |= other.code
+        if other.weights or not other.files.items() <= content.files.items():  # a copy of the same files adds nothing
+            items[role] = digest(other[:2])
+    if files.remote_code and (has_code or code):
+        if files.code_revision and not os.path.exists(model.name):
+            code.add(model.name)
+        sources = [Source(name, files.code_revision, part=Part.CODE) for name in sorted(code)]
+        items["remote_code"] = digest([_read(source, record).files for source in sources])
+    return FilesIdentity(weights, items)
+
+
+def current_weights(model: Source) -> str:
+    """Return the fingerprint of the weights that a source has now, or "" if they cannot be read."""
+    try:
+        return bounded(READ_TIMEOUT_S, model, lambda it: content_of(Location(it, beside=True))).weights
+    except UnknownFiles:
+        return ""
+
+
+def _read(source: Source, record: Record, *, beside: bool = False) -> Content:
+    def read(source: Source) -> Content:
+        record.check(location := Location(source, beside=beside))
+        try:
+            return content_of(location)
+        finally:  # a change during the read is also the likely cause of an error
+            record.check(Location(source, beside=beside))
+
+    return bounded(READ_TIMEOUT_S, source, read)
+
+
+def _read_other(role: str, source: Source, record: Record, *, vouched: bool) -> Content:
+    """Read a further source. If it cannot be found, its name stands for it only if that is safe or ``vouched`` for."""
+    from_files = source.load_format in FILE_FORMATS
+    content = _read(source if from_files else source._replace(part=Part.NO_WEIGHTS), record)
+    if content.weights or (content.files and source.part is not Part.ALL):
+        return content
+    commit = hub.pinned_commit(source.revision) if from_files else ""
+    if source.part is Part.ALL and not commit and not vouched:
+        raise UnknownFiles("weights_unknown", f"cannot identify the weights of {role} {source.name}. {SET_REVISION}")
+    return content._replace(weights=f"{source.model_name}@{commit or source.revision}")
+
+
+def _require_from_files(model: Source) -> None:
+    cause = f"with load_format={model.load_format}, the weights may differ from the model's files."
+    if model.load_format == "dummy":
+        raise ConfigError(f"cannot identify the weights: {cause}", hint=SET_REVISION)
+    if model.load_format not in FILE_FORMATS:
+        raise UnknownFiles("weights_unknown", f"{cause} {SET_REVISION}")
+
+
+def _commit_for_weights(model: Source) -> str:
+    """Return the Hub commit of a model whose weight files were not found."""
+    if os.path.exists(model.name):
+        raise ConfigError(f"cannot identify the model: there are no weights in {model.name}", hint=SET_REVISION)
+    if os.path.isabs(model.name):
+        raise UnknownFiles("files_changed", f"{model.name} does not exist, so the loaded model is unknown.")
+    if commit := hub.pinned_commit(model.revision):
+        return commit
+    raise ConfigError(
+        f"cannot identify the weights of {model.name!r}: {str(model.revision or 'main')!r} is not a commit, and is not "
+        "in the local Hub cache",
+        hint='Start the engine with --revision set to a 40-digit commit, or set the p2pkv option "revision".',
+    )
+
+
+def _items(files: Mapping[str, str]) -> dict[str, str]:
+    """Return one digest for each file or subfolder. Configuration files come first, because the rest may not fit."""
+    entries: dict[str, list[tuple[str, str]]] = {}
+    for name in sorted(files, key=lambda name: (not name.endswith("config.json") or "/" in name, name)):
+        entries.setdefault(name.partition("/")[0], []).append((name, files[name]))
+    # A dot sets the names of files apart from those of settings.
+    return {(name if "." in name else f"{name}."): digest(found)[:12] for name, found in entries.items()}

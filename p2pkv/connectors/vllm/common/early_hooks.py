@@ -1,0 +1,85 @@
+"""The hooks that p2pkv's plugin installs before vLLM reads a model. They do nothing for an engine without p2pkv."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from vllm.config import VllmConfig
+from vllm.engine.arg_utils import EngineArgs
+
+from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.files.source import Source
+from p2pkv.connectors.vllm.common.introspection import find_in_callers
+from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
+from p2pkv.connectors.vllm.common.media_hashes import replace_path
+
+logger = logging.getLogger("vllm.p2pkv")
+
+MAY_USE_P2PKV: Final = re.compile("p2pkv|lmcache|aibrix", re.IGNORECASE)
+
+
+def install() -> None:
+    """Record the model's files for the engine that is starting in this process, and for those that it configures."""
+    _hook_configuration()
+    config = find_in_callers("vllm_config", lambda it: isinstance(it, VllmConfig))  # in an engine core or a worker
+    if config is not None and MAY_USE_P2PKV.search(repr(config.kv_transfer_config)) and not has_record(config):
+        files = model_files(config)
+        keep_record(config, Record.take([files.model, *files.others.values()]))
+
+
+@functools.cache
+def _hook_configuration() -> None:
+    create = EngineArgs.create_engine_config
+
+    @functools.wraps(create)
+    def create_with_record(given: Any, *arguments: Any, **named: Any) -> Any:
+        record = None
+        with _logged("record the model's files"):
+            if MAY_USE_P2PKV.search(repr(given.kv_transfer_config)):
+                record = Record.take(_sources(given))
+        config = create(given, *arguments, **named)
+        if record is not None:
+            with _logged("prepare this engine's identity"):
+                keep_record(config, record)
+                for options in _connector_options(vars(config.kv_transfer_config)):
+                    replace_path(config, options)
+        return config
+
+    EngineArgs.create_engine_config = create_with_record
+
+
+def _sources(given: Any) -> list[Source]:
+    """Return the sources that vLLM's arguments name. Those that vLLM finds later are judged by their timestamps."""
+    draft = given.speculative_config if isinstance(given.speculative_config, Mapping) else {}
+    named = [
+        (given.model, given.revision),
+        (given.tokenizer, given.tokenizer_revision or given.revision),
+        (given.hf_config_path, given.revision),
+        (draft.get("model"), draft.get("revision")),
+    ]
+    return [Source(str(name), revision, given.download_dir) for name, revision in named if name]
+
+
+def _connector_options(transfer: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    """Yield the options of each of p2pkv's connectors and tiers in a ``--kv-transfer-config``."""
+    options = transfer.get("kv_connector_extra_config") or {}
+    tiers = [each for each in options.get("secondary_tiers") or () if each.get("type") == "P2PKVTier"]
+    if str(transfer.get("kv_connector")).startswith("P2PKV"):
+        yield {**(tiers[0] if tiers else {}), **options}
+    else:
+        yield from tiers
+    for child in options.get("connectors") or ():
+        yield from _connector_options(child)
+
+
+@contextlib.contextmanager
+def _logged(operation: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # a changed vLLM may raise any type, and the engine must still start
+        logger.warning("p2pkv: cannot %s: %r", operation, error)

@@ -1,0 +1,166 @@
+"""Collects everything that decides a vLLM engine's KV values: its settings, its files, and what its workers run on.
+
+Only a worker knows its GPU and the attention backends that vLLM has selected, and one on another host has read that
+host's files. The functions that take a worker run in it as RPCs. They must not raise, which would stop the engine.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from vllm import __version__ as vllm_version
+from vllm.platforms import current_platform
+
+from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
+from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.gpu import gpu_architecture
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
+from p2pkv.connectors.vllm.common.environment import kv_affecting_variables
+from p2pkv.connectors.vllm.common.loaded_files import file_view, model_files, record_of
+from p2pkv.errors import ConfigError
+
+logger = logging.getLogger("vllm.p2pkv")
+
+Call = Callable[..., list[Any]]
+"""Runs a function with some arguments in every worker, and returns the results by rank."""
+
+
+class EngineIdentity(NamedTuple):
+    """The identifier of an engine's weights, and everything else that must be equal, by name."""
+
+    weights: str
+    items: dict[str, str]
+
+
+class WorkerFacts(NamedTuple):
+    """What one worker knows about itself. ``backends`` has the name of each layer's attention backend."""
+
+    view: str
+    pid: int
+    gpu: str
+    backends: dict[str, str]
+    variables: dict[str, str]
+    secondary: list[tuple[str, str | None]]
+
+
+def engine_identity(config: Any, call: Call | None, revision: str | None) -> EngineIdentity:
+    """Identify an engine that has loaded its model.
+
+    Args:
+        call: reaches the workers. If None, this process is taken for the only worker.
+        revision: the operator's name for the weights.
+
+    Raises:
+        ConfigError: the engine's settings do not permit identifying the weights.
+        CheckFailed: the files have changed or cannot be read, or a worker cannot describe itself.
+    """
+    with checking("worker_facts"):
+        workers: list[WorkerFacts] = _results(call(describe_worker)) if call else [_facts(config, None)]
+    files = model_files(config, dict.fromkeys(each for worker in workers for each in worker.secondary))
+    own = _identify(config, files, revision)
+    items = _worker_items(workers) | _patch_release() | kv_affecting_settings(config)
+    if readers := {each.view: each.pid for each in workers if each.view != file_view()}:
+        assert call is not None
+        with checking("worker_facts"):
+            found = _results(call(identify_files, files, revision, readers))
+        by_view = {each.view: it for each, it in zip(workers, found, strict=True) if it is not None}
+        by_rank = [by_view.get(each.view, own) for each in workers]
+        if ranks := [rank for rank, each in enumerate(by_rank) if each != own]:
+            logger.warning("p2pkv: the model's files on the hosts of ranks %s differ from those on this host", ranks)
+            items["worker_files"] = digest(by_rank)
+    return EngineIdentity(own.weights, items | own.items)
+
+
+def describe_worker(worker: Any) -> WorkerFacts | CheckFailed:
+    """Return a worker's facts."""
+    try:
+        with checking("worker_facts"):
+            facts = _facts(getattr(worker, "vllm_config", None), getattr(worker, "get_model", lambda: None)())
+    except CheckFailed as failure:
+        return failure
+    if not facts.backends and type(worker).__module__.startswith("vllm."):
+        return CheckFailed("worker_facts", "a vLLM worker does not show which attention backends it has selected")
+    return facts
+
+
+def identify_files(
+    worker: Any, files: ModelFiles, revision: str | None, readers: dict[str, int]
+) -> FilesIdentity | CheckFailed | None:
+    """Identify the files on a worker's host. Return None unless ``readers`` names this process for its view."""
+    if readers.get(file_view()) != os.getpid():
+        return None
+    try:
+        with checking("worker_facts"):
+            return _identify(worker.vllm_config, files, revision)
+    except CheckFailed as failure:
+        return CheckFailed(failure.check, f"on {os.uname().nodename}: {failure.detail}")
+    except ConfigError as error:
+        return CheckFailed("weights_unknown", f"on {os.uname().nodename}: {error.message}")
+
+
+def _architecture() -> str:
+    """Return the architecture of this process's GPU, or "" on a CPU. This may initialize CUDA."""
+    if current_platform.is_cpu():
+        return ""
+    if own := gpu_architecture():
+        return own
+    capability = current_platform.get_device_capability()
+    return f"sm{capability.major}{capability.minor}" if capability else str(current_platform.get_device_name())
+
+
+def _facts(config: Any, model: Any) -> WorkerFacts:
+    layers = {} if config is None else config.compilation_config.static_forward_context
+    backends = {name: _name(it.get_attn_backend()) for name, it in layers.items() if hasattr(it, "get_attn_backend")}
+    secondary = [(str(each.model_or_path), each.revision) for each in getattr(model, "secondary_weights", ())]
+    return WorkerFacts(file_view(), os.getpid(), _architecture(), backends, kv_affecting_variables(), secondary)
+
+
+def _name(backend: Any) -> str:
+    try:
+        return str(backend.get_name())
+    except (NotImplementedError, AttributeError):
+        return str(getattr(backend, "__name__", backend))
+
+
+def _worker_items(workers: Sequence[WorkerFacts]) -> dict[str, str]:
+    """Return the items for the workers' facts. Their number matters only if they differ, so that engines with different
+    tensor-parallel sizes can share.
+    """
+    layers = {pair for each in workers for pair in each.backends.items()}
+    attention = "+".join(sorted({backend for _, backend in layers}))
+    if len(layers) > len(dict(layers)):
+        attention = digest([each.backends for each in workers])
+    items = {"gpu": _agreed([each.gpu for each in workers]), "attention": attention}
+    for name in sorted({name for each in workers for name in each.variables}):
+        items[name] = _agreed([each.variables.get(name, "") for each in workers])
+    return items
+
+
+def _agreed(by_rank: list[str]) -> str:
+    return by_rank[0] if len(set(by_rank)) == 1 else "mixed-" + digest(by_rank)
+
+
+def _patch_release() -> dict[str, str]:
+    """Return an item for what follows vLLM's minor version, since a patch may correct KV values."""
+    patch = re.sub(r"^\d+\.\d+\.?|\+(cpu|cu\d+|rocm\d+|xpu)$", "", vllm_version)
+    return {} if patch in ("", "0") else {"patch": patch}
+
+
+def _identify(config: Any, files: ModelFiles, revision: str | None) -> FilesIdentity:
+    try:
+        return identify(files, record_of(config), revision)
+    except UnknownFiles as error:
+        raise CheckFailed(error.check, error.detail) from error
+
+
+def _results(results: list[Any]) -> list[Any]:
+    for each in results:
+        if isinstance(each, CheckFailed):
+            raise each
+    return results

@@ -1,0 +1,111 @@
+"""Replaces the model's path in vLLM's hashes of images and other media. Runs in vLLM's front end.
+
+vLLM hashes each item together with the path of the model, so copies of a model in different folders would share prompts
+only up to the first item. The name under which they share takes its place, before any of vLLM's caches or KV events
+sees the hash. For a model that vLLM loads by its Hub name, the hashes stay as they are.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import uuid
+from collections.abc import Mapping
+from typing import Any, Final
+
+from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.model import identify
+from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded
+from p2pkv.connectors.files.source import Location, Part
+from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
+
+logger = logging.getLogger("vllm.p2pkv")
+
+KINDS_MAX: Final = 32
+"""The number of kinds of requests whose processor is assumed to be loaded. vLLM keeps 128 processors."""
+_REPLACED: Final = "p2pkv_media_hashes"
+
+
+class _MediaName:
+    """The name that stands for one engine's processors in its media hashes."""
+
+    def __init__(self, config: Any, name: str | None) -> None:
+        files, self._record = model_files(config), record_of(config)
+        self._source = files.model._replace(part=Part.NO_WEIGHTS)
+        self._name = name or self._source.model_name
+        self._loaded: set[str] | None = set()  # None once the name is private
+        parallel = config.parallel_config
+        serves_others = not (parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb)
+        if serves_others and parallel.data_parallel_size_local < parallel.data_parallel_size:
+            try:  # the layout of an engine on another host does not cover this host's files
+                self._name += "@" + digest(identify(files._replace(others={}), self._record, "unread").items)
+            except UnknownFiles as error:
+                self._make_private(error)
+
+    def for_request(self, inputs: Any) -> str:
+        """Return the name. vLLM reads the processor's files again for each new modality and set of arguments."""
+        kind = repr((sorted(inputs.mm_data_items), inputs.hf_processor_mm_kwargs))
+        if (loaded := self._loaded) is not None and kind not in loaded:
+            try:
+                bounded(RECORD_TIMEOUT_S, self._source, lambda it: self._record.check(Location(it, beside=True)))
+            except UnknownFiles as error:
+                self._make_private(error)
+            if len(loaded) >= KINDS_MAX:
+                loaded.clear()
+            loaded.add(kind)
+        return self._name
+
+    def _make_private(self, error: UnknownFiles) -> None:
+        self._name, self._loaded = uuid.uuid4().hex, None
+        logger.error("p2pkv: prompts are shared only up to their first media item: %s", error.detail)
+
+
+_names: dict[str, _MediaName] = {}  # by vLLM's name or path of the model
+
+
+def replace_path(config: Any, options: Mapping[str, Any]) -> None:
+    """Make this process hash an engine's media without its model's path. ``options`` are those of the connector."""
+    # An encoder in another process may run without p2pkv, and must find its outputs under the same hashes.
+    if _has_media(config) and config.ec_transfer_config is None:
+        _hook_hashes()
+        _names[config.model_config.model] = _MediaName(config, str(options.get("model") or ""))
+        setattr(config.model_config, _REPLACED, not _uses_rust_front_end())
+
+
+def warn_if_path_remains(config: Any) -> None:
+    """Log a warning if the engine's media hashes contain its model's path."""
+    model = config.model_config
+    if _has_media(config) and os.path.exists(model.model) and not getattr(model, _REPLACED, False):
+        logger.warning(
+            "p2pkv: media items are shared only with replicas that also hash them with the path %s. p2pkv's plugin "
+            "replaces the path, except with the Rust front end or --ec-transfer-config. "
+            "If VLLM_PLUGINS is set, add p2pkv to it.",
+            model.model,
+        )
+
+
+def _has_media(config: Any) -> bool:
+    media = config.model_config.multimodal_config
+    return media is not None and not media.language_model_only
+
+
+def _uses_rust_front_end() -> bool:
+    from vllm import envs
+
+    return bool(getattr(envs, "VLLM_USE_RUST_FRONTEND", False))
+
+
+@functools.cache
+def _hook_hashes() -> None:
+    from vllm.multimodal.processing.inputs import ProcessorInputs
+
+    get_hashes = ProcessorInputs.get_mm_hashes
+
+    @functools.wraps(get_hashes)
+    def with_name(inputs: Any, model_id: str, *arguments: Any, **named: Any) -> Any:
+        name = _names.get(model_id)
+        return get_hashes(inputs, name.for_request(inputs) if name else model_id, *arguments, **named)
+
+    ProcessorInputs.get_mm_hashes = with_name
