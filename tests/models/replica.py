@@ -14,6 +14,7 @@ import mmap
 import time
 import zlib
 from collections.abc import Collection, Iterator, Sequence
+from types import SimpleNamespace
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -153,7 +154,7 @@ class Executor:
         answers = []
         for worker in self.workers:
             with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker):
-                answers.append(method(None, *args))
+                answers.append(method(SimpleNamespace(vllm_config=self.vllm_config), *args))
         return answers
 
     # --- steps

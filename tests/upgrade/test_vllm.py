@@ -41,7 +41,8 @@ def released_config(cluster, socket):
 
 @since_1_0
 @pytest.mark.parametrize("connector", Connector)
-def test_replicas_of_both_versions_load_each_others_prefixes(released, vllm_python, model, connector):
+def test_replicas_of_both_versions_cache_without_sharing(released, vllm_python, model, connector):
+    """Releases up to 1.2.0 identify a model by fewer of its inputs, so their blocks cannot be trusted."""
     variables = {"PYTHONPATH": str(released), "PYTHONSAFEPATH": "1"}
     imported = [vllm_python, "-c", "import p2pkv; print(p2pkv.__file__)"]
     assert subprocess.check_output(imported, env=os.environ | variables, text=True).startswith(str(released))
@@ -55,6 +56,6 @@ def test_replicas_of_both_versions_load_each_others_prefixes(released, vllm_pyth
             computed = complete(writer.url, prompt := prompt_of(seed, TOKENS + 8))
             for agent in cluster.agents:
                 wait_visible(agent.http, model.name, prompt, TOKENS)
-            loaded = complete(reader.url, prompt)
-            assert (computed.cached_tokens, loaded.cached_tokens) == (0, TOKENS)
-            assert loaded.tokens == computed.tokens
+            recomputed = complete(reader.url, prompt)
+            assert (computed.cached_tokens, recomputed.cached_tokens) == (0, 0)
+            assert recomputed.tokens == computed.tokens

@@ -158,7 +158,8 @@ def test_an_engine_that_ray_may_have_spread_over_hosts_is_refused(tmp_path: Path
         layouts(config)
     with pytest.raises(ConfigError, match="hosts"):
         layouts(config, workers=SimpleNamespace(all_on_this_host=lambda count: False))
-    assert layouts(config, workers=SimpleNamespace(all_on_this_host=lambda count: count == 1))
+    here = SimpleNamespace(all_on_this_host=lambda count: count == 1, call=lambda function: [function(None)])
+    assert layouts(config, workers=here)
 
 
 def test_an_engine_over_several_nodes_is_refused(tmp_path: Path) -> None:
@@ -257,7 +258,7 @@ def test_layout_records_hash_lookahead(tmp_path: Path) -> None:
     assert layouts(config)[0].hash_lookahead_tokens == 2
 
 
-@pytest.mark.parametrize("source", ["model_share", "ipc_cache"])
+@pytest.mark.parametrize("source", ["model_share", "ipc_cache", "tensorizer", "of_a_plugin"])
 def test_weights_from_another_process_require_a_revision(tmp_path: Path, source: str) -> None:
     config = make_config(make_model(tmp_path))
     config.load_config.load_format = source

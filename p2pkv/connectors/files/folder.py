@@ -5,6 +5,7 @@ A stamp is cheap, because it needs no read. It has no inode number, because FUSE
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
@@ -90,17 +91,16 @@ class Listing:
         while pending:
             name, parents, entry = pending.pop()
             try:
-                real = self._follow(parents[-1], entry)
-                status = self._status(real)
-                if stat.S_ISREG(status.st_mode):
-                    self.files.setdefault(name or path.name, Path(real))
-                    self.sizes.setdefault(name or path.name, status.st_size)
-                elif stat.S_ISDIR(status.st_mode) and real not in parents:  # a link may lead back up
-                    entries = self._list(name, real, path)
-                    pending += [(os.path.join(name, each), (*parents, real), each) for each in entries]
+                status = self._status(real := self._follow(parents[-1], entry))
             except OSError as error:
-                if error.errno not in _UNREADABLE:
-                    raise
+                if error.errno in _UNREADABLE:
+                    continue
+                raise
+            if stat.S_ISREG(status.st_mode) and os.access(real, os.R_OK):
+                self.files.setdefault(name or path.name, Path(real))
+                self.sizes.setdefault(name or path.name, status.st_size)
+            elif stat.S_ISDIR(status.st_mode) and os.access(real, os.X_OK) and real not in parents:  # not a cycle
+                pending += [(os.path.join(name, it), (*parents, real), it) for it in self._list(name, real, path)]
 
     def _list(self, name: str, folder: str, root: Path) -> list[str]:
         """Stamp a folder, and return the names of its entries that count."""
@@ -113,10 +113,12 @@ class Listing:
                     raise UnknownFiles(
                         "files_unknown", f"{root} has more than {ENTRIES_MAX} files. Move the model to its own folder."
                     )
-                if not is_harmless(entry.name) and (entry.is_dir() or self._wanted(os.path.join(name, entry.name))):
+                wanted = self._wanted(os.path.join(name, entry.name))
+                if not is_harmless(entry.name) and (wanted or os.path.isdir(entry)):
                     counted.append(entry.name)
                 elif not explained and status.st_ctime_ns == status.st_mtime_ns:  # a rename changes only the former
-                    explained = entry.stat(follow_symlinks=False).st_ctime_ns > status.st_ctime_ns - TICK_NS
+                    with contextlib.suppress(FileNotFoundError):
+                        explained = entry.stat(follow_symlinks=False).st_ctime_ns > status.st_ctime_ns - TICK_NS
         self.stamps[folder] = Stamp(status.st_ctime_ns, explained=explained)
         return sorted(counted, reverse=True)
 

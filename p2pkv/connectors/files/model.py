@@ -101,6 +101,8 @@ def _read_other(role: str, source: Source, record: Record, *, vouched: bool) -> 
     """Read a further source. If it cannot be found, its name stands for it only if that is safe or ``vouched`` for."""
     from_files = source.load_format in FILE_FORMATS
     content = _read(source if from_files else source._replace(part=Part.NO_WEIGHTS), record)
+    if os.path.isfile(source.name):  # its name does not matter
+        return content._replace(files=dict.fromkeys(content.files.values(), ""))
     if content.weights or (content.files and source.part is not Part.ALL):
         return content
     commit = hub.pinned_commit(source.revision) if from_files else ""

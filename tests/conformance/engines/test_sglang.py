@@ -1,7 +1,9 @@
 """Tests of the SGLang connectors under SGLang's own pools, controller and radix tree."""
 
 import functools
+import shutil
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -11,6 +13,7 @@ import torch
 from p2pkv.errors import ConfigError
 from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, HiCache, Linker
+from tests.conformance.replicas.tensors import model_folder, process_starts
 
 # isort: split
 from sglang.srt.arg_groups.fields.model import Model
@@ -26,8 +29,10 @@ from sglang.srt.model_executor.model_runner_components import weight_updater
 from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.srt.server_args import ServerArgs
 
+from p2pkv.connectors.identity import identity_from_files
+from p2pkv.connectors.options import StoreOptions
 from p2pkv.connectors.sglang import pools
-from p2pkv.connectors.sglang.arguments import AFFECTS_KV, AFFECTS_KV_IF_SET, digest_of_arguments
+from p2pkv.connectors.sglang.arguments import AFFECTS_KV, AFFECTS_KV_IF_SET, engine_items, model_files
 from p2pkv.connectors.sglang.pool_groups import pool_group
 from p2pkv.connectors.sglang.ranks import AttentionGroup, ParallelRank
 
@@ -66,15 +71,53 @@ def test_an_argument_that_is_set_changes_the_layout(path):
     if BEFORE_1_0 and name not in ServerArgs.__annotations__:
         pytest.skip("needs SGLang 1.0")
     with get_context().override_server_args(device="cpu"):
-        plain = digest_of_arguments()
+        plain = engine_items()
     with get_context().override_server_args(device="cpu", **{name: 1}):
-        assert digest_of_arguments() != plain
+        assert engine_items() != plain
 
 
-@pytest.mark.skipif(not BEFORE_1_0, reason="no release of p2pkv ran under SGLang 1.0")
-def test_an_upgrade_of_p2pkv_keeps_the_layout_of_usual_arguments():
-    with get_context().override_server_args(device="cpu"):
-        assert digest_of_arguments() == "f4e86612043d19b2"
+def test_the_attention_backend_and_unknown_variables_change_the_layout(monkeypatch):
+    with get_context().override_server_args(device="cpu", attention_backend="triton"):
+        other = engine_items()
+    with get_context().override_server_args(device="cpu", attention_backend="torch_native"):
+        plain = engine_items()
+        assert plain["attention"] != other["attention"]
+        monkeypatch.setenv("SGLANG_LOG_MS", "1")
+        assert engine_items() == plain
+        monkeypatch.setenv("SGLANG_INT4_WEIGHT", "1")
+        assert engine_items() == plain | {"SGLANG_INT4_WEIGHT": "1"}
+
+
+@both
+def test_a_copy_of_the_model_shares_until_a_file_differs(start, computed, kind, tmp_path):
+    prompt = computed(first := start(kind, "a"))
+    copy = shutil.copytree(path := Path(first.arguments.model_path), tmp_path / path.name)
+    assert start(kind, "b", model_path=str(copy)).prefill(prompt) == prompt.blocks
+    (copy / "preprocessor_config.json").write_text("{}")
+    assert start(kind, "b", model_path=str(copy)).prefill(prompt) == []
+
+
+def test_files_that_changed_during_the_start_are_not_shared(start, computed, caplog):
+    prompt = computed(first := start(HiCache, "a"))
+    written_ns = Path(first.arguments.model_path, "model.safetensors").stat().st_ctime_ns
+    assert start(HiCache, "b", started_ns=written_ns - 1).prefill(prompt) == []
+    assert "files_changed" in caplog.text
+
+
+def test_the_content_of_a_draft_model_counts(tmp_path):
+    def identity(draft):
+        with (
+            get_context().override_server_args(
+                device="cpu", model_path=model_folder("target", "1"), speculative_draft_model_path=str(draft)
+            ),
+            process_starts(),
+        ):
+            return identity_from_files(StoreOptions(), "test", model_files())
+
+    draft = model_folder("draft", "1")
+    assert (
+        identity(draft) == identity(shutil.copytree(draft, tmp_path / "copy")) != identity(model_folder("draft", "2"))
+    )
 
 
 @both

@@ -28,7 +28,7 @@ from sglang.version import __version__
 
 from p2pkv.testing import BLOCK_TOKENS as PAGE
 from p2pkv.testing.cell import wait_until
-from tests.conformance.replicas.tensors import bytes_of, fill, model_folder
+from tests.conformance.replicas.tensors import bytes_of, fill, model_folder, process_starts
 
 BEFORE_1_0 = __version__.startswith("0.")
 TOKENS, LAYERS, PATIENCE_S = 256 * PAGE, 2, 60
@@ -42,7 +42,7 @@ def _key(prompt, is_bigram=False, **namespace):
 
 
 class _Replica:
-    def __init__(self, setup, mla=False, rank=0, ranks=1, options=None, **arguments):
+    def __init__(self, setup, mla=False, rank=0, ranks=1, options=None, started_ns=None, **arguments):
         get_hash_str(array("q", [0]))  # the first call compiles it, which would exceed the timeout of a lookup
         arguments = {"model_path": model_folder(setup.model, setup.revision), "page_size": PAGE} | arguments
         self.arguments = (
@@ -52,7 +52,7 @@ class _Replica:
         )
         dtype = getattr(torch, setup.dtype)
         kind, widths = (MLATokenToKVPool, (96, 32)) if mla else (MHATokenToKVPool, (2, 32))
-        with get_parallel().override(tp_rank=rank, pp_rank=0, attn_dcp_rank=0):
+        with get_parallel().override(tp_rank=rank, pp_rank=0, attn_dcp_rank=0), process_starts(started_ns):
             self.pool = kind(TOKENS, PAGE, dtype, *widths, LAYERS, "cpu", False)
             self.buffers = self.pool.kv_buffer if mla else self.pool.k_buffer + self.pool.v_buffer
             self.allocator = PagedTokenToKVPoolAllocator(TOKENS, PAGE, dtype, "cpu", self.pool, False)

@@ -1,9 +1,13 @@
 import functools
 import tempfile
+import time
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from safetensors.torch import save_file
+
+from p2pkv.connectors.files.record import Record
 
 _folder = tempfile.TemporaryDirectory(prefix="p2pkv-models-")
 MODELS = Path(_folder.name)
@@ -16,6 +20,11 @@ def model_folder(model, revision):
     (folder / "config.json").write_text("{}")
     save_file({"norm": tensor_of((model + revision).encode())}, folder / "model.safetensors")
     return str(folder)
+
+
+def process_starts(at_ns=None):
+    """Return a context in which this process seems to have started now, or at ``at_ns``, as a new engine's would."""
+    return patch.object(Record, "at_process_start", lambda: Record(at_ns or time.time_ns(), {}))
 
 
 def tensor_of(block, dtype=torch.uint8):

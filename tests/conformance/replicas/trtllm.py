@@ -11,7 +11,7 @@ import torch
 
 from p2pkv.testing import BLOCK_TOKENS
 from tests.conformance.replicas.common import variables
-from tests.conformance.replicas.tensors import bytes_of, fill, model_folder
+from tests.conformance.replicas.tensors import bytes_of, fill, model_folder, process_starts
 
 
 class _Base:
@@ -50,7 +50,8 @@ class TensorRT:
             for rank in range(ranks):
                 with patch.object(trtllm, "mpi_rank", return_value=rank):
                     self.workers.append(trtllm.P2PKVWorker(told))
-                self.workers[-1].register_kv_caches(self.pages_of(rank))
+                with process_starts():
+                    self.workers[-1].register_kv_caches(self.pages_of(rank))
 
     def pages_of(self, rank):
         return self.kv[rank]

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from p2pkv.connectors import weights as module
-from p2pkv.errors import ConfigError
 
 LARGE = 5 << 20
 TENSORS = {"embed": b"e" * LARGE, "norm": b"n" * 16_000, "bias": b"b" * 6}
@@ -24,6 +23,10 @@ def safetensors(path: Path, tensors: dict[str, bytes], *, rows: int = 0) -> None
         offset += len(data)
     text = json.dumps(header).encode()
     path.write_bytes(struct.pack("<Q", len(text)) + text + b"".join(tensors.values()))
+
+
+def fingerprint(folder: Path) -> str:
+    return module.weights_fingerprint({file.name: file for file in folder.iterdir()})
 
 
 def pytorch(path: Path, tensors: dict[str, bytes]) -> None:
@@ -44,9 +47,8 @@ def test_one_changed_norm_changes_the_fingerprint_in_every_format(tmp_path: Path
         folder.mkdir()
         norm = b"n" * 15_999 + b"x" if folder.name == "tuned" else TENSORS["norm"]
         write(folder / f"model.{suffix}", TENSORS | {"norm": norm})
-    one, copy, tuned = map(module.weights_fingerprint, folders)
+    one, copy, tuned = map(fingerprint, folders)
     assert one == copy != tuned
-    assert module.weights_fingerprint(folders[0] / f"model.{suffix}") == one
 
 
 def test_a_fine_tune_that_touches_a_large_tensor_everywhere_changes_the_fingerprint(tmp_path: Path) -> None:
@@ -55,7 +57,7 @@ def test_a_fine_tune_that_touches_a_large_tensor_everywhere_changes_the_fingerpr
     for name, embed in (("one", TENSORS["embed"]), ("tuned", bytes(tuned))):
         (tmp_path / name).mkdir()
         safetensors(tmp_path / name / "model.safetensors", TENSORS | {"embed": embed})
-    assert module.weights_fingerprint(tmp_path / "one") != module.weights_fingerprint(tmp_path / "tuned")
+    assert fingerprint(tmp_path / "one") != fingerprint(tmp_path / "tuned")
 
 
 def test_one_changed_token_embedding_changes_the_fingerprint(tmp_path: Path) -> None:
@@ -65,14 +67,14 @@ def test_one_changed_token_embedding_changes_the_fingerprint(tmp_path: Path) -> 
     for name, embed in (("one", bytes(rows * width)), ("tuned", bytes(tuned))):
         (tmp_path / name).mkdir()
         safetensors(tmp_path / name / "model.safetensors", {"model.embed_tokens.weight": embed}, rows=rows)
-    assert module.weights_fingerprint(tmp_path / "one") != module.weights_fingerprint(tmp_path / "tuned")
+    assert fingerprint(tmp_path / "one") != fingerprint(tmp_path / "tuned")
 
 
 def test_invalid_safetensors_file_is_still_sampled(tmp_path: Path) -> None:
     for name, data in (("one", b"\xff" * 9000), ("other", b"\xff" * 8999 + b"x"), ("short", b"abc")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "model.safetensors").write_bytes(data)
-    assert len({module.weights_fingerprint(tmp_path / name) for name in ("one", "other", "short")}) == 3
+    assert len({fingerprint(tmp_path / name) for name in ("one", "other", "short")}) == 3
 
 
 def test_large_model_is_sampled_within_the_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,12 +83,6 @@ def test_large_model_is_sampled_within_the_budget(tmp_path: Path, monkeypatch: p
     pread = module.os.pread
     monkeypatch.setattr(module.os, "pread", lambda fd, n, at: read.append(n) or pread(fd, n, at))
     safetensors(tmp_path / "model.safetensors", {f"t{n}": b"w" * 2000 for n in range(2000)})
-    module.weights_fingerprint(tmp_path)
+    fingerprint(tmp_path)
     assert len(read) == 2000  # every tensor
     assert sum(read) <= 1 << 20
-
-
-def test_directory_without_weights_is_rejected_with_a_hint(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no weights") as error:
-        module.weights_fingerprint(tmp_path)
-    assert "revision" in error.value.hint

@@ -169,11 +169,11 @@ def kv_affecting_settings(vllm_config: Any) -> dict[str, str]:
     """
     model = vllm_config.model_config
     values = {name: text for part in _parts(vllm_config) for name, text in _kv_settings(part, model, None)}
-    media = model.multimodal_config
-    has_media = media is not None and not getattr(media, "language_model_only", False)
-    if has_media and model.tokenizer_mode != "auto":  # a Mistral tokenizer brings its own processors
+    if has_media(model) and uses_rust_front_end():  # it processes media itself
+        values["front_end"] = "rust"
+    if has_media(model) and model.tokenizer_mode != "auto":  # a Mistral tokenizer brings its own processors
         values["tokenizer_mode"] = _short(str(model.tokenizer_mode))
-    if has_media or getattr(model, "using_transformers_backend", bool)():  # its code computes the inputs or the KV
+    if has_media(model) or getattr(model, "using_transformers_backend", bool)():  # it computes the inputs or the KV
         values["transformers"] = importlib.metadata.version("transformers")
     return values
 
@@ -184,6 +184,17 @@ def named_paths(vllm_config: Any) -> list[str]:
     for part in _parts(vllm_config):
         list(_kv_settings(part, vllm_config.model_config, paths))
     return paths
+
+
+def has_media(model_config: Any) -> bool:
+    """Return whether the engine accepts images, video or audio."""
+    media = model_config.multimodal_config
+    return media is not None and not getattr(media, "language_model_only", False)
+
+
+def uses_rust_front_end() -> bool:
+    """Return whether ``vllm serve`` has selected its Rust front end, which runs no code of p2pkv."""
+    return os.environ.get("VLLM_USE_RUST_FRONTEND") == "1"
 
 
 def caching_drafter(vllm_config: Any) -> Any | None:

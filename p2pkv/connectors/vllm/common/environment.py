@@ -33,7 +33,7 @@ HARMLESS: Final = {
         .*AOT_.* .*AUTOTUNE.* .*_(MB|BYTES|BUFFER_SIZE|QUEUE_SIZE|CHUNK_SIZE) .*_STREAM_TOKEN_THRESHOLD
         DISABLE_SHARED_EXPERTS_STREAM LORA_(DISABLE_PDL|ENABLE_DUAL_STREAM) ENABLE_(STARTUP_PLAN|PREGRAD_PASSES)
         USE_(BYTECODE_HOOK|LAYERNAME) WEIGHT_OFFLOADING_.* WSL2_.* RELOAD_MODE""",
-    "covered by another layout field": "KV_CACHE_LAYOUT",
+    "covered by another layout field": "KV_CACHE_LAYOUT USE_RUST_FRONTEND",
 }
 """Regular expressions for the names, after ``VLLM_``, of the variables that do not count, by reason."""
 

@@ -19,6 +19,7 @@ from p2pkv.connectors.files.model import identify
 from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded
 from p2pkv.connectors.files.source import Location, Part
 from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.vllm.common.config_fields import has_media, uses_rust_front_end
 from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
 
 logger = logging.getLogger("vllm.p2pkv")
@@ -68,33 +69,22 @@ _names: dict[str, _MediaName] = {}  # by vLLM's name or path of the model
 def replace_path(config: Any, options: Mapping[str, Any]) -> None:
     """Make this process hash an engine's media without its model's path. ``options`` are those of the connector."""
     # An encoder in another process may run without p2pkv, and must find its outputs under the same hashes.
-    if _has_media(config) and config.ec_transfer_config is None:
+    if has_media(config.model_config) and config.ec_transfer_config is None:
         _hook_hashes()
         _names[config.model_config.model] = _MediaName(config, str(options.get("model") or ""))
-        setattr(config.model_config, _REPLACED, not _uses_rust_front_end())
+        setattr(config.model_config, _REPLACED, not uses_rust_front_end())
 
 
 def warn_if_path_remains(config: Any) -> None:
     """Log a warning if the engine's media hashes contain its model's path."""
     model = config.model_config
-    if _has_media(config) and os.path.exists(model.model) and not getattr(model, _REPLACED, False):
+    if has_media(model) and os.path.exists(model.model) and not getattr(model, _REPLACED, False):
         logger.warning(
             "p2pkv: media items are shared only with replicas that also hash them with the path %s. p2pkv's plugin "
             "replaces the path, except with the Rust front end or --ec-transfer-config. "
             "If VLLM_PLUGINS is set, add p2pkv to it.",
             model.model,
         )
-
-
-def _has_media(config: Any) -> bool:
-    media = config.model_config.multimodal_config
-    return media is not None and not media.language_model_only
-
-
-def _uses_rust_front_end() -> bool:
-    from vllm import envs
-
-    return bool(getattr(envs, "VLLM_USE_RUST_FRONTEND", False))
 
 
 @functools.cache

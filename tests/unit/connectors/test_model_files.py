@@ -1,0 +1,335 @@
+"""Every file of a model counts unless it is harmless, and only if it has not changed since the engine started."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import constants
+
+from p2pkv.connectors.files import content, folder, model, record
+from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
+from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.files.source import Part, Source
+from p2pkv.connectors.format_items import FORMAT_MAX, format_items
+from p2pkv.errors import ConfigError
+from tests.cluster.agents import eventually
+from tests.unit.connectors.test_weights import safetensors
+
+FIRST, SECOND = "1" * 40, "2" * 40
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    return tmp_path / "hub"
+
+
+def write(path: Path, text: str = "x") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def make(path: Path, weights: bytes = b"w", processor: str = "{}") -> Path:
+    write(path / "config.json", "{}")
+    write(path / "preprocessor_config.json", processor)
+    safetensors(path / "model.safetensors", {"norm": weights})
+    return path
+
+
+def push(cache: Path, commit: str, files: Path, name: str = "org/model") -> Path:
+    """Move a repository's main branch to a new snapshot, whose files are links to blobs."""
+    repository = cache / ("models--" + name.replace("/", "--"))
+    (snapshot := repository / "snapshots" / commit).mkdir(parents=True)
+    tree = {}
+    for file in files.iterdir():
+        data = file.read_bytes()
+        blob = hashlib.sha1(b"blob %d\0" % len(data) + data).hexdigest()
+        tree[file.name] = {"size": len(data), "blob_id": blob}
+        if not (repository / "blobs" / blob).exists():
+            write(repository / "blobs" / blob).write_bytes(data)
+        (snapshot / file.name).symlink_to(f"../../blobs/{blob}")
+    write(repository / "trees" / f"{commit}.json", json.dumps({"files": tree}))
+    write(repository / "refs" / "main", commit)
+    return snapshot
+
+
+def start(name: Path | str, *, stamps: bool = True, revision: str | None = None, **more: Any) -> Callable[[], Any]:
+    """Record the files as a starting engine does. Return the function that identifies them afterwards."""
+    files = ModelFiles(Source(str(name)), **more)
+    before = Record.take([files.model, *files.others.values()] if stamps else [])
+    if isinstance(name, Path):  # later changes must get a later timestamp
+        clock = next(each for each in name.parents if each.name.startswith("test_")).with_suffix(".clock")
+        eventually(lambda: write(clock).stat().st_ctime_ns > before.since_ns)
+    return lambda: identify(files, before, revision)
+
+
+def identity(name: Path | str, **more: Any) -> FilesIdentity:
+    files = ModelFiles(Source(str(name), more.pop("commit", None), **more.pop("source", {})), **more)
+    return identify(files, Record(time.time_ns(), {}), None)
+
+
+@pytest.mark.parametrize(
+    ("name", "item"),
+    [
+        ("video_preprocessor_config.json", "video_preprocessor_config.json"),
+        ("modeling.py", "modeling.py"),
+        ("license.py", "license.py"),
+        ("mel_filters.pt", "mel_filters.pt"),
+        ("audio/model.safetensors", "audio."),
+        ("a=b,c\udcff", "a=b,c\udcff."),
+    ],
+)
+def test_any_file_counts_and_is_named(tmp_path: Path, name: str, item: str) -> None:
+    write(make(tmp_path / "a") / name, "1")
+    write(make(tmp_path / "b") / name, "2")
+    one, other = identity(tmp_path / "a"), identity(tmp_path / "b")
+    assert [each for each in one.items if one.items[each] != other.items[each]] == [item]
+    assert format_items("v", one.items).encode().count(b"=") == len(one.items)
+
+
+def test_harmless_files_and_the_folder_do_not_count(tmp_path: Path) -> None:
+    other = make(tmp_path / "b")
+    for name in ("README.md", "LICENSE", ".git/HEAD", "original/x.pth", "chat_template.jinja", "pytorch_model.bin"):
+        write(other / name)
+    write(other / "generation_config.json", '{"temperature": 0.6, "eos_token_id": 2}')
+    os.mkfifo(other / "pipe")
+    for name, target in (("broken", "nowhere"), ("loop", "loop"), ("up", ".")):
+        (other / name).symlink_to(target)
+    assert identity(make(tmp_path / "a")) == identity(other)
+    write(other / "generation_config.json", '{"attn_temperature_tuning": true}')
+    assert identity(tmp_path / "a") != identity(other)
+
+
+def test_the_files_that_the_load_format_selects_count(tmp_path: Path) -> None:
+    for name in "ab":
+        write(make(tmp_path / name) / "pytorch_model.bin", name)
+    one, other = (identity(tmp_path / name, source={"load_format": "npcache"}) for name in "ab")
+    assert one != other
+
+
+def test_the_index_selects_the_weights(tmp_path: Path) -> None:
+    for name, used in (("a", "model.safetensors"), ("b", "new.safetensors")):
+        safetensors(make(tmp_path / name) / "new.safetensors", {"norm": b"new"})
+        write(tmp_path / name / "model.safetensors.index.json", json.dumps({"weight_map": {"norm": used}}))
+    assert identity(tmp_path / "a").weights != identity(tmp_path / "b").weights
+
+
+def test_a_link_to_a_subfolder_counts(tmp_path: Path) -> None:
+    for name in "ab":
+        for version in "ab":
+            write(make(tmp_path / name) / version / "file", version)
+        (tmp_path / name / "vision").symlink_to(name)
+    assert identity(tmp_path / "a") != identity(tmp_path / "b")
+
+
+def test_a_single_file_has_only_the_configuration_beside_it(tmp_path: Path) -> None:
+    before = identity(file := write(tmp_path / "model.gguf"))
+    write(tmp_path / "other.gguf")
+    assert identity(file) == before
+    write(tmp_path / "mmproj.gguf")
+    assert identity(file) != before
+
+
+def test_the_revision_option_replaces_only_the_weights(tmp_path: Path) -> None:
+    finish = start(make(tmp_path / "a"), revision="v1")
+    safetensors(tmp_path / "a/model.safetensors", {"norm": b"other"})
+    assert finish() == start(make(tmp_path / "b"), revision="v1")()
+    assert finish() != start(make(tmp_path / "c", processor="[]"), revision="v1")()
+
+
+def test_a_folder_without_weights_is_rejected_with_a_hint(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="no weights") as error:
+        identity(tmp_path)
+    assert "revision" in error.value.hint
+
+
+def test_further_sources_count_by_content(tmp_path: Path) -> None:
+    def having(role: str, path: Path | str, part: Part = Part.ALL) -> FilesIdentity:
+        return identity(tmp_path / "model", others={role: Source(str(path), part=part)})
+
+    plain = identity(make(tmp_path / "model"))
+    a, copy, b = make(tmp_path / "a", b"a"), make(tmp_path / "copy", b"a"), make(tmp_path / "b", b"b")
+    assert having("draft", a) == having("draft", copy) != having("draft", b)
+    assert having("tokenizer", a, Part.NO_WEIGHTS) == plain
+    write(a / "tokenizer.json")
+    assert having("tokenizer", a, Part.NO_WEIGHTS) != plain
+    with pytest.raises(UnknownFiles, match="draft org/absent"):
+        having("draft", "org/absent")
+
+
+def test_code_from_another_repository_counts(tmp_path: Path, cache: Path) -> None:
+    make(tmp_path / "model", processor='{"auto_map": {"AutoProcessor": "org/code--processing.Processor"}}')
+    found = set()
+    for commit in (FIRST, SECOND):
+        push(cache, commit, write(tmp_path / "code/processing.py", commit).parent, "org/code")
+        found.add(identity(tmp_path / "model", remote_code=True).items["remote_code"])
+    assert len(found) == 2
+    assert identity(tmp_path / "model", remote_code=True, code_revision=FIRST).items["remote_code"] in found
+
+
+def test_a_partial_snapshot_equals_a_local_copy(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    for commit in (FIRST, SECOND):
+        snapshot = push(cache, commit, make(tmp_path / commit, processor=commit))
+        (snapshot / "preprocessor_config.json").unlink()  # the front end has yet to download it
+        assert identity("org/model") == identity(snapshot) == identity(tmp_path / commit)
+    shutil.rmtree(snapshot.parents[1] / "trees")
+    assert identity("org/model", commit=FIRST) != identity("org/model", commit=SECOND)
+
+
+def test_configuration_outside_the_download_dir_counts(tmp_path: Path, cache: Path) -> None:
+    (push(cache, FIRST, make(tmp_path / "model")) / "model.safetensors").unlink()
+    (push(tmp_path / "weights", FIRST, tmp_path / "model") / "preprocessor_config.json").unlink()
+    write(cache / "models--org--model/snapshots" / FIRST / "preprocessor_config.json", "[]")
+    found = identity("org/model", source={"download_dir": str(tmp_path / "weights")})
+    assert found == identity(make(tmp_path / "model", processor="[]"))
+
+
+def test_the_engines_own_download_is_no_change(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    finish = start("org/model")
+    push(cache, FIRST, make(tmp_path / "model"))
+    assert finish() == identity(tmp_path / "model")
+
+
+def test_a_branch_that_moves_is_a_change_unless_resolved(tmp_path: Path, cache: Path) -> None:
+    class Resolved(str):
+        resolved = FIRST
+
+    push(cache, FIRST, make(tmp_path / "old"))
+    before = Record.take([Source("org/model")])
+    start(tmp_path / "old")
+    push(cache, SECOND, make(tmp_path / "new", b"new"))
+    with pytest.raises(UnknownFiles, match="refs/main"):
+        identify(ModelFiles(Source("org/model")), before, None)
+    assert identify(ModelFiles(Source("org/model", Resolved("main"))), before, None) == identity(tmp_path / "old")
+
+
+def overwrite(root: Path) -> None:
+    before = (file := root / "v1/model/model.safetensors").stat()
+    safetensors(file, {"norm": b"n"})
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def flip(root: Path, *targets: str) -> None:
+    for target in targets:
+        (root / "next").symlink_to(target)
+        (root / "next").rename(root / "current")
+
+
+def swap(root: Path, inner: str, times: int) -> None:
+    for old, new in [("v1", "away"), ("v2", "v1"), ("away", "v2")] * times:
+        (root / old / inner).parent.mkdir(exist_ok=True)
+        (root / old / inner).rename(write(root / new / ".keep").parent / inner if inner else root / new)
+
+
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "replace": lambda root: (root / "v2/model/model.safetensors").rename(root / "v1/model/model.safetensors"),
+    "overwrite": overwrite,
+    "processor": lambda root: write(root / "v1/model/preprocessor_config.json", "[]"),
+    "add": lambda root: write(root / "v1/model/new/file"),
+    "add and remove": lambda root: write(root / "v1/model/extra.safetensors").unlink(),
+    "remove": lambda root: (root / "v1/model/preprocessor_config.json").unlink(),
+    "remove all": lambda root: shutil.rmtree(root / "v1"),
+    "flip": lambda root: flip(root, "v2"),
+    "flip and back": lambda root: flip(root, "v2", "v1"),
+    "swap and back": lambda root: swap(root, "model", 2),
+    "swap above": lambda root: swap(root, "", 1),
+    "swap above and back": lambda root: swap(root, "", 2),
+}
+
+
+@pytest.mark.parametrize("stamps", [True, False])
+@pytest.mark.parametrize("change", CHANGES)
+def test_files_that_change_during_the_start_identify_nothing(tmp_path: Path, change: str, stamps: bool) -> None:
+    make(tmp_path / "v1/model")
+    make(tmp_path / "v2/model", b"n")
+    flip(tmp_path, "v1")
+    finish = start(tmp_path / "current/model", stamps=stamps)
+    assert finish()
+    CHANGES[change](tmp_path)
+    with pytest.raises(UnknownFiles) as error:
+        finish()
+    assert error.value.check == "files_changed"
+
+
+@pytest.mark.parametrize("stamps", [True, False])
+def test_harmless_changes_during_the_start_are_ignored(tmp_path: Path, stamps: bool) -> None:
+    finish = start(make(tmp_path / "model"), stamps=stamps)
+    for name in ("model/README.md", "model/__pycache__/x.pyc", "neighbor/config.json"):
+        write(tmp_path / name)
+    assert finish() == identity(tmp_path / "model")
+
+
+def test_a_harmless_change_does_not_hide_a_removal(tmp_path: Path) -> None:
+    finish = start(make(tmp_path / "model"))
+    (tmp_path / "model/preprocessor_config.json").unlink()
+    write(tmp_path / "model/README.md")
+    with pytest.raises(UnknownFiles, match="preprocessor_config"):
+        finish()
+
+
+def test_stamps_do_not_depend_on_the_file_servers_clock(tmp_path: Path) -> None:
+    files = ModelFiles(Source(str(make(tmp_path / "model"))))
+    before = Record.take([files.model])
+    assert identify(files, before._replace(since_ns=0), None)
+    write(tmp_path / "model/config.json", "changed")
+    with pytest.raises(UnknownFiles):
+        identify(files, before._replace(since_ns=1 << 62), None)
+
+
+def test_a_record_without_stamps_dates_from_the_start_of_the_process() -> None:
+    code = f"import time, {record.__name__} as r; print(r.Record.at_process_start().since_ns, time.time_ns())"
+    launched_ns = time.time_ns()
+    since_ns, running_ns = map(int, subprocess.check_output([sys.executable, "-c", code]).split())
+    assert launched_ns < since_ns < running_ns + folder.TICK_NS
+
+
+def test_huge_stray_files_are_sampled_within_a_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(content, "SAMPLES_MAX", 1024)
+    for number in range(100):
+        os.truncate(write(make(tmp_path) / f"stray/{number}.bin"), 1 << 36)
+    read, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda fd, size, at: read.append(size) or pread(fd, size, at))
+    assert "stray." in identity(tmp_path).items
+    assert sum(read) <= 1025 * 4096
+
+
+@pytest.mark.parametrize(("module", "limit"), [(folder, "ENTRIES_MAX"), (content, "WHOLE_BYTES_MAX")])
+def test_too_many_files_identify_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str
+) -> None:
+    monkeypatch.setattr(module, limit, 2)
+    with pytest.raises(UnknownFiles, match="its own folder"):
+        start(make(tmp_path / "model"))()
+
+
+def test_a_mount_that_hangs_identifies_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ended = threading.Event()
+    monkeypatch.setattr(model, "READ_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(model, "content_of", lambda _: ended.wait())
+    with pytest.raises(UnknownFiles, match="no response"):
+        identity(make(tmp_path))
+    ended.set()
+
+
+def test_items_that_do_not_fit_still_count() -> None:
+    items = {f"file{number}.json": "0" * 12 for number in range(100)}
+    one, other = format_items("v", items), format_items("v", items | {"file99.json": "1"})
+    assert len(one) <= FORMAT_MAX
+    assert one.startswith("v/file0.json=0")
+    assert one != other

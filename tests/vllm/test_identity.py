@@ -1,0 +1,252 @@
+"""An engine's identity covers its files as vLLM loaded them, and what its workers run on, with both connectors."""
+
+import copy
+import json
+import os
+import random
+import shutil
+import warnings
+from types import SimpleNamespace
+
+import pytest
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from PIL import Image
+    from vllm.config import SpeculativeConfig
+    from vllm.config.multimodal import MultiModalConfig
+    from vllm.multimodal.parse import MultiModalDataParser
+    from vllm.multimodal.processing.inputs import ProcessorInputs
+
+    from p2pkv.connectors.vllm.common import engine_identity, loaded_files, media_hashes
+    from p2pkv.connectors.vllm.common.layout import common_fields
+    from tests.vllm.adapter_engine import ARCHITECTURE, Paged, Tier
+    from tests.vllm.engine import make_config, make_model
+
+from p2pkv.connectors import plugin
+from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.vllm.common.checks import CheckFailed
+from tests.cluster.agents import Cluster, eventually
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+ALL = 160
+
+
+@pytest.fixture(scope="module")
+def agent():
+    with Cluster() as cluster:
+        yield cluster.launch().ready()
+
+
+@pytest.fixture(params=[Paged, Tier])
+def fleet(request, agent, tmp_path):
+    """A copy of a model whose original has stored a prompt, and a function that returns a new engine's hit."""
+    original = make_model(tmp_path, "original", architectures=[ARCHITECTURE])
+    (original / "processor_config.json").write_text('{"image_mean": 0.4}')
+    prompt, mount, engines = random.Random(0).choices(range(2, 128), k=ALL + 5), tmp_path / "mount", []
+
+    def hit(model):
+        mount.unlink(missing_ok=True)
+        mount.symlink_to(model)
+        engines.append(request.param(mount, agent.socket))
+        return engines[-1].hit(prompt)
+
+    def stored():
+        _, body = agent.http("/query", body=json.dumps({"model": str(mount), "token_ids": prompt}).encode())
+        return ALL in [each["longest_matched"] for nodes in json.loads(body).values() for each in nodes.values()]
+
+    assert hit(original) == 0
+    eventually(stored, 30)
+    yield SimpleNamespace(copy=shutil.copytree(original, tmp_path / "copy"), hit=hit)
+    for engine in engines:
+        engine.close()
+
+
+def test_a_copy_shares_until_its_processor_differs(fleet):
+    assert fleet.hit(fleet.copy) == ALL
+    (fleet.copy / "processor_config.json").write_text('{"image_mean": 0.5}')
+    assert fleet.hit(fleet.copy) == 0
+
+
+def test_weights_that_are_replaced_during_the_start_are_not_shared(fleet, monkeypatch, tmp_path):
+    incoming = (fleet.copy / "model.safetensors").rename(tmp_path / "incoming")
+    shutil.copy(make_model(tmp_path, seed=1) / "model.safetensors", fleet.copy)
+    checks, identify = [], engine_identity.identify
+
+    def replace_and_identify(*arguments):  # vLLM has loaded the weights by now
+        incoming.rename(fleet.copy / "model.safetensors")
+        return identify(*arguments)
+
+    monkeypatch.setattr(engine_identity, "identify", replace_and_identify)
+    monkeypatch.setattr(SharingNotice, "disable", lambda self, check, detail: checks.append(check))
+    assert fleet.hit(fleet.copy) == 0
+    assert checks == ["files_changed"]
+
+
+def test_another_gpu_generation_does_not_share(fleet, monkeypatch):
+    monkeypatch.setattr(engine_identity, "_architecture", lambda: "sm100")
+    assert fleet.hit(fleet.copy) == 0
+
+
+def items(config, *workers):
+    """Return the items of an engine's format. ``workers`` are functions that make an RPC in one worker each."""
+    call = SimpleNamespace(call=lambda *arguments: [each(*arguments) for each in workers]) if workers else None
+    fields = common_fields(config, call, None, None, "")
+    return dict(each.split("=", 1) for each in fields["engine_format"].split("/")[1:])
+
+
+def worker(backend="FLASH_ATTN", **model):
+    layer = SimpleNamespace(get_attn_backend=lambda: SimpleNamespace(get_name=lambda: backend))
+    config = SimpleNamespace(compilation_config=SimpleNamespace(static_forward_context={"layer": layer}))
+    process = SimpleNamespace(vllm_config=config, get_model=lambda: SimpleNamespace(**model))
+    return lambda function: function(process)
+
+
+def test_the_selected_backend_counts_but_not_the_number_of_workers(tmp_path):
+    config = make_config(make_model(tmp_path))
+    assert items(config, worker("FLASHINFER"))["attention"] == "FLASHINFER"
+    assert items(config, worker()) == items(config, worker(), worker())
+    assert items(config, worker(), worker("FLASHINFER")) != items(config, worker("FLASHINFER"), worker())
+
+
+def test_only_workers_ask_for_the_gpu(tmp_path, monkeypatch):
+    config, capabilities = make_config(make_model(tmp_path)), []
+    gpu = SimpleNamespace(is_cpu=lambda: False, get_device_capability=capabilities.pop)
+    monkeypatch.setattr(engine_identity, "current_platform", gpu)
+    monkeypatch.setattr(engine_identity, "gpu_architecture", str)
+    capabilities.append(SimpleNamespace(major=10, minor=0))
+    assert items(config, worker())["gpu"] == "sm100"
+
+
+def test_a_worker_that_hides_its_backends_fails_a_check(tmp_path):
+    hiding = type("Worker", (), {"__module__": "vllm.v1.worker"})()
+    with pytest.raises(CheckFailed, match="worker_facts"):
+        items(make_config(make_model(tmp_path)), lambda function: function(hiding))
+
+
+def test_variables_count_unless_they_are_harmless(tmp_path, monkeypatch):
+    config = make_config(make_model(tmp_path))
+    before = items(config)
+    for name in ("VLLM_HOST_IP", "VLLM_API_KEY", "VLLM_USE_RUST_FRONTEND", "VLLM_SERVICE_PORT_HTTP"):
+        monkeypatch.setenv(name, "1")
+    monkeypatch.setenv("VLLM_SSM_CONV_STATE_LAYOUT", "DS")
+    assert items(config) == before | {"VLLM_SSM_CONV_STATE_LAYOUT": "DS"}
+
+
+def test_secondary_weights_count(tmp_path):
+    towers = [make_model(tmp_path / str(seed), seed=seed) for seed in (1, 2)]
+    config = make_config(make_model(tmp_path))
+    one, other = (worker(secondary_weights=[SimpleNamespace(model_or_path=it, revision=None)]) for it in towers)
+    assert items(config, one) != items(config, other)
+
+
+def test_a_file_that_a_setting_names_counts_by_content(tmp_path):
+    def having(name, scale):
+        (tmp_path / name).write_text(scale)
+        config = make_config(make_model(tmp_path))
+        config.model_config.multimodal_config = MultiModalConfig()
+        config.model_config.multimodal_config.mm_encoder_fp8_scale_path = str(tmp_path / name)
+        return items(config)
+
+    assert having("a.json", "1") == having("b.json", "1") != having("a.json", "2")
+
+
+def test_a_draft_model_counts_by_content(tmp_path):
+    model = make_model(tmp_path)
+
+    def having(draft):
+        config = make_config(model)  # which refuses a drafter on some CPUs
+        targets = {"target_model_config": config.model_config, "target_parallel_config": config.parallel_config}
+        config.speculative_config = SpeculativeConfig(
+            model=str(draft), method="draft_model", num_speculative_tokens=1, **targets
+        )
+        return config
+
+    one, same, config = (having(make_model(tmp_path / name, seed=int(name == "c"))) for name in "abc")
+    assert items(one) == items(same) != items(config)
+    config.speculative_config.draft_model_config.model = "org/not-in-the-cache"
+    with pytest.raises(CheckFailed, match="weights_unknown"):
+        items(config)
+
+
+def test_a_worker_on_another_host_reports_its_own_files(tmp_path, monkeypatch):
+    here, there = tmp_path / "here", tmp_path / "there"  # a relative path stands for one mount point on two hosts
+    make_model(here)
+    monkeypatch.chdir(here)
+    config = make_config("model")
+
+    def started(seed):
+        make_model(there, seed=seed)
+        os.chdir(there)
+        vllm_config = copy.deepcopy(config)
+        plugin.register()
+        os.chdir(here)
+
+        def call(function, *arguments):
+            with monkeypatch.context() as host:
+                host.chdir(there)
+                return function(SimpleNamespace(vllm_config=vllm_config), *arguments)
+
+        return call
+
+    assert items(config, started(seed=0)) == items(config)
+    remote = started(seed=1)
+    assert "worker_files" in items(config, remote)
+    (there / "model/config.json").write_text("{}")
+    with pytest.raises(CheckFailed, match="files_changed"):
+        items(config, remote)
+
+
+def test_without_the_plugin_files_must_be_older_than_the_process(tmp_path):
+    config = make_config(make_model(tmp_path))
+    del config.model_config.p2pkv_records
+    with pytest.raises(CheckFailed, match="files_changed"):
+        items(config)
+
+
+def test_an_engine_without_p2pkv_is_left_alone(tmp_path):
+    assert not loaded_files.has_record(make_config(make_model(tmp_path), kv_transfer_config=None))
+
+
+@pytest.fixture
+def image_hash(monkeypatch):
+    """Return a function that starts a front end, and returns the function with which it hashes an image."""
+    monkeypatch.setattr(media_hashes, "has_media", lambda config: True)
+    monkeypatch.setattr(media_hashes, "_names", {})
+
+    def front_end(model, **arguments):
+        path = make_config(model, **arguments).model_config.model
+
+        def hash_of(color="red", **kwargs):
+            images = MultiModalDataParser().parse_mm_data({"image": Image.new("RGB", (4, 4), color)})
+            return ProcessorInputs([1], images, hf_processor_mm_kwargs=kwargs).get_mm_hashes(path, "sha256")["image"]
+
+        return hash_of
+
+    return front_end
+
+
+def test_copies_of_a_model_give_an_image_the_same_hash(image_hash, tmp_path):
+    one, other = image_hash(make_model(tmp_path / "a")), image_hash(make_model(tmp_path / "b"))
+    renamed = image_hash(make_model(tmp_path, "renamed"), tier={"model": "model"})
+    assert one() == other() == renamed()
+    assert one() not in (other("blue"), other(size=2))
+
+
+def test_a_processor_that_is_read_again_after_a_change_gets_private_hashes(image_hash, tmp_path):
+    one, other = image_hash(make_model(tmp_path / "a")), image_hash(make_model(tmp_path / "b"))
+    assert one() == other()
+    written = (tmp_path / "b/model/config.json").stat().st_ctime_ns
+    file = tmp_path / "b/model/processor_config.json"
+    eventually(lambda: file.write_text("{}") and file.stat().st_ctime_ns > written)
+    assert one() == other(), "this processor was loaded before the change"
+    assert one(size=2) != other(size=2)
+
+
+def test_a_front_end_for_other_hosts_adds_its_own_files_to_the_hashes(image_hash, tmp_path):
+    models = [make_model(tmp_path / name) for name in "abc"]
+    (models[2] / "processor_config.json").write_text("{}")
+    remote = {"data_parallel_size": 2, "data_parallel_size_local": 1, "data_parallel_address": "127.0.0.1"}
+    one, same, other = (image_hash(each, **remote)() for each in models)
+    assert one == same != other
