@@ -32,7 +32,7 @@ with warnings.catch_warnings():
 from tests.cluster.agents import AgentProcess, Cluster, eventually
 
 HIT, MISS = LookupResult.HIT, LookupResult.MISS
-STEP: Any = SimpleNamespace(num_scheduled_tokens={"r": 1})
+STEP: Any = SimpleNamespace(num_scheduled_tokens={"r": 1}, scheduled_encoder_inputs={})
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own warnings, which vary by version
 

@@ -11,7 +11,8 @@ import pytest
 
 pytest.importorskip("cloudpickle", reason="comes with vLLM: run this with .venv-vllm (`make vllm`)")
 
-from p2pkv.connectors.vllm.common.workers import PRIVATE_PREFIX, EngineWorkers
+from p2pkv.connectors.vllm.common.weights_watch import PRIVATE_PREFIX
+from p2pkv.connectors.vllm.common.workers import EngineWorkers
 
 
 class Executor:
@@ -120,3 +121,65 @@ def test_only_the_engine_thread_calls_the_workers() -> None:
     weights.use()
     elsewhere()
     assert names == [None, ""]
+
+
+def updated_after_an_image() -> tuple[Any, Any]:
+    """Return an executor whose weights were updated after its encoder had run, and its weights watch."""
+    executor = Executor()
+    weights = EngineWorkers(executor).weights
+    executor.execute_model(SimpleNamespace(num_scheduled_tokens={"r": 1}, scheduled_encoder_inputs={"r": [0]}))
+    executor.checksum = "b"
+    executor.collective_rpc("update_weights")
+    weights.reset(emptied=True)
+    return executor, weights
+
+
+def test_pause_after_an_update_resumes_sharing() -> None:
+    executor, weights = updated_after_an_image()
+    executor.collective_rpc("reset_encoder_cache")  # a pause resets the encoder cache last
+    assert weights.use().startswith("memory-")
+
+
+def test_kv_computed_from_stale_embeddings_outlives_the_encoder_cache() -> None:
+    executor, weights = updated_after_an_image()
+    assert weights.use().startswith(PRIVATE_PREFIX)
+    assert "reset_encoder_cache" in weights.problem.detail
+    executor.collective_rpc("reset_encoder_cache")
+    assert weights.use().startswith(PRIVATE_PREFIX)
+    weights.reset(emptied=True)
+    assert weights.use().startswith("memory-")
+
+
+def tiers(*types: str) -> dict[str, Any]:
+    return {"secondary_tiers": [{"type": each} for each in types]}
+
+
+@pytest.mark.parametrize(
+    ("connector", "options", "encoder", "source"),
+    [
+        ("P2PKVConnector", {}, None, ""),
+        ("OffloadingConnector", tiers("P2PKVTier"), None, ""),
+        ("MultiConnector", {"connectors": [{"kv_connector": "P2PKVConnector"}]}, None, ""),
+        ("P2PKVOffloadingConnector", tiers("fs"), None, "the tier fs"),
+        ("P2PKVConnector", {}, "ECExampleConnector", "ECExampleConnector"),
+        (
+            "MultiConnector",
+            {"connectors": [{"kv_connector": "P2PKVConnector"}, {"kv_connector": "OffloadingConnector"}]},
+            None,
+            "OffloadingConnector",
+        ),
+    ],
+)
+def test_update_beside_another_cache_ends_sharing(connector: str, options: Any, encoder: Any, source: str) -> None:
+    executor: Any = Executor()
+    executor.vllm_config = SimpleNamespace(
+        kv_transfer_config=SimpleNamespace(kv_connector=connector, kv_connector_extra_config=options),
+        ec_transfer_config=SimpleNamespace(ec_connector=encoder),
+    )
+    weights = EngineWorkers(executor).weights
+    for executor.checksum in "aba":  # the other cache keeps the results of "b" after the rollback
+        executor.collective_rpc("update_weights")
+        weights.reset(emptied=True)
+        name = weights.use()
+    assert name.startswith(PRIVATE_PREFIX) is bool(source)
+    assert not source or source in weights.problem.detail

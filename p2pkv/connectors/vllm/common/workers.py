@@ -16,11 +16,9 @@ from __future__ import annotations
 import hashlib
 import inspect
 import logging
-import os
 import sys
 import threading
 import traceback
-import uuid
 import weakref
 from collections.abc import Callable
 from typing import Any, Final
@@ -30,6 +28,7 @@ import cloudpickle
 from p2pkv.connectors.files.model import current_weights
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
+from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch, external_sources
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -42,11 +41,6 @@ WEIGHT_PRESERVING_CALLS: Final = """
 """.split()  # noqa: SIM905 (more compact than one name per line)
 """vLLM worker methods that never change the model weights. Any other RPC, except ``get_*`` methods, is assumed to
 possibly change them.
-"""
-
-PRIVATE_PREFIX: Final = "own-"
-"""Prefix of a weights identifier that is unique to one engine. An engine with such an identifier shares no blocks with
-other engines.
 """
 
 
@@ -129,132 +123,6 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 
-class WeightsWatch:
-    """A state machine that tracks which model weights an engine's KV blocks were computed with.
-
-    Args:
-        read: callback that returns the checksum of the current weights, or None if no checksum is available. It is
-            called on the engine's thread.
-        loaded: checksum of the weights at startup.
-        notified: whether the caller reports every possible weight change to this object. If false, every cache reset is
-            treated as a possible weight change.
-        version: callback that returns the label that the engine's user has given to the weights. A new label reveals
-            an update that has bypassed the caller.
-    """
-
-    def __init__(
-        self,
-        read: Callable[[], str | None],
-        loaded: str | None = None,
-        *,
-        notified: bool = True,
-        version: Callable[[], object] = lambda: None,
-    ) -> None:
-        self._read_version, self._version = version, version()
-        self.engine_thread = threading.get_ident()
-        self._read = read
-        self._notified = notified
-        self._loaded = self._current = loaded
-        self._unverified = False
-        self._used = False  # whether the engine has cached blocks since the last reset
-        self._unknown = False  # whether the weights have changed and cannot be checksummed
-        self._mixed = False  # whether the caches hold blocks computed with earlier weights
-        self._failure: CheckFailed | None = None
-        self._private_name = ""
-        self._on_emptied: list[Callable[[], None]] = []
-
-    @property
-    def problem(self) -> CheckFailed | None:
-        """The reason why the engine currently shares no blocks with other engines, or None if it shares."""
-        if self._failure is not None:
-            return self._failure
-        if self._unknown:
-            return CheckFailed(
-                "weights_unknown",
-                "the weights may have changed, and the workers cannot checksum them. Restart the engine. If its "
-                "weights never change, set new_weights_on_reset=false in the connector's options.",
-            )
-        if self._mixed:
-            return CheckFailed(
-                "weights_mixed",
-                "the weights changed while vLLM's caches held blocks of the old weights. Pause with clear_cache, or "
-                "call reset_prefix_cache with reset_connector=True.",
-            )
-        return None
-
-    def on_emptied(self, callback: Callable[[], None]) -> None:
-        """Register a callback for each reset that empties vLLM's caches."""
-        self._on_emptied.append(callback)
-
-    def mark_unverified(self) -> None:
-        """Record that the weights may have changed, so that they are verified before their next use."""
-        self._unverified = True
-
-    def recheck(self) -> None:
-        """Schedule a precautionary checksum of the model weights, to detect changes that were not made through a vLLM
-        worker RPC.
-
-        The check is skipped if checksums are unavailable and the caller reports all weight changes explicitly. In that
-        case, a failed checksum would needlessly disable KV cache sharing.
-        """
-        self._unverified |= self._loaded is not None or not self._notified
-
-    def fail(self, failure: CheckFailed) -> None:
-        """Stop sharing until the engine restarts, because changes can no longer be observed."""
-        if self._failure is None:
-            self._private_name, self._failure = _new_private_name(), failure
-
-    def reset(self, *, emptied: bool) -> None:
-        """Handle a vLLM cache reset by rechecking the weights.
-
-        ``emptied`` is true if the GPU prefix cache was also cleared, so that the engine holds no blocks from earlier
-        weights.
-        """
-        self.engine_thread = threading.get_ident()
-        if emptied:
-            self._used = False
-            if self._mixed:
-                self._mixed = False
-                self._private_name = _new_private_name()
-            for callback in self._on_emptied:
-                callback()
-        self.recheck()
-        self._verify()  # checksum now, while no request is waiting
-
-    def use(self) -> str | None:
-        """Return an identifier of the current weights. Call this before computing, storing or loading KV blocks.
-
-        The identifier is empty for the weights loaded at startup. It is unique to this engine if the weights are
-        unknown, or if the caches hold blocks from several weight versions. Returns None if the weights must be
-        checksummed first and the caller is not on the engine's thread.
-        """
-        self._verify()
-        if self._unverified:
-            return None
-        self._used = True
-        if self._mixed or self._unknown or self._failure:
-            return self._private_name
-        return "" if self._current == self._loaded else f"memory-{self._current}"
-
-    def _verify(self) -> None:
-        if (version := self._read_version()) != self._version:
-            self._unverified, self._version = True, version
-        if not self._unverified or threading.get_ident() != self.engine_thread:
-            return
-        current = self._read()
-        if current is None or current != self._current:
-            self._change(current)
-        self._unverified = False  # cleared last, so that other threads never use a half-updated state
-
-    def _change(self, current: str | None) -> None:
-        self._current = current
-        self._unknown = current is None
-        self._mixed |= self._used
-        self._private_name = _new_private_name()
-        if self.problem is None:
-            logger.info("p2pkv: the weights changed; the KV cache is now shared with engines that have the new weights")
-
-
 class EngineWorkers:
     """The workers of a vLLM engine. Intercepts the executor's calls to them in order to detect weight changes.
 
@@ -273,8 +141,8 @@ class EngineWorkers:
         self._updated = False  # whether any call may have changed the weights
         self._stepped = False
         self._last_call: tuple[Any, ...] = ()
-        self._after_call: Callable[[Any], None] = lambda method: None
-        self._before_step: Callable[[Any], None] = lambda planned: None
+        self._after_call: list[Callable[[Any], None]] = []
+        self._before_step: list[Callable[[Any], None]] = []
         engine = _engine_of(executor)
         with checking("executor_hooks"):
             reports = self._query_workers()
@@ -282,17 +150,19 @@ class EngineWorkers:
             self._files = "" if weights_change else self._weight_files()
             with checking("weight_version"):
                 version = self._version_reader(engine)
-                self.weights = WeightsWatch(self._checksum, self._checksum_of(reports), version=version)
-            self._hook(executor, "collective_rpc", self._on_call, lambda method, *_, **__: self._after_call(method))
+            external = external_sources(getattr(executor, "vllm_config", None))
+            self.weights = WeightsWatch(self._checksum, self._checksum_of(reports), version=version, external=external)
+            self._hook(executor, "collective_rpc", self._on_call, self._on_return)
             self._hook(executor, "execute_model", self._on_step)
             if engine is not None:
                 self._check_hooks(engine)
 
     def observe(self, *, after_call: Callable[[Any], None], before_step: Callable[[Any], None]) -> None:
-        """Set callbacks for the method of each RPC (None if it has failed), and for each ``SchedulerOutput``. If a
+        """Add callbacks for the method of each RPC (None if it has failed), and for each ``SchedulerOutput``. If a
         callback raises, sharing ends.
         """
-        self._after_call, self._before_step = after_call, before_step
+        self._after_call.append(after_call)
+        self._before_step.append(before_step)
 
     def _check_hooks(self, engine: Any) -> None:
         """Send harmless calls along the two paths on which weight updates, sleep and adapters reach the workers."""
@@ -374,6 +244,12 @@ class EngineWorkers:
         else:
             self.weights.recheck()
 
+    def _on_return(self, method: Any, *_: Any, **__: Any) -> None:
+        if method == "reset_encoder_cache":
+            self.weights.on_encoder_reset()
+        for callback in self._after_call:
+            callback(method)
+
     def _is_update(self, method: Any, has_arguments: bool) -> bool:
         """Return whether a call evidently gives the workers other weights than those that they started with."""
         if method == "reload_weights" and not has_arguments:
@@ -389,7 +265,10 @@ class EngineWorkers:
         self.weights.engine_thread, self._stepped = threading.get_ident(), True
         if scheduler_output.num_scheduled_tokens:
             self.weights.use()
-            self._before_step(scheduler_output)
+            if scheduler_output.scheduled_encoder_inputs:
+                self.weights.on_encoded()
+        for callback in self._before_step:
+            callback(scheduler_output)
 
     def _hook(
         self, executor: Any, name: str, before: Callable[..., None], after: Callable[..., None] | None = None
@@ -434,7 +313,3 @@ def _engine_of(executor: Any) -> Any | None:
         if from_vllm and getattr(owner, "model_executor", None) is executor:
             return owner
     return None
-
-
-def _new_private_name() -> str:
-    return f"{PRIVATE_PREFIX}{os.getpid()}-{uuid.uuid4().hex[:12]}"

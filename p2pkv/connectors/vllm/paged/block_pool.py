@@ -16,7 +16,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -32,7 +32,6 @@ from p2pkv.connectors.vllm.paged.metadata import WorkerReport
 class _Batch:
     """Pages of one KV cache group that a request fills in the same step."""
 
-    request_id: str
     group: int
     pages: list[int]
 
@@ -93,13 +92,11 @@ class PoolWatch:
         """
         return bool(self._unwritten)
 
-    def scheduled(self, step: int, preempted: Collection[str]) -> bool:
+    def scheduled(self, step: int) -> bool:
         """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step."""
         self._scheduled = step
         new, self._new = self._new, []
         for batch in new:
-            if batch.request_id in preempted:
-                self._withdraw(self._pending(batch))
             self._due[step + self._groups[batch.group].delay_steps].append(batch)
         return step in self._due or self._last_idle_after == step
 
@@ -130,10 +127,6 @@ class PoolWatch:
                 if pages:
                     filled.append((batch.group, pages, [get_block_hash(keys[page]) for page in pages]))
         return filled
-
-    def discard_unwritten(self) -> None:
-        """Exclude from sharing all GPU pages that in-flight steps are still computing."""
-        self._withdraw(list(self._unwritten))
 
     def on_admitted(self, request: Any, groups: Sequence[Sequence[Any]]) -> None:
         """Share the withheld pages that a request has hit. Peers could not use its later blocks without them."""
@@ -168,7 +161,7 @@ class PoolWatch:
         first = next((block.block_hash for block in blocks if block.block_hash is not None), None)
         if first is None or self.stopped:
             return
-        batch = _Batch(request.request_id, get_group_id(first), [])
+        batch = _Batch(get_group_id(first), [])
         block_tokens, _, prompt_only = self._groups[batch.group]
         share_tokens, keys, unwritten = self._share_tokens(request), self._keys, self._unwritten
         for block in blocks:

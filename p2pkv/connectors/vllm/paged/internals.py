@@ -100,15 +100,15 @@ class EngineCore:
 
     def __init__(self, manager: Any) -> None:
         self.executor: Any = find_executor()
-        self._scheduler: Any = find_scheduler(manager)
+        self.scheduler: Any = find_scheduler(manager)
         self._manager = manager
-        if self.executor is None or self._scheduler is None:
+        if self.executor is None or self.scheduler is None:
             raise CheckFailed("engine_core", "vLLM's scheduler or executor is not among the connector's callers")
 
     @property
     def recomputes_failed_loads(self) -> bool:
         """Whether the scheduler recomputes a prefix that failed to load, instead of failing its request."""
-        return getattr(self._scheduler, "recompute_kv_load_failures", None) is True
+        return getattr(self.scheduler, "recompute_kv_load_failures", None) is True
 
     def free_waiting(self, request: Any) -> None:
         """Free the pages of a waiting request whose load has ended, as vLLM does after a failed load."""
@@ -122,8 +122,8 @@ class EngineCore:
         vLLM keeps the reservation of a failed load, and counts it against the retry. If these attributes are missing,
         the retry may end in a recompute, which is logged and counted.
         """
-        getattr(self._scheduler, "_inflight_prefills", set()).discard(request)
-        if release := getattr(self._scheduler, "_unreserve_parked", None):  # from vLLM 0.35 on
+        getattr(self.scheduler, "_inflight_prefills", set()).discard(request)
+        if release := getattr(self.scheduler, "_unreserve_parked", None):  # from vLLM 0.35 on
             release(request)
 
 

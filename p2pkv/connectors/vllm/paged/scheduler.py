@@ -13,12 +13,15 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+from p2pkv.connectors.agent_metric import reported_layout
 from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
 from p2pkv.connectors.vllm.common.admission import LoadAdmission
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -144,7 +147,7 @@ class SchedulerSide:
         self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
         shards, shapes = _attach_workers(config, self._workers)
         dtype = config.cache_config.cache_dtype
-        self._layouts = [
+        layouts = [
             checked(
                 Layout(
                     engine="vllm-pages",
@@ -163,8 +166,10 @@ class SchedulerSide:
             for shard in shards
             for number, shape in shapes[shard.number].items()
         ]
+        self._layouts = as_one_cache(layouts)
         rules = {layout.group: _group_rules(config, layout) for layout in self._layouts}
         self._identity = BlockIdentity(config, self._workers, self._layouts[0], options.socket)
+        self._doubt = Doubt(self._core.scheduler, self._workers, self._identity.make_private)
         self._weights_name = ""  # identifies the weights after an in-place update
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards) if len(shards) > 1 else None
@@ -296,7 +301,7 @@ class SchedulerSide:
             if name in self._unfinished:
                 for _, page, _ in states:  # of several groups
                     self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
-        tracked = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
+        tracked = self.watch.scheduled(self._step)
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(
@@ -314,8 +319,7 @@ class SchedulerSide:
         and update the measured prefill rate.
         """
         self.requests.loaded(output.finished_recving or (), output.failed_recving or ())
-        if output.invalid_block_ids:  # another connector's load failed, so the model ran on invalid KV
-            self.watch.discard_unwritten()
+        self._doubt.on_step_output(output)
         if not isinstance(report := output.kv_connector_worker_meta, WorkerReport):
             return
         if report.failure is not None:
@@ -346,7 +350,7 @@ class SchedulerSide:
             "slow": self._slow_copies,
         }
         shard_nodes = [] if self._agents is None else self._agents.nodes
-        state = (node, *shard_nodes, self._notice.check)
+        state = (node, *shard_nodes, self._notice.check, self._weights_name)
         if state == self._reported and not any(counters.values()):
             return None
         self._reported = state
@@ -355,7 +359,10 @@ class SchedulerSide:
             counter.clear()
         agent = [f"{node:016x}", layout.model, layout.tenant] if node else []
         shards = [f"{each:016x}" if each else "" for each in shard_nodes]
-        return ConnectorStats({"agent": agent, "shards": shards, "disabled": self._notice.check, **counts})
+        layout_id = 0 if self.watch.stopped else reported_layout(self.pool.layouts)
+        return ConnectorStats(
+            {"agent": agent, "shards": shards, "layout": layout_id, "disabled": self._notice.check, **counts}
+        )
 
     def _take_pool_update(self) -> PoolUpdate | None:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None

@@ -20,7 +20,7 @@ from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, s
 
 FIELDS: Final = {
     SchedulerOutput: "scheduled_new_reqs scheduled_cached_reqs num_scheduled_tokens preempted_req_ids "
-    "kv_connector_metadata kv_connector_block_state",
+    "scheduled_encoder_inputs kv_connector_metadata kv_connector_block_state",
     NewRequestData: "req_id num_computed_tokens",
     CachedRequestData: "req_ids num_computed_tokens",
     KVConnectorBlockState: "boundary_state_offloads",
@@ -30,7 +30,7 @@ FIELDS: Final = {
 """The fields of vLLM's messages that the connector uses in every step."""
 REQUEST_FIELDS: Final = (
     "request_id", "block_hashes", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "priority",
-    "num_preemptions",
+    "num_preemptions", "num_in_flight_tokens",
     "kv_transfer_params", "kv_hints", "shared_prefix_boundary",
 )  # fmt: skip
 

@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from vllm.v1.core.sched.interface import SchedulerInterface
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadKey, ReqContext, RequestOffloadingContext, make_offload_key
 from vllm.v1.kv_offload.tiering import base as tiering
@@ -47,6 +48,11 @@ def find_offloading_scheduler() -> Any | None:
     return find_in_callers(
         "self", lambda it: any(cls.__name__ == "OffloadingConnectorScheduler" for cls in type(it).__mro__)
     )
+
+
+def find_engine_scheduler() -> Any | None:
+    """Search the call stack for the vLLM engine's scheduler. Return None if it is not found."""
+    return find_in_callers("self", lambda it: isinstance(it, SchedulerInterface))
 
 
 def sibling_connectors() -> list[str]:
@@ -146,6 +152,31 @@ def install_identity(scheduler: Any, identity: Any) -> None:
 def installed_identity(scheduler: Any) -> Any | None:
     """Return the ``BlockIdentity`` that another p2pkv tier of this offloading scheduler has installed, if any."""
     return getattr(scheduler, "p2pkv_identity", None)
+
+
+def install_doubt(scheduler: Any, doubt: Any) -> None:
+    """Make the offloading scheduler pass each step's result to a ``Doubt``, and fail the stores of the requests that
+    have used a doubtful page. Their chunks then reach neither the CPU pool nor any tier.
+    """
+    update = scheduler.update_connector_output
+
+    def hooked(output: Any) -> Any:
+        doubt.on_step_output(output)  # a step's stores complete in a later step
+        if not doubt.requests:
+            return update(output)
+        manager, doubtful = scheduler.manager, {request.request_id for request in doubt.requests}
+        complete_store = manager.complete_store
+
+        def complete(keys: Any, context: ReqContext, *, success: bool = True, **named: Any) -> Any:
+            return complete_store(keys, context, success=success and context.req_id not in doubtful, **named)
+
+        manager.complete_store = complete
+        try:
+            return update(output)
+        finally:
+            manager.complete_store = complete_store
+
+    scheduler.update_connector_output = hooked
 
 
 class SchedulerHooks:

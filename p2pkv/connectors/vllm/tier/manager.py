@@ -54,12 +54,14 @@ from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.vllm.common import metrics, versions
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config
 from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
-from p2pkv.connectors.vllm.common.workers import PRIVATE_PREFIX, EngineWorkers, WeightsWatch
+from p2pkv.connectors.vllm.common.weights_watch import PRIVATE_PREFIX, WeightsWatch
+from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.tier import internals
 from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
 from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
@@ -216,6 +218,9 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             layout = self._layouts[self._rate_group]
             self._identity: BlockIdentity = installed or BlockIdentity(config, workers, layout, self._options.socket)
             on_failure.callback(self._identity.close)
+            if installed is None and (engine := internals.find_engine_scheduler()) is not None:
+                with checking("doubtful_pages"):
+                    internals.install_doubt(scheduler, Doubt(engine, workers, self._identity.make_private))
             self._session.start(self._layouts)
             on_failure.pop_all()
         if scheduler is not None and installed is None:
@@ -633,6 +638,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._lookups.found.clear()
         self._stats.count(metrics.LOAD_FAILURES, self._lookups.evicted, "evicted")
         self._lookups.evicted = 0
+        self._stats.record_layouts(self.layouts)
         self._stats.record_failed_check(self._notice.check)
         return self._stats.take()
 
