@@ -26,7 +26,7 @@ ADVICE: Final = {
     "block_tokens": "Start every engine with the same --block-size and the same chunk size.",
     "hash_block_tokens": "Start every engine with the same --block-size.",
     "world": "Start every engine with the same tensor and pipeline parallel sizes.",
-    "engine_format": "Start every engine with the same vLLM version and settings.",
+    "engine_format": "Start every engine with the same version, settings and model files.",
 }
 """Maps a KV cache layout field to advice for the operator on fixing a mismatch in that field. If several fields differ,
 the advice that is listed first is used.
@@ -38,6 +38,7 @@ ITEM_LISTS: Final = ("engine_format", "order")
 """The layout fields that are lists of items, separated by slashes. Most items have the form ``name=value``."""
 GPU_ITEM: Final = "engine_format.gpu"
 GROUPS_DIGEST: Final = f"engine_format.{GROUPS_ITEM}"
+_SUMMARIES: Final = (GROUPS_DIGEST, "engine_format.all")  # digests that change with every other item
 
 
 class Mismatch(NamedTuple):
@@ -125,7 +126,7 @@ def _differing(one: Layout, other: Layout) -> tuple[tuple[str, str, str], ...]:
         if ours != theirs:
             items = list(_differing_items(name, ours, theirs)) if name in ITEM_LISTS else []
             found += items or [(name, ours, theirs)]
-    found = [each for each in found if each[0] != GROUPS_DIGEST] or found  # that digest changes with every other field
+    found = [each for each in found if each[0] not in _SUMMARIES] or found
     return tuple((name, ours[:TEXT_MAX] or NOTHING, theirs[:TEXT_MAX] or NOTHING) for name, ours, theirs in found)
 
 
