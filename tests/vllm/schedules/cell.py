@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import time
@@ -51,9 +52,11 @@ class Cell:
         except BaseException:
             self._cluster.__exit__()
             raise
+        gc.freeze()  # as vLLM does; otherwise each full collection scans its modules
         return self
 
     def __exit__(self, *_: object) -> None:
+        gc.unfreeze()
         with self._cluster:
             self._closing.shutdown()
         for each in self._closed:

@@ -5,13 +5,17 @@ Each seed enables only some kinds of operations, so that the remaining ones inte
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from tests.vllm.schedules.scenario import (
     Abort,
     Ask,
+    Audit,
     FailLoad,
     Finish,
     LoadAdapter,
@@ -41,8 +45,21 @@ ADAPTERS: Final = 2
 def generate(seed: int) -> Scenario:
     """Return the scenario of a seed."""
     rng = random.Random(seed)
+    overloaded = rng.random() < 0.35  # preemptions need several flags and kinds of requests at once
     settings = _settings(rng)
-    return Scenario(settings, list(_Operations(rng, settings).generate()))
+    if overloaded:
+        settings = replace(
+            settings,
+            pages=_pages_of_one_request(settings.kinds) + 1,
+            priorities=rng.random() < 0.85,
+            step_tokens=256,
+            chunk_tokens=rng.choice((24, 32, 48)),
+        )
+    return Scenario(settings, list(_Operations(rng, settings).generate(overloaded=overloaded)))
+
+
+def _pages_of_one_request(kinds: tuple[str, ...]) -> int:
+    return sum({"full": 14, "window": 14, "fine": 54, "state": 4}[kind] for kind in kinds)
 
 
 def _settings(rng: random.Random) -> Settings:
@@ -52,22 +69,21 @@ def _settings(rng: random.Random) -> Settings:
     else:
         sizes = {"chunk_blocks": 1 if "fine" in kinds else rng.choice((1, 1, 2)), "pool_chunks": rng.choice((24, 128))}
         transfer = {"connector": "offloading", **sizes}
-    longest = sum({"full": 14, "window": 14, "fine": 54, "state": 4}[kind] for kind in kinds)  # pages of one request
     return Settings(
         nodes=rng.choice(((0, 1), (0, 1), (0, 0), (0, 1, 2), (0, 0, 1))),
         kinds=kinds,
-        pages=longest + rng.choice((1, 1, 4, 8, 48)),
-        priorities=rng.random() < 0.6,
-        step_tokens=rng.choice((40, 80, 128, 256)),
-        chunk_tokens=rng.choice((0, 16, 24, 48, 64)),
+        pages=_pages_of_one_request(kinds) + rng.choice((1, 1, 4, 8, 48)),
+        priorities=rng.random() < 0.5,
+        step_tokens=rng.choice((40, 80, 256)),
+        chunk_tokens=rng.choice((0, 0, 16, 40, 64)),
         reserve_prompt=rng.random() < 0.6,
         retention=rng.choice((None, None, 0)),
         asynchronous=asynchronous,
         lagging=asynchronous and rng.random() < 0.6,
         drafts=rng.choice((0, 0, 0, 1, 3)),
-        encoder_tokens=IMAGE_TOKENS * rng.choice((0, 0, 0, 2, 8)),
+        encoder_tokens=IMAGE_TOKENS * rng.choice((0, 0, 2, 8)),
         adapter_slots=rng.choice((0, 0, 0, 0, 0, 1, ADAPTERS)),
-        other=rng.choice(("", "", "", "", "first", "last")),
+        other=rng.choice(("", "", "", "", "", "first", "last")),
         transfer_steps=rng.choice((0, 1, 1, 1, 2, 4)),
         **transfer,
     )
@@ -80,35 +96,39 @@ class _Operations:
         self._rng, self._settings = rng, settings
         self._replicas = range(len(settings.nodes))
         self._texts = rng.sample(range(TEXTS), rng.randint(2, TEXTS))
+        self._new_texts = itertools.count(TEXTS, 2)  # even texts share no prefix
         self._weights = [0 for _ in self._replicas]
         self._asked: dict[tuple[int, int], None] = {}  # texts and their adapters, oldest first
 
-    def generate(self) -> Iterator[Operation]:
+    def generate(self, *, overloaded: bool) -> Iterator[Operation]:
         """Yield the operations."""
         rng = self._rng
-        rates = {self._burst: 8, self._steps: 3, self._finish: 2, self._read: 1}
-        optional = {self._abort: 2, self._reset: 2, self._pause: 1, self._update: 2, self._fail_load: 1}
+        rates = {self._burst: 6, self._steps: 2, self._finish: 2, self._read: 1, self._overload: 16 * overloaded}
+        optional = {self._abort: 2, self._reset: 2, self._pause: 1, self._update: 3, self._fail_load: 1}
         rates |= {kind: rate for kind, rate in optional.items() if rng.random() < 0.45}
         if self._settings.adapter_slots:
             rates[self._replace_adapter] = 3
         if rng.random() < 0.06:  # a restart takes as long as several scenarios
             rates[self._restart] = 1
         replica = 0
-        for kind in rng.choices(list(rates), list(rates.values()), k=rng.randint(6, 24)):
+        for kind in rng.choices(list(rates), list(rates.values()), k=rng.randint(6, 20)):
             if rng.random() < 0.3:
                 replica = rng.choice(self._replicas)
             yield from kind(replica)
-        yield from self._audit()
+            if rng.random() < 0.6:
+                yield Audit()
+        yield from self._read_back()
 
-    def _audit(self) -> Iterator[Operation]:
-        """Let an empty replica with the same weights read what the others have published."""
+    def _read_back(self) -> Iterator[Operation]:
+        """Let an empty replica read what the others have published last, under the weights of one of them."""
+        rng = self._rng
         for replica in self._replicas:
             yield Finish(replica)
-        reader = self._rng.choice(self._replicas)
-        for weights in {each for replica, each in enumerate(self._weights) if replica != reader}:
-            yield from (Pause(reader), Update(reader, weights), Resume(reader))
-            for text, adapter in list(self._asked)[-5:]:
-                yield Read(reader, text, self._rng.choice((1, 1, 2)), self._rng.random() < 0.4, adapter)
+        yield Audit()
+        reader = rng.choice(self._replicas)
+        yield from (Pause(reader), Update(reader, rng.choice(self._weights)), Resume(reader))
+        for text, adapter in list(self._asked)[-2:]:
+            yield Read(reader, text, rng.randint(1, 3), rng.random() < 0.4, adapter)
 
     def _adapter(self) -> int:
         return self._rng.randint(0, ADAPTERS) if self._settings.adapter_slots else 0
@@ -119,6 +139,17 @@ class _Operations:
             if self._rng.random() < 0.8:
                 yield Step(replica, self._rng.randint(1, 3))
 
+    def _overload(self, replica: int) -> Iterator[Operation]:
+        """Let short urgent requests arrive during a long prompt, all of them new."""
+        rng = self._rng
+        if rng.random() < 0.8:  # vLLM does not split a prompt that has the engine to itself
+            yield Ask(replica, next(self._new_texts), rng.randint(1, 16), outputs=rng.randint(4, 8))
+        yield Ask(replica, next(self._new_texts), TEXT_TOKENS, rng.randint(1, 4), 2 * self._settings.priorities)
+        for _ in range(rng.choice((1, 1, 2))):
+            yield Step(replica, rng.randint(1, 3))
+            yield Ask(replica, next(self._new_texts), rng.randint(33, 112), rng.randint(1, 2))
+        yield Finish(replica)
+
     def _ask(self, replica: int) -> Ask:
         rng, text, adapter, other = self._rng, self._rng.choice(self._texts), self._adapter(), None
         self._asked[text, adapter] = self._asked.pop((text, adapter), None)
@@ -128,7 +159,7 @@ class _Operations:
         return Ask(
             replica,
             text,
-            tokens=rng.choice((TEXT_TOKENS, rng.randint(1, TEXT_TOKENS), 16 * rng.randint(1, 10) + rng.randint(0, 1))),
+            tokens=rng.choice((TEXT_TOKENS, rng.randint(1, TEXT_TOKENS), 16 * rng.randint(1, 12) + rng.randint(0, 1))),
             outputs=rng.choice((1, rng.randint(1, 8), rng.randint(8, 40))),
             priority=rng.randrange(3) if self._settings.priorities else 0,
             turn=rng.random() < 0.2,
@@ -145,7 +176,7 @@ class _Operations:
 
     def _read(self, replica: int) -> Iterator[Operation]:
         rng = self._rng
-        yield Read(replica, rng.choice(self._texts), rng.randint(1, 4), rng.random() < 0.3, self._adapter())
+        yield Read(replica, rng.choice(self._texts), rng.randint(1, 6), rng.random() < 0.3, self._adapter())
 
     def _abort(self, replica: int) -> Iterator[Operation]:
         yield Abort(replica, self._rng.randrange(4))

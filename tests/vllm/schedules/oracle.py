@@ -2,7 +2,7 @@
 
 vLLM itself reads wrong KV in these cases, which are excused until it has reset all its caches:
 
-* It hits a page that it has not written, that another connector failed to load, or that it computed from wrong inputs.
+* It hits a page that it has not written, that another connector loaded wrongly, or that it computed from wrong inputs.
   The worker stamps those as faulty, and the stamp is valid only on that replica and in that epoch.
 * It keeps KV across a change of its weights or of an adapter. The value must then be correct under a version that this
   replica has had.
@@ -36,6 +36,8 @@ class Query:
     images: Sequence[Image]
     adapter_contents: set[int]
     """The contents that its adapter has had since the request arrived, in the files or in the worker."""
+    wrong_under: int | None = None
+    """The weights under which the engine has last computed wrong KV for it, unless that has been audited."""
     truths: dict[Version, Truth] = field(default_factory=dict)
 
 

@@ -26,6 +26,8 @@ from tests.vllm.schedules.texts import TOKENS_MAX, Prompt, text
 
 STEPS_MAX: Final = 20_000
 """The number of steps after which an engine that is still busy counts as hung."""
+AUDITS_MAX: Final = 2
+"""The number of texts that one audit reads. After an update without a reset, all requests have wrong KV."""
 NEXT_TURN: Final = (7, 8, 9, 10, 11)
 """The tokens that follow an answer in the next turn."""
 RESET_REFUSED: Final = "Failed to reset"
@@ -53,13 +55,13 @@ class _Run:
 
     def __init__(self, cell: Cell, settings: Settings, stack: contextlib.ExitStack) -> None:
         self._cell, self._settings, self.counts = cell, settings, Counter[str]()
-        tenant = cell.new_tenant()
-        self._folder = cell.directory / tenant
+        self._stack, self._tenant = stack, cell.new_tenant()
+        self._folder = cell.directory / self._tenant
         stack.callback(shutil.rmtree, self._folder, ignore_errors=True)
         self._replicas: list[Replica] = []
-        for number, node in enumerate(settings.nodes):
-            self._replicas.append(Replica(number, settings, cell.model, cell.agents[node].socket, tenant, self.counts))
-            stack.callback(cell.close_later, self._replicas[-1].close)
+        self._nodes: list[int] = []  # by replica
+        for node in settings.nodes:
+            self._start(settings, node)
         self._requests: list[tuple[op.Ask, Prompt, Request]] = []
         self._stepped: set[int] = set()  # the replicas that may have blocks that their peers do not know yet
         self._contents = {0: 0}  # of the adapters' files
@@ -71,6 +73,9 @@ class _Run:
         if isinstance(operation, op.WriteAdapter):
             self._write_adapter(operation.adapter, operation.content)
             return
+        if isinstance(operation, op.Audit):
+            self._audit()
+            return
         number = operation.replica
         replica = self._replicas[number]
         core = replica.core
@@ -79,7 +84,7 @@ class _Run:
                 self._settle(number)
                 self._ask(operation, self._prompt(operation.text, operation.turn, operation.tokens))
             case op.Read():
-                self._read(operation)
+                self._read(operation, self._prompt(operation.text, operation.turn, TOKENS_MAX))
             case op.Step(count=count):
                 self._run(number, count)
             case op.Finish():
@@ -105,8 +110,15 @@ class _Run:
             case op.FailLoad():
                 replica.transfers.fail_next_load = True
             case op.RestartAgent():
-                self._cell.restart(self._settings.nodes[number])
+                self._cell.restart(self._nodes[number])
                 self.counts["agent restarts"] += 1
+
+    def _start(self, settings: Settings, node: int) -> None:
+        socket = self._cell.agents[node].socket
+        replica = Replica(len(self._replicas), settings, self._cell.model, socket, self._tenant, self.counts)
+        self._stack.callback(self._cell.close_later, replica.close)
+        self._replicas.append(replica)
+        self._nodes.append(node)
 
     def _run(self, number: int, steps: int | None = None, until: Callable[[], bool] = lambda: False) -> None:
         """Run at most ``steps`` steps, or otherwise until the engine is idle or ``until`` holds."""
@@ -126,13 +138,12 @@ class _Run:
         """Wait until a replica can find the blocks that the others have published."""
         if not self._settings.transfer_steps or self._settings.connector == "none":
             return
-        nodes = self._settings.nodes
-        for number, (replica, node) in enumerate(zip(self._replicas, nodes, strict=True)):
+        for number, (replica, node) in enumerate(zip(self._replicas, self._nodes, strict=True)):
             agent = int(self._cell.agents[node].node, 16)
             wait_until(functools.partial(replica.transfers.is_attached, agent), f"replica {number} is attached")
         for number in self._stepped - {reader}:
             wait_until(self._replicas[number].transfers.is_published, f"replica {number} has published its blocks")
-            self._cell.spread(nodes[number], nodes)
+            self._cell.spread(self._nodes[number], set(self._nodes))
         self._stepped &= {reader}
 
     def _prompt(self, number: int, turn: bool, tokens: int) -> Prompt:
@@ -162,14 +173,32 @@ class _Run:
         by_block = load.by_block and self._settings.kinds == ("full",)  # other groups cannot resume at any block
         return replace(load, by_block=by_block, synchronous=load.synchronous and by_block)
 
-    def _read(self, read: op.Read) -> None:
+    def _read(self, read: op.Read, whole: Prompt) -> None:
         self._settle(read.replica)
-        whole, stride = self._prompt(read.text, read.turn, TOKENS_MAX), read.blocks * BLOCK_TOKENS
+        stride = read.blocks * BLOCK_TOKENS
         for end in range(stride + 1, len(whole.tokens) + stride, stride):
             request = self._ask(op.Ask(read.replica, read.text, end, adapter=read.adapter), whole.prefix(end))
             self._run(read.replica, until=request.is_finished)
             if end == stride + 1:  # a connector notices new weights only with a request, and then reconnects
                 self._settle(read.replica)
+
+    def _audit(self) -> None:
+        auditor, suspects = len(self._settings.nodes), []
+        for ask, prompt, request in self._requests:
+            query = self._replicas[ask.replica].queries[request.request_id]
+            if query.wrong_under is not None and ask.replica != auditor:
+                tokens = tuple(request.all_token_ids[: TOKENS_MAX - 1])
+                suspects.append((ask, Prompt(tokens, prompt.images), query.wrong_under))
+            query.wrong_under = None
+        for ask, prompt, weights in suspects[-AUDITS_MAX:]:
+            if auditor == len(self._replicas):
+                self._start(replace(self._settings, other=""), self._nodes[-1])
+            for operation in (op.Pause(auditor), op.Update(auditor, weights), op.Resume(auditor)):
+                self.apply(operation)
+            if ask.adapter:
+                self.apply(op.LoadAdapter(auditor, ask.adapter))
+            self._read(op.Read(auditor, ask.text, adapter=ask.adapter), prompt)
+            self.counts["audits"] += 1
 
     def _reset(self, reset: Callable[[], Any]) -> None:
         try:

@@ -55,7 +55,7 @@ class Runner:
         context = Context(self._kinds, [self._read(query, version, running, n, start) for n in range(len(self._kinds))])
         images = [each for each in query.images if start - IMAGE_TOKENS < each.offset < end]
         inputs = embed(tokens[:end], {each: self.encoder_outputs[each.identifier] for each in images})
-        sampled = [context.advance(version, each) for each in inputs[start:]][-1:] if end else []
+        sampled = [context.advance(version, each) for each in inputs[start:]][-1:]
         if end < len(tokens):
             sampled.clear()
         else:
@@ -64,6 +64,8 @@ class Runner:
             tokens += sampled
             end = len(tokens) - 1
         truth = self._oracle.truth(query, version, tokens[:end])
+        if context.values[0][-1] != truth[0][end - 1]:
+            query.wrong_under = version.weights
         running.state_at = start + chunk.count - 1
         for group, values in enumerate(context.values):
             write = self._write_state if self._kinds[group] == "state" else self._write_attention
@@ -72,7 +74,7 @@ class Runner:
 
     def write_other_load(self, load: Load, query: Query, weights: int) -> None:
         """Write the valid blocks of the other connector's load, and garbage in place of the others."""
-        truth = self._oracle.truth(query, Version(weights, 0), load.tokens)
+        truth = self._oracle.truth(query, Version(0, 0), load.tokens)
         for group, table in enumerate(load.tables):
             size = self._pages.block_tokens[group]
             for at in range(load.start, load.end, size):
@@ -80,7 +82,8 @@ class Runner:
                     failed = at >= load.valid_end
                     values = [GARBAGE] * size if failed else truth[group][at : at + size]
                     first = size - 1 if self._kinds[group] == "state" else 0
-                    self._pages.write(group, table, at + first, values[first:], self._oracle.stamp(faulty=failed))
+                    stamp = self._oracle.stamp(faulty=failed or weights != 0)
+                    self._pages.write(group, table, at + first, values[first:], stamp)
 
     def _update(self, chunk: Chunk) -> tuple[_Running, int]:
         """Apply the scheduler's changes to a request. Return it, and the position of the chunk's first token."""

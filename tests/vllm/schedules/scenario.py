@@ -53,7 +53,10 @@ class Settings(_Value):
 
 
 class OtherLoad(_Value):
-    """A hit of the other connector, of which only the first ``valid`` blocks arrive."""
+    """A hit of the other connector, of which only the first ``valid`` blocks arrive.
+
+    That connector ignores weight updates, so its blocks are always those of weights 0.
+    """
 
     blocks: int
     valid: int = 0
@@ -86,6 +89,13 @@ class Read(_Value):
     """The number of blocks that each request adds."""
     turn: bool = False
     adapter: int = 0
+
+
+class Audit(_Value):
+    """Read the latest texts for which an engine has computed wrong KV, on an empty replica with the same weights.
+
+    Random requests would seldom ask for exactly those blocks while they are cached.
+    """
 
 
 class Step(_Value):
@@ -173,8 +183,8 @@ class RestartAgent(_Value):
 
 
 Operation = (
-    Ask | Read | Step | Finish | Abort | Reset | ResetEncoder | Pause | Resume | Update | WriteAdapter | LoadAdapter
-    | FailLoad | RestartAgent
+    Ask | Read | Audit | Step | Finish | Abort | Reset | ResetEncoder | Pause | Resume | Update | WriteAdapter
+    | LoadAdapter | FailLoad | RestartAgent
 )  # fmt: skip
 
 

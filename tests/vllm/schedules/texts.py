@@ -1,4 +1,4 @@
-"""The prompts of all scenarios: a few texts that share prefixes and images."""
+"""The prompts of all scenarios: texts that share prefixes and images."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import random
 from typing import Final, NamedTuple
 
 TEXTS: Final = 6
-TEXT_TOKENS: Final = 165
+"""The number of texts that a scenario uses repeatedly."""
+TEXT_TOKENS: Final = 195
 TOKENS_MAX: Final = 208
 """``max_model_len``."""
 IMAGE_TOKENS: Final = 20
