@@ -26,7 +26,7 @@ from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCach
 from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool
 from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.model_executor.model_runner_components import weight_updater
-from sglang.srt.runtime_context import get_context, get_parallel
+from sglang.srt.runtime_context import get_context, get_model, get_parallel
 from sglang.srt.server_args import ServerArgs
 
 from p2pkv.connectors.identity import identity_from_files
@@ -90,16 +90,16 @@ def test_the_attention_backend_and_unknown_variables_change_the_layout(monkeypat
 
 @both
 def test_a_copy_of_the_model_shares_until_a_file_differs(start, computed, kind, tmp_path):
-    prompt = computed(first := start(kind, "a"))
-    copy = shutil.copytree(path := Path(first.arguments.model_path), tmp_path / path.name)
+    prompt = computed(start(kind, "a"))
+    copy = shutil.copytree(path := Path(get_model().model_path), tmp_path / path.name)
     assert start(kind, "b", model_path=str(copy)).prefill(prompt) == prompt.blocks
     (copy / "preprocessor_config.json").write_text("{}")
     assert start(kind, "b", model_path=str(copy)).prefill(prompt) == []
 
 
 def test_files_that_changed_during_the_start_are_not_shared(start, computed, caplog):
-    prompt = computed(first := start(HiCache, "a"))
-    written_ns = Path(first.arguments.model_path, "model.safetensors").stat().st_ctime_ns
+    prompt = computed(start(HiCache, "a"))
+    written_ns = Path(get_model().model_path, "model.safetensors").stat().st_ctime_ns
     assert start(HiCache, "b", started_ns=written_ns - 1).prefill(prompt) == []
     assert "files_changed" in caplog.text
 
