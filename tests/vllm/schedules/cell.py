@@ -17,8 +17,6 @@ from tests.vllm.adapter_engine import ARCHITECTURE
 from tests.vllm.engine import make_model
 
 AGENTS: Final = 3
-PATIENCE_S: Final = 60.0
-"""The time after which a wait counts as a hang."""
 _CAPACITY: Final = "32MiB"
 _SETTINGS: Final = {"peer.flush_ms": 1, "peer.hold_ms": 0, "store.prefault": 0}
 _MARKER_BYTES: Final = 4096
@@ -28,17 +26,11 @@ class Hang(AssertionError):
     """An engine or an agent does not reach the expected state."""
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    """Poll a condition. Unlike ``eventually``, poll fast enough for the many short waits of a scenario."""
-    started = time.monotonic()
-    while not condition():
-        if (waited_s := time.monotonic() - started) > PATIENCE_S:
-            raise Hang(f"timed out waiting until {what}")
-        time.sleep(0.0003 + waited_s / 20)
-
-
 class Cell:
     """Connected agents and a model folder. A context manager. Each scenario uses a tenant of its own."""
+
+    patience_s = 60.0
+    """The time without progress that counts as a hang. It is longer than the connectors' timeouts."""
 
     def __enter__(self) -> Self:
         self._cluster, self._tenants = Cluster(), itertools.count()
@@ -66,6 +58,14 @@ class Cell:
         """Return a tenant that no scenario has used."""
         return f"scenario-{next(self._tenants)}"
 
+    def wait_until(self, condition: Callable[[], object], what: str) -> None:
+        """Poll a condition. Unlike ``eventually``, poll fast enough for the many short waits of a scenario."""
+        started = time.monotonic()
+        while not condition():
+            if (waited_s := time.monotonic() - started) > self.patience_s:
+                raise Hang(f"timed out waiting until {what}")
+            time.sleep(waited_s / 20)
+
     def close_later(self, close: Callable[[], None]) -> None:
         """Close a replica in the background, because its threads take longer to exit than a scenario to run."""
         self._closed = [each for each in self._closed if not each.done() or each.exception()]
@@ -86,7 +86,7 @@ class Cell:
         if others := [self._markers[node] for node in nodes if node != source]:
             keys = [os.urandom(32)]
             self._markers[source].put(keys, [bytes(_MARKER_BYTES)], deadline_ms=20_000)
-            wait_until(lambda: all(each.match(keys, deadline_ms=20_000).anywhere for each in others), "blocks spread")
+            self.wait_until(lambda: all(it.match(keys, deadline_ms=20_000).anywhere for it in others), "blocks spread")
 
     def _connect(self) -> None:
         self._cluster.connected()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import shutil
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+import vllm
 from msgspec.structs import replace
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.sched.interface import PauseState
@@ -18,20 +18,22 @@ from vllm.v1.request import Request, RequestStatus
 from tests.vllm.adapter_engine import write_adapter
 from tests.vllm.engine import BLOCK_TOKENS
 from tests.vllm.schedules import scenario as op
-from tests.vllm.schedules.cell import Cell, Hang, wait_until
+from tests.vllm.schedules.cell import Cell, Hang
 from tests.vllm.schedules.generate import ADAPTERS
 from tests.vllm.schedules.replica import Replica
 from tests.vllm.schedules.scenario import Operation, Scenario, Settings
 from tests.vllm.schedules.texts import TOKENS_MAX, Prompt, text
 
-STEPS_MAX: Final = 20_000
-"""The number of steps after which an engine that is still busy counts as hung."""
+STEPS_MAX: Final = 5_000
+"""The number of computing steps after which an engine that is still busy counts as hung."""
 AUDITS_MAX: Final = 2
 """The number of texts that one audit reads. After an update without a reset, all requests have wrong KV."""
 NEXT_TURN: Final = (7, 8, 9, 10, 11)
 """The tokens that follow an answer in the next turn."""
 RESET_REFUSED: Final = "Failed to reset"
 """The start of the error with which vLLM answers a reset while pages are in use. The engine continues."""
+RECOVERS_IN_FLIGHT: Final = vllm.__version_tuple__ >= (0, 36)
+"""Whether a request survives a failed synchronous load with asynchronous scheduling. In earlier versions it hangs."""
 
 
 def run(cell: Cell, scenario: Scenario) -> Counter[str]:
@@ -122,17 +124,21 @@ class _Run:
 
     def _run(self, number: int, steps: int | None = None, until: Callable[[], bool] = lambda: False) -> None:
         """Run at most ``steps`` steps, or otherwise until the engine is idle or ``until`` holds."""
-        replica, idle = self._replicas[number], 0
+        replica = self._replicas[number]
+
+        def is_done() -> bool:
+            return until() or not replica.has_work
+
         for _ in range(steps or STEPS_MAX):
-            if until() or not replica.has_work:
+            if is_done():
                 return
             self._stepped.add(number)
-            idle = 0 if replica.step() else idle + 1
-            if idle > 8:
-                time.sleep(0.001)  # as vLLM's own loop does, so that a hang lasts longer than any timeout
-        if steps is None:
-            states = Counter(each.status.name for each in replica.scheduler.requests.values())
-            raise Hang(f"replica {number} does not become idle; its requests are {dict(states)}")
+            if steps:
+                replica.step()
+            else:
+                self._cell.wait_until(lambda: is_done() or replica.step(), f"replica {number} computes or is idle")
+        if not steps:
+            raise Hang(f"replica {number} computes forever")
 
     def _settle(self, reader: int) -> None:
         """Wait until a replica can find the blocks that the others have published."""
@@ -140,9 +146,11 @@ class _Run:
             return
         for number, (replica, node) in enumerate(zip(self._replicas, self._nodes, strict=True)):
             agent = int(self._cell.agents[node].node, 16)
-            wait_until(functools.partial(replica.transfers.is_attached, agent), f"replica {number} is attached")
+            self._cell.wait_until(
+                functools.partial(replica.transfers.is_attached, agent), f"replica {number} is attached"
+            )
         for number in self._stepped - {reader}:
-            wait_until(self._replicas[number].transfers.is_published, f"replica {number} has published its blocks")
+            self._cell.wait_until(self._replicas[number].transfers.is_published, f"replica {number} has published")
             self._cell.spread(self._nodes[number], set(self._nodes))
         self._stepped &= {reader}
 
@@ -171,7 +179,8 @@ class _Run:
             return None
         load = replace(ask.other, valid=0) if ask.adapter else ask.other  # it cannot tell an adapter's versions apart
         by_block = load.by_block and self._settings.kinds == ("full",)  # other groups cannot resume at any block
-        return replace(load, by_block=by_block, synchronous=load.synchronous and by_block)
+        recovers = RECOVERS_IN_FLIGHT or not self._settings.asynchronous or load.valid >= load.blocks
+        return replace(load, by_block=by_block, synchronous=load.synchronous and by_block and recovers)
 
     def _read(self, read: op.Read, whole: Prompt) -> None:
         self._settle(read.replica)

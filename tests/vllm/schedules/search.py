@@ -6,17 +6,19 @@ import time
 import traceback
 from collections import Counter
 from typing import Final
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
 from tests.vllm.schedules.cell import Cell
 from tests.vllm.schedules.generate import generate
-from tests.vllm.schedules.oracle import WrongKV
 from tests.vllm.schedules.run import run
 from tests.vllm.schedules.scenario import Scenario
 from tests.vllm.schedules.shrink import shrink
 
 SHRINK_S: Final = 60.0
+SHRINK_PATIENCE_S: Final = 3.0
+"""The time that counts as a hang once a seed has failed. Otherwise one attempt would use up the time to shrink."""
 
 
 class SeedFailed(AssertionError):
@@ -34,33 +36,29 @@ def check_seed(cell: Cell, seed: int, shrink_s: float = SHRINK_S) -> Counter[str
         return run(cell, scenario)
     except Exception as error:
         failure = error
-    if not isinstance(failure, WrongKV):
-        alone = replace(scenario, settings=replace(scenario.settings, connector="none"))
-        if _same_failure(cell, alone, failure):
-            failure.add_note("It also fails without p2pkv, so the fault is in vLLM or in this tester.")
     deadline = time.monotonic() + shrink_s
 
     def fails(candidate: Scenario) -> bool:
-        nonlocal failure
-        repeated = _same_failure(cell, candidate, failure)
-        failure = repeated or failure
-        return repeated is not None
+        return _fails_alike(cell, candidate, failure)
 
-    shrunk = shrink(scenario, fails, lambda: time.monotonic() < deadline)
+    with patch.object(cell, "patience_s", SHRINK_PATIENCE_S):
+        shrunk = shrink(scenario, fails, lambda: time.monotonic() < deadline)
+        is_foreign = fails(replace(shrunk, settings=replace(shrunk.settings, connector="none")))
     raise SeedFailed(
         f"seed {seed} failed: {failure!r}\n"
-        f"Replay it with: python -m tests.vllm.schedules --seed {seed}\n"
+        + "It also fails without p2pkv, so the fault is in vLLM or in this tester.\n" * is_foreign
+        + f"Replay it with: python -m tests.vllm.schedules --seed {seed}\n"
         f"Shrunk from {len(scenario.operations)} to {len(shrunk.operations)} operations:\n{shrunk}"
     ) from failure
 
 
-def _same_failure(cell: Cell, scenario: Scenario, failure: Exception) -> Exception | None:
-    """Run a scenario, and return its error if that has the type and the origin of ``failure``."""
+def _fails_alike(cell: Cell, scenario: Scenario, failure: Exception) -> bool:
+    """Run a scenario, and return whether it raises an error with the type and the origin of ``failure``."""
     try:
         run(cell, scenario)
     except Exception as error:
-        return error if _signature(error) == _signature(failure) else None
-    return None
+        return _signature(error) == _signature(failure)
+    return False
 
 
 def _signature(error: Exception) -> str:

@@ -61,7 +61,7 @@ class Worker:
         kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
         layers = {each.layer_names[0]: self.pages.layer(n) for n, each in enumerate(cache.kv_cache_groups)}
         self._hooks = make_runner(config, cache, layers)
-        self.model_runner = SimpleNamespace(kv_connector=self._hooks)
+        self.model_runner = SimpleNamespace(kv_connector=self._hooks, execute_model=self._run_step)
         if settings.adapter_slots:
             add_lora_manager(self, config)
         self.plans: deque[Plan] = deque()
@@ -94,6 +94,9 @@ class Worker:
     def get_kv_connector_handshake_metadata(self) -> None: ...
 
     def execute_model(self, planned: Any) -> ModelRunnerOutput | None:
+        return self.model_runner.execute_model(planned)  # which a connector may have patched
+
+    def _run_step(self, planned: Any) -> ModelRunnerOutput | None:
         """Run a step, with the connector's hooks in the order of vLLM's GPU model runner."""
         plan, weights = self.plans.popleft(), self.weights
         if plan.has_requests:
