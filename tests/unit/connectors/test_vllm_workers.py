@@ -183,3 +183,5 @@ def test_update_beside_another_cache_ends_sharing(connector: str, options: Any, 
         name = weights.use()
     assert name.startswith(PRIVATE_PREFIX) is bool(source)
     assert not source or source in weights.problem.detail
+    weights.reset(emptied=True)
+    assert (weights.use() != name) is bool(source)  # or the engine would load its own stale blocks again

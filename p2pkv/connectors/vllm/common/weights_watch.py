@@ -121,7 +121,7 @@ class WeightsWatch:
         self.engine_thread = threading.get_ident()
         if emptied:
             self._used = False
-            if self._mixed:
+            if self._mixed or self._failure:  # the agent has this engine's wrong blocks under the private name
                 self._mixed = False
                 self._private_name = _new_private_name()
             for callback in self._on_emptied:
@@ -173,7 +173,7 @@ class WeightsWatch:
 
 def external_sources(vllm_config: Any) -> list[str]:
     """Return the names of the connectors and tiers other than p2pkv from which an engine loads KV or embeddings."""
-    names = []
+    names: list[str] = []
     if (transfer := getattr(vllm_config, "kv_transfer_config", None)) is not None:
         names += _other_connectors(transfer.kv_connector, transfer.kv_connector_extra_config)
     if (encoder := getattr(vllm_config, "ec_transfer_config", None)) is not None and encoder.ec_connector:
