@@ -37,6 +37,10 @@ def _gauge(name: str, documentation: str, *labels: str) -> Any:
     return Gauge(name, documentation, labels, multiprocess_mode="mostrecent")
 
 
+def _node_gauge(engine: str) -> Any:
+    return _gauge(f"{engine}:p2pkv_agent_node", NODE_HELP, "node", "cache", "tenant")
+
+
 class AgentMetric:
     """Thread-safe Prometheus gauges that report the engine's agent and layout.
 
@@ -63,10 +67,9 @@ class AgentMetric:
                 return
             previous, self._node = self._node, node
             try:
-                gauge = _gauge(f"{self._engine}:p2pkv_agent_node", NODE_HELP, "node", "cache", "tenant")
                 for number, in_use in ((previous, 0), (node, 1)):
                     if number:
-                        gauge.labels(f"{number:016x}", *self._names).set(in_use)
+                        _node_gauge(self._engine).labels(f"{number:016x}", *self._names).set(in_use)
             except (ImportError, OSError, ValueError) as error:
                 log.warning(
                     "p2pkv: cannot publish the agent's node ID in /metrics, so routers must list this engine "

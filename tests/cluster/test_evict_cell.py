@@ -69,26 +69,36 @@ def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, t
     assert (status, asked.metric("p2pkv_blocks")) == (503, 0) and "did not confirm" in reply["error"]
 
 
-@pytest.mark.parametrize("tier", ["disk", "shared"])
-def test_prompt_is_evicted_from_a_cache_that_only_a_lower_tier_has(cluster, settings, tmp_path, tier):  # noqa: F811
-    where = (
-        {"disk.path": tmp_path / "kv", "disk.capacity": "64MiB"} if tier == "disk" else {"shared.url": tmp_path / "kv"}
-    )
-    [asked] = cluster.start(settings=settings)
-    holder = cluster.launch(seeds=[asked.address], settings=settings | where | {f"{tier}.write": "through"}).ready()
+def test_prompt_is_evicted_from_a_cache_that_only_shared_storage_has(cluster, settings, tmp_path):  # noqa: F811
+    shared = settings | {"shared.url": tmp_path / "kv", "shared.write": "through"}
+    [asked], keys = cluster.start(settings=settings), new_keys(4)
+    for layout, seeds in (BLUE.replace(block_tokens=32), []), (BLUE, [asked.address]):
+        holder = cluster.launch(seeds=seeds, settings=shared).ready()
+        assert all(holder.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+        holder.wait_for_counter("p2pkv_shared_written_blocks_total", 4)
+        if not seeds:
+            holder.terminate()
     cluster.connected()
     wait_until_ready(asked)
-    keys = new_keys(4)
-    for number, layout in enumerate((BLUE.replace(block_tokens=32), BLUE), 1):  # the second replaces the first
-        with holder.client() as client:
-            assert all(client.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
-        holder.wait_for_counter(f"p2pkv_{tier}_written_blocks_total", 4 * number)
     visible(asked.open(BLUE), keys)
     prompt = {"model": BLUE.model, "tenant_id": "blue", "hashes": [key.hex() for key in keys[:2]]}
     status, reply = ask(holder, "/v1/evict", OPERATOR, **prompt)
     assert (status, reply["blocks"], len(reply["spared"])) == (200, 2, 1)
     assert ask(asked, "/v1/evict", OPERATOR, cell=True, **prompt)[1]["blocks"] == 2
-    assert (holder.metric("p2pkv_disk_blocks") if tier == "disk" else objects(tmp_path / "kv")) == 4
+    assert objects(tmp_path / "kv") == 4
+
+
+def test_prompt_is_evicted_from_every_layout_of_a_node(cluster, settings, tmp_path):  # noqa: F811
+    disk = {"disk.path": tmp_path / "kv", "disk.capacity": "64MiB", "disk.write": "through"}
+    [holder], keys = cluster.start(settings=settings | disk), new_keys(4)
+    for block_tokens in 32, 16:
+        with holder.client() as client:
+            cache = client.open(BLUE.replace(engine="vllm", block_tokens=block_tokens))
+            assert all(cache.put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+    holder.wait_for_counter("p2pkv_disk_written_blocks_total", 8)
+    prompt = {"model": BLUE.model, "tenant_id": "blue", "hashes": [key.hex() for key in keys[:2]]}
+    status, reply = ask(holder, "/v1/evict", OPERATOR, **prompt)
+    assert (status, reply["blocks"], reply["spared"], holder.metric("p2pkv_disk_blocks")) == (200, 4, [], 4)
 
 
 @pytest.mark.parametrize(

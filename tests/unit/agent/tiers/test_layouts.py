@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from p2pkv.agent.kv_events.topics import live
+from p2pkv.agent.pool.checkpoint_plan import groups_of
 from p2pkv.agent.tiers.layouts import ADVERTISED_MAX, SWEEP_S, Layouts
 from p2pkv.errors import LayoutMismatch, OutOfSpace
 from p2pkv.index.key_recipe import SGLANG, KeyRecipe
@@ -149,3 +151,9 @@ def test_dropped_layout_is_registered_again_on_use() -> None:
     scene.layouts.use(namespace, LAYOUT)
     scene.put(namespace)
     assert len(scene.store.layouts()) == NAMESPACES_MAX
+
+
+def test_layouts_that_differ_only_in_their_blocks_are_not_taken_for_one_engines_groups() -> None:
+    one, other = (each.replace(hash_algo="sha256") for each in (LAYOUT, OTHER))
+    assert live([one]) == {"m": {one}} and live([one, other]) == {"m": set()}
+    assert groups_of(one, [one, other, other.replace(group=1, window_tokens=64)]) == [one]

@@ -76,7 +76,8 @@ async def test_later_turns_are_not_assumed_in_a_layout_that_did_not_serve_them()
     cell = MixedCell()
     for turn in range(3):
         chosen = await cell.route(chat(turn))
-        cell.router.picked(chosen, next(each for each in chosen.order if each.endpoint is cell.fleet.all[2]))
+        at = next(each for each in chosen.order if each.endpoint is cell.fleet.all[2])
+        cell.router.picked(chosen, at).until = 0  # the prefill has ended
         if not turn:
             cell.store(chat(0), cell.old, node=2)
     match = (await cell.route(chat(3))).match.of(cell.fleet.all[0])
