@@ -1,20 +1,17 @@
 """Everything that ``P2PKVConnector`` patches or reads in vLLM beyond its connector interface.
 
-:mod:`.startup_checks` tests these uses in the running engine. The executor's hooks, which both connectors need, are in
-``common.workers``.
+:mod:`.startup_checks` tests these uses in the running engine. The hooks that both connectors need are in ``common``:
+``workers``, ``doubt`` and ``step_order``.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiKVConnectorMetadata
-
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
-from p2pkv.connectors.vllm.paged.metadata import Step
 
 
 class PoolListener(Protocol):
@@ -140,37 +137,3 @@ def allow_second_load(request: Any) -> None:
     """
     if getattr(request, "has_failed_kv_load", False):
         request.has_failed_kv_load = False
-
-
-def call_before_steps(worker: Any, call: Callable[[Step], None]) -> bool:
-    """Make a worker's model runner pass each step to ``call`` before it zeroes or copies any page.
-
-    Returns False, and patches nothing, if the runner calls the connector's ``handle_preemptions`` that early.
-
-    Raises:
-        CheckFailed: the runner or ``MultiConnector`` has an unknown interface.
-    """
-    with checking("step_order"):
-        runner = worker.model_runner
-        if hasattr(getattr(runner, "kv_connector", None), "handle_preemptions"):  # the GPU runner of vLLM 0.36
-            return False
-        execute_model, probe = runner.execute_model, Step(0, [], False)
-        if list(_steps_in(MultiKVConnectorMetadata((probe,)))) != [probe]:
-            raise CheckFailed("step_order", "the connector cannot find its metadata inside that of a MultiConnector")
-
-    @functools.wraps(execute_model)
-    def call_and_execute(scheduler_output: Any, *arguments: Any, **named: Any) -> Any:
-        for step in _steps_in(scheduler_output.kv_connector_metadata):
-            call(step)
-        return execute_model(scheduler_output, *arguments, **named)
-
-    runner.execute_model = call_and_execute
-    return True
-
-
-def _steps_in(metadata: object) -> Iterator[Step]:
-    if isinstance(metadata, Step):
-        yield metadata
-    elif isinstance(metadata, MultiKVConnectorMetadata):
-        for child in metadata.metadata:
-            yield from _steps_in(child)

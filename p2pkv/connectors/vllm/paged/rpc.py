@@ -6,12 +6,11 @@ function is vLLM's worker object.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from vllm.distributed.kv_transfer import get_kv_transfer_group
-
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.step_order import worker_connectors
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.tensors import BlockShape
@@ -66,16 +65,9 @@ def release_pages(worker: Any, update: PoolUpdate | None) -> None:
 
 
 def _worker_side() -> WorkerSide:
-    for connector in _with_children(get_kv_transfer_group()):
+    for connector in worker_connectors():
         if isinstance(side := getattr(connector, "p2pkv_worker", None), WorkerSide):
             return side
         if isinstance(failure := getattr(connector, "p2pkv_failure", None), CheckFailed):
             raise failure
     raise CheckFailed("workers", "a vLLM worker has not registered its KV cache with P2PKVConnector")
-
-
-def _with_children(connector: object) -> Iterator[object]:
-    """Yield a connector, followed by its children if it is a ``MultiConnector``."""
-    yield connector
-    for child in getattr(connector, "sub_connectors", ()):
-        yield from _with_children(child)

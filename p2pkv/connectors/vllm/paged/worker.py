@@ -29,10 +29,10 @@ from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.common.step_order import call_before_steps
 from p2pkv.connectors.vllm.common.workers import inspect_worker
 from p2pkv.connectors.vllm.paged.copy_check import check_copies
 from p2pkv.connectors.vllm.paged.cuda import Cuda
-from p2pkv.connectors.vllm.paged.internals import call_before_steps
 from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.relay import PoolMirror
@@ -161,7 +161,7 @@ class WorkerSide:
         """
         if (shard := self._shard) is None or shard.number == 0:
             return
-        self._runner_patched = call_before_steps(worker, self._update_mirror)
+        self._runner_patched = call_before_steps(worker, Step, self._update_mirror)
         options, publisher = self._options, None
         generations = Generations.open(shard.workers[0].generations_path)
         if self._rank == shard.ranks[0]:

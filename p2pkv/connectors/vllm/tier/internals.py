@@ -11,13 +11,17 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingConnectorMetadata
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.core.sched.interface import SchedulerInterface
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadKey, ReqContext, RequestOffloadingContext, make_offload_key
 from vllm.v1.kv_offload.tiering import base as tiering
 from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
 
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
+from p2pkv.connectors.vllm.common.step_order import call_before_steps, worker_connectors
 from p2pkv.connectors.vllm.tier.window_scan import ScanLimiter
 
 RequestContext: Final = getattr(tiering, "SecondaryTierRequestContext", RequestOffloadingContext)
@@ -133,6 +137,19 @@ def call_before_stores(primary: Any, callback: Callable[[Collection[OffloadKey],
         return prepare_store(keys if callback(keys, req_context) else [], req_context, *arguments, **named)
 
     primary.prepare_store = hooked
+
+
+def store_before_steps(worker: Any) -> CheckFailed | None:
+    """Make a worker copy pages to the CPU pool before the next step zeroes them for another request. Runs as an RPC,
+    and so returns its failure.
+    """
+    try:
+        with checking("step_order"):
+            (connector,) = (each for each in worker_connectors() if isinstance(each, OffloadingConnector))
+            call_before_steps(worker, OffloadingConnectorMetadata, connector.handle_preemptions)  # idempotent
+    except CheckFailed as failure:
+        return failure
+    return None
 
 
 # --- the offloading scheduler ---

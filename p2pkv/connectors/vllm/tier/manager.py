@@ -219,13 +219,20 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._identity: BlockIdentity = installed or BlockIdentity(config, workers, layout, self._options.socket)
             on_failure.callback(self._identity.close)
             if installed is None and (engine := internals.find_engine_scheduler()) is not None:
-                with checking("doubtful_pages"):
-                    internals.install_doubt(scheduler, Doubt(engine, workers, self._identity.make_private))
+                self._guard_stores(engine, scheduler, workers)
             self._session.start(self._layouts)
             on_failure.pop_all()
         if scheduler is not None and installed is None:
             internals.install_identity(scheduler, self._identity)
             self._planner = LoadPlanner(scheduler, len(view))
+
+    def _guard_stores(self, engine: Any, scheduler: Any, workers: EngineWorkers | None) -> None:
+        """Keep wrong KV out of the CPU pool, whose chunks the tier shares."""
+        with checking("step_order"):
+            for failure in filter(None, workers.call(internals.store_before_steps) if workers else ()):
+                raise failure
+        with checking("doubtful_pages"):
+            internals.install_doubt(scheduler, Doubt(engine, workers, self._identity.make_private))
 
     @property
     def layouts(self) -> list[Layout]:
