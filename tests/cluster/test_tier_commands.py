@@ -130,7 +130,7 @@ def test_evict_finds_a_cache_that_is_only_on_the_disk(cluster: Cluster, disk: di
     [agent] = cluster.start(settings=disk)
     store(agent, 4, "disk")
     restart(agent)
-    agent.open(LAYOUT.replace(block_tokens=32))  # replaces the first layout in memory
+    agent.open(LAYOUT.replace(block_tokens=32))  # no engine uses the first layout any more
     assert ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model, dry_run=True)[1]["blocks"] == 4
     assert ask(agent, "/v1/evict", OPERATOR, everything=True)[1]["blocks"] == 4
     restart(agent)

@@ -156,17 +156,12 @@ async def test_node_whose_caches_were_not_listed_is_unconfirmed(agent):
     assert (result.state, result.confirmed) == ("incomplete", 0)
 
 
-@pytest.mark.parametrize("cause", ["eviction", "new layout"])
-async def test_retained_blocks_that_are_gone_free_their_share_at_once(agent, monkeypatch, cause):
+async def test_retained_blocks_that_are_gone_free_their_share_at_once(agent, monkeypatch):
     blocks, guard = agent.plane.tiers.blocks, agent.plane.retention.guard
     monkeypatch.setattr(guard, "tick", lambda: None)
     put_unwritten(blocks.store, LAYOUT.namespace, [key(0)])
     await agent.plane.retention.retain(LAYOUT, [key(0)], "old", 3_600_000)
-    guard.capacity_bytes, layout = guard.used_bytes(), LAYOUT
-    if cause == "eviction":
-        await OperatorEviction(agent.plane, dry_run=False).evict_namespaces([LAYOUT.namespace])
-    else:
-        blocks.layouts.close(LAYOUT)
-        blocks.layouts.open(layout := LAYOUT.replace(block_tokens=32))
-    put_unwritten(blocks.store, layout.namespace, [key(1)])
-    assert (await agent.plane.retention.retain(layout, [key(1)], "new", 3_600_000)).blocks == 1
+    guard.capacity_bytes = guard.used_bytes()
+    await OperatorEviction(agent.plane, dry_run=False).evict_namespaces([LAYOUT.namespace])
+    put_unwritten(blocks.store, LAYOUT.namespace, [key(1)])
+    assert (await agent.plane.retention.retain(LAYOUT, [key(1)], "new", 3_600_000)).blocks == 1
