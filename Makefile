@@ -30,6 +30,8 @@ VLLM_VERSIONS ?= $(VLLM_PINNED)
 VLLM_NEWEST ?= $(firstword $(VLLM_PINNED))
 SIM_SEEDS ?= 1000
 SIM_ARGS ?=
+SCHEDULE_MINUTES ?= 10
+SCHEDULE_ARGS ?=
 SOAK_ARGS ?= --minutes 60
 LOCK_ARGS ?= --upgrade
 BENCHES ?= fetch store node restart failover stress idle index gossip faults ttft
@@ -312,6 +314,12 @@ $(ENGINES)/.stamp: requirements/engines.txt | environments
 test-vllm-versions: environments ## both vLLM connectors against every supported vLLM version, one process each
 	@echo $(VLLM_VERSIONS) | PYTHON=$(BIN)/python VLLM_PYTHON=$(VLLM_PYTHON) \
 	  PYTEST_ARGS="$(PYTEST_ARGS)" xargs -P $(JOBS) -n 1 scripts/test-vllm-version.sh
+
+.PHONY: test-schedules
+test-schedules: environments ## new seeds of the random tester on the newest vLLM; SCHEDULE_MINUTES=60, SCHEDULE_ARGS="--seed 7"
+	@[ -d .vllm-sources/$(VLLM_NEWEST) ] || $(BIN)/python scripts/vllm_sources.py --into .vllm-sources $(VLLM_NEWEST)
+	@TEST_VLLM_VERSION=$(VLLM_NEWEST) PYTHONPATH=.vllm-sources/$(VLLM_NEWEST) \
+	  $(VLLM_PYTHON) -m tests.vllm.schedules --minutes $(SCHEDULE_MINUTES) $(SCHEDULE_ARGS)
 
 # CI=true turns a missing environment into a failure.
 .PHONY: test-vllm-newest

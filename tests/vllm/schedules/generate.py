@@ -50,10 +50,12 @@ def generate(seed: int) -> Scenario:
     if overloaded:
         settings = replace(
             settings,
-            pages=_pages_of_one_request(settings.kinds) + 1,
+            kinds=(kinds := rng.choice((("full",), settings.kinds))),
+            pages=_pages_of_one_request(kinds) + 1,
+            asynchronous=settings.asynchronous and rng.random() < 0.5,  # vLLM cannot preempt a request in flight
             priorities=rng.random() < 0.85,
             step_tokens=256,
-            chunk_tokens=rng.choice((24, 32, 48)),
+            chunk_tokens=rng.choice((24, 32, 48, 48)),
         )
     return Scenario(settings, list(_Operations(rng, settings).generate(overloaded=overloaded)))
 
@@ -103,9 +105,11 @@ class _Operations:
     def generate(self, *, overloaded: bool) -> Iterator[Operation]:
         """Yield the operations."""
         rng = self._rng
-        rates = {self._burst: 6, self._steps: 2, self._finish: 2, self._read: 1, self._overload: 16 * overloaded}
+        rates = {self._burst: 6, self._steps: 2, self._finish: 2, self._read: 1, self._overload: 12 * overloaded}
         optional = {self._abort: 2, self._reset: 2, self._pause: 1, self._update: 3, self._fail_load: 1}
         rates |= {kind: rate for kind, rate in optional.items() if rng.random() < 0.45}
+        if self._settings.encoder_tokens and not overloaded:  # the encoder cache matters only with updates
+            rates[self._update] = 3
         if self._settings.adapter_slots:
             rates[self._replace_adapter] = 3
         if rng.random() < 0.06:  # a restart takes as long as several scenarios
@@ -142,12 +146,14 @@ class _Operations:
     def _overload(self, replica: int) -> Iterator[Operation]:
         """Let short urgent requests arrive during a long prompt, all of them new."""
         rng = self._rng
+        if rng.random() < 0.7:
+            yield Finish(replica)
         if rng.random() < 0.8:  # vLLM does not split a prompt that has the engine to itself
             yield Ask(replica, next(self._new_texts), rng.randint(1, 16), outputs=rng.randint(4, 8))
         yield Ask(replica, next(self._new_texts), TEXT_TOKENS, rng.randint(1, 4), 2 * self._settings.priorities)
         for _ in range(rng.choice((1, 1, 2))):
-            yield Step(replica, rng.randint(1, 3))
-            yield Ask(replica, next(self._new_texts), rng.randint(33, 112), rng.randint(1, 2))
+            yield Step(replica, rng.choice((1, 1, 2, 3)))
+            yield Ask(replica, next(self._new_texts), rng.randint(49, 100), rng.randint(1, 2))
         yield Finish(replica)
 
     def _ask(self, replica: int) -> Ask:
@@ -185,7 +191,7 @@ class _Operations:
         rng = self._rng
         if rng.random() < 0.8:
             yield Reset(replica, running=rng.random() < 0.6, connector=rng.random() < 0.7)
-        if self._settings.encoder_tokens and rng.random() < 0.4:
+        if self._settings.encoder_tokens and rng.random() < 0.3:
             yield ResetEncoder(replica)
 
     def _pause(self, replica: int, *meanwhile: Operation) -> Iterator[Operation]:
@@ -208,7 +214,7 @@ class _Operations:
                 if rng.random() < 0.5:
                     yield from optional(replica)
             yield update
-            if rng.random() < 0.6:
+            if rng.random() < 0.75:
                 yield from self._reset(replica)
 
     def _replace_adapter(self, replica: int) -> Iterator[Operation]:

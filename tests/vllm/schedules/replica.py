@@ -120,6 +120,7 @@ class Replica:
         self.transfers = self._find_transfers()
         if settings.transfer_steps:
             self.worker.while_step_runs = self._pace_transfers
+            self.transfers.hide_prefill_rate()
         else:
             self.transfers.release()
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import vllm
 from msgspec.structs import replace
+from packaging.version import Version
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
@@ -32,7 +33,7 @@ NEXT_TURN: Final = (7, 8, 9, 10, 11)
 """The tokens that follow an answer in the next turn."""
 RESET_REFUSED: Final = "Failed to reset"
 """The start of the error with which vLLM answers a reset while pages are in use. The engine continues."""
-RECOVERS_IN_FLIGHT: Final = vllm.__version_tuple__ >= (0, 36)
+RECOVERS_IN_FLIGHT: Final = Version(vllm.__version__).release >= (0, 36)
 """Whether a request survives a failed synchronous load with asynchronous scheduling. In earlier versions it hangs."""
 
 

@@ -17,6 +17,12 @@ class Transfers:
     """The transfers of a replica without p2pkv, of which there are none."""
 
     fail_next_load = False
+    _pace: Any = None
+
+    def hide_prefill_rate(self) -> None:
+        """Keep the prefill rate unknown. It bounds the timeouts, and this model outruns a busy machine's lookups."""
+        if self._pace is not None:
+            self._pace.sample = lambda *_: None
 
     def finish(self) -> None:
         """Let the transfers in flight end, and wait for them."""
@@ -39,6 +45,7 @@ class PagedTransfers(Transfers):
     def __init__(self, scheduler: Any, worker: Any, pages: Pages, counts: Counter[str]) -> None:
         assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
         self._pool, self._worker, self._pages = scheduler._scheduler.pool, worker.p2pkv_worker, pages
+        self._pace = scheduler._scheduler._pace
         self._counts, self._allowed, self._released = counts, threading.Event(), False
         self._load, self._worker._pages.load = self._worker._pages.load, self._paced_load
 
@@ -57,7 +64,8 @@ class PagedTransfers(Transfers):
         return connection is not None and connection.ready.node == self._worker._pages.node == node
 
     def is_published(self) -> bool:
-        return not self._pool._has_unsent()
+        with self._pool._changed:  # its thread waits again once the agent has answered
+            return not self._pool._has_unsent() and bool(self._pool._changed._waiters)
 
     def _paced_load(self, layout: Any, keys: Sequence[bytes], pages: Sequence[int], deadline: float) -> bool:
         self._allowed.wait()
@@ -75,6 +83,7 @@ class OffloadingTransfers(Transfers):
     def __init__(self, scheduler: Any, worker: Any, counts: Counter[str]) -> None:
         (self._tier,) = scheduler.connector_scheduler.manager.secondary_tiers
         assert not self._tier._disabled, f"the connector does not share: {self._tier._notice.check}"
+        self._pace = self._tier._prefill_rate
         self._copies, self._counts = worker.connector_worker.worker, counts
         self._submit, self._tier._transfers.submit = self._tier._transfers.submit, self._disturbed_submit
 

@@ -1,0 +1,205 @@
+"""Fixed seeds of the random tester, the faults that it has found, and proof that it can find them."""
+
+import warnings
+from collections import Counter
+
+import pytest
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from msgspec.structs import replace
+
+    from p2pkv.connectors.pages.worker import PageWorker
+    from p2pkv.connectors.vllm.common import workers
+    from p2pkv.connectors.vllm.common.doubt import Doubt
+    from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
+    from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
+    from p2pkv.connectors.vllm.tier import internals as tier_internals
+    from tests.vllm.paged_engine import PREEMPTS_FIRST
+    from tests.vllm.schedules import scenario as scenario_module
+    from tests.vllm.schedules.cell import Cell, Hang
+    from tests.vllm.schedules.generate import generate
+    from tests.vllm.schedules.oracle import WrongKV
+    from tests.vllm.schedules.run import RECOVERS_IN_FLIGHT, run
+    from tests.vllm.schedules.search import SeedFailed, check_seed
+    from tests.vllm.schedules.shrink import shrink
+
+from tests.vllm.schedules.scenario import (
+    Abort,
+    Ask,
+    Audit,
+    Finish,
+    OtherLoad,
+    Pause,
+    Read,
+    Reset,
+    Resume,
+    Scenario,
+    Settings,
+    Step,
+    Update,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+PEER_READS = "reads of a peer's KV"
+SEEDS = range(32)
+CONNECTORS = ("paged", "offloading")
+
+PREEMPTED_WHILE_SCHEDULED = Scenario(
+    Settings(pages=15, priorities=True, chunk_tokens=48),
+    [Ask(0, 6, 8, outputs=8), Ask(0, 8, 195, priority=2), Step(0), Ask(0, 10, 80), Finish(0), Read(1, 8)],
+)
+STALE_ENCODER_CACHE = Scenario(
+    Settings(encoder_tokens=160),
+    [
+        *(Ask(0, 0, 195), Finish(0)),
+        *(each for replica in (0, 1) for each in (Update(replica, 1), Reset(replica, connector=True))),
+        *(Read(0, 0, blocks=4), Read(1, 0, blocks=4)),
+    ],
+)
+FAILED_SYNCHRONOUS_LOAD = Scenario(
+    Settings(other="first"),
+    [Ask(0, 0, 195, other=OtherLoad(3, valid=1, synchronous=True)), Step(0), Abort(0), Finish(0), Read(1, 0)],
+)
+ABORTED_DURING_FAILED_LOAD = Scenario(
+    Settings(other="first", asynchronous=True),
+    [
+        *(Ask(0, 0, 100, other=OtherLoad(3, valid=1, synchronous=True)), Step(0), Abort(0), Finish(0)),
+        *(Ask(0, 0, 195), Finish(0), Read(1, 0)),
+    ],
+)
+OLD_WEIGHTS_IN_OTHER_CONNECTOR = Scenario(
+    Settings(other="first"),
+    [Update(0, 1), Read(0, 2, blocks=12), Ask(0, 0, 195, other=OtherLoad(2, valid=2)), Finish(0), Audit()],
+)
+ZEROED_BEFORE_STORE = Scenario(
+    Settings(kinds=("state", "full"), pages=19),
+    [Ask(0, 0, 195), Step(0), Abort(0), Ask(0, 2, 195), Finish(0), Read(1, 0, blocks=12)],
+)
+
+
+def ignore(*arguments, **named):
+    return None
+
+
+@pytest.fixture(scope="module")
+def cell():
+    with Cell() as started:
+        yield started
+
+
+def with_connector(scenario, connector):
+    return replace(scenario, settings=replace(scenario.settings, connector=connector))
+
+
+@pytest.mark.timeout(900)  # a hang and its shrinking take two minutes
+def test_fixed_seeds_pass_and_exercise_both_connectors(cell):
+    counts = {connector: Counter() for connector in CONNECTORS}
+    for seed in SEEDS:
+        counts[generate(seed).settings.connector] += check_seed(cell, seed)
+    for connector, own in counts.items():
+        assert own[PEER_READS] > 5000, connector
+        for event in ("preemptions", "drafts", "encoder runs", "steps behind another in flight", "excused reads"):
+            assert own[event], f"no {event} with the {connector} connector"
+
+
+@pytest.mark.parametrize(
+    ("scenario", "connector", "guard"),
+    [
+        *((PREEMPTED_WHILE_SCHEDULED, each, (Doubt, "_evict_unwritten", ignore)) for each in CONNECTORS),
+        *((STALE_ENCODER_CACHE, each, (WeightsWatch, "on_encoded", ignore)) for each in CONNECTORS),
+        (FAILED_SYNCHRONOUS_LOAD, "offloading", (Doubt, "_distrust", ignore)),
+        (FAILED_SYNCHRONOUS_LOAD, "offloading", (tier_internals, "install_doubt", ignore)),
+        *((OLD_WEIGHTS_IN_OTHER_CONNECTOR, each, (workers, "external_sources", lambda _: [])) for each in CONNECTORS),
+        pytest.param(
+            ABORTED_DURING_FAILED_LOAD,
+            "paged",
+            (Doubt, "_distrust", ignore),
+            marks=pytest.mark.skipif(not RECOVERS_IN_FLIGHT, reason="vLLM hangs after such a load before 0.36"),
+        ),
+        pytest.param(
+            ZEROED_BEFORE_STORE,
+            "offloading",
+            (tier_internals, "store_before_steps", ignore),
+            marks=pytest.mark.skipif(PREEMPTS_FIRST, reason="vLLM 0.36 starts the stores before it zeroes pages"),
+        ),
+    ],
+    ids=lambda value: value[1] if isinstance(value, tuple) else value if isinstance(value, str) else "",
+)
+def test_engines_own_fault_spreads_only_without_its_guard(cell, monkeypatch, scenario, connector, guard):
+    run(cell, with_connector(scenario, connector))
+    monkeypatch.setattr(*guard)
+    with pytest.raises(WrongKV):
+        run(cell, with_connector(scenario, connector))
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [PREEMPTED_WHILE_SCHEDULED, STALE_ENCODER_CACHE, OLD_WEIGHTS_IN_OTHER_CONNECTOR],
+    ids=["preemption", "encoder", "other connector"],
+)
+def test_engines_own_fault_is_excused(cell, scenario):
+    assert run(cell, with_connector(scenario, "none"))["excused reads"]
+
+
+@pytest.mark.parametrize(
+    ("seeds", "guard"),
+    [((28, 32, 72, 87, 1), (Doubt, "_evict_unwritten")), ((21, 70, 58), (WeightsWatch, "on_encoded"))],
+    ids=["preemption", "encoder"],
+)
+def test_seeds_find_a_removed_guard(cell, monkeypatch, seeds, guard):
+    """Choose new seeds after a change to the generator: remove the guard, and run the tester."""
+    monkeypatch.setattr(*guard, ignore)
+    with pytest.raises(SeedFailed, match=r"(?s)seed (\d+) failed: WrongKV.*--seed \1\n.*Scenario\("):
+        for seed in seeds:
+            check_seed(cell, seed, shrink_s=0)
+
+
+def test_full_reset_ends_the_own_fault_of_an_engine_that_no_longer_shares(cell):
+    wrong = [Update(0, 1), Read(0, 2, blocks=12), Ask(0, 0, 195, other=OtherLoad(2, valid=2)), Finish(0)]
+    assert run(cell, Scenario(Settings(other="first"), [*wrong, Pause(0), Resume(0), Read(0, 0)]))["excused reads"]
+
+
+def test_second_load_is_not_blocked_by_the_reservation_of_a_failed_one(cell):
+    settings = Settings(
+        "offloading", kinds=("full", "window"), pages=36, priorities=True, step_tokens=40, chunk_tokens=64,
+        asynchronous=True, drafts=3, other="first", transfer_steps=2,
+    )  # fmt: skip
+    operations = [Ask(0, 4, 195, outputs=26), Finish(0), Reset(0), Ask(0, 4, 195, other=OtherLoad(3, valid=1))]
+    assert run(cell, Scenario(settings, operations))["requests"] == 2  # which includes that the engine became idle
+
+
+def test_load_that_writes_nothing_is_not_excused(cell, monkeypatch):
+    monkeypatch.setattr(PageWorker, "load", lambda *arguments: True)
+    with pytest.raises(WrongKV):
+        run(cell, Scenario(Settings(), [Read(0, 0, blocks=12), Read(1, 0, blocks=12)]))
+
+
+@pytest.mark.parametrize("reset", [[], [Reset(1)]], ids=["with old KV of its own", "after a reset"])
+def test_peers_kv_of_earlier_weights_is_not_excused(cell, monkeypatch, reset):
+    monkeypatch.setattr(SchedulerSide, "sync_weights", lambda self: True)
+    with pytest.raises(WrongKV):
+        run(cell, Scenario(Settings(), [Read(0, 0, 12), Read(1, 2, 12), *reset, Update(1, 1), Read(1, 0, 12)]))
+
+
+def test_engine_that_never_becomes_idle_fails(cell, monkeypatch):
+    monkeypatch.setattr(SchedulerSide, "has_pending_work", True)
+    monkeypatch.setattr(cell, "patience_s", 0.1)
+    with pytest.raises(Hang, match="replica 0 computes or is idle"):
+        run(cell, Scenario(Settings(), []))
+
+
+def test_shrinking_keeps_only_what_the_failure_needs():
+    def fails(scenario):
+        updates = [each for each in scenario.operations if isinstance(each, Update) and each.weights == 7]
+        return bool(updates) and scenario.settings.drafts == 9
+
+    noise = generate(0)
+    operations = [*noise.operations, Update(0, 7, "reload_weights"), *noise.operations]
+    shrunk = shrink(Scenario(replace(noise.settings, drafts=9), operations), fails, has_time=lambda: True)
+    assert shrunk == Scenario(Settings(drafts=9), [Update(0, 7)])
+
+
+def test_printed_scenario_is_python():
+    assert all(eval(str(generate(seed)), vars(scenario_module).copy()) == generate(seed) for seed in SEEDS)
