@@ -16,6 +16,7 @@ from vllm.model_executor.models import ModelRegistry
 from vllm.model_executor.models.interfaces import SupportsLoRA
 from vllm.v1.request import Request
 
+from p2pkv.connectors.vllm.tier.internals import store_before_steps
 from tests.cluster.agents import eventually
 from tests.vllm import engine, paged_engine
 from tests.vllm.engine import PATIENCE_MS, make_config
@@ -86,6 +87,8 @@ class _TierExecutor:
 
     def collective_rpc(self, method, args=()):
         self.calls += 1
+        if method is store_before_steps:  # this worker copies no pages
+            return [None]
         return [getattr(it, method)(*args) if isinstance(method, str) else method(it, *args) for it in self.processes]
 
     def execute_model(self, planned, scheduler):

@@ -1,4 +1,4 @@
-"""Keeps concurrent loads from deadlocking an engine whose model has sliding windows. Runs on the scheduler thread.
+"""Keeps concurrent loads from deadlocking an engine. Runs on the scheduler thread.
 
 A request holds its pages from the start of its load, and cannot be preempted until it runs. vLLM reserves pages for the
 rest of its prompt, but none in a sliding-window group. Loads can then fill the KV cache so that no request ever runs.
@@ -42,6 +42,16 @@ class LoadAdmission:
             return False
         self._offered[request] = pages
         return True
+
+
+def cancel_reservation(scheduler: Any, request: Any) -> None:
+    """Stop vLLM's scheduler from reserving pages for a request that holds none. Call this before offering it a load.
+
+    vLLM keeps the reservation of a failed load, and counts it against the next one, which may then never start.
+    """
+    getattr(scheduler, "_inflight_prefills", set()).discard(request)
+    if release := getattr(scheduler, "_unreserve_parked", None):  # from vLLM 0.35 on
+        release(request)
 
 
 def _waits_with_pages(request: Any) -> bool:

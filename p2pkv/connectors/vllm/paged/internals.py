@@ -10,6 +10,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from p2pkv.connectors.vllm.common.admission import cancel_reservation
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
 
@@ -111,17 +112,7 @@ class EngineCore:
         """Free the pages of a waiting request whose load has ended, as vLLM does after a failed load."""
         request.num_computed_tokens = 0
         self._manager.free(request)
-        self.cancel_reservation(request)
-
-    def cancel_reservation(self, request: Any) -> None:
-        """Stop vLLM from reserving pages for a request that holds none.
-
-        vLLM keeps the reservation of a failed load, and counts it against the retry. If these attributes are missing,
-        the retry may end in a recompute, which is logged and counted.
-        """
-        getattr(self.scheduler, "_inflight_prefills", set()).discard(request)
-        if release := getattr(self.scheduler, "_unreserve_parked", None):  # from vLLM 0.35 on
-            release(request)
+        cancel_reservation(self.scheduler, request)
 
 
 def skips_loads(request: Any) -> bool:

@@ -18,7 +18,7 @@ from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
-from p2pkv.connectors.vllm.common.admission import LoadAdmission
+from p2pkv.connectors.vllm.common.admission import LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.doubt import Doubt
@@ -230,7 +230,7 @@ class SchedulerSide:
 
     def loadable(self, request: Any, have: int) -> int | None:
         """Return the number of tokens that a request loads beyond its first ``have``, or None if it must wait."""
-        self._core.cancel_reservation(request)
+        cancel_reservation(self._core.scheduler, request)
         limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
         tokens = self.requests.loadable(request, have, limits)
         if tokens and not self._admission.admits(request, have + tokens):

@@ -23,7 +23,8 @@ from p2pkv.config import parse_size
 from p2pkv.connectors.options import parse_options, require_known
 from p2pkv.connectors.verify_reports import VerifyReports
 from p2pkv.connectors.vllm.common import metrics, sizes
-from p2pkv.connectors.vllm.common.admission import LoadAdmission
+from p2pkv.connectors.vllm.common.admission import LoadAdmission, cancel_reservation
+from p2pkv.connectors.vllm.common.introspection import find_scheduler
 from p2pkv.connectors.vllm.common.layout import block_bytes_of, require_one_node, require_shareable, window_tokens
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.versions import check_version
@@ -76,6 +77,7 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         """Learn the size of the GPU's KV cache. vLLM calls this in the scheduler, before the first request."""
         super().bind_kv_cache_manager(kv_cache_manager)
+        self._engine_scheduler = find_scheduler(kv_cache_manager)
         self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config.max_num_batched_tokens)
 
     def on_new_request(self, request: Any) -> None:
@@ -85,6 +87,7 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """Return vLLM's result, but defer a request whose load could deadlock the engine."""
+        cancel_reservation(self._engine_scheduler, request)
         tokens, asynchronous = super().get_num_new_matched_tokens(request, num_computed_tokens)
         if tokens and asynchronous and not self._admission.admits(request, num_computed_tokens + tokens):
             return None, False
