@@ -1,6 +1,7 @@
 """An engine's identity covers its files as vLLM loaded them, and what its workers run on, with both connectors."""
 
 import copy
+import hashlib
 import json
 import os
 import random
@@ -16,6 +17,7 @@ with warnings.catch_warnings():
     from PIL import Image
     from vllm.config import SpeculativeConfig
     from vllm.config.multimodal import MultiModalConfig
+    from vllm.multimodal.media import MediaWithBytes
     from vllm.multimodal.parse import MultiModalDataParser
     from vllm.multimodal.processing.inputs import ProcessorInputs
 
@@ -232,6 +234,23 @@ def test_copies_of_a_model_give_an_image_the_same_hash(image_hash, tmp_path):
     renamed = image_hash(make_model(tmp_path, "renamed"), tier={"model": "model"})
     assert one() == other() == renamed()
     assert one() not in (other("blue"), other(size=2))
+
+
+@pytest.mark.parametrize("arguments", [{}, {"size": 2}])
+def test_only_a_uuid_that_is_the_contents_digest_is_trusted(image_hash, tmp_path, arguments):
+    image_hash(model := make_model(tmp_path))
+    image = MediaWithBytes(Image.new("RGB", (4, 4)), content := repr(arguments).encode())
+
+    def hash_of(uuid, item):
+        items = MultiModalDataParser().parse_mm_data({"image": [item]})
+        inputs = ProcessorInputs([1], items, {"image": [uuid]}, hf_processor_mm_kwargs=arguments)
+        return inputs.get_mm_hashes(str(model), "sha256")["image"][0]
+
+    of_content, of_url = hashlib.sha256(content).hexdigest(), hashlib.sha256(b"latest.png").hexdigest()
+    for uuid, trusted in (of_content, True), (of_url, False), ("photo", False):
+        assert bool(media_hashes.MEDIA_DIGEST.fullmatch(found := hash_of(uuid, image))) is trusted
+        assert hash_of(uuid, None) == found, "vLLM finds an omitted item in its cache"
+    assert not media_hashes.MEDIA_DIGEST.fullmatch(hash_of(of_content, MediaWithBytes(image.media, b"other")))
 
 
 def test_a_processor_that_is_read_again_after_a_change_gets_private_hashes(image_hash, tmp_path):

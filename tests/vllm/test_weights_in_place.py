@@ -249,3 +249,14 @@ def test_incomplete_list_of_weights_gives_no_checksum(monkeypatch: pytest.Monkey
     assert inspect_worker(Worker())[1]
     monkeypatch.setattr(weight_checksum, "_weights", lambda model: list(model.named_parameters())[1:])
     assert inspect_worker(Worker())[1] is None
+
+
+def test_checksum_covers_kv_scales_but_not_scratch_space() -> None:
+    worker = Worker()
+    worker.model.register_buffer("_k_scale", torch.tensor(1.0))
+    worker.model.register_buffer("scratch", torch.ones(4), persistent=False)
+    loaded = inspect_worker(worker)[1]
+    worker.model.scratch.zero_()
+    assert inspect_worker(worker)[1] == loaded
+    worker.model._k_scale.fill_(2.0)
+    assert inspect_worker(worker)[1] not in (None, loaded)

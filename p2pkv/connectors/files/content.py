@@ -26,6 +26,7 @@ SAMPLES_MAX: Final = 16_384
 SAMPLING_DEFAULTS: Final = re.compile(
     r"_.*|transformers_version|do_sample|temperature|(top|min|typical)_[kp]|.*_penalty|.*_token_ids?|.*suppress_tokens"
     r"|(max|min)_(length|new_tokens)|num_beams|stop_strings|use_cache|cache_implementation|chat_format"
+    r"|output_.*|return_dict.*|num_return_sequences"
 )
 """The keys of ``generation_config.json`` that do not count. Others do: Llama 4 has an attention switch there."""
 _CODE_REFERENCE: Final = re.compile(r'"([-.\w]+/[-.\w]+)--[.\w]+"')

@@ -11,7 +11,6 @@ them, so vLLM's prefix cache, its KV events and the connector all see the same k
 
 from __future__ import annotations
 
-import re
 import sys
 import uuid
 from collections.abc import Callable
@@ -25,6 +24,7 @@ from vllm.v1.request import Request
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
 from p2pkv.connectors.vllm.common.adapters import Adapters, AdapterUse
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.media_hashes import MEDIA_DIGEST
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.index.adapter_keys import TAG, mask_of, masked
 from p2pkv.types import Layout
@@ -32,8 +32,6 @@ from p2pkv.types import Layout
 logger = init_logger("vllm.p2pkv")
 
 PRIVATE_TAG: Final = b"\xf3own"
-MEDIA_DIGEST: Final = re.compile(r"(?:.*:)?[0-9a-f]{64,128}")
-"""Matches the identifier of a media item if it is a digest, which vLLM or the client has derived from the content."""
 
 
 class _MaskingHasher:

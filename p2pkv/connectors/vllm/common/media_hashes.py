@@ -1,16 +1,22 @@
-"""Replaces the model's path in vLLM's hashes of images and other media. Runs in vLLM's front end.
+"""Makes vLLM's hashes of images and other media mean the same on every replica. Runs in vLLM's front end.
 
 vLLM hashes each item together with the path of the model, so copies of a model in different folders would share prompts
 only up to the first item. The name under which they share takes its place, before any of vLLM's caches or KV events
 sees the hash. For a model that vLLM loads by its Hub name, the hashes stay as they are.
+
+A client's ``uuid`` replaces the content in a hash. Unless it is the content's SHA-256, the hash is marked, so that the
+scheduler does not take it for a digest.
 """
 
 from __future__ import annotations
 
 import functools
+import hashlib
 import logging
 import os
+import re
 import uuid
+from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -24,8 +30,12 @@ from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
 
 logger = logging.getLogger("vllm.p2pkv")
 
+MEDIA_DIGEST: Final = re.compile(r"(?:.*:)?[0-9a-f]{64,128}")
+"""Matches the identifier of a media item if it is a digest of the content."""
 KINDS_MAX: Final = 32
 """The number of kinds of requests whose processor is assumed to be loaded. vLLM keeps 128 processors."""
+UUIDS_MAX: Final = 1 << 16
+"""The number of verified uuids that a front end remembers. vLLM's processor cache holds far fewer items."""
 _REPLACED: Final = "p2pkv_media_hashes"
 
 
@@ -63,6 +73,7 @@ class _MediaName:
         logger.error("p2pkv: prompts are shared only up to their first media item: %s", error.detail)
 
 
+_verified: OrderedDict[str, None] = OrderedDict()  # uuids, which later requests may send without the content
 _names: dict[str, _MediaName] = {}  # by vLLM's name or path of the model
 
 
@@ -87,6 +98,31 @@ def warn_if_path_remains(config: Any) -> None:
         )
 
 
+def _is_content_digest(given: str, item: Any) -> bool:
+    """Return whether a client's uuid is the SHA-256 of a media item's file. ``item`` is None if it was omitted."""
+    if item is None:
+        matches = given in _verified
+    else:
+        content = getattr(item[0] if isinstance(item, tuple) else item, "original_bytes", None)  # a video has metadata
+        matches = content is not None and hashlib.sha256(content).hexdigest() == given
+    if matches:
+        _verified[given] = None
+        _verified.move_to_end(given)
+        if len(_verified) > UUIDS_MAX:
+            _verified.popitem(last=False)
+    return matches
+
+
+def _mark_uuids(inputs: Any, hashes: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Mark the hashes that look like a digest of their item, but stem from a uuid that is none."""
+    for modality, found in hashes.items():
+        for at, given in enumerate((inputs.mm_uuid_items or {}).get(modality, ())):
+            item = inputs.mm_data_items[modality].get_item_for_hash(at)
+            if given is not None and MEDIA_DIGEST.fullmatch(found[at]) and not _is_content_digest(given, item):
+                found[at] += "-uuid"
+    return hashes
+
+
 @functools.cache
 def _hook_hashes() -> None:
     from vllm.multimodal.processing.inputs import ProcessorInputs
@@ -95,7 +131,8 @@ def _hook_hashes() -> None:
 
     @functools.wraps(get_hashes)
     def with_name(inputs: Any, model_id: str, *arguments: Any, **named: Any) -> Any:
-        name = _names.get(model_id)
-        return get_hashes(inputs, name.for_request(inputs) if name else model_id, *arguments, **named)
+        if (name := _names.get(model_id)) is None:
+            return get_hashes(inputs, model_id, *arguments, **named)
+        return _mark_uuids(inputs, get_hashes(inputs, name.for_request(inputs), *arguments, **named))
 
     ProcessorInputs.get_mm_hashes = with_name

@@ -91,6 +91,13 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
             total += (words * factors[device][: words.numel()]).sum() * (2 * number + 1)
         return total
 
+    def loaded_buffers(model: Any) -> Any:
+        """Yield the buffers that a checkpoint can set, such as KV scales. Steps use the others as scratch space."""
+        for prefix, module in model.named_modules():
+            for name, buffer in module.named_buffers(recurse=False):
+                if buffer.is_floating_point() and name not in module._non_persistent_buffers_set:
+                    yield f"{prefix}.{name}", buffer
+
     factors: dict[Any, Any] = {}
     try:
         host = host_id()
@@ -110,6 +117,7 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
                 raise LookupError("vLLM's list of weights omits parameters")
         if any(tensor.numel() == 0 and "weight" in name.rpartition(".")[2] for name, tensor in weights):
             return host, None  # CPU kernels repack weights into buffers that are not visible here
+        weights += [pair for model in models if model is not None for pair in loaded_buffers(model)]
         with torch.inference_mode():
             sums = [(name, str(t.dtype), tuple(t.shape), checksum(t)) for name, t in weights if t.numel()]
             entries = [(*about, int(total)) for *about, total in sums]
