@@ -176,6 +176,10 @@ LAYOUT_IDENTITY: Final = (
 )  # fmt: skip
 LAYOUT_OPTIONAL: Final = ("window_tokens", "hash_lookahead_tokens")
 LAYOUT_TEXT_MAX: Final = 512
+UPDATED_PREFIX: Final = "memory-"
+"""The start of the ``revision`` of weights that were updated in a running engine."""
+PRIVATE_PREFIX: Final = "own-"
+"""The start of a ``revision`` that is unique to one engine, which therefore shares no blocks with others."""
 GROUPS_ITEM: Final = "groups"
 """The name of the item of ``engine_format`` that has a digest of the layouts of all of an engine's KV cache groups."""
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.index.adapter_keys import is_adapter_version
 from p2pkv.index.key_recipe import decode_recipe, is_recipe
-from p2pkv.types import GROUPS_ITEM, Layout
+from p2pkv.types import GROUPS_ITEM, PRIVATE_PREFIX, UPDATED_PREFIX, Layout
 
 INTENTIONAL_FIELDS: Final = ("model", "tenant", "lora", "cache_salt", "rank", "group")
 """KV cache layout fields that are meant to keep caches separate, such as the model and the tenant. A difference in
@@ -75,6 +75,8 @@ class Mismatch(NamedTuple):
         """
         if self.gpus_differ:
             return "Engines share only with those on the same GPU architecture (docs/sharing.md)."
+        if any(value.startswith(UPDATED_PREFIX) for name, *both in self.fields if name == "revision" for value in both):
+            return "Engines that were updated in place share only with others that got the same update."
         return next((advice for name, advice in ADVICE.items() if name in self.field_names), DEFAULT_ADVICE)
 
 
@@ -92,6 +94,8 @@ def mismatches(layouts: Mapping[str, Sequence[Layout]]) -> list[Mismatch]:
         for layout in each:
             if is_adapter_version(layout):
                 continue  # versions differ during every update of an adapter, and all other blocks are still shared
+            if layout.revision.startswith(PRIVATE_PREFIX):
+                continue  # the engine itself reports why it does not share
             if is_recipe(layout) and decode_recipe(layout)[1].problem:
                 continue  # the key recipe is incomplete, so the keys may still be equal
             cache = tuple(getattr(layout, name) for name in INTENTIONAL_FIELDS)

@@ -91,6 +91,15 @@ def test_weight_update_on_one_connection_is_no_difference(cluster):
     assert not differences(agent)
 
 
+def test_engine_that_was_updated_in_place_gets_advice_that_fits(cluster):
+    [agent] = cluster.start()
+    agent.open(OLD)
+    agent.open(OLD.replace(revision="own-1-abc"))
+    assert not differences(agent)  # sharing-disabled reports that engine
+    agent.open(OLD.replace(revision="memory-abc"))
+    assert "updated in place" in str(differences(agent))
+
+
 @pytest.mark.parametrize("kept_by", ["keeper", "disk"])
 def test_both_layouts_survive_a_restart(cluster, kept_by):
     disk = {"disk.path": cluster.directory / "disk", "disk.capacity": "64MiB"}

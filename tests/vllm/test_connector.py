@@ -346,3 +346,14 @@ def test_pages_that_the_allocator_may_remap_are_never_registered(fleet, monkeypa
     monkeypatch.setenv(variable, "max_split_size_mb:512, expandable_segments: True")
     with pytest.raises((ConfigError, ValueError), match="expandable_segments"):  # newer vLLMs refuse it themselves
         fleet.start(A)
+
+
+def test_updated_engine_does_not_keep_its_old_layout_in_use(fleet):
+    a, b = fleet.start(A), fleet.start(B)
+    assert b.computes(fleet.computed_by(a)) == 5  # B's worker opens the layout for this load
+    for engine in a, b:
+        engine.scheduler.reset_prefix_cache()
+        engine.model_executor.weights = 1
+        engine.model_executor.collective_rpc("update_weights")
+        fleet.computed_by(engine)
+    eventually(lambda: fleet.name.encode() + b": engines on" not in fleet.agents[B].http("/v1/status")[1])

@@ -287,7 +287,11 @@ class EngineSession:
     def _open_cache(self, layout: Layout) -> Opened:
         self._context.tenants.check(self._user, layout)
         layouts, role = self._service.blocks.layouts, _role(layout)
-        if (replaced := self._in_use.get(role)) != layout:
+        if self.pages.worker and layout.engine == "vllm-pages":
+            # The scheduler's connection shows which layout is in use. A worker learns of a new one only with a load.
+            layouts.open(layout)
+            layouts.close(layout)
+        elif (replaced := self._in_use.get(role)) != layout:
             layouts.open(layout, self._in_use.values())
             self._in_use[role] = layout
             if replaced is not None:

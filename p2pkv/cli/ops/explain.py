@@ -26,7 +26,7 @@ from p2pkv.cli.ops.lookup import (
 
 
 def explain(
-    model: Annotated[str, typer.Option(help="Model name as the engines serve it.")],
+    model: Annotated[str, typer.Option(help="The model's Hub name or folder name, not its served name.")],
     tokens: TokensOption = None,
     hashes: HashesOption = None,
     agent: AgentOption = "",

@@ -37,7 +37,7 @@ SaltOption = Annotated[str | None, typer.Option(help="Cache salt of the request.
 
 
 def lookup(
-    model: Annotated[str, typer.Option(help="Model name as the engines serve it.")],
+    model: Annotated[str, typer.Option(help="The model's Hub name or folder name, not its served name.")],
     tokens: TokensOption = None,
     hashes: HashesOption = None,
     agent: AgentOption = "",

@@ -27,7 +27,7 @@ from p2pkv.errors import ConfigError
 
 
 def retain(
-    model: Annotated[str, typer.Option(help="Model name as the engines serve it.")] = "",
+    model: Annotated[str, typer.Option(help="The model's Hub name or folder name, not its served name.")] = "",
     tokens: TokensOption = None,
     hashes: HashesOption = None,
     ttl_s: Annotated[float, duration_option("--ttl", 0.001, 1e9, "How long to keep the prompt.")] = 300,

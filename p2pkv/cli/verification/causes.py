@@ -73,6 +73,8 @@ def of_pair(computed: Answer, missed: Answer) -> Cause | None:
         advice = next((advice for name, advice in ADVICE.items() if name in fields), DEFAULT_ADVICE)
         if "order" in fields:
             advice = f"Use the same connector on every engine. {advice}"
+        if "engine_format" in fields:
+            advice += " `p2pkv doctor --cluster` names the settings and files that differ."
         return Cause("layouts-differ", f"the engines' KV cache layouts differ in {', '.join(fields)}", advice)
     return None
 

@@ -20,7 +20,7 @@ from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
-from p2pkv.types import Layout
+from p2pkv.types import PRIVATE_PREFIX, Layout
 from p2pkv.wire.engine import PREFILL_REPORTS, Ok, Open, Opened
 from p2pkv.wire.pages import (
     PACKED_PAGES,
@@ -150,7 +150,8 @@ class PoolPublisher:
             self._unpublished = dict(self._filled)
             self.connection = connection if layouts is self.layouts else None
         self._reconnect.ready()
-        log.info("p2pkv: agent found, the KV cache is shared")
+        private = layouts[0].revision.startswith(PRIVATE_PREFIX)
+        log.info("p2pkv: agent found, %s", "but the KV cache is private" if private else "the KV cache is shared")
         packed = PACKED_PAGES in connection.ready.features
         try:
             while not self._reconnect.closed.is_set():

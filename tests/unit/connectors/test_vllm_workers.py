@@ -11,8 +11,8 @@ import pytest
 
 pytest.importorskip("cloudpickle", reason="comes with vLLM: run this with .venv-vllm (`make vllm`)")
 
-from p2pkv.connectors.vllm.common.weights_watch import PRIVATE_PREFIX
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
+from p2pkv.types import PRIVATE_PREFIX
 
 
 class Executor:

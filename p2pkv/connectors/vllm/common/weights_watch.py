@@ -11,17 +11,13 @@ import os
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
 from p2pkv.connectors.plugin import CONNECTORS
 from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.types import PRIVATE_PREFIX, UPDATED_PREFIX
 
 logger = logging.getLogger("vllm.p2pkv")
-
-PRIVATE_PREFIX: Final = "own-"
-"""Prefix of a weights identifier that is unique to one engine. An engine with such an identifier shares no blocks with
-other engines.
-"""
 
 
 class WeightsWatch:
@@ -71,8 +67,9 @@ class WeightsWatch:
         if self._unknown:
             return CheckFailed(
                 "weights_unknown",
-                "the weights may have changed, and the workers cannot checksum them. Restart the engine. If its "
-                "weights never change, set new_weights_on_reset=false in the connector's options.",
+                "the weights may have changed, and the workers cannot checksum them. Restart the engine. If only "
+                "level-2 sleep or a worker extension caused this, new_weights_on_reset=false in the connector's "
+                "options keeps it sharing.",
             )
         if self._mixed or self._stale_embeddings:
             return CheckFailed(
@@ -149,7 +146,7 @@ class WeightsWatch:
             self.fail(CheckFailed("weights_mixed", detail))
         if self._mixed or self._unknown or self._failure:
             return self._private_name
-        return "" if self._current == self._loaded else f"memory-{self._current}"
+        return "" if self._current == self._loaded else f"{UPDATED_PREFIX}{self._current}"
 
     def _verify(self) -> None:
         if (version := self._read_version()) != self._version:

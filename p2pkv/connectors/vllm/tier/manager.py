@@ -60,7 +60,7 @@ from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
-from p2pkv.connectors.vllm.common.weights_watch import PRIVATE_PREFIX, WeightsWatch
+from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.tier import internals
 from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
@@ -71,7 +71,7 @@ from p2pkv.connectors.vllm.tier.self_test import run_self_test
 from p2pkv.connectors.vllm.tier.session import SessionOpener, TierSession
 from p2pkv.connectors.vllm.tier.transfers import Transfers
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
-from p2pkv.types import Layout, Status
+from p2pkv.types import PRIVATE_PREFIX, Layout, Status
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pages import PagesChanged
