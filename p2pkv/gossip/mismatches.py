@@ -22,7 +22,7 @@ ADVICE: Final = {
     "hash_seed": "Start every engine with the same PYTHONHASHSEED (for example, 0).",
     "hash_algo": "Start every engine with the same --prefix-caching-hash-algo.",
     "revision": "The model weights differ. Serve the same files, or set the same revision in the connector's options.",
-    "kv_dtype": "Start every engine with the same --kv-cache-dtype.",
+    "kv_dtype": "Start every engine with the same --dtype and --kv-cache-dtype.",
     "block_tokens": "Start every engine with the same --block-size and the same chunk size.",
     "hash_block_tokens": "Start every engine with the same --block-size.",
     "world": "Start every engine with the same tensor and pipeline parallel sizes.",

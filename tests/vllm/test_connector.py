@@ -89,14 +89,13 @@ def test_non_head_major_pages_require_equal_tensor_parallelism(fleet):
     eventually(lambda: b"tp1" in fleet.agents[B].http("/v1/status")[1])
 
 
-def test_engine_of_a_rolling_update_shares_once_the_old_version_has_left_its_node(fleet, monkeypatch):
+def test_engine_of_a_rolling_update_shares_beside_the_old_version(fleet, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("p2pkv.connectors.vllm.common.layout.vllm_version", "0.31.0")
-        fleet.start(B)
+        old = fleet.start(B)
     a, new = fleet.start(A), fleet.start(B)
-    assert new.computes(fleet.computed_by(a)) == 165
-    fleet.engines.pop(0).close()
-    eventually(lambda: new.computes(fleet.computed_by(a)) == 5, 60)
+    assert new.computes(prompt := fleet.computed_by(a)) == 5
+    assert old.computes(prompt) == 165
 
 
 @pytest.mark.parametrize("windows", [(None, 40), (40, None)])
