@@ -21,6 +21,7 @@ these fields is not reported as a layout mismatch.
 ADVICE: Final = {
     "hash_seed": "Start every engine with the same PYTHONHASHSEED (for example, 0).",
     "hash_algo": "Start every engine with the same --prefix-caching-hash-algo.",
+    "engine": "Use the same engine and connector for all replicas.",
     "revision": "The model weights differ. Serve the same files, or set the same revision in the connector's options.",
     "kv_dtype": "Start every engine with the same --dtype and --kv-cache-dtype.",
     "block_tokens": "Start every engine with the same --block-size and the same chunk size.",
@@ -38,6 +39,7 @@ ITEM_LISTS: Final = ("engine_format", "order")
 """The layout fields that are lists of items, separated by slashes. Most items have the form ``name=value``."""
 GPU_ITEM: Final = "engine_format.gpu"
 GROUPS_DIGEST: Final = f"engine_format.{GROUPS_ITEM}"
+_DERIVED: Final = ("block_bytes", "order")  # mostly consequences of another difference
 _SUMMARIES: Final = (GROUPS_DIGEST, "engine_format.all")  # digests that change with every other item
 
 
@@ -131,6 +133,7 @@ def _differing(one: Layout, other: Layout) -> tuple[tuple[str, str, str], ...]:
             items = list(_differing_items(name, ours, theirs)) if name in ITEM_LISTS else []
             found += items or [(name, ours, theirs)]
     found = [each for each in found if each[0] not in _SUMMARIES] or found
+    found.sort(key=lambda each: each[0].partition(".")[0] in _DERIVED)  # reports show only the first few
     return tuple((name, ours[:TEXT_MAX] or NOTHING, theirs[:TEXT_MAX] or NOTHING) for name, ours, theirs in found)
 
 

@@ -190,6 +190,18 @@ def test_stale_cached_blocks_stop_sharing_until_a_reset(start: Callable[..., Cor
     assert b.found(5)
 
 
+def test_notice_ends_with_the_first_request_after_a_reset(start: Callable[..., Core]) -> None:
+    core = start()
+    core.found(1)
+    core.update(2.0)
+    core.found(2)
+    assert core.engine.tier._notice.check == "weights_mixed"
+    core.reset()
+    core.engine.request("shorter than a chunk", [])
+    core.engine.step(new=["shorter than a chunk"])
+    assert not core.engine.tier._notice.check
+
+
 def test_worker_without_p2pkv_can_be_inspected(tmp_path: Path) -> None:
     """A worker on another host that could not unpickle the function would return an error, which stops vLLM."""
     program = (

@@ -111,10 +111,9 @@ def _pool(network: PeerNetwork) -> Iterator[Finding]:
 
 def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
     failed = plane.engines.failed_checks()
-    for check in list(dict.fromkeys(each.check for each in failed))[:NAMED_MAX]:
-        same = [each for each in failed if each.check == check]
-        engines = abbreviate([each.engine for each in same])
-        text = f"sharing is disabled in {engines}, because the check {check} failed: {same[0].detail}"
+    for check, detail in list(dict.fromkeys((each.check, each.detail) for each in failed))[:NAMED_MAX]:
+        engines = abbreviate([each.engine for each in failed if (each.check, each.detail) == (check, detail)])
+        text = f"sharing is disabled in {engines}, because the check {check} failed: {detail}"
         yield Finding("sharing-disabled", ERROR, text, "Search the engine's log for p2pkv.")
     if last_hour["refused caches"]:
         refused = plane.engines.context.open_errors

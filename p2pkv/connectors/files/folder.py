@@ -20,10 +20,11 @@ HARMLESS: Final = {
     "version control, download state and caches": r"\..*|__pycache__|lost\+found|.*\.(lock|incomplete)",
     "documentation": r"(readme|licen[cs]e|notice|copying|use_policy)([-_][-\w]+)?(\.txt|\.rst)?"
     r"|.*\.(md|pdf|png|jpe?g|gif|svg)",
-    "logs": r".*\.log|nohup\.out",
+    "logs": r".*\.log|nohup\.out|events\.out\.tfevents\..*",
+    "checksums": r"(md5|sha\d+)sums?(\.txt)?|checklist\.chk",
     "they only produce tokens, which block hashes cover": r"chat_template\.(jinja|json)|additional_chat_templates",
     "a trainer's state": r"(optimizer|scheduler|scaler)\.(pt|bin)|training_args\.bin|rng_state.*\.pth"
-    r"|trainer_state\.json",
+    r"|(trainer_state|(all|eval|train)_results)\.json",
     "weights for other runtimes": r"original|metal|onnx|openvino|tf_model.*\.h5|flax_model.*\.msgpack|rust_model\.ot",
 }
 """The names of the files and folders that do not count, by reason."""

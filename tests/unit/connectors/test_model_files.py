@@ -105,6 +105,8 @@ def test_harmless_files_and_the_folder_do_not_count(tmp_path: Path) -> None:
     other = make(tmp_path / "b")
     for name in ("README.md", "LICENSE", ".git/HEAD", "original/x.pth", "chat_template.jinja", "pytorch_model.bin"):
         write(other / name)
+    for name in ("runs/1/events.out.tfevents.1", "eval_results.json", "SHA256SUMS"):
+        write(other / name)
     write(other / "generation_config.json", '{"temperature": 0.6, "eos_token_id": 2, "output_attentions": false}')
     os.mkfifo(other / "pipe")
     for name, target in (("broken", "nowhere"), ("loop", "loop"), ("up", ".")):

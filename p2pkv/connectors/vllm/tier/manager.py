@@ -363,6 +363,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._postponed.clear()
         self._prefill_rate.stepped(now)
         self._needs_step = False
+        if context.new_req_ids and self._notice.check:
+            self._current_session()  # clears the notice after a reset, also if no prompt is long enough for a lookup
         if self._planner is not None:
             self._planner.end_step(context.new_req_ids, context.preempted_req_ids)
         for request_id in context.new_req_ids:
