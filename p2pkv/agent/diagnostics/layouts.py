@@ -122,7 +122,7 @@ def _cause(mismatch: Mismatch) -> tuple[object, ...]:
 def _finding(mismatch: Mismatch, *, confirmed: bool) -> Finding:
     """Describe a mismatch. It is an error only if a setting cuts a node off from the model's usual layout.
 
-    Layouts side by side on a node, and a fleet with two kinds of GPU, do not change the exit code of ``p2pkv status``.
+    Layouts that coexist on a node, and a fleet with two kinds of GPU, do not change the exit code of ``p2pkv status``.
     """
     shown, rest = mismatch.fields[:NAMED_MAX], mismatch.fields[NAMED_MAX:]
     values = "; ".join(f"{name} is {other} at the former, {usual} at the latter" for name, usual, other in shown)

@@ -1,7 +1,7 @@
 """Tracks the KV-cache layouts on this node. A layout describes the format of a model's KV blocks. Layouts are either
 opened by local engines or learned from peers.
 
-Each layout has its own namespace, so engines with different layouts run side by side. The blocks of a layout that no
+Each layout has its own namespace, so engines with different layouts coexist. The blocks of a layout that no
 engine uses are evicted like any others, and a layout that has been replaced is dropped once it is empty.
 
 The number of layouts is limited. When an engine opens a layout beyond the limit, the least recently used layout is
