@@ -170,6 +170,11 @@ def test_second_load_is_not_blocked_by_the_reservation_of_a_failed_one(cell):
     assert run(cell, Scenario(settings, operations))["requests"] == 2  # which includes that the engine became idle
 
 
+def test_two_resets_in_a_row_succeed(cell):
+    operations = [Ask(0, 2, 17), Step(0), Reset(0, connector=True), Reset(0, connector=True)]
+    assert run(cell, Scenario(Settings("offloading"), operations))["requests"] == 1
+
+
 def test_load_that_writes_nothing_is_not_excused(cell, monkeypatch):
     monkeypatch.setattr(PageWorker, "load", lambda *arguments: True)
     with pytest.raises(WrongKV):

@@ -64,7 +64,7 @@ class Cell:
         while not condition():
             if (waited_s := time.monotonic() - started) > self.patience_s:
                 raise Hang(f"timed out waiting until {what}")
-            time.sleep(waited_s / 20)
+            time.sleep(min(waited_s / 20, 0.001))  # the connectors count idle steps, which vLLM paces alike
 
     def close_later(self, close: Callable[[], None]) -> None:
         """Close a replica in the background, because its threads take longer to exit than a scenario to run."""

@@ -28,7 +28,7 @@ from p2pkv.connectors.vllm.common.introspection import find_scheduler
 from p2pkv.connectors.vllm.common.layout import block_bytes_of, require_one_node, require_shareable, window_tokens
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.versions import check_version
-from p2pkv.connectors.vllm.tier.internals import sibling_connectors
+from p2pkv.connectors.vllm.tier.internals import pending_flushes_set_aside, sibling_connectors
 from p2pkv.connectors.vllm.tier.pool_files import SHM, PoolFiles
 from p2pkv.errors import ConfigError
 
@@ -104,6 +104,11 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         tiers = getattr(self.connector_scheduler.manager, "secondary_tiers", ())  # absent with another spec_name
         report = self._reports.finished(request, (each for tier in tiers for each in getattr(tier, "layouts", ())))
         return delay, params if report is None else (params or {}) | report
+
+    def reset_cache(self) -> Any:
+        """Empty the CPU pool."""
+        with pending_flushes_set_aside(self.connector_scheduler):
+            return super().reset_cache()
 
     def shutdown(self) -> None:
         """Stop offloading, and release the CPU offloading pool in ``/dev/shm``."""

@@ -166,6 +166,18 @@ def install_identity(scheduler: Any, identity: Any) -> None:
     scheduler.on_new_request, scheduler.p2pkv_identity = hooked, identity
 
 
+@contextlib.contextmanager
+def pending_flushes_set_aside(scheduler: Any) -> Iterator[None]:
+    """Permit a cache reset before the workers have received the previous one, on which vLLM 0.32 and 0.33 assert."""
+    pending = getattr(scheduler, "_current_batch_jobs_to_flush", set())
+    earlier = pending.copy()
+    pending.clear()
+    try:
+        yield
+    finally:
+        pending.update(earlier)
+
+
 def installed_identity(scheduler: Any) -> Any | None:
     """Return the ``BlockIdentity`` that another p2pkv tier of this offloading scheduler has installed, if any."""
     return getattr(scheduler, "p2pkv_identity", None)
