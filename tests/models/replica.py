@@ -153,8 +153,9 @@ class Executor:
             return [(inspect_worker(None, False)[0], "weights")] * self._ranks
         answers = []
         for worker in self.workers:
+            runner = SimpleNamespace(kv_connector=worker)  # whose handle_preemptions comes first in a step
             with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker):
-                answers.append(method(SimpleNamespace(vllm_config=self.vllm_config), *args))
+                answers.append(method(SimpleNamespace(vllm_config=self.vllm_config, model_runner=runner), *args))
         return answers
 
     # --- steps

@@ -170,6 +170,13 @@ def test_second_load_is_not_blocked_by_the_reservation_of_a_failed_one(cell):
     assert run(cell, Scenario(settings, operations))["requests"] == 2  # which includes that the engine became idle
 
 
+@pytest.mark.parametrize("connector", CONNECTORS)
+def test_request_whose_load_failed_does_not_block_one_that_holds_its_pages(cell, connector):
+    settings = Settings(connector, kinds=("full", "fine"), pages=69, chunk_tokens=16, other="first", transfer_steps=4)
+    operations = [Ask(0, 1, 195, other=OtherLoad(3, valid=2)), Ask(0, 3, 167, other=OtherLoad(2, valid=2))]
+    assert run(cell, Scenario(settings, operations))["requests"] == 2
+
+
 def test_two_resets_in_a_row_succeed(cell):
     operations = [Ask(0, 2, 17), Step(0), Reset(0, connector=True), Reset(0, connector=True)]
     assert run(cell, Scenario(Settings("offloading"), operations))["requests"] == 1

@@ -6,9 +6,11 @@ rest of its prompt, but none in a sliding-window group. Loads can then fill the 
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from vllm.v1.request import RequestStatus
+
+_HIDDEN_FAILURE: Final = "p2pkv_has_failed_kv_load"
 
 
 class LoadAdmission:
@@ -44,14 +46,26 @@ class LoadAdmission:
         return True
 
 
-def cancel_reservation(scheduler: Any, request: Any) -> None:
+def cancel_reservation(scheduler: Any, request: Any) -> bool:
     """Stop vLLM's scheduler from reserving pages for a request that holds none. Call this before offering it a load.
 
     vLLM keeps the reservation of a failed load, and counts it against the next one, which may then never start.
+
+    Returns:
+        Whether the request had a reservation. The caller must then defer it once, which moves it behind the requests
+        that do hold pages. Otherwise it could wait for their pages while they wait behind it.
     """
-    getattr(scheduler, "_inflight_prefills", set()).discard(request)
-    if release := getattr(scheduler, "_unreserve_parked", None):  # from vLLM 0.35 on
+    reserved = getattr(scheduler, "_inflight_prefills", set())
+    had_one = request in reserved or request in getattr(scheduler, "_parked_reservations", ())
+    reserved.discard(request)
+    if release := getattr(scheduler, "_unreserve_parked", None):  # from vLLM 0.34 on
         release(request)
+    # vLLM 0.36 ignores the deferral of a request whose load has failed, so that flag is hidden until the next call.
+    if vars(request).pop(_HIDDEN_FAILURE, False):
+        request.has_failed_kv_load = True
+    elif had_one and getattr(request, "has_failed_kv_load", False):
+        request.has_failed_kv_load, vars(request)[_HIDDEN_FAILURE] = False, True
+    return had_one
 
 
 def _waits_with_pages(request: Any) -> bool:

@@ -230,7 +230,8 @@ class SchedulerSide:
 
     def loadable(self, request: Any, have: int) -> int | None:
         """Return the number of tokens that a request loads beyond its first ``have``, or None if it must wait."""
-        cancel_reservation(self._core.scheduler, request)
+        if cancel_reservation(self._core.scheduler, request):
+            return None
         limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
         tokens = self.requests.loadable(request, have, limits)
         if tokens and not self._admission.admits(request, have + tokens):

@@ -87,7 +87,8 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """Return vLLM's result, but defer a request whose load could deadlock the engine."""
-        cancel_reservation(self._engine_scheduler, request)
+        if cancel_reservation(self._engine_scheduler, request):
+            return None, False
         tokens, asynchronous = super().get_num_new_matched_tokens(request, num_computed_tokens)
         if tokens and asynchronous and not self._admission.admits(request, num_computed_tokens + tokens):
             return None, False
