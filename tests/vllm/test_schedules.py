@@ -77,6 +77,19 @@ ZEROED_BEFORE_STORE = Scenario(
     Settings(kinds=("state", "full"), pages=19),
     [Ask(0, 0, 195), Step(0), Abort(0), Ask(0, 2, 195), Finish(0), Read(1, 0, blocks=12)],
 )
+STATE_OF_A_REALLOCATED_PAGE = Scenario(
+    Settings(
+        kinds=("state",), pages=8, chunk_tokens=40, reserve_prompt=False, asynchronous=True, lagging=True, drafts=3,
+        encoder_tokens=40, other="first", pool_chunks=24, transfer_steps=2,
+    ),
+    [
+        *(Read(1, 4, blocks=6, turn=True), Audit(), Ask(1, 4, 48), Ask(1, 0, 49, outputs=19)),
+        *(Ask(1, 0, 161, turn=True, other=OtherLoad(5, valid=1)), Step(1, 3), Step(1, 3), Ask(1, 0, 195, outputs=40)),
+        *(Read(1, 0, blocks=5, turn=True), Ask(0, 0, 195, turn=True, other=OtherLoad(1, valid=1, by_block=False))),
+        *(Step(0, 2), Ask(0, 0, 195, outputs=18, other=OtherLoad(1, valid=1)), Read(0, 4, blocks=3)),
+        Read(0, 0, blocks=3, turn=True),
+    ],
+)  # fmt: skip
 
 
 def ignore(*arguments, **named):
@@ -175,6 +188,10 @@ def test_request_whose_load_failed_does_not_block_one_that_holds_its_pages(cell,
     settings = Settings(connector, kinds=("full", "fine"), pages=69, chunk_tokens=16, other="first", transfer_steps=4)
     operations = [Ask(0, 1, 195, other=OtherLoad(3, valid=2)), Ask(0, 3, 167, other=OtherLoad(2, valid=2))]
     assert run(cell, Scenario(settings, operations))["requests"] == 2
+
+
+def test_state_is_not_stored_from_a_page_that_was_reallocated(cell):
+    assert run(cell, with_connector(STATE_OF_A_REALLOCATED_PAGE, "offloading"))[PEER_READS]
 
 
 def test_two_resets_in_a_row_succeed(cell):

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingConnectorMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.v1.core.kv_cache_utils import get_block_hash
 from vllm.v1.core.sched.interface import SchedulerInterface
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadKey, ReqContext, RequestOffloadingContext, make_offload_key
@@ -206,6 +207,29 @@ def install_doubt(scheduler: Any, doubt: Any) -> None:
             manager.complete_store = complete_store
 
     scheduler.update_connector_output = hooked
+
+
+def skip_reallocated_states(engine: Any, scheduler: Any) -> None:
+    """Keep the offloading scheduler from storing a recurrent state whose page already belongs to another request.
+
+    vLLM offers a state that was completed during decoding only in the next step, which may free and reuse its page.
+    """
+    build = scheduler.build_connector_meta
+
+    def has_state(request_id: str, page: int, tokens: int) -> bool:
+        pool, request = engine.kv_cache_manager.block_pool, engine.requests.get(request_id)
+        if request is None or (cached := pool.blocks[page].block_hash) is None:
+            return False
+        count = tokens // pool.hash_block_size
+        return get_block_hash(cached) in request.block_hashes[count - 1 : count]
+
+    def hooked(planned: Any) -> Any:
+        if (pages := planned.kv_connector_block_state) is not None:
+            for request_id, states in pages.boundary_state_offloads.items():
+                states[:] = [state for state in states if has_state(request_id, *state[1:])]
+        return build(planned)
+
+    scheduler.build_connector_meta = hooked
 
 
 class SchedulerHooks:
