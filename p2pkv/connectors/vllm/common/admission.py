@@ -55,7 +55,7 @@ def cancel_reservation(scheduler: Any, request: Any) -> bool:
         Whether the request had a reservation. The caller must then defer it once, which moves it behind the requests
         that do hold pages. Otherwise it could wait for their pages while they wait behind it.
     """
-    reserved = getattr(scheduler, "_inflight_prefills", set())
+    reserved: set[Any] = getattr(scheduler, "_inflight_prefills", set())
     had_one = request in reserved or request in getattr(scheduler, "_parked_reservations", ())
     reserved.discard(request)
     if release := getattr(scheduler, "_unreserve_parked", None):  # from vLLM 0.34 on

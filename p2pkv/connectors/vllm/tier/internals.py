@@ -170,7 +170,7 @@ def install_identity(scheduler: Any, identity: Any) -> None:
 @contextlib.contextmanager
 def pending_flushes_set_aside(scheduler: Any) -> Iterator[None]:
     """Permit a cache reset before the workers have received the previous one, on which vLLM 0.32 and 0.33 assert."""
-    pending = getattr(scheduler, "_current_batch_jobs_to_flush", set())
+    pending: set[int] = getattr(scheduler, "_current_batch_jobs_to_flush", set())
     earlier = pending.copy()
     pending.clear()
     try:
