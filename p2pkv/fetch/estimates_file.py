@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.clock import Moment
 from p2pkv.fetch.estimates import SavedEstimate
 from p2pkv.fetch.health import PeerHealth
 
@@ -39,6 +40,7 @@ class _File(msgspec.Struct):
     version: int
     written_at: float  # time.time()
     sources: list[SavedEstimate]
+    saved_at: Moment | None = None  # absent up to 1.2.0
 
 
 class EstimatesFile:
@@ -47,8 +49,7 @@ class EstimatesFile:
     Args:
         directory: the agent's state directory. If None, nothing is saved.
         clock: function that returns monotonic time, used for the save interval.
-        wall: function that returns Unix time, used for the file's timestamp. Unlike monotonic time, Unix time stays
-            meaningful after a restart.
+        moment: function that returns the time for the file's timestamp, which stays meaningful after a restart.
     """
 
     def __init__(
@@ -57,12 +58,12 @@ class EstimatesFile:
         peers: PeerHealth,
         *,
         clock: Callable[[], float] = time.monotonic,
-        wall: Callable[[], float] = time.time,
+        moment: Callable[[], Moment] = Moment.now,
     ) -> None:
         self._path = directory / FILE if directory is not None else None
         self._peers = peers
         self._clock = clock
-        self._wall = wall
+        self._moment = moment
         self._saved_at = clock()
         self._writer: threading.Thread | None = None
 
@@ -81,7 +82,7 @@ class EstimatesFile:
         except (OSError, msgspec.DecodeError) as error:
             log.warning("cannot read the saved throughput estimates, so peers will be measured again: %s", error)
             return 0
-        file_age_s = self._wall() - kept.written_at
+        file_age_s = self._moment().since(kept.saved_at or Moment(kept.written_at))
         if kept.version != VERSION or not 0 <= file_age_s <= AGE_MAX_S:
             return 0
         return self._peers.restore([one._replace(age_s=one.age_s + file_age_s) for one in kept.sources])
@@ -100,7 +101,8 @@ class EstimatesFile:
         if self._writing:
             log.warning("cannot save the throughput estimates: the previous write has not finished")
             return
-        file = _File(VERSION, self._wall(), kept)
+        now = self._moment()
+        file = _File(VERSION, now.unix_s, kept, now)
         writer = threading.Thread(target=_write, args=(self._path, file), name="p2pkv-estimates", daemon=True)
         try:
             writer.start()

@@ -127,7 +127,8 @@ class Revoke(msgspec.Struct, frozen=True, array_like=True):
     """Request to end a lease. The response is REVOKED.
 
     If ``keys`` is not empty, another node has taken these blocks over. Only they are released then, and only from
-    grants with an earlier ``stamp``, so that concurrent renewals cannot cancel each other.
+    grants with an earlier ``stamp``, so that concurrent renewals cannot cancel each other. ``ttl_ms`` is the duration
+    that the other node has granted. A grant with more time left stays, so that a wrong clock cannot shorten a lease.
     """
 
     tenant: Name
@@ -135,6 +136,7 @@ class Revoke(msgspec.Struct, frozen=True, array_like=True):
     namespace: U64 = 0
     keys: Hashes = []
     stamp: U64 = 0
+    ttl_ms: U32 = 0xFFFFFFFF  # absent up to 1.2.0
 
 
 class Revoked(msgspec.Struct, frozen=True, array_like=True):

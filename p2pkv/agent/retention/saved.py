@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.retention.table import Entry
+from p2pkv.clock import Moment
 from p2pkv.types import Layout
 from p2pkv.wire.fields import U64, Hashes
 from p2pkv.wire.retention import LeaseId
@@ -31,19 +32,23 @@ class _Lease(msgspec.Struct):
     hashes: Hashes
     stamp: U64
     expires_at: float  # Unix time
+    left_s: float = 0.0  # at ``saved_at``
 
 
 class _File(msgspec.Struct):
     format: int
     leases: list[_Lease]
+    saved_at: Moment | None = None  # absent up to 1.2.0
 
 
 async def write(directory: Path, entries: Sequence[Entry]) -> None:
     """Save leases. A failure or a timeout is logged."""
-    offset = time.time() - time.monotonic()
-    leases = [_Lease(each.layout, each.lease_id, each.hashes, each.stamp, each.expires_at + offset) for each in entries]
+    saved_at, now, leases = Moment.now(), time.monotonic(), []
+    for each in entries:
+        left_s = each.expires_at - now
+        leases.append(_Lease(each.layout, each.lease_id, each.hashes, each.stamp, saved_at.unix_s + left_s, left_s))
     try:
-        await asyncio.wait_for(asyncio.to_thread(_replace, directory / FILE, _File(FORMAT, leases)), WRITE_S)
+        await asyncio.wait_for(asyncio.to_thread(_replace, directory / FILE, _File(FORMAT, leases, saved_at)), WRITE_S)
     except OSError as error:  # includes the timeout
         log.warning("cannot save the retention leases in %s: %r", directory, error)
 
@@ -57,8 +62,11 @@ def _replace(path: Path, content: _File) -> None:
     os.replace(new, path)
 
 
-def take(directory: Path) -> list[Entry]:
-    """Return the saved leases that have not expired. The file is deleted, so a crash cannot revive a released lease."""
+def take(directory: Path, ttl_max_s: float) -> list[Entry]:
+    """Return the saved leases that have not expired, each limited to ``ttl_max_s`` from now.
+
+    The file is deleted, so a crash cannot revive a released lease.
+    """
     path = directory / FILE
     try:
         with open(path, "rb") as file:
@@ -72,10 +80,13 @@ def take(directory: Path) -> list[Entry]:
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         log.warning("cannot read the retention leases in %s, so their blocks can be evicted: %s", path, error)
         return []
-    now = time.time()
-    offset = time.monotonic() - now
-    return [
-        Entry(each.layout, each.layout.namespace, each.lease_id, hashes, each.stamp, each.expires_at + offset)
-        for each in found.leases
-        if each.expires_at > now and (hashes := list(dict.fromkeys(each.hashes)))
-    ]
+    moment, now, entries = Moment.now(), time.monotonic(), []
+    for each in found.leases:
+        if found.saved_at is None:
+            left_s = each.expires_at - moment.unix_s
+        else:
+            left_s = each.left_s - max(0.0, moment.since(found.saved_at))
+        if left_s > 0 and (hashes := list(dict.fromkeys(each.hashes))):
+            expires_at = now + min(left_s, ttl_max_s)
+            entries.append(Entry(each.layout, each.layout.namespace, each.lease_id, hashes, each.stamp, expires_at))
+    return entries

@@ -180,7 +180,7 @@ class Retention:
                         node, granted = await self._confirm(node, grant, reservation, others, ask)
                     taken, ends = list(compress(grant.keys, granted.protected)), stamp - (ttl_ms - granted.ttl_ms)
                     holders[at] = [other for other in others if other != node and taken]
-                    revokes[at] = Revoke(tenant, lease_id, grant.layout.namespace, taken, ends)
+                    revokes[at] = Revoke(tenant, lease_id, grant.layout.namespace, taken, ends, granted.ttl_ms)
                     results.append(Retained(node, granted.ttl_ms, len(taken)))
                 return results
             finally:
@@ -328,8 +328,11 @@ class Retention:
             if not revoke.lease_id.startswith(RESERVATION_PREFIX):
                 self._releases.record(revoke.tenant, revoke.lease_id, time.monotonic())
             return Revoked(self.table.release(revoke.tenant, revoke.lease_id))
+        until = time.monotonic() + revoke.ttl_ms / 1000
         return Revoked(
-            self.table.trim(revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys, before=revoke.stamp)
+            self.table.trim(
+                revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys, before=revoke.stamp, until=until
+            )
         )
 
     def tick(self) -> None:
@@ -402,7 +405,7 @@ class Retention:
 
         Call this before any block can be evicted, and recover the disk tier before the event loop runs again.
         """
-        entries = saved.take(directory) if directory is not None else []
+        entries = saved.take(directory, self._ttl_max_ms / 1000) if directory is not None else []
         adopted = self._tiers.adoption is not None and self._tiers.adoption.cold is None
         if adopted and self._kept is not None:
             entries = self._kept.read(self._ttl_max_ms / 1000) or entries

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -80,6 +81,10 @@ class LeaseTable:
         """Add an entry with distinct hashes. Of two entries of a lease, the one that ends later keeps a block."""
         name = tenant, _ = entry.layout.tenant, entry.lease_id
         overlaps = self._overlaps(*name, entry.namespace, entry.hashes)
+        for old in overlaps:
+            if not _outlasts(entry, old) and old.stamp < entry.stamp:  # it now stands in for the new grant
+                old.stamp = entry.stamp
+                self._on_changed(old)
         if kept := {block for old, shared in overlaps.items() if not _outlasts(entry, old) for block in shared}:
             entry.hashes = list(filterfalse(kept.__contains__, entry.hashes))
         if not entry.hashes:
@@ -95,11 +100,20 @@ class LeaseTable:
         self._entries[tenant] += 1
         self._references[tenant] += len(entry.hashes)
 
-    def trim(self, tenant: str, lease_id: str, namespace: int, hashes: Sequence[bytes], *, before: int) -> int:
-        """Remove blocks from a lease's entries with a stamp below ``before``, and return their number."""
+    def trim(
+        self,
+        tenant: str,
+        lease_id: str,
+        namespace: int,
+        hashes: Sequence[bytes],
+        *,
+        before: int,
+        until: float = math.inf,
+    ) -> int:
+        """Remove blocks from a lease's entries with a stamp below ``before`` that end by ``until``, and count them."""
         count = 0
         for entry, shared in self._overlaps(tenant, lease_id, namespace, hashes).items():
-            if entry.stamp < before:
+            if entry.stamp < before and entry.expires_at <= until:
                 count += len(shared)
                 self._remove(entry, shared)
         return count
@@ -167,5 +181,5 @@ class LeaseTable:
 
 
 def _outlasts(new: Entry, old: Entry) -> bool:
-    """Return whether a new entry ends later, by the senders' clocks or by this node's."""
-    return new.stamp >= old.stamp or new.expires_at > old.expires_at
+    """Return whether a new entry ends no earlier. Stamps cannot tell, because they come from wall clocks."""
+    return new.expires_at >= old.expires_at

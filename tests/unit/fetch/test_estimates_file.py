@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.clock import Moment
 from p2pkv.fetch.estimates import DEFAULT_SPREAD, RateSample
 from p2pkv.fetch.estimates_file import AGE_MAX_S, BYTES_MAX, FILE, SAVE_S, EstimatesFile
 from p2pkv.fetch.health import PeerHealth
@@ -32,7 +33,7 @@ class Agent:
         self.now = now
         self.monotonic = 7.0
         self.peers = make_peers()
-        self.kept = EstimatesFile(directory, self.peers, clock=lambda: self.monotonic, wall=lambda: self.now)
+        self.kept = EstimatesFile(directory, self.peers, clock=lambda: self.monotonic, moment=lambda: Moment(self.now))
 
     def learn(self, bytes_per_s: float) -> None:
         for _ in range(20):
@@ -66,6 +67,14 @@ async def test_file_is_written_periodically(tmp_path: Path) -> None:
     agent.kept.tick()
     await until((tmp_path / FILE).exists)
     assert not list(tmp_path.glob("*.new"))
+
+
+@pytest.mark.parametrize("step_s", [-1e6, 1e6])
+async def test_estimates_survive_a_wall_clock_step(tmp_path: Path, step_s: float) -> None:
+    agent = Agent(None)
+    agent.learn(2e8)
+    await EstimatesFile(tmp_path, agent.peers, moment=lambda: Moment(1e9, "boot", 5)).stop(60)
+    assert EstimatesFile(tmp_path, make_peers(), moment=lambda: Moment(1e9 + step_s, "boot", 6)).load() == 1
 
 
 async def test_wall_clock_step_does_not_delay_saving(tmp_path: Path) -> None:

@@ -151,7 +151,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(hand_over.HandedOver, st.binary(max_size=8)),
         st.builds(retention.Grant, layouts, hashes, lease_ids, u32, u64),
         st.builds(retention.Granted, st.binary(max_size=8), u32),
-        st.builds(retention.Revoke, names, lease_ids, u64, hashes, u64),
+        st.builds(retention.Revoke, names, lease_ids, u64, hashes, u64, u32),
         st.builds(retention.Revoked, u64),
         st.builds(retention.PlaceLease, layouts, hashes, lease_ids, u32),
         st.builds(retention.Retained, u64, u32, u32),

@@ -44,6 +44,16 @@ def test_only_a_later_grant_takes_blocks_over():
     assert leases.trim("", "a", 1, held.hashes[:3], before=11) == 3
 
 
+def test_short_renewal_from_a_fast_clock_does_not_shorten_a_lease():
+    leases = LeaseTable(lambda *_: None)
+    leases.add(held := entry("a", range(4), 100))
+    leases.add(Entry(LAYOUT, 1, "a", held.hashes, stamp=9_000, expires_at=10))
+    assert leases.trim("", "a", 1, held.hashes, before=9_001, until=10) == 0
+    assert leases.trim("", "a", 1, held.hashes, before=8_000) == 0  # a concurrent renewal, which this one revokes
+    leases.expire(50)
+    assert leases.release("", "a") == 4
+
+
 def test_one_lease_holds_thousands_of_prompts():
     leases = LeaseTable(lambda *_: None)
     for n in range(3_000):
