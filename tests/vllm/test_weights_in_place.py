@@ -9,9 +9,11 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -25,6 +27,7 @@ with warnings.catch_warnings():
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
     from vllm.v1.kv_offload.base import LookupResult
 
+    from p2pkv.connectors.vllm.common import model_state
     from p2pkv.connectors.vllm.common.checks import CheckFailed
     from p2pkv.connectors.vllm.common.workers import EngineWorkers, inspect_worker
     from tests.vllm.engine import Engine, keys_of, make_config, make_model
@@ -45,6 +48,11 @@ class Worker:
         self.model.norm = torch.nn.Parameter(torch.ones(64), requires_grad=False)
         self.model.weight = torch.nn.Parameter(torch.ones(64, 32).t() if readable else torch.empty(0))
         self.model.weight.requires_grad = False
+        self.model.layer = layer = torch.nn.Module()
+        layer.register_buffer("rotary", torch.ones(8), persistent=False)
+        layer.eps, layer.tables, layer.impl = 1e-6, {"a": [torch.ones(2)]}, SimpleNamespace(scale=1.0)
+        layer.view, layer.scratch, layer.kv_cache = self.model.norm.data[2:], torch.zeros(2), (torch.zeros(2),)
+        layer.lora_a_stacked = (torch.zeros(2),)
 
     def get_model(self) -> torch.nn.Module:
         return self.model
@@ -52,7 +60,14 @@ class Worker:
     def update_weights(self, value: float) -> None:
         self.model.norm[3] = value
 
-    def execute_model(self, scheduler_output: Any) -> None: ...
+    def extension(self, change: Callable[[Any], object]) -> None:
+        change(self.model.layer)
+
+    def execute_model(self, scheduler_output: Any = None) -> None:
+        self.model.layer.scratch += 1
+
+    execute_dummy_batch = execute_model
+
     def reset_mm_cache(self) -> None: ...
     def sleep(self, level: int) -> None: ...
     def wake_up(self, tags: Any) -> None: ...
@@ -272,3 +287,63 @@ def test_checksum_covers_kv_scales_but_not_scratch_space() -> None:
     assert inspect_worker(worker)[1] == loaded
     worker.model._k_scale.fill_(2.0)
     assert inspect_worker(worker)[1] not in (None, loaded)
+
+
+CHANGES: dict[str, Callable[[Any], object]] = {
+    "layer.rotary": lambda layer: layer.rotary.data.mul_(2),
+    "layer.eps": lambda layer: setattr(layer, "eps", 1e-5),
+    "layer.tables": lambda layer: layer.tables["a"][0].zero_(),
+    "layer.impl.scale": lambda layer: setattr(layer.impl, "scale", 2.0),
+    "layer.forward": lambda layer: setattr(layer, "forward", lambda: None),
+    "layer._forward_hooks": lambda layer: layer.register_forward_hook(print),
+    "cannot be read": lambda layer: setattr(layer, "sparse", torch.ones(2).to_sparse()),
+}
+
+
+@pytest.mark.parametrize("asleep", [False, True])
+@pytest.mark.parametrize("name", CHANGES)
+def test_extension_that_changes_other_state_ends_sharing(name: str, asleep: bool) -> None:
+    core = WatchedCore()
+    if asleep:
+        core.model_executor.sleep(1)
+    core.collective_rpc("extension", args=(CHANGES[name],))
+    core.model_executor.wake_up()
+    core.weights.reset(emptied=True)
+    with ThreadPoolExecutor(1) as other_thread:
+        assert other_thread.submit(core.weights.use).result() is None
+    assert core.weights.use()
+    assert core.weights.problem.check == "model_changed"
+    assert name in core.weights.problem.detail
+
+
+def test_engine_with_another_rotary_table_neither_loads_nor_offers_blocks(start: Callable[..., Core]) -> None:
+    a, b = start(), start()
+    assert not a.found(1)
+    b.model_executor.collective_rpc(lambda worker: worker.model.layer.rotary.mul_(2))
+    assert not b.found(1)
+    b.connected()
+    assert not b.found(2)
+    assert not a.found(2)
+
+
+@pytest.mark.parametrize("asleep", [False, True])
+def test_update_in_many_extension_calls_keeps_sharing_and_reads_the_state_twice(asleep: bool) -> None:
+    def update(layer: Any) -> None:
+        for tensor in (layer.view, *layer.kv_cache, *layer.lora_a_stacked):
+            tensor.add_(1)
+
+    core = WatchedCore()
+    executor = core.model_executor
+    for step in (executor.execute_dummy_batch, lambda: executor.execute_model(STEP)) * 2:
+        with patch.object(model_state, "_other_state", wraps=model_state._other_state) as read:
+            core.weights.reset(emptied=True)
+            if asleep:
+                executor.sleep(2)
+                executor.wake_up(["weights"])
+            for _ in range(20):
+                core.collective_rpc("extension", args=(update,))
+            executor.wake_up()
+            assert read.call_count == 1
+            step()
+            assert core.weights.use().startswith("memory-")
+            assert read.call_count == 2

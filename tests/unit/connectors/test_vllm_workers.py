@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("cloudpickle", reason="comes with vLLM: run this with .venv-vllm (`make vllm`)")
 
-from p2pkv.connectors.vllm.common.workers import EngineWorkers
+from p2pkv.connectors.vllm.common.workers import EngineWorkers, inspect_worker
 from p2pkv.types import PRIVATE_PREFIX
 
 
@@ -25,8 +25,8 @@ class Executor:
         self.asked: list[bool] = []  # per call: whether a checksum was requested
 
     def collective_rpc(self, method: Any, timeout: Any = None, args: tuple[Any, ...] = ()) -> list[Any]:
-        if isinstance(method, str):
-            return [None]
+        if method is not inspect_worker:
+            return [""]
         self.asked.append(args[0])
         return [("host", self.checksum if args[0] else None)]
 

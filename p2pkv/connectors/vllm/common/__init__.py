@@ -1,6 +1,6 @@
 """Code shared by the two vLLM connectors.
 
-* ``layout``, ``config_fields`` and ``workers`` determine which engines may share KV blocks.
+* ``layout``, ``config_fields``, ``workers`` and ``model_state`` determine which engines may share KV blocks.
 * ``block_identity``, ``adapters``, ``loaded_adapters`` and ``prefix_reuse`` determine which blocks may be shared.
 * ``admission`` limits concurrent loads, and ``checks`` defines the error of a failed startup check.
 * ``introspection`` and ``versions`` access vLLM's internals and handle differences between vLLM versions.

@@ -32,6 +32,8 @@ class WeightsWatch:
         version: callback that returns the label that the engine's user has given to the weights. A new label reveals
             an update that has bypassed the caller.
         external: the result of :func:`external_sources`.
+        settle: callback that completes the caller's own checks before each use, and returns False if it cannot do so on
+            the current thread.
     """
 
     def __init__(
@@ -42,10 +44,11 @@ class WeightsWatch:
         notified: bool = True,
         version: Callable[[], object] = lambda: None,
         external: Sequence[str] = (),
+        settle: Callable[[], bool] = lambda: True,
     ) -> None:
         self._read_version, self._version = version, version()
         self.engine_thread = threading.get_ident()
-        self._read = read
+        self._read, self._settle = read, settle
         self._notified = notified
         self._loaded = self._current = loaded
         self._unverified = False
@@ -134,7 +137,7 @@ class WeightsWatch:
         the caller is not on the engine's thread.
         """
         self._verify()
-        if self._unverified:
+        if self._unverified or not self._settle():
             return None
         self._used = True
         self._mixed |= self._stale_embeddings

@@ -5,6 +5,7 @@ vLLM can change weights in place (``reload_weights``, ``update_weights``, level-
 only of cache resets, and a reset does not imply new weights: it also happens for pauses and level-1 sleep.
 :class:`EngineWorkers` therefore intercepts the engine's RPCs to its workers. After an RPC that may have changed the
 weights, the workers checksum all parameters before the next request. The checksum takes tens of milliseconds on a GPU.
+An RPC that runs code other than vLLM's may also change the rest of the model (:mod:`.model_state`), which ends sharing.
 
 RPCs are sent only from the engine's thread, because vLLM's channel to the workers is not thread-safe. vLLM 0.33 and
 later may poll offloading tiers on a second thread. That thread cannot request a checksum, so it does not use the cache
@@ -28,6 +29,13 @@ import cloudpickle
 from p2pkv.connectors.files.model import current_weights
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
+from p2pkv.connectors.vllm.common.model_state import (
+    checksum,
+    compare_other_state,
+    loaded_buffers,
+    models_of,
+    record_other_state,
+)
 from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch, external_sources
 
 logger = logging.getLogger("vllm.p2pkv")
@@ -37,11 +45,16 @@ WEIGHT_PRESERVING_CALLS: Final = """
     execute_model flush_aux_output handle_ft_command has_incomplete_weight_update init_weight_transfer_engine list_loras
     notify_kv_cache_ready pin_lora probe_forward profile remove_lora reset_encoder_cache reset_mm_cache sample_tokens
     save_sharded_state set_kv_cache_reclaimable shutdown shutdown_weight_transfer_engine supports_draft_weight_updates
-    synchronize_device take_draft_token_ids update_max_model_len
+    synchronize_device take_draft_token_ids update_max_model_len release_late_interaction_query_cache
 """.split()  # noqa: SIM905 (more compact than one name per line)
 """vLLM worker methods that never change the model weights. Any other RPC, except ``get_*`` methods, is assumed to
 possibly change them.
 """
+WEIGHT_CALLS: Final = (
+    "elastic_ep_execute", "finish_weight_update", "reload_weights", "reset_weights", "sleep",
+    "start_draft_weight_update", "start_weight_update", "update_weights", "wake_up",
+)  # fmt: skip
+"""vLLM worker methods that change only the weights, and state that is derived from them."""
 
 
 def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | None]:
@@ -58,46 +71,6 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
             shared = os.stat("/dev/shm")
             return f"{file.read().strip()}/{shared.st_dev}/{shared.st_ino}"
 
-    def slices(tensor: Any, limit: int) -> Any:
-        """Yield a tensor's elements in slices of at most ``limit`` bytes, without copying if it is contiguous."""
-        if tensor.is_contiguous():
-            yield from tensor.view(-1).split(limit // tensor.element_size())
-        elif (row_bytes := tensor[0].numel() * tensor.element_size()) > limit:
-            for row in tensor:
-                yield from slices(row, limit)
-        else:
-            yield from (part.contiguous().view(-1) for part in tensor.split(limit // row_bytes))
-
-    def checksum(tensor: Any) -> Any:
-        """Compute a tensor's checksum on the tensor's device, as the sum of its 64-bit words weighted by odd
-        multipliers.
-        """
-        import torch
-
-        device, tensor = tensor.device, tensor.detach()
-        # A GPU needs large slices but has little free memory. On a CPU, slices stay small enough for one thread.
-        limit = 256 << 10 if device.type == "cpu" else 8 << 20
-        if device not in factors:
-            count = torch.arange(limit // 8, dtype=torch.int64, device=device)
-            factors[device] = count.mul_(0x3C6EF372FE94F82A).add_(1)
-        # Traverse in memory order, so that a transposed weight need not be copied.
-        tensor = tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
-        total = torch.zeros((), dtype=torch.int64, device=device)
-        for number, elements in enumerate(slices(tensor, limit)):
-            data = elements.view(torch.uint8)
-            if data.numel() % 8 or data.storage_offset() % 8:
-                data = torch.nn.functional.pad(data, (0, -data.numel() % 8)).clone()
-            words = data.view(torch.int64)
-            total += (words * factors[device][: words.numel()]).sum() * (2 * number + 1)
-        return total
-
-    def loaded_buffers(model: Any) -> Any:
-        """Yield the buffers that a checkpoint can set, such as KV scales. Steps use the others as scratch space."""
-        for prefix, module in model.named_modules():
-            for name, buffer in module.named_buffers(recurse=False):
-                if buffer.is_floating_point() and name not in module._non_persistent_buffers_set:
-                    yield f"{prefix}.{name}", buffer
-
     factors: dict[Any, Any] = {}
     try:
         host = host_id()
@@ -109,17 +82,17 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
         import torch
         from vllm.model_executor.model_loader.weight_checksum import _weights
 
-        models = [worker.get_model(), getattr(worker, "get_draft_model", lambda: None)()]
-        weights = [pair for model in models if model is not None for pair in _weights(model)]
-        for model in (model for model in models if model is not None):
+        models = models_of(worker)
+        weights = [pair for model in models for pair in _weights(model)]
+        for model in models:
             listed = {id(tensor) for _, tensor in _weights(model)}
             if not listed or any(type(it) is torch.nn.Parameter and id(it) not in listed for it in model.parameters()):
                 raise LookupError("vLLM's list of weights omits parameters")
         if any(tensor.numel() == 0 and "weight" in name.rpartition(".")[2] for name, tensor in weights):
             return host, None  # CPU kernels repack weights into buffers that are not visible here
-        weights += [pair for model in models if model is not None for pair in loaded_buffers(model)]
+        weights += [pair for model in models for pair in loaded_buffers(model)]
         with torch.inference_mode():
-            sums = [(name, str(t.dtype), tuple(t.shape), checksum(t)) for name, t in weights if t.numel()]
+            sums = [(name, str(t.dtype), tuple(t.shape), checksum(t, factors)) for name, t in weights if t.numel()]
             entries = [(*about, int(total)) for *about, total in sums]
         return host, hashlib.blake2b(repr(entries).encode(), digest_size=16).hexdigest()
     except Exception as error:  # vLLM and torch may raise any type
@@ -148,6 +121,8 @@ class EngineWorkers:
         self._weights_change = weights_change
         self._updated = False  # whether any call may have changed the weights
         self._stepped = False
+        self._recorded = False  # whether the workers have a current record of their models' other state
+        self._foreign_call = ""  # the last call since that record that has run code other than vLLM's
         self._last_call: tuple[Any, ...] = ()
         self._after_call: list[Callable[[Any], None]] = []
         self._before_step: list[Callable[[Any], None]] = []
@@ -159,7 +134,13 @@ class EngineWorkers:
             with checking("weight_version"):
                 version = self._version_reader(engine)
             external = external_sources(getattr(executor, "vllm_config", None))
-            self.weights = WeightsWatch(self._checksum, self._checksum_of(reports), version=version, external=external)
+            self.weights = WeightsWatch(
+                self._checksum,
+                self._checksum_of(reports),
+                version=version,
+                external=external,
+                settle=self._compare_state,
+            )
             self._hook(executor, "collective_rpc", self._on_call, self._on_return)
             self._hook(executor, "execute_model", self._on_step)
             if engine is not None:
@@ -212,8 +193,7 @@ class EngineWorkers:
         return list(type(executor).collective_rpc(executor, function, args=arguments))
 
     def _query_workers(self) -> list[tuple[str, str | None]]:
-        executor = self._executor()
-        if executor is None or executor.is_sleeping:  # a sleeping worker's memory must not be accessed
+        if not self._is_awake():
             return []
         try:
             return self.call(inspect_worker, True)
@@ -241,9 +221,10 @@ class EngineWorkers:
         self._last_call = method, list(kwargs)
         if method == "execute_model" and not self._stepped:
             raise CheckFailed("executor_hooks", "vLLM runs steps without calling the executor's execute_model")
-        if method is inspect_worker or (
-            isinstance(method, str) and (method in WEIGHT_PRESERVING_CALLS or method.startswith("get_"))
-        ):
+        if method is inspect_worker or (isinstance(method, str) and method.startswith("get_")):
+            return
+        self._watch_state(method)
+        if method in WEIGHT_PRESERVING_CALLS:
             return
         keeps_weights = method == "wake_up" or (method == "sleep" and kwargs.get("level", 1) < 2)
         if not keeps_weights and (self._weights_change or self._is_update(method, bool(args or kwargs))):
@@ -251,6 +232,42 @@ class EngineWorkers:
             self.weights.mark_unverified()
         else:
             self.weights.recheck()
+
+    def _watch_state(self, method: Any) -> None:
+        """Record the models' other state before a series of foreign calls, and compare it before vLLM changes it."""
+        is_own = method in WEIGHT_PRESERVING_CALLS or method in WEIGHT_CALLS
+        is_own |= str(getattr(method, "__module__", "")).startswith("vllm.")
+        if is_own and method not in ("sleep", "discard"):  # foreign calls may follow while memory cannot be read
+            self._compare_state()
+            return
+        if not self._recorded and self._is_awake():
+            self.call(record_other_state)
+            self._recorded = True
+        if not is_own:
+            self._foreign_call = method if isinstance(method, str) else getattr(method, "__name__", "of a function")
+
+    def _compare_state(self) -> bool:
+        """End sharing if foreign calls have changed other state. Return False if only the engine's thread can tell."""
+        if threading.get_ident() != self.weights.engine_thread:
+            return not self._foreign_call
+        if not (self._recorded or self._foreign_call) or not self._is_awake():  # asleep, it computes and loads nothing
+            return True
+        try:
+            changes = [each for each in self.call(compare_other_state) if each != ""] if self._foreign_call else []
+        except Exception as error:  # vLLM may raise any type
+            changes = [f"left the workers unable to answer ({error!r})"]
+        if changes:
+            detail = (
+                f"the worker call {self._foreign_call}, or one just before it, {changes[0]}. Only weights can be "
+                "compared with those of other engines. Restart the engine."
+            )
+            self.weights.fail(CheckFailed("model_changed", detail))
+        self._recorded, self._foreign_call = False, ""
+        return True
+
+    def _is_awake(self) -> bool:
+        """Return whether the workers' memory may be accessed."""
+        return (executor := self._executor()) is not None and not executor.is_sleeping
 
     def _on_return(self, method: Any, *_: Any, **__: Any) -> None:
         if method == "reset_encoder_cache":
