@@ -194,6 +194,17 @@ def test_state_is_not_stored_from_a_page_that_was_reallocated(cell):
     assert run(cell, with_connector(STATE_OF_A_REALLOCATED_PAGE, "offloading"))[PEER_READS]
 
 
+def test_failed_load_before_images_is_synchronous_only_where_vllm_survives_it(cell, monkeypatch):
+    ask = Ask(0, 3, 195, other=OtherLoad(2, valid=1, synchronous=True))
+    scenario = Scenario(Settings("none", encoder_tokens=40, other="first"), [ask])
+    assert run(cell, scenario)["requests"] == 1
+    if not RECOVERS_IN_FLIGHT:
+        monkeypatch.setattr("tests.vllm.schedules.run.RECOVERS_IN_FLIGHT", True)
+        monkeypatch.setattr(cell, "patience_s", 0.1)
+        with pytest.raises(Hang):
+            run(cell, scenario)
+
+
 def test_two_resets_in_a_row_succeed(cell):
     operations = [Ask(0, 2, 17), Step(0), Reset(0, connector=True), Reset(0, connector=True)]
     assert run(cell, Scenario(Settings("offloading"), operations))["requests"] == 1

@@ -23,7 +23,7 @@ from tests.vllm.schedules.cell import Cell, Hang
 from tests.vllm.schedules.generate import ADAPTERS
 from tests.vllm.schedules.replica import Replica
 from tests.vllm.schedules.scenario import Operation, Scenario, Settings
-from tests.vllm.schedules.texts import TOKENS_MAX, Prompt, text
+from tests.vllm.schedules.texts import IMAGE_TOKENS, IMAGES, TOKENS_MAX, Prompt, text
 
 STEPS_MAX: Final = 5_000
 """The number of computing steps after which an engine that is still busy counts as hung."""
@@ -34,7 +34,9 @@ NEXT_TURN: Final = (7, 8, 9, 10, 11)
 RESET_REFUSED: Final = "Failed to reset"
 """The start of the error with which vLLM answers a reset while pages are in use. The engine continues."""
 RECOVERS_IN_FLIGHT: Final = Version(vllm.__version__).release >= (0, 36)
-"""Whether a request survives a failed synchronous load with asynchronous scheduling. In earlier versions it hangs."""
+"""Whether vLLM preempts a request whose synchronous load has failed. Earlier versions only rewind it. It then hangs
+with asynchronous scheduling, or if the later images that it still holds leave the encoder no room for an earlier one.
+"""
 
 
 def run(cell: Cell, scenario: Scenario) -> Counter[str]:
@@ -164,7 +166,7 @@ class _Run:
 
     def _ask(self, ask: op.Ask, prompt: Prompt) -> Request:
         settings, replica = self._settings, self._replicas[ask.replica]
-        ask = replace(ask, adapter=ask.adapter if settings.adapter_slots else 0, other=self._other_load(ask))
+        ask = replace(ask, adapter=ask.adapter if settings.adapter_slots else 0, other=self._other_load(ask, prompt))
         contents = {self._contents[ask.adapter]}
         if ask.adapter:
             replica.catch_up()
@@ -174,13 +176,16 @@ class _Run:
         self.counts["requests"] += 1
         return request
 
-    def _other_load(self, ask: op.Ask) -> op.OtherLoad | None:
+    def _other_load(self, ask: op.Ask, prompt: Prompt) -> op.OtherLoad | None:
         """Restrict a load of the other connector to what vLLM supports."""
         if ask.other is None or not self._settings.other:
             return None
         load = replace(ask.other, valid=0) if ask.adapter else ask.other  # it cannot tell an adapter's versions apart
         by_block = load.by_block and self._settings.kinds == ("full",)  # other groups cannot resume at any block
-        recovers = RECOVERS_IN_FLIGHT or not self._settings.asynchronous or load.valid >= load.blocks
+        may_fill_encoder = bool(prompt.images) and self._settings.encoder_tokens < len(IMAGES) * IMAGE_TOKENS
+        recovers = (
+            RECOVERS_IN_FLIGHT or not (self._settings.asynchronous or may_fill_encoder) or load.valid >= load.blocks
+        )
         return replace(load, by_block=by_block, synchronous=load.synchronous and by_block and recovers)
 
     def _read(self, read: op.Read, whole: Prompt) -> None:
