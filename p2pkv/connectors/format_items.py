@@ -37,7 +37,7 @@ def variable_items(names: Iterable[str], prefix: str, harmless: Mapping[str, str
     """Return an item for each of an engine's environment variables that is set and not known to be harmless.
 
     Args:
-        names: the variables that the engine defines. Others are ignored, since Kubernetes adds some for each Service.
+        names: the variables that the engine may read. Kubernetes adds some with its prefix for a Service of its name.
         harmless: regular expressions for the names after ``prefix``, separated by spaces, by reason.
     """
     ignored = re.compile(prefix + "(" + "|".join(" ".join(harmless.values()).split()) + ")")

@@ -9,7 +9,6 @@ from typing import Final
 
 import torch
 from sglang.srt import runtime_context
-from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_exec, get_model, get_serving, get_spec
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
@@ -63,18 +62,22 @@ FILES: Final = (
 HARMLESS_VARIABLES: Final = {
     "addresses, paths, ranks and credentials": r"""
         (.*_)?(PORT|IP|URL|PEERS|KEY)(_.*)? .*_(DIR|OUT|CONFIG_PATH|APP_PATH) USE_MODELSCOPE HF_.* (.*_)?RANK .*_RANK_.*
-        ROLE_.* RUN_ID PLUGINS RAY_.* DISTRIBUTED_.* ONE_VISIBLE_.* .*NUMA.* .*AFFINITY.*""",
+        ROLE_.* RUN_ID PLUGINS RAY_.* DISTRIBUTED_.* ONE_VISIBLE_.* .*NUMA.* .*AFFINITY.*
+        (.*_)?SERVICE_HOST HOST BUILD_.* IMAGE_TAG""",
     "logs, statistics, tests and debugging": r"""
         (.*_)?(LOG|LOGGING|DEBUG|TRACE|PROFILE|PROFILER|NVTX|METRICS|CHECK|CHECKER|COREDUMP|CRASH|DUMP|TEST)(_.*)?
         OTLP_.* RECORD_.* IS_IN_CI.* DIAG_.* USAGE_.* DETECT_.* EXPOSE_.*""",
     "the API, scheduling and sampling": r"""
-        .*(TIMEOUT|INTERVAL|TOOL|GRAMMAR|HEALTH|REQUEST|TOKENIZER|SCHEDULER|BEAM|NEW_TOKEN|SAMPL|REASONING|THINK).*
-        EXA_.* RETRACT_.* .*WAITING.* ALLOW_OVERWRITE_LONGER_CONTEXT_LEN FORCE_SHUTDOWN""",
+        .*(TIMEOUT|INTERVAL|TOOL|GRAMMAR|HEALTH|REQUEST|TOKENIZER|SCHEDULER|BEAM|NEW_TOKEN|_SAMPL|REASONING|THINK).*
+        EXA_.* RETRACT_.* .*WAITING.* ALLOW_OVERWRITE_LONGER_CONTEXT_LEN FORCE_SHUTDOWN
+        OLLAMA_.* .*_WORKERS .*_THREADS.*""",
     "caches and transports": r"""
         .*(HICACHE|RADIX|DISAGG|MOONCAKE|NIXL|ZMQ|IPC|NCCL|HUGEPAGE|DEEPEP|EPLB|QUEUE|PREFETCH|COMPACTION|EVICT).*""",
     "memory, compilation and warm-up": r".*(WARMUP|COMPILE|AUTOTUNE|GRAPH|WORKSPACE|STREAM).* JIT_.* .*_(MB|GB|BYTES)",
 }
-"""Regular expressions for the names, after ``SGLANG_``, of the environment variables that do not count, by reason."""
+"""Regular expressions for the names, after ``SGLANG_``, of the environment variables that do not count, by reason.
+All others count, because SGLang reads many that it does not declare.
+"""
 
 
 def argument(path: str) -> object:
@@ -98,7 +101,7 @@ def engine_items() -> dict[str, str]:
         "attention": "+".join(backends).rstrip("+"),
         "arguments": digest(values),
         "transformers": importlib.metadata.version("transformers"),  # it builds the configuration and the processors
-    } | variable_items(dir(envs), "SGLANG_", HARMLESS_VARIABLES)
+    } | variable_items(os.environ, "SGLANG_", HARMLESS_VARIABLES)
 
 
 def model_files() -> ModelFiles:

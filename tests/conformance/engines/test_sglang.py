@@ -82,10 +82,12 @@ def test_the_attention_backend_and_unknown_variables_change_the_layout(monkeypat
     with get_context().override_server_args(device="cpu", attention_backend="torch_native"):
         plain = engine_items()
         assert plain["attention"] != other["attention"]
-        monkeypatch.setenv("SGLANG_LOG_MS", "1")
+        for name in ("LOG_MS", "SERVICE_HOST", "ROUTER_SERVICE_PORT_HTTP", "PORT_80_TCP_ADDR", "CPU_OMP_THREADS_BIND"):
+            monkeypatch.setenv(f"SGLANG_{name}", "1")
         assert engine_items() == plain
-        monkeypatch.setenv("SGLANG_INT4_WEIGHT", "1")
-        assert engine_items() == plain | {"SGLANG_INT4_WEIGHT": "1"}
+        for name in ("SGLANG_INT4_WEIGHT", "SGLANG_RESIZE_RESAMPLE", "SGLANG_AITER_FP8_PREFILL_ATTN"):
+            monkeypatch.setenv(name, "1")
+            assert engine_items() == (plain := plain | {name: "1"})
 
 
 @both
