@@ -175,12 +175,19 @@ def test_nodes_write_within_their_allowance(url: str) -> None:
     assert min(map(sum, zip(*came[2:], strict=True))) >= 5, "both nodes keep writing"
 
 
-def test_unused_blocks_expire(tmp_path: Path) -> None:
+@pytest.mark.parametrize("wrong_s", [0, 10**6, -(10**6)])
+def test_unused_blocks_expire_by_the_clock_of_the_storage(tmp_path: Path, monkeypatch, wrong_s: int) -> None:
+    now, time_ns = time.time(), time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + wrong_s * 10**9)
+    monkeypatch.setattr(time, "time", lambda: time_ns() / 1e9 + wrong_s)
     store = open_store(str(tmp_path / "kv"))
-    for i in range(5):
+    for i in range(6):
         put(store, i)
-        os.utime(tmp_path / "kv" / object_name(SPACE, key(i)), (0, time.time() - 1000 * i))
-    assert store.list_and_evict(0, 2500).blocks == 3 and [i for i in range(5) if get(store, i)] == [0, 1, 2]
+        os.utime(tmp_path / "kv" / object_name(SPACE, key(i)), (0, now - 1000 * i))
+    store.objects.touch([object_name(SPACE, key(5))])
+    (being_written := (tmp_path / "kv" / object_name(SPACE, key(0))).with_name(".new-1")).touch()
+    assert store.list_and_evict(0, 2500).blocks == 4 and [i for i in range(6) if get(store, i)] == [0, 1, 2, 5]
+    assert being_written.exists()
 
 
 def test_unfinished_files_are_ignored_and_eventually_deleted(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import threading
 import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -39,6 +39,7 @@ _HEAD: Final = struct.Struct("<8sQQ16sB64s15x")
 
 An XXH3-64 checksum of these fields follows them in the object.
 """
+CLOCK: Final = f"{FORMAT}/clock"
 NOTE: Final = f"{FORMAT}/used.json"
 LOW_MARK: Final = 0.85
 """Low watermark: eviction reduces the shared storage's usage to this fraction of its capacity."""
@@ -168,6 +169,7 @@ class SharedStore:
         self._on_deleted = on_deleted
         self._layouts: set[int] = set()
         self._touch_warned = False
+        self._clock_offset_s = time.time() - time.monotonic()
         self._allowance = WriteAllowance(objects, NOTE) if bounded else None
         self._failing_operations: set[str] = set()  # a listing's operations whose latest attempt failed
 
@@ -294,7 +296,7 @@ class SharedStore:
             if not checksum:
                 self.discard_corrupt(block.namespace, block.key, "its header is wrong")
                 return b""
-            if time.time() - renewed_at > self.objects.renew_s:
+            if abs(time.time() - renewed_at) > self.objects.renew_s:  # a wrong clock only renews more often
                 self.objects.renew(name, head, body, lambda copy: xxhash.xxh3_128_digest(copy) == checksum)
         except WrongLength as error:
             self.backoff.record_success()
@@ -460,7 +462,10 @@ class SharedStore:
         Raises:
             OSError: the storage is unreachable.
         """
-        now, before = time.time(), read_note(self.objects, NOTE) if capacity_bytes else None
+        before = read_note(self.objects, NOTE) if capacity_bytes else None
+        if keep_s:
+            self._read_clock()
+        now = time.monotonic() + self._clock_offset_s
         keys, sizes, times, total = array("Q"), array("Q"), array("d"), 0
         oldest, largest = float("inf"), 0
         for entry, namespace, key in self._blocks():
@@ -492,6 +497,13 @@ class SharedStore:
         return SharedListing(
             announced_keys.tobytes(), self.counters.blocks, total, freed, each, max(0.0, now - max(oldest, until))
         )
+
+    def _read_clock(self) -> None:
+        """Read the clock that stamps the objects, by writing one. If that fails, the previous reading stays in use."""
+        with suppress(OSError, WrongLength):  # a full storage must still be listed; other writes report the error
+            self.objects.write(CLOCK, b"", memoryview(b"\n"), lambda: True)
+            if (now := self.objects.read(CLOCK, memoryview(bytearray()), memoryview(bytearray(1)))) is not None:
+                self._clock_offset_s = now - time.monotonic()
 
     @contextmanager
     def _record_write_errors(self, operation: str) -> Iterator[None]:

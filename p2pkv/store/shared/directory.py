@@ -16,6 +16,7 @@ import os
 import re
 import secrets
 import stat
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -30,6 +31,8 @@ T = TypeVar("T")
 UNFINISHED: Final = ".new-"
 UNFINISHED_S: Final = 3_600.0
 """The age in seconds after which a temporary file counts as abandoned and is deleted."""
+SKEW_NS: Final = 2 * 10**9
+"""Difference from a file server's clock that is ignored, because some file systems have timestamps this coarse."""
 _HEXADECIMAL: Final = re.compile("[0-9a-f]+")
 
 
@@ -162,13 +165,28 @@ class DirectoryBackend:
             os.utime(self._top + name)
 
     def touch(self, names: Sequence[str]) -> None:
+        offset_ns = None
         for name in names:
-            now = time.time_ns()  # the kernel's own timestamps are too coarse to order the files
+            if offset_ns is None and (offset_ns := self._clock_offset_ns(name)) is None:
+                continue
+            now = time.monotonic_ns() + offset_ns  # the kernel's own timestamps are too coarse to order the files
             try:
                 _ignore_missing(partial(os.utime, self._top + name, ns=(now, now)))
             except PermissionError:  # only the owner may choose the time
                 with contextlib.suppress(PermissionError):
                     _ignore_missing(partial(os.utime, self._top + name))
+
+    def _clock_offset_ns(self, name: str) -> int | None:
+        """Touch a file, and return the file server's time minus the monotonic time, or None if that is not possible."""
+        try:
+            _ignore_missing(partial(os.utime, self._top + name))
+            status = _ignore_missing(partial(os.stat, self._top + name))
+        except PermissionError:
+            return None
+        if status is None:
+            return None
+        own = time.time_ns()
+        return (own if abs(own - status.st_ctime_ns) <= SKEW_NS else status.st_ctime_ns) - time.monotonic_ns()
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
@@ -206,7 +224,10 @@ class DirectoryBackend:
                 yield ObjectInfo(prefix + each.name, status.st_size, status.st_mtime)
             elif time.time() - status.st_mtime > UNFINISHED_S:
                 with contextlib.suppress(OSError):  # leave it to a node that has permission
-                    self.delete([prefix + each.name])
+                    with tempfile.TemporaryFile(dir=self._top + prefix, prefix=UNFINISHED) as new:
+                        server_now = os.fstat(new.fileno()).st_mtime
+                    if server_now - status.st_mtime > UNFINISHED_S:
+                        self.delete([prefix + each.name])
 
     def close(self) -> None:
         """Do nothing: this backend keeps no files open."""

@@ -49,6 +49,7 @@ class RedisBackend:
             "retry": Retry(ExponentialBackoff(), RETRIES, RECONNECT_AFTER),
         }
         self._resolved_client: Any = None
+        self._clock_offset_s = time.time() - time.monotonic()
         try:
             connect = _through_sentinels if "sentinel" in urlsplit(url).scheme else redis.Redis.from_url
             self._configured_client: Any = connect(self._url, **self._options)
@@ -91,7 +92,7 @@ class RedisBackend:
         found = found[len(head) :]
         for at in range(0, len(found), COPY_BYTES):
             body[at : at + COPY_BYTES] = found[at : at + COPY_BYTES]
-        return time.time()
+        return self._now()
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
         data = bytearray(len(head) + len(body))
@@ -125,18 +126,22 @@ class RedisBackend:
             if names:
                 self._client.unlink(*(PREFIX + name for name in names))
 
+    def _now(self) -> float:
+        """Return a Unix time that never steps. The server reports only idle times, so it need not be accurate."""
+        return time.monotonic() + self._clock_offset_s
+
     def entries(self) -> Iterator[ObjectInfo]:
         with _as_os_errors():
             for server, keys in self._scan("*"):
                 idle = _run_for_each_key(server, keys, "OBJECT", "IDLETIME")
-                now = int(time.time())  # the server counts whole seconds
+                now = int(self._now())  # the server counts whole seconds
                 sizes = _run_for_each_key(server, keys, "MEMORY", "USAGE")  # STRLEN would count as a use
                 if any(isinstance(size, redis.ResponseError) for size in sizes):
                     sizes = _run_for_each_key(server, keys, "STRLEN")
                 for key, size, idle_s in zip(keys, sizes, idle, strict=True):
                     if isinstance(size, int) and size:
                         # A server with an LFU policy reports no idle time, but does its own eviction.
-                        used_at = now - idle_s if isinstance(idle_s, int) else time.time()
+                        used_at = now - idle_s if isinstance(idle_s, int) else self._now()
                         yield ObjectInfo(key.decode("utf-8", "replace").removeprefix(PREFIX), size, used_at)
 
     def names(self, namespace_folder: str) -> Iterator[str]:
