@@ -14,6 +14,7 @@ from p2pkv import config as configuration
 from p2pkv.cli import process
 from p2pkv.cli.checks.needed import check_startup
 from p2pkv.cli.logs import set_up_logging
+from p2pkv.cli.watchdog import StopSignals
 from p2pkv.config import WITHOUT_EFFECT, Config, SettingValue, service_variables
 from p2pkv.errors import ConfigError
 
@@ -54,11 +55,16 @@ def agent(
         SettingValue("peer.insecure", insecure or None, "--insecure"),
     ]
     overrides = [*configuration.pairs(set_), *(flag for flag in flags if flag.value is not None)]
+    if show_config:
+        print(json.dumps(msgspec.to_builtins(configuration.load(config, overrides=overrides)), indent=2))
+        return
+    with StopSignals() as signals:
+        _run(config, overrides, signals, ready_fd)
+
+
+def _run(config: str | None, overrides: list[SettingValue], signals: StopSignals, ready_fd: int | None) -> None:
     ignored: set[str] = set()
     settings = configuration.load(config, overrides=overrides, ignored=ignored)
-    if show_config:
-        print(json.dumps(msgspec.to_builtins(settings), indent=2))
-        return
     set_up_logging(settings.log)
     if names := service_variables(os.environ):
         log.info("ignoring environment variables that Kubernetes set for Services: %s", ", ".join(names))
@@ -72,7 +78,7 @@ def agent(
         settings = reload_config(config, overrides, settings)
 
     with process.exit_for_restart():
-        process.run(settings, ready_fd, reload)
+        process.run(settings, signals, ready_fd, reload)
 
 
 def reload_config(path: str | None, overrides: list[SettingValue], running: Config) -> Config:

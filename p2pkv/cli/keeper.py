@@ -10,6 +10,7 @@ import typer
 
 from p2pkv.cli import process
 from p2pkv.cli.logs import set_up_logging
+from p2pkv.cli.watchdog import STOP_SIGNALS
 from p2pkv.config import Log
 from p2pkv.errors import InvalidArgument
 from p2pkv.keeper.protocol import Status, query
@@ -38,7 +39,7 @@ def keeper(
         process.fill_standard_descriptors()
         set_up_logging(Log(format="json" if log_format == "json" else "text"))
         server = Keeper(socket)
-        for number in process.STOP_SIGNALS:
+        for number in STOP_SIGNALS:
             signal.signal(number, lambda *_: server.stop())
         if not process.has_terminal():
             signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload meant for the agent

@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import logging
 import os
+import queue
 import select
+import stat
+import threading
 import time
 from typing import Final
 
@@ -17,6 +20,8 @@ WAIT_MS: Final = 50
 """Maximum time in milliseconds to wait for standard error to become writable. The wait is short because logging blocks
 the event loop, which serves all engines.
 """
+QUEUED_LINES_MAX: Final = 1_024
+FLUSH_S: Final = 1.0
 
 
 class JsonFormatter(logging.Formatter):
@@ -52,7 +57,7 @@ class DroppingHandler(logging.Handler):
         """
         try:
             if self._dropped:
-                notice = "%d log lines were dropped because standard error was not being read"
+                notice = "%d log lines were dropped because standard error was blocked"
                 if self._write(logging.LogRecord(__name__, logging.WARNING, "", 0, notice, (self._dropped,), None), 0):
                     self._dropped = 0
             if self._dropped or not self._write(record, WAIT_MS):
@@ -63,15 +68,76 @@ class DroppingHandler(logging.Handler):
             self.handleError(record)
 
     def _write(self, record: logging.LogRecord, wait_ms: int) -> bool:
-        line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+        return self._write_line(f"{self.format(record)}\n".encode(errors="backslashreplace"), wait_ms)
+
+    def _write_line(self, line: bytes, wait_ms: int) -> bool:
         while line and self._writable.poll(wait_ms):
             line = line[os.write(self._fd, line[: select.PIPE_BUF]) :]  # a writable pipe takes PIPE_BUF bytes
         return not line
 
 
+class FileHandler(DroppingHandler):
+    """A log handler for a regular file, which ``poll`` reports as writable even if its file system hangs.
+
+    A thread writes the lines. Unless that thread is behind, the caller waits briefly, so that a crash loses no line.
+    """
+
+    def __init__(self, fd: int) -> None:
+        super().__init__(fd)
+        self._lines: queue.SimpleQueue[tuple[bytes, threading.Event] | None] = queue.SimpleQueue()
+        self._written = threading.Event()  # of the latest line
+        self._written.set()
+        self._failed = self._failed_seen = 0
+        threading.Thread(target=self._write_lines, name="p2pkv-log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a log record, after a notice about any lines that the thread could not write."""
+        failed = self._failed
+        self._dropped += failed - self._failed_seen
+        self._failed_seen = failed
+        super().emit(record)
+
+    def _write_line(self, line: bytes, wait_ms: int) -> bool:
+        if self._lines.qsize() >= QUEUED_LINES_MAX:
+            return False
+        idle, self._written = self._written.is_set(), threading.Event()
+        self._lines.put((line, self._written))
+        if idle:
+            self._written.wait(wait_ms / 1000)
+        return True
+
+    def _write_lines(self) -> None:
+        failed = 0
+        while queued := self._lines.get():
+            line, written = queued
+            try:
+                while line:
+                    line = line[os.write(self._fd, line) :]
+                self._failed = failed  # only now can a notice be written
+            except OSError:
+                failed += 1
+            written.set()
+
+    def flush(self) -> None:
+        """Wait at most :data:`FLUSH_S` for the queued lines."""
+        self._written.wait(FLUSH_S)
+
+    def close(self) -> None:
+        """End the thread after the queued lines."""
+        self._lines.put(None)
+        super().close()
+
+
+def _is_file(fd: int) -> bool:
+    try:
+        return stat.S_ISREG(os.fstat(fd).st_mode)
+    except OSError:
+        return False
+
+
 def set_up_logging(settings: Log) -> None:
     """Configure the root logger with the given level and format, replacing any existing handlers."""
-    handler = DroppingHandler(STANDARD_ERROR)
+    handler = (FileHandler if _is_file(STANDARD_ERROR) else DroppingHandler)(STANDARD_ERROR)
     if settings.format == "json":
         handler.setFormatter(JsonFormatter())
     else:

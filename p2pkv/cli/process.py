@@ -9,11 +9,11 @@ import logging
 import os
 import signal
 import socket
-import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from p2pkv.cli import report
+from p2pkv.cli.watchdog import STOP_SIGNALS, THREADS_S, StopSignals, exit_after
 from p2pkv.config import Config
 from p2pkv.errors import ConfigError
 from p2pkv.keeper.protocol import KeeperUnavailable
@@ -23,32 +23,40 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("p2pkv.agent")
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-TIER_THREADS: Final = ("p2pkv-disk", "p2pkv-shared", "p2pkv-demote", "p2pkv-renew")
+STOP_S: Final = 15.0
+"""Time in seconds that a shutdown may take, besides the configured times for the handover and the lower tiers."""
 STANDARD_FDS: Final = 3
 """Number of standard file descriptors (stdin, stdout and stderr). The agent never closes these descriptors. Otherwise,
 a file opened later could reuse the number of stdout or stderr and receive log output.
 """
 
 
-def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None] = lambda: None) -> None:
+def stop_limit_s(settings: Config) -> float:
+    """Return the time after SIGTERM at which the agent exits, even if its shutdown has not finished."""
+    disk, shared = settings.disk, settings.shared
+    return STOP_S + settings.peer.hand_over_s + disk.stop_s * bool(disk.path) + shared.stop_s * bool(shared.url)
+
+
+def run(settings: Config, signals: StopSignals, ready_fd: int | None, reload: Callable[[], None]) -> None:
     """Run an agent until it receives SIGTERM or SIGINT, or until its controlling terminal closes.
 
     Args:
         ready_fd: a file descriptor to which one JSON line is written once the agent has started.
         reload: a callback that reloads the configuration. It is called on SIGHUP, unless the signal was sent because
-            the terminal closed.
+            the terminal closed. It runs in a thread.
     """
     import asyncio  # not at the top, because the keeper uses this module and must stay small
 
     import uvloop
 
     from p2pkv.agent.daemon import Agent
+    from p2pkv.file_threads import FileThreads
+    from p2pkv.gossip.tasks import Tasks
 
     def finish() -> None:
         for number in (*STOP_SIGNALS, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
-        exit_if_storage_hangs()
+        exit_after(THREADS_S)
 
     async def main() -> None:
         daemon = Agent(settings)
@@ -56,7 +64,7 @@ def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None
         loop = asyncio.get_running_loop()
         nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         ends_with_terminal = has_terminal() and not nohup
-
+        reload_thread, reloads = FileThreads("config"), Tasks(limit=2)  # one runs, and one waits for it
         starting = loop.create_task(daemon.start())
 
         def on_stop() -> None:
@@ -64,16 +72,28 @@ def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None
                 starting.cancel()  # the wait for the keeper can take minutes
             stop.set()
 
+        def request_stop() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(on_stop)
+            exit_after(stop_limit_s(settings))
+
+        def on_reload() -> None:
+            if reloads:
+                log.warning("the configuration reload is delayed: the previous one is still reading the file")
+            if not reloads.full:
+                reloads.start(reload_thread.run(reload), "p2pkv-reload")
+
         def on_signal(number: int, frame: object) -> None:
             if number == signal.SIGHUP and not (ends_with_terminal and not has_terminal()):
-                loop.call_soon_threadsafe(reload)
+                loop.call_soon_threadsafe(on_reload)
             else:
-                loop.call_soon_threadsafe(on_stop)
+                request_stop()
 
         # Avoid ``loop.add_signal_handler``: removing its handler briefly restores the default action, so a second
         # signal at that moment would kill the process during a clean shutdown.
         for number in (*STOP_SIGNALS, signal.SIGHUP):
             signal.signal(number, on_signal)
+        signals.on_stop(request_stop)
         try:
             await starting
         except asyncio.CancelledError:
@@ -101,14 +121,6 @@ def exit_for_restart(*, as_json: bool = False) -> Iterator[None]:
     except KeeperUnavailable as error:
         report(error, as_json=as_json)
         raise SystemExit(1) from None
-
-
-def exit_if_storage_hangs() -> None:
-    """Exit the process immediately if a storage thread is still blocked on an unresponsive device or file system."""
-    if any(thread.name.startswith(TIER_THREADS) for thread in threading.enumerate()):
-        log.warning("a disk or the shared storage is not responding: exiting without waiting for its I/O")
-        logging.shutdown()
-        os._exit(0)
 
 
 def has_terminal() -> bool:

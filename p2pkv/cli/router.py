@@ -19,6 +19,7 @@ import typer
 from p2pkv import config as configuration
 from p2pkv.cli.logs import set_up_logging
 from p2pkv.cli.process import check_descriptor
+from p2pkv.cli.watchdog import THREADS_S, exit_after
 from p2pkv.config import Config, SettingValue
 from p2pkv.config import Router as Settings
 from p2pkv.errors import ConfigError
@@ -68,6 +69,7 @@ def router(
     import uvloop
 
     uvloop.run(_run(settings, ready_fd))
+    exit_after(THREADS_S)
 
 
 async def _run(settings: Config, ready_fd: int | None) -> None:
@@ -89,6 +91,8 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
     policy = RoutingPolicy.load(own.policy)
     async with EngineClient(key_file=own.api_key_file, silence_s=own.silence_s) as client:
         observer = Observer(settings, lambda: traffic.problems())
+        if client.key is not None:
+            observer.network.files.add(client.key)
         fleet = Fleet(
             own.endpoints,
             client,

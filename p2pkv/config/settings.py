@@ -264,7 +264,7 @@ class Peer(Section, frozen=True):
     """Time after which the blocks of an unreachable peer are removed from the index."""
     hand_over_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 0.0
     """Maximum time that the agent waits at shutdown for peers to copy the blocks that exist only on this node.
-    `p2pkv drain` performs the same handover. Set the service manager's stop timeout about 10 s higher than this value.
+    `p2pkv drain` performs the same handover. Set the service manager's stop timeout about 30 s higher than this value.
     If 0, or while a keeper keeps its memory, the agent shuts down without handing over blocks.
     """
     members_max: Annotated[int, number(1, 4_096)] = 1_024

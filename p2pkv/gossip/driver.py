@@ -23,11 +23,12 @@ import msgspec
 from p2pkv.config import Peer as PeerSettings
 from p2pkv.config import is_loopback, parse_size
 from p2pkv.errors import P2PKVError
+from p2pkv.file_threads import FileThreads
 from p2pkv.gossip._gossip import Gossip
 from p2pkv.gossip.addresses import WILDCARDS, bare, format_address, incarnation_of
-from p2pkv.gossip.auth import keyring
-from p2pkv.gossip.auth.keyfile import KeyFile
+from p2pkv.gossip.auth import keyfile, keyring
 from p2pkv.gossip.auth.sealed import Incarnation, Opener, Sealer
+from p2pkv.gossip.auth.watched import WatchedFiles
 from p2pkv.gossip.cell import Cell
 from p2pkv.gossip.discovery import Discovery, NamedSeeds, from_settings
 from p2pkv.gossip.index_budget import OWN_SLOT, IndexBudget, sampling_of
@@ -49,7 +50,7 @@ from p2pkv.wire.peer import OBSERVER, Address, Hello, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
 
 SLOW_TICK_S: Final = 1.0
-"""Interval in seconds for closing idle connections, refreshing DNS names, checking the key file and dividing the
+"""Interval in seconds for closing idle connections, refreshing DNS names, checking watched files and dividing the
 index budget.
 """
 TIMER_SLACK_S: Final = 0.0015
@@ -96,7 +97,7 @@ class PeerNetwork:
             :meth:`slot_node` maps to node ids.
         renew: callback for when peers have recorded a higher epoch (restart counter) for this node than its current
             epoch. The callback receives the peers' epoch, and must persist and return a higher epoch. The default
-            increments the epoch without persisting it.
+            increments the epoch without persisting it. It runs in a thread.
 
     Raises:
         ConfigError: the key file or the TLS certificates are invalid.
@@ -150,8 +151,12 @@ class PeerNetwork:
             incarnation_of(card), index.entries, log.entries, secrets.randbits(64),
         )  # fmt: skip
         self.cell = Cell(cell, card, self._core, index, settings.members_max, self.counters)
-        self._keys = KeyFile(settings.keys) if settings.keys else None
-        ring = self._keys.keyring if self._keys is not None else keyring.public()
+        self.files = WatchedFiles(self.counters)
+        """The keys and certificates that are reloaded while the network runs. Other components add theirs."""
+        ring = keyring.public()
+        if settings.keys:
+            self.files.add(keys := keyfile.watch(settings.keys, self._use_keys))
+            ring = keys.value
         self._sealer = Sealer(ring, cell, incarnation_of(card))
         self._opener = Opener(ring, cell, monotonic())
         self._tasks = Tasks()
@@ -161,6 +166,9 @@ class PeerNetwork:
             on_lost=self._connection_lost, on_data=lambda sock, hello: self.on_data_connection(sock, hello),
             counters=self.counters,
         )  # fmt: skip
+        if self._control.tls is not None:
+            self.files.add(self._control.tls.contexts)
+        self._renewing = Tasks()
         self._limited_log = LimitedLog()
         self._joining = SeedMonitor(self._diagnose_seed, self._tasks)
         self._datagrams: Datagrams
@@ -258,6 +266,8 @@ class PeerNetwork:
         self._stopping = True
         if self._timer is not None:
             self._timer.cancel()
+        await self._renewing.stop()
+        await self.files.stop()
         for source in self._sources:
             await source.stop()
         for _ in range(2):  # repeat LEAVE, which may be lost; duplicates are harmless
@@ -452,9 +462,11 @@ class PeerNetwork:
             unconfirmed = {address for source in self._named_sources() for address in source.unconfirmed()}
             self._joining.tick(now, self._core.unmet(now), alone=self._alone(), unconfirmed=unconfirmed)
             self._datagrams.refresh()
-            if self._keys is not None and (ring := self._keys.changed()) is not None:
-                self._sealer.keyring = self._opener.keyring = ring
+            self.files.tick()
         self._process_output()
+
+    def _use_keys(self, ring: keyring.Keyring) -> None:
+        self._sealer.keyring = self._opener.keyring = ring
 
     # --- effects
 
@@ -491,7 +503,8 @@ class PeerNetwork:
             self._limited_log.emit(text, "", text, getattr(logging, kind.upper()))
             return
         if kind == "renew":
-            self._new_incarnation(number)
+            if not self._renewing and not self.cell.leaving:
+                self._renewing.start(self._new_incarnation(number), "p2pkv-new-epoch")
             return
         member = self.cell.member(node)
         address = member.address if member is not None else ""
@@ -527,15 +540,18 @@ class PeerNetwork:
         except Exception:
             log.exception("the on_peer_change callback failed for peer %s", self.cell.label(node))
 
-    def _new_incarnation(self, beyond: int) -> None:
+    async def _new_incarnation(self, beyond: int) -> None:
         """Rejoin the cell with a new epoch greater than ``beyond``, and announce all of this node's blocks again."""
         try:
-            epoch = self._renew(beyond)
+            epoch = await FileThreads("epoch").run(self._renew, beyond)
         except P2PKVError as error:
             log.error("cannot rejoin the cell: peers know a later epoch of this node, and advancing failed: %s", error)
+            return
+        if self.cell.leaving:
             return
         self.cell.card = msgspec.structs.replace(self.card, epoch=epoch, instance=secrets.randbits(63) | 1)
         self._log.restart(epoch)
         self._sealer.begin(self.cell.incarnation)
         self._core.restart(monotonic(), self.cell.incarnation)
         self._publish_metadata()
+        self._process_output()

@@ -188,6 +188,7 @@ class KeptMemory:
         while True:
             try:
                 if not self.kept and not self._link.unanswered:
+                    await self._link.connect()
                     self._send_files()
                 overdue = self._link.unanswered
                 if await self._link.receive(QUERY_S):

@@ -7,12 +7,13 @@ import contextlib
 import socket
 from collections.abc import Sequence
 
+from p2pkv.file_threads import FileThreads
 from p2pkv.keeper import protocol
 from p2pkv.keeper.protocol import Request, Status
 
 
 class Link:
-    """A connection that opens on demand and never blocks. Used on the event loop, with one task that waits.
+    """A connection that opens on demand. Used on the event loop, with one task that waits.
 
     Attributes:
         unanswered: the number of requests whose replies have not been read.
@@ -24,6 +25,18 @@ class Link:
         self._socket: socket.socket | None = None
         self._loop = asyncio.get_running_loop()
         self._readable = asyncio.Event()
+        self._thread = FileThreads("keeper")
+
+    async def connect(self) -> None:
+        """Connect in a thread, because the socket's path may be on a hung mount. Raise OSError on failure."""
+        if self._socket is None:
+            self._use(await self._thread.run(protocol.connect, self._path))
+
+    def _use(self, sock: socket.socket) -> None:
+        if self._socket is None:
+            self._socket = sock
+        else:  # a request has connected meanwhile
+            sock.close()
 
     def send(self, request: Request, fds: Sequence[int] = ()) -> None:
         """Queue a request, which the keeper receives even if this process dies next. Raise OSError on failure."""

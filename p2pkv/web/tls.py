@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import ssl
 from typing import Final
 
 from p2pkv.config import Http
 from p2pkv.errors import ConfigError
-from p2pkv.gossip.auth.keyfile import stamp_of
-
-log = logging.getLogger(__name__)
+from p2pkv.gossip.auth.watched import Watched
 
 CERTIFIED: Final = "certified"
 """Key in the ASGI request state; true if the client presented a certificate signed by the configured authority."""
@@ -18,7 +15,7 @@ HINT: Final = "http.tls_certificate, tls_key and tls_authority must be PEM files
 
 
 class HttpTls:
-    """The server's TLS context. It reloads the certificates when their files change.
+    """The server's TLS context. Each connection uses the current value of ``latest``.
 
     Raises:
         ConfigError: a certificate or key file is missing or invalid.
@@ -27,12 +24,10 @@ class HttpTls:
     def __init__(self, settings: Http) -> None:
         self._paths = settings.tls_certificate, settings.tls_key
         self._authority = settings.tls_authority
-        self._stamp = self._file_stamps()
-        self._latest = self.context = self._load()
-        self.context.sni_callback = self._reload_if_changed
-
-    def _file_stamps(self) -> tuple[object, ...]:
-        return tuple(map(stamp_of, (*self._paths, self._authority)))
+        paths = list(filter(None, (*self._paths, self._authority)))
+        self.latest = Watched("the TLS certificates of the HTTP endpoint", paths, self._load)
+        self.context = self.latest.value
+        self.context.sni_callback = self._use_latest
 
     def _load(self) -> ssl.SSLContext:
         try:
@@ -48,15 +43,9 @@ class HttpTls:
                 "cannot load the TLS certificates of the HTTP endpoint", reason=str(error), hint=HINT
             ) from error
 
-    def _reload_if_changed(self, connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
-        """Reload the certificates if their files have changed. OpenSSL calls this at the start of each handshake."""
-        if (stamp := self._file_stamps()) != self._stamp:
-            self._stamp = stamp  # so that invalid files are logged only once
-            try:
-                self._latest = self._load()
-            except ConfigError as error:
-                log.error("TLS certificate reload failed, keeping the previous certificates: %s", error)
-        connection.context = self._latest
+    def _use_latest(self, connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
+        """Switch a connection to the current certificates. OpenSSL calls this at the start of each handshake."""
+        connection.context = self.latest.value
 
 
 def _no_passphrase() -> str:

@@ -203,5 +203,6 @@ def test_https_requires_client_certificate_except_for_probes(cluster: Cluster, t
     for old, made in zip((certificate, key), new.issue("renewed"), strict=True):
         Path(old).write_bytes(Path(made).read_bytes())
     authority.path.write_bytes(new.path.read_bytes())
-    assert status("/v1/nodes", new, *new.issue("bob")) == 200
+    bob = new.issue("bob")
+    eventually(lambda: status("/v1/nodes", new, *bob) == 200)
     assert status("/v1/nodes", new, *known) == 0

@@ -26,7 +26,8 @@ class RouterProcess:
         settings: ``SECTION.FIELD=VALUE``.
     """
 
-    def __init__(self, endpoints: Iterable[str], *settings: str) -> None:
+    def __init__(self, endpoints: Iterable[str], *settings: str, program: Iterable[str] = ("-m", "p2pkv.cli")) -> None:
+        self._program = list(program)
         self._arguments = [argument for url in endpoints for argument in ("--endpoint", url)]
         self._arguments += [argument for each in settings for argument in ("--set", each)]
         self.port = self.ext_proc = self.health = 0
@@ -46,7 +47,7 @@ class RouterProcess:
     def start(self) -> None:
         """Start the router, and wait until it listens."""
         told, fd = os.pipe()
-        command = [sys.executable, "-m", "p2pkv.cli", "router", "--port", str(self.port), "--ready-fd", str(fd)]
+        command = [sys.executable, *self._program, "router", "--port", str(self.port), "--ready-fd", str(fd)]
         self.process = subprocess.Popen([*command, *self._arguments], pass_fds=[fd])
         os.close(fd)
         with os.fdopen(told) as line:

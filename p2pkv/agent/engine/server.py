@@ -15,10 +15,13 @@ from typing import Final
 from p2pkv.agent.engine.connection import EngineConnection
 from p2pkv.agent.engine.session import EngineContext
 from p2pkv.errors import ConfigError
+from p2pkv.file_threads import FileThreads
+from p2pkv.gossip.tasks import Tasks
 from p2pkv.wire.engine import CODEC, EngineError, FailedCheck
 
 log = logging.getLogger(__name__)
 
+UNLINK_S: Final = 2.0
 ACCEPT_PAUSE_S: Final = 0.1
 """Seconds to wait after accept() fails, usually for lack of file descriptors. An immediate retry would busy-loop."""
 
@@ -70,6 +73,8 @@ class EngineServer:
         self._connections_max = connections_max
         self._listener: socket.socket | None = None
         self._last_error = ""  # the last logged error from recreating the socket
+        self._thread = FileThreads("socket")
+        self._checks = Tasks()
 
     async def start(self) -> None:
         """Bind the Unix socket and start accepting engine connections.
@@ -78,14 +83,18 @@ class EngineServer:
             ConfigError: another agent is listening on the socket path, the path is unusable, or the agent's user is not
                 a member of the configured socket group.
         """
-        self._listen()
+        self._listen(self._bind())
 
     def tick(self) -> None:
         """Recreate the socket file if it was deleted, for example by a temporary-file cleaner."""
-        if self._listener is None or os.path.lexists(self.path):
+        if self._listener is not None and not self._checks:
+            self._checks.start(self._recreate_if_deleted(), "p2pkv-engine-socket")
+
+    async def _recreate_if_deleted(self) -> None:
+        if await self._thread.run(os.path.lexists, self.path):
             return
         try:
-            self._listen()
+            self._listen(await self._thread.run(self._bind))
             log.warning("the engine socket %s was deleted and has been recreated", self.path)
             self._last_error = ""
         except ConfigError as error:
@@ -93,7 +102,7 @@ class EngineServer:
                 log.error("the engine socket was deleted, and no new engine can connect: %s", message)
             self._last_error = message
 
-    def _listen(self) -> None:
+    def _bind(self) -> socket.socket:
         path = Path(self.path)
         group = group_id(self._group)
         try:
@@ -114,6 +123,9 @@ class EngineServer:
                 reason=error.strerror or error,
                 hint="Set engine.socket (or P2PKV_SOCKET) to a path of at most 107 bytes that this user may create.",
             ) from error
+        return listener
+
+    def _listen(self, listener: socket.socket) -> None:
         self._stop_listening()
         self._listener = listener
         self._resume_accepting()
@@ -198,9 +210,14 @@ class EngineServer:
 
     async def stop(self) -> None:
         """Stop listening, disconnect all engines, and wait until no request uses an engine's memory."""
+        await self._checks.stop()
         if self._listener is not None:
             self._stop_listening()
-            Path(self.path).unlink(missing_ok=True)
+            try:
+                await asyncio.wait_for(self._thread.run(Path(self.path).unlink, missing_ok=True), UNLINK_S)
+            except OSError as error:  # includes the timeout
+                log.warning("cannot remove the engine socket %s: %r", self.path, error)
+        self._thread.close()
         connections = list(self.connections)
         for connection in connections:
             connection.close()

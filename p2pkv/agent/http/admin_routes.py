@@ -60,11 +60,13 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         ConfigError: the token file is unreadable or invalid.
     """
     tokens, denial_log = Tokens(plane.config.http.tokens), LimitedLog()
+    if tokens.known is not None:
+        plane.network.files.add(tokens.known)
 
-    def admit(request: Request, right: str) -> str:
+    async def admit(request: Request, right: str) -> str:
         """Authorize a request before its body is read, and return the name of its token."""
         try:
-            return tokens.admit(request.headers.get("authorization", ""), right)
+            return await tokens.admit(request.headers.get("authorization", ""), right)
         except NotAllowed as error:
             host = request.client.host if request.client else "?"
             denial_log.emit(
@@ -79,7 +81,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     @app.post("/v1/drain", summary="Drain this node before it is stopped, or undo a drain.",
               **protected_route(DrainState, DrainRequest))  # fmt: skip
     async def drain(request: Request) -> Response:
-        user = admit(request, DRAIN)
+        user = await admit(request, DRAIN)
         body = await _read_strict(queries, request, DrainRequest)
         log.info("%s requested %s", user, "to undo the drain" if body.undo else "a drain")
         return as_json(ops.drain.apply(body))
@@ -90,7 +92,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         **protected_route(Evicted, EvictRequest),
     )
     async def evict(request: Request) -> Response:
-        user = admit(request, EVICT)
+        user = await admit(request, EVICT)
         body = await _read_strict(queries, request, EvictRequest)
         selection, notes, unsearched = _selection(body), list[str](), list[MissingNode]()
         if body.tenant_id and not body.model and "model" in _FIELDS.decode(await request.body()):
@@ -125,13 +127,13 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     @app.get("/v1/evict", summary="Wait up to a minute for a cell-wide eviction.",
              **protected_route(Evicted, None, 400))  # fmt: skip
     async def eviction_result(request: Request, job: Annotated[str, Query(max_length=16)] = "") -> Response:
-        admit(request, EVICT)
+        await admit(request, EVICT)
         return as_json(await ops.evictions.result(job, EVICT_WAIT_S))
 
     @app.post("/v1/retain", summary="Keep a prompt in the cell for a time.",
               **protected_route(RetainResponse, RetainRequest))  # fmt: skip
     async def retain(request: Request) -> Response:
-        admit(request, RETAIN)
+        await admit(request, RETAIN)
         await _read_strict(queries, request, RetainRequest)
         body, _, prompts, notes = await queries.resolve(request, RetainRequest)
         if not prompts:
@@ -142,7 +144,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     @app.post("/v1/release", summary="End a retention lease on all nodes.",
               **protected_route(ReleaseResponse, ReleaseRequest))  # fmt: skip
     async def release(request: Request) -> Response:
-        admit(request, RETAIN)
+        await admit(request, RETAIN)
         body = await _read_strict(queries, request, ReleaseRequest)
         tenant = "" if body.tenant_id in (None, DEFAULT_TENANT) else body.tenant_id
         ended = await plane.retention.release(tenant, body.lease_id)
@@ -150,14 +152,14 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
 
     @app.get("/v1/retention", summary="List the retention leases of this node.", **protected_route(HeldLeases))
     async def retention(request: Request) -> Response:
-        admit(request, RETAIN)
+        await admit(request, RETAIN)
         return as_json(held_leases(plane))
 
     @app.post(
         "/v1/record", summary="Record engines' lookups as block hashes.", **protected_route(Recorded, RecordRequest)
     )
     async def record(request: Request) -> Response:
-        user = admit(request, RECORD)
+        user = await admit(request, RECORD)
         body = await _read_strict(queries, request, RecordRequest)
         if not body.recording:
             log.info("%s started a trace recording", user)
@@ -165,7 +167,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
 
     @app.get("/v1/support", summary="Get this agent's settings and recent log.", **protected_route(SupportResponse))
     async def support(request: Request) -> Response:
-        admit(request, SUPPORT)
+        await admit(request, SUPPORT)
         settings = msgspec.to_builtins(plane.config)
         settings["shared"]["url"] = without_password(plane.config.shared.url)
         return as_json(SupportResponse(settings, ops.recent_log.lines()))

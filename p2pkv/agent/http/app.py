@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable, Coroutine
 from typing import Annotated, Any, Final, TypeVar
 
+import fastapi.routing
 import uvicorn
 from fastapi import FastAPI, Query, Request
 from fastapi.responses import PlainTextResponse, Response
@@ -76,7 +77,12 @@ class _Route(APIRoute):
     """
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
-        return self.endpoint if self.methods == {"POST"} else super().get_route_handler()
+        if self.methods == {"POST"}:
+            return self.endpoint
+        # Newer versions of FastAPI would read the handler's source file during its first request.
+        if read_source := getattr(fastapi.routing, "_extract_endpoint_context", None):
+            read_source(self.endpoint)
+        return super().get_route_handler()
 
 
 def build_app(
@@ -85,6 +91,7 @@ def build_app(
     """Build the FastAPI application of one agent."""
     app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, docs_url=None, redoc_url=None)
     app.router.route_class = _Route
+    app.state.network = plane.network  # it watches the server's certificate files
     add_error_handlers(app)
     add_schemas(app)
     cell_view = view.CellView(plane, diagnostics, prefixes)
@@ -198,7 +205,9 @@ class HttpServer:
         )
         config.load()
         if settings.tls_certificate:
-            config.ssl = HttpTls(settings).context
+            tls = HttpTls(settings)
+            app.state.network.files.add(tls.latest)
+            config.ssl = tls.context
         self._server = EmbeddedServer(config)
         self._task: asyncio.Task[None] | None = None
         self._socket: socket.socket | None = None
@@ -216,6 +225,7 @@ class HttpServer:
         Raises:
             ConfigError: the port is in use, or ``http.host`` is not an address of this machine.
         """
+        await Request({"type": "http"}, asyncio.Future).is_disconnected()  # the first call imports AnyIO's backend
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         self._socket = socket.socket(family, socket.SOCK_STREAM)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

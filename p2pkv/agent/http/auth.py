@@ -1,7 +1,8 @@
 """Bearer tokens and roles for the operator routes. The token file is reloaded when it changes.
 
 The file has one ``ROLE NAME TOKEN`` per line. The name identifies the user in the agent's log. While the file is
-invalid, every token is rejected. Secrets never appear in errors, logs or reprs.
+invalid, every token is rejected. While its file system hangs, the last tokens stay valid.
+Secrets never appear in errors, logs or reprs.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.config.files import encoding_of
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.gossip.auth.keyfile import stamp_of
+from p2pkv.gossip.auth.watched import Watched
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,9 @@ class Token(NamedTuple):
 
     def __repr__(self) -> str:
         return f"Token({self.role} {self.name})"
+
+
+_Known = list[tuple[bytes, Token]]
 
 
 class NotAllowed(P2PKVError):
@@ -122,27 +126,26 @@ class Tokens:
     """
 
     def __init__(self, path: str) -> None:
-        self._path = path
-        self._stamp: tuple[object, ...] = ()
-        self._known: list[tuple[bytes, Token]] = []
-        if path:
-            self._stamp = stamp_of(path)
-            self._known = _with_digests(read(path))
+        self.known: Watched[_Known] | None = None
+        if path:  # revoked tokens stay revoked even if the new file is invalid
+            self.known = Watched(
+                "the API tokens", [path], lambda: _with_digests(read(path)), _log_reload, if_invalid=[]
+            )
 
-    def admit(self, authorization: str, right: str) -> str:
+    async def admit(self, authorization: str, right: str) -> str:
         """Check that the bearer token in an ``Authorization`` header has the permission ``right``, and return the user
         name associated with the token.
 
         Raises:
             NotAllowed: the token is missing or unknown, or its role lacks the permission.
         """
-        if not self._path:
+        if self.known is None:
             hint = "Set http.tokens to a token file and restart the agent. " + HINT
             raise NotAllowed("operator requests are disabled: this agent has no API tokens", hint=hint, known=True)
-        self._refresh()
+        await self.known.refresh()
         presented = authorization[len(SCHEME) :].strip() if authorization[: len(SCHEME)].lower() == SCHEME else ""
         digest, found = _digest(presented), None
-        for known, token in self._known:  # no early exit, so that timing reveals nothing
+        for known, token in self.known.value:  # no early exit, so that timing reveals nothing
             if hmac.compare_digest(known, digest):
                 found = token
         if found is None:
@@ -157,19 +160,12 @@ class Tokens:
             )
         return found.name
 
-    def _refresh(self) -> None:
-        stamp = stamp_of(self._path)
-        if stamp == self._stamp:
-            return
-        self._stamp, self._known = stamp, []  # revoked tokens stay revoked even if the new file is invalid
-        try:
-            self._known = _with_digests(read(self._path))
-            log.info("reloaded API tokens: %s", ", ".join(f"{t.name} ({t.role})" for _, t in self._known) or "none")
-        except ConfigError as error:
-            log.error("rejecting all API tokens until the token file is fixed: %s", error)
+
+def _log_reload(old: _Known, new: _Known) -> None:
+    log.info("reloaded API tokens: %s", ", ".join(f"{token.name} ({token.role})" for _, token in new) or "none")
 
 
-def _with_digests(tokens: list[Token]) -> list[tuple[bytes, Token]]:
+def _with_digests(tokens: list[Token]) -> _Known:
     return [(_digest(token.secret), token) for token in tokens]
 
 

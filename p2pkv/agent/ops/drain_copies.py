@@ -135,7 +135,7 @@ class OtherCopies:
         problem = "reads from it fail"
         if self._shared_works():
             try:
-                probe = asyncio.to_thread(_probe, shared, self._sample(shared))
+                probe = shared.threads.run(_probe, shared, self._sample(shared))
                 problem = await asyncio.wait_for(probe, PROBE_S)
             except TimeoutError:
                 problem = f"no response within {PROBE_S:.0f} s"

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
-from p2pkv.agent.tiers.promotion import TierTransport, shutdown_pool
+from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
+from p2pkv.file_threads import FileThreads
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
@@ -44,6 +45,7 @@ class DiskTier:
 
     def __init__(self, disk: Disks, transport: TierTransport, demotion: Demotion, quotas: Quotas) -> None:
         self.store = disk
+        self.threads = FileThreads("disk-call", CALL_THREADS)
         self.transport = transport
         self.demotion = demotion
         self.quotas = quotas
@@ -131,7 +133,7 @@ class DiskTier:
 
     async def _delete(self, excess: dict[int, list[bytes]]) -> None:
         for namespace, keys in excess.items():
-            await asyncio.to_thread(self.store.delete, namespace, keys)
+            await self.threads.run(self.store.delete, namespace, keys)
         self._deleting = None
 
     async def stop(self) -> None:
@@ -142,4 +144,5 @@ class DiskTier:
         if self._deleting is not None:
             await asyncio.wait([self._deleting])
         await self.transport.stop()
+        self.threads.close()
         await asyncio.to_thread(self.store.close)

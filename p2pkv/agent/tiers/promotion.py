@@ -20,6 +20,7 @@ from functools import partial
 from operator import not_
 from typing import Final
 
+from p2pkv.file_threads import FileThreads
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.tier import LowerTier, ReadState, TierReader, has_ended
 from p2pkv.transport.base import PullRequest, PullResult
@@ -39,6 +40,8 @@ exceeds a shorter request deadline does not count against the tier's health.
 """
 SHUTDOWN_TIMEOUT_S: Final = 5.0
 """Seconds that shutdown waits for a tier's reads and writes before it abandons them."""
+CALL_THREADS: Final = 8
+"""Number of threads for a tier's deletions, listings and other calls that do not transfer blocks."""
 DELETE_THREADS: Final = 4
 DELETING_MAX: Final = 256
 """Maximum number of corrupt blocks queued for deletion. A corrupt block that does not fit in the queue is deleted the
@@ -54,7 +57,7 @@ async def shutdown_pool(threads: ThreadPoolExecutor) -> None:
     """Shut down a thread pool, waiting at most :data:`SHUTDOWN_TIMEOUT_S` seconds. The wait is bounded because I/O on a
     network file system can hang.
     """
-    ending = asyncio.get_running_loop().create_task(asyncio.to_thread(threads.shutdown, cancel_futures=True))
+    ending = asyncio.create_task(FileThreads("stop").run(threads.shutdown, cancel_futures=True))
     await asyncio.wait([ending], timeout=SHUTDOWN_TIMEOUT_S)
 
 

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
-from p2pkv.agent.tiers.promotion import SHUTDOWN_TIMEOUT_S, TierTransport
+from p2pkv.agent.tiers.promotion import CALL_THREADS, SHUTDOWN_TIMEOUT_S, TierTransport
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.agent.tiers.shared_index import SharedAnnouncements
 from p2pkv.agent.tiers.shared_misses import FEATURE as CURRENT
@@ -30,6 +30,7 @@ from p2pkv.agent.tiers.shared_misses import MissReports, RecentWrites
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Shared as SharedSettings
 from p2pkv.config import parse_size
+from p2pkv.file_threads import FileThreads
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.chain import Chain
@@ -189,6 +190,7 @@ class SharedTier:
         self._recent = RecentWrites(announcements.has)
         self._allowance = AllowanceRequests()
         self.capacity_bytes = parse_size(settings.capacity or "0", key="shared.capacity")
+        self.threads = FileThreads("shared-call", CALL_THREADS)
         self.store = SharedStore(
             open_backend(settings.url, state_dir),
             block_bytes=store.block_bytes,
@@ -373,7 +375,7 @@ class SharedTier:
 
     async def _verify(self) -> None:
         """Check this node's recent writes to shared storage, and stop announcing the blocks that no longer exist."""
-        await asyncio.to_thread(self._recent.verify, self.store)
+        await self.threads.run(self._recent.verify, self.store)
         self._on_changes()
 
     def _mark(self, now: float, nodes: int) -> None:
@@ -386,7 +388,7 @@ class SharedTier:
         """Probe the shared storage after read failures, to detect when the storage recovers. Without the probe, an idle
         node would perform no I/O and would never notice the recovery.
         """
-        if await asyncio.to_thread(self.store.read_signals, 0) is not None:
+        if await self.threads.run(self.store.read_signals, 0) is not None:
             self.store.backoff.record_success()
 
     def _update_metadata(self) -> None:
@@ -417,7 +419,7 @@ class SharedTier:
         """
         began = time.monotonic()
         self._check_at = began + CHECK_INTERVAL_S_MIN  # if it fails
-        if not self.store.paused and (signals := await asyncio.to_thread(self.store.read_signals, cell.nodes)):
+        if not self.store.paused and (signals := await self.threads.run(self.store.read_signals, cell.nodes)):
             if not cell.all_mark or self._schedule.is_due(signals, began):
                 await self._list(signals, began)
             else:
@@ -440,7 +442,7 @@ class SharedTier:
         self._schedule.invalidate()
         nodes = signals.nodes
         try:
-            found = await asyncio.to_thread(self.store.list_and_evict, self.capacity_bytes, self._keep_s, nodes=nodes)
+            found = await self.threads.run(self.store.list_and_evict, self.capacity_bytes, self._keep_s, nodes=nodes)
         except OSError as error:
             self.store.backoff.record_failure("list", error)
             return
@@ -527,6 +529,7 @@ class SharedTier:
         if self.store.changed and not self.store.backoff.writes_paused:
             self._marking = self._loop.run_in_executor(self._marker_thread, self.store.mark_changed)
         await asyncio.gather(self.transport.stop(), self._misses.stop(), self._finish_marking())
+        self.threads.close()
         await asyncio.to_thread(self.store.objects.close)
 
     async def _finish_marking(self) -> None:

@@ -11,11 +11,13 @@ import logging
 import os
 import stat
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 from p2pkv.config import decode
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Keyring, parse, text_of
+from p2pkv.gossip.auth.watched import Watched
 
 BYTES_MAX = 65_536
 ACCESS_LIST = "system.posix_acl_access"
@@ -96,40 +98,11 @@ def _copy_permissions(target: Path, descriptor: int) -> None:
         os.setxattr(descriptor, ACCESS_LIST, os.getxattr(target, ACCESS_LIST))
 
 
-class KeyFile:
-    """A key file that is polled for changes. ``keyring`` holds its last valid contents.
+def watch(path: str | Path, on_change: Callable[[Keyring], None]) -> Watched[Keyring]:
+    """Read a key file that will be checked for changes. Raises the same errors as :func:`read`."""
 
-    Raises:
-        ConfigError: the file is unreadable or invalid at construction.
-    """
+    def changed(old: Keyring, new: Keyring) -> None:
+        log.info("reloaded the cell keys: changed from %r to %r", old, new)
+        on_change(new)
 
-    def __init__(self, path: str | Path) -> None:
-        self.path = path
-        self._stamp = stamp_of(path)
-        self.keyring = read(path)
-
-    def changed(self) -> Keyring | None:
-        """Reload the key file and return the keyring if it changed. An invalid file is logged once and ignored."""
-        stamp = stamp_of(self.path)
-        if stamp == self._stamp:
-            return None
-        self._stamp = stamp
-        try:
-            keyring = read(self.path)
-        except ConfigError as error:
-            log.error("cannot reload the key file, so the current keys stay in use: %s", error)
-            return None
-        if keyring == self.keyring:
-            return None
-        log.info("reloaded the cell keys: changed from %r to %r", self.keyring, keyring)
-        self.keyring = keyring
-        return keyring
-
-
-def stamp_of(path: str | Path) -> tuple[int, ...]:
-    """Return a file's device, inode, mtime and size for detecting changes, or () if the file is inaccessible."""
-    try:
-        found = os.stat(path)
-    except OSError:
-        return ()
-    return found.st_dev, found.st_ino, found.st_mtime_ns, found.st_size
+    return Watched("the cell keys", [path], lambda: read(path), changed)

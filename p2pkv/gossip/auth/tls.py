@@ -12,14 +12,13 @@ handshake tickets of :mod:`.tickets`.
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import ssl
 from typing import Final
 
 from p2pkv.config import Peer as PeerSettings
 from p2pkv.errors import ConfigError
-from p2pkv.gossip.auth.keyfile import stamp_of
+from p2pkv.gossip.auth.watched import Watched
 from p2pkv.gossip.tasks import Tasks
 
 RELAY_BUFFER_BYTES: Final = 256 << 10
@@ -28,8 +27,6 @@ HANDSHAKE_ROUNDS_MAX: Final = 16
 """Maximum number of rounds in the in-memory TLS handshake that validates this node's certificates. TLS 1.3 needs two
 rounds.
 """
-
-log = logging.getLogger("p2pkv.gossip")
 
 
 class Tls:
@@ -41,10 +38,8 @@ class Tls:
 
     def __init__(self, certificate: str, key: str, authority: str) -> None:
         self._paths = (certificate, key, authority)
-        self._stamp: tuple[object, ...] = ()
-        self._contexts: tuple[ssl.SSLContext, ssl.SSLContext]
         self._pumps = Tasks()
-        self._load()
+        self.contexts = Watched("the TLS certificates for peers", self._paths, self._load)
 
     @classmethod
     def from_settings(cls, settings: PeerSettings) -> Tls | None:
@@ -52,15 +47,11 @@ class Tls:
         paths = (settings.tls_certificate, settings.tls_key, settings.tls_authority)
         return cls(*paths) if all(paths) else None
 
-    def _load(self) -> None:
+    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         try:
-            stamp = tuple(map(stamp_of, self._paths))
-            if stamp == self._stamp:
-                return
-            self._stamp = stamp  # so that invalid files are read and reported only once
             contexts = self._make(ssl.PROTOCOL_TLS_CLIENT), self._make(ssl.PROTOCOL_TLS_SERVER)
             check_handshake(*contexts)
-            self._contexts = contexts
+            return contexts
         except ssl.SSLCertVerificationError as error:
             hint = "The certificate must be unexpired, signed by peer.tls_authority, and valid for server and client."
             if "purpose" in error.verify_message:
@@ -91,10 +82,6 @@ class Tls:
         Raises:
             OSError: the peer does not use TLS, or its certificate is invalid (ssl.SSLError is an OSError).
         """
-        try:
-            self._load()
-        except ConfigError as error:
-            log.error("cannot reload the TLS certificates; keeping the current ones: %s", error)
         loop = asyncio.get_running_loop()
         inner, ours = socket.socketpair()
         try:
@@ -102,7 +89,7 @@ class Tls:
             ours.setblocking(False)
             reader = asyncio.StreamReader(limit=RELAY_BUFFER_BYTES)
             protocol = asyncio.StreamReaderProtocol(reader)
-            context = self._contexts[1 if server else 0]
+            context = self.contexts.value[1 if server else 0]
             if server:
                 transport, _ = await loop.connect_accepted_socket(
                     lambda: protocol, sock, ssl=context, ssl_handshake_timeout=HANDSHAKE_S

@@ -19,14 +19,18 @@ import logging
 import random
 from collections.abc import Callable, Iterable
 from time import monotonic
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from p2pkv.config import parse_address
+from p2pkv.file_threads import FileThreads
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.discovery.base import SEEDS_MAX, Found
 from p2pkv.gossip.net import sockets
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.wire.peer import Address
+
+if TYPE_CHECKING:
+    from dns.asyncresolver import Resolver
 
 ALONE_S: Final = 10.0
 """Seconds between seed lookups while no peer is alive. Cluster DNS caches records for 5 to 30 s anyway."""
@@ -50,6 +54,8 @@ WARN_INTERVALS: Final = 3
 TARGETS_MAX: Final = 16
 """Maximum number of SRV targets to resolve individually when the DNS response does not include their addresses."""
 
+_RESOLVER_THREADS: Final = FileThreads("dns", 4)
+
 log = logging.getLogger("p2pkv.gossip.dns")
 
 
@@ -59,19 +65,31 @@ async def resolve(address: Address) -> list[Address]:
     return [Address(host, address.port) for host in sorted(hosts)]
 
 
+def _new_resolver() -> Resolver:
+    """Read the system's DNS configuration, and import what dnspython would import during a lookup. Blocking."""
+    from dns import asyncbackend, asyncresolver, exception, rdata  # imported lazily because it takes 60 ms
+
+    asyncbackend.set_default_backend("asyncio")
+    rdata.load_all_types(disable_dynamic_load=False)  # type: ignore[no-untyped-call]
+    try:
+        return asyncresolver.Resolver()
+    except exception.DNSException as error:
+        raise OSError(str(error)) from error
+
+
 async def resolve_services(name: str) -> list[Address]:
     """Resolve an SRV name (RFC 2782) to IP addresses and ports with the system's DNS servers, ignoring weights.
 
     Raises:
         OSError: the lookup fails or yields no address.
     """
-    from dns.asyncresolver import Resolver  # imported lazily because it takes 60 ms
+    resolver = await _RESOLVER_THREADS.run(_new_resolver)
     from dns.exception import DNSException
     from dns.rdatatype import AAAA, A
     from dns.resolver import NXDOMAIN
 
     try:
-        answer = await Resolver().resolve(name, "SRV", search=True, lifetime=LOOKUP_S)
+        answer = await resolver.resolve(name, "SRV", search=True, lifetime=LOOKUP_S)
     except NXDOMAIN as error:
         raise OSError(f"DNS name {name} does not exist") from error
     except DNSException as error:

@@ -103,13 +103,13 @@ class PeerConnections:
         self._on_lost = on_lost
         self._on_data = on_data
         self._counters = counters
-        self._tls = Tls.from_settings(settings)
+        self.tls = Tls.from_settings(settings)
         self._connections_max = settings.connections_max
         self._queue_bytes_max = parse_size(settings.send_queue, key="peer.send_queue")
         self._handshake_s = settings.handshake_ms / 1e3
         self._log = LimitedLog()
         self.handshake = Handshake(
-            cell, sealer, opener, deadline_s=self._handshake_s, tls=self._tls, counters=counters, log=self._log
+            cell, sealer, opener, deadline_s=self._handshake_s, tls=self.tls, counters=counters, log=self._log
         )
         self.on_request = requests.take
         self.links: set[PeerLink] = set()
@@ -152,8 +152,8 @@ class PeerConnections:
         except TimeoutError:
             for link in closing:
                 link.abort()
-        if self._tls is not None:
-            await self._tls.stop()
+        if self.tls is not None:
+            await self.tls.stop()
 
     def tick(self) -> None:
         """Close idle outgoing control connections. Must be called periodically."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
-import time
 from collections.abc import Iterable
 from typing import Final
 
@@ -18,6 +17,7 @@ from yarl import URL
 
 from p2pkv.config.files import encoding_of
 from p2pkv.errors import ConfigError
+from p2pkv.gossip.auth.watched import Watched
 from p2pkv.scheduler.engines.raw_headers import raw_headers
 from p2pkv.scheduler.engines.relay import read_chunk
 
@@ -26,8 +26,6 @@ IDLE_TIMEOUT_S: Final = 3.0
 """Idle timeout in seconds of a connection to an engine. It is shorter than uvicorn's 5 s keep-alive timeout, so that no
 request is sent on a connection that the engine is closing.
 """
-KEY_RELOAD_S: Final = 1.0
-"""Interval in seconds at which the API key file is reloaded, so that the key can be rotated."""
 KEY_BYTES_MAX: Final = 64 << 10
 TCP_KEEPALIVE_S: Final = 5
 TCP_USER_TIMEOUT_S: Final = 30
@@ -85,13 +83,9 @@ class EngineClient:
     """
 
     def __init__(self, *, key_file: str = "", silence_s: float = 3_600.0) -> None:
-        self._key_file = key_file
         self._silence_s = silence_s
-        self._authorization = ""
-        try:
-            self._read_key()
-        except (OSError, ValueError) as error:
-            raise ConfigError("router.api_key_file cannot be read", reason=reason(error)) from error
+        self.key = Watched("the engines' credentials", [key_file], lambda: _read_key(key_file)) if key_file else None
+        """The router's own ``Authorization`` header. The caller has its file checked for changes."""
 
     async def __aenter__(self) -> EngineClient:
         self._session = aiohttp.ClientSession(
@@ -113,11 +107,11 @@ class EngineClient:
 
         Raises:
             aiohttp.ClientError, OSError: the request failed or timed out, or the HTTP status is 400 or higher.
-            ValueError: the response is too large, or the API key file is invalid.
+            ValueError: the response is too large.
         """
-        if not authorization and time.monotonic() >= self._read_at + KEY_RELOAD_S:
-            self._read_key()
-        return await self._request_body("GET", url, None, authorization or self._authorization, within_s)
+        if not authorization and self.key is not None:
+            authorization = self.key.value
+        return await self._request_body("GET", url, None, authorization, within_s)
 
     async def post(self, url: str, body: bytes, authorization: str, *, within_s: float) -> bytes:
         """Send a JSON POST request to an engine with a client's credentials, and return the response body.
@@ -182,17 +176,20 @@ class EngineClient:
         ):
             return await read_limited(response)
 
-    def _read_key(self) -> None:
-        if self._key_file:
-            with open(self._key_file, "rb") as file:
-                data = file.read(KEY_BYTES_MAX + 1)
-            if len(data) > KEY_BYTES_MAX:
-                raise ValueError(f"{self._key_file} exceeds the limit of {KEY_BYTES_MAX} bytes")
-            words = data.decode(encoding_of(data)).split()
-            if len(words) != 1 or not words[0].isprintable():
-                raise ValueError(f"{self._key_file} must hold the API key and nothing else")
-            self._authorization = f"Bearer {words[0]}".encode().decode("latin-1")
-        self._read_at = time.monotonic()
+
+def _read_key(path: str) -> str:
+    """Return the ``Authorization`` header for the API key in a file."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(KEY_BYTES_MAX + 1)
+        if len(data) > KEY_BYTES_MAX:
+            raise ValueError(f"{path} exceeds the limit of {KEY_BYTES_MAX} bytes")
+        words = data.decode(encoding_of(data)).split()
+        if len(words) != 1 or not words[0].isprintable():
+            raise ValueError(f"{path} must hold the API key and nothing else")
+    except (OSError, ValueError) as error:
+        raise ConfigError("router.api_key_file cannot be read", reason=reason(error)) from error
+    return f"Bearer {words[0]}".encode().decode("latin-1")
 
 
 def _keepalive_socket(address: aiohttp.AddrInfoType) -> socket.socket:

@@ -93,8 +93,12 @@ class Observer:
         )
         self._layouts = KnownLayouts(self.store, self.network)
         self._stats = ClusterStats(self.network, None)
+
+        def all_problems() -> list[tuple[str, str]]:
+            return [*(("file", each) for each in self.network.files.problems()), *problems()]
+
         self._examiner = Examiner(
-            self.network, lambda: ("ready" if self.caught_up else "starting", as_findings(problems()))
+            self.network, lambda: ("ready" if self.caught_up else "starting", as_findings(all_problems()))
         )
 
     async def start(self) -> None:

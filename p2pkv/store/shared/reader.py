@@ -11,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
+from p2pkv.file_threads import FileThreads
 from p2pkv.store.base import BlockRange
 from p2pkv.store.shared.blocks import SharedBlock, SharedStore
 from p2pkv.store.tier import REPORT_BYTES, RangeRead, ReadState, has_ended
@@ -38,7 +39,7 @@ class SharedReader:
         return read
 
     async def stop(self, timeout_s: float) -> None:
-        ending = asyncio.create_task(asyncio.to_thread(self._threads.shutdown, cancel_futures=True))
+        ending = asyncio.create_task(FileThreads("stop").run(self._threads.shutdown, cancel_futures=True))
         await asyncio.wait([ending], timeout=timeout_s)
 
 

@@ -355,6 +355,7 @@ def bind_to_parent(parent_pid: int) -> None:
     if os.getppid() != parent_pid:
         os._exit(os.EX_OK)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the agent handles Ctrl-C
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # the mask is inherited from the agent
     _, hard = resource.getrlimit(resource.RLIMIT_CORE)
     resource.setrlimit(resource.RLIMIT_CORE, (0, hard))  # a core would contain the arena
 

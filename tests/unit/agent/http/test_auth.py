@@ -24,12 +24,12 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_role_gives_its_rights_and_no_others(file: Path) -> None:
+async def test_a_role_gives_its_rights_and_no_others(file: Path) -> None:
     tokens = Tokens(str(file))
-    assert tokens.admit(f"Bearer {ALICE}", EVICT) == "alice"
-    assert tokens.admit(f"bearer {POD}", DRAIN) == "pod"
+    assert await tokens.admit(f"Bearer {ALICE}", EVICT) == "alice"
+    assert await tokens.admit(f"bearer {POD}", DRAIN) == "pod"
     with pytest.raises(NotAllowed, match="the role drainer lacks") as refused:
-        tokens.admit(f"Bearer {POD}", EVICT)
+        await tokens.admit(f"Bearer {POD}", EVICT)
     assert refused.value.known and "operator" in refused.value.hint
 
 
@@ -46,33 +46,33 @@ NOT_KNOWN = [
 
 
 @pytest.mark.parametrize("shown", NOT_KNOWN)
-def test_invalid_authorization_is_rejected(file: Path, shown: str) -> None:
+async def test_invalid_authorization_is_rejected(file: Path, shown: str) -> None:
     with pytest.raises(NotAllowed) as refused:
-        Tokens(str(file)).admit(shown, DRAIN)
+        await Tokens(str(file)).admit(shown, DRAIN)
     assert not refused.value.known
     assert ALICE not in str(refused.value)
 
 
-def test_without_token_file_requests_are_denied_with_a_hint() -> None:
+async def test_without_token_file_requests_are_denied_with_a_hint() -> None:
     with pytest.raises(NotAllowed, match="this agent has no API tokens"):
-        Tokens("").admit(f"Bearer {ALICE}", DRAIN)
+        await Tokens("").admit(f"Bearer {ALICE}", DRAIN)
     with pytest.raises(NotAllowed):
-        Tokens("").admit("Bearer ", DRAIN)
+        await Tokens("").admit("Bearer ", DRAIN)
 
 
-def test_token_file_is_reloaded_and_fails_closed(file: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_token_file_is_reloaded_and_fails_closed(file: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     tokens = Tokens(str(file))
     file.write_text("operator bob bob-bob-bob-bob-bob-bob\n")
-    assert tokens.admit("Bearer bob-bob-bob-bob-bob-bob", EVICT) == "bob"
+    assert await tokens.admit("Bearer bob-bob-bob-bob-bob-bob", EVICT) == "bob"
     with pytest.raises(NotAllowed):
-        tokens.admit(f"Bearer {ALICE}", DRAIN)
+        await tokens.admit(f"Bearer {ALICE}", DRAIN)
     file.write_text(f"operator alice {ALICE}\nadmin bob bob-bob-bob-bob-bob-bob-bob\n")
     with pytest.raises(NotAllowed):
-        tokens.admit(f"Bearer {ALICE}", DRAIN)
+        await tokens.admit(f"Bearer {ALICE}", DRAIN)
     file.unlink()
     with pytest.raises(NotAllowed):
-        tokens.admit(f"Bearer {ALICE}", DRAIN)
+        await tokens.admit(f"Bearer {ALICE}", DRAIN)
     assert "line=2" in caplog.text and "bob (operator)" in caplog.text
     assert "bob-bob" not in caplog.text and ALICE not in caplog.text
 

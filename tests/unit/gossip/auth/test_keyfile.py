@@ -10,7 +10,7 @@ import pytest
 
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.auth import keyfile
-from p2pkv.gossip.auth.keyfile import KeyFile, read, write
+from p2pkv.gossip.auth.keyfile import read, watch, write
 from p2pkv.gossip.auth.keyring import Key, Keyring, text_of
 
 A, B = (Key(bytes([n]) * 32) for n in (1, 2))
@@ -37,45 +37,55 @@ def test_invalid_key_file_error_names_the_path(path: Path, content: bytes | None
         read(path)
     assert str(path) in str(caught.value)
     with pytest.raises(ConfigError):
-        KeyFile(path)
+        read(path)
 
 
-def test_change_is_reported_once(path: Path) -> None:
+class Watcher:
+    def __init__(self, path: Path) -> None:
+        self.changes: list[Keyring] = []
+        self.keys = watch(path, self.changes.append)
+
+    async def changed(self) -> Keyring | None:
+        await self.keys.refresh()
+        return self.changes.pop() if self.changes else None
+
+
+async def test_change_is_reported_once(path: Path) -> None:
     write(path, ONE)
-    watched = KeyFile(path)
-    assert watched.keyring == ONE and watched.changed() is None
+    watched = Watcher(path)
+    assert watched.keys.value == ONE and await watched.changed() is None
     write(path, BOTH)
-    assert watched.changed() == BOTH == watched.keyring
-    assert watched.changed() is None
+    assert await watched.changed() == BOTH == watched.keys.value
+    assert await watched.changed() is None
     write(path, BOTH)  # a new file with the same contents
-    assert watched.changed() is None
+    assert await watched.changed() is None
 
 
-def test_invalid_file_keeps_current_keys_and_logs_once(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_file_keeps_current_keys_and_logs_once(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     write(path, ONE)
-    watched = KeyFile(path)
+    watched = Watcher(path)
     path.write_text(text_of(BOTH) + "half a k")
-    assert watched.changed() is None and watched.changed() is None
+    assert await watched.changed() is None and await watched.changed() is None
     assert [record.levelname for record in caplog.records] == ["ERROR"]
     path.unlink()
-    assert watched.changed() is None and watched.keyring == ONE
+    assert await watched.changed() is None and watched.keys.value == ONE
     write(path, BOTH)
-    assert watched.changed() == BOTH
+    assert await watched.changed() == BOTH
     for key in (A, B):
         assert key.secret.hex() not in caplog.text and text_of(Keyring([key])).strip() not in caplog.text
 
 
-def test_kubernetes_symlink_swap_is_detected(tmp_path: Path) -> None:
+async def test_kubernetes_symlink_swap_is_detected(tmp_path: Path) -> None:
     for name, ring in (("..1", ONE), ("..2", BOTH)):
         (tmp_path / name).mkdir()
         write(tmp_path / name / "keys", ring)
     (tmp_path / "..data").symlink_to("..1")
     (tmp_path / "keys").symlink_to("..data/keys")
-    watched = KeyFile(tmp_path / "keys")
-    assert watched.keyring == ONE
+    watched = Watcher(tmp_path / "keys")
+    assert watched.keys.value == ONE
     (tmp_path / "..new").symlink_to("..2")
     os.replace(tmp_path / "..new", tmp_path / "..data")
-    assert watched.changed() == BOTH
+    assert await watched.changed() == BOTH
 
 
 def test_unwritable_path_is_a_config_error(tmp_path: Path) -> None:

@@ -43,27 +43,26 @@ def test_expired_or_foreign_certificate_is_rejected(authority: Authority, tmp_pa
         Tls(*Authority(tmp_path, "stranger").issue("node"), str(authority.path))
 
 
-def test_invalid_replacement_keeps_current_certificate(authority: Authority) -> None:
+async def test_invalid_replacement_keeps_current_certificate(authority: Authority) -> None:
     good = authority.issue("node")
     tls = Tls(*good, str(authority.path))
-    before = tls._contexts
+    before = tls.contexts.value
     for path, bad in zip(good, authority.issue("bad", usages=(SERVER,)), strict=True):
         os.replace(bad, path)
-    with pytest.raises(ConfigError):
-        tls._load()
-    assert tls._contexts is before
-    tls._load()  # the error is reported only once
+    await tls.contexts.refresh()
+    assert tls.contexts.value is before and "would reject" in tls.contexts.problem
 
 
-def test_missing_files_are_reported_once(authority: Authority) -> None:
+async def test_missing_files_are_reported_once(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
     certificate, key = authority.issue("node")
-    tls = Tls(certificate, key, str(authority.path))
+    contexts = Tls(certificate, key, str(authority.path)).contexts
     os.rename(key, f"{key}.away")
-    with pytest.raises(ConfigError):
-        tls._load()
-    tls._load()
+    for _ in range(2):
+        await contexts.refresh()
+    assert caplog.messages == [contexts.problem]
     os.rename(f"{key}.away", key)
-    tls._load()
+    await contexts.refresh()
+    assert not contexts.problem
 
 
 def test_key_with_passphrase_is_rejected_without_prompt(authority: Authority) -> None:

@@ -14,7 +14,6 @@ from typing import Any
 import aiohttp
 import pytest
 
-from p2pkv.scheduler.engines import client as engine_client
 from p2pkv.scheduler.engines.client import EngineClient
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.fleet import Fleet
@@ -130,7 +129,7 @@ def test_read_rates_are_rebuilt_only_from_new_stats(run: Run) -> None:
     assert [reads.peers.bytes_per_s for reads in seen.values()] == [1_000, 2_000]
 
 
-def test_the_key_file_is_read_again_only_after_a_while(run: Run, tmp_path: Path) -> None:
+async def test_requests_carry_the_last_valid_key(tmp_path: Path) -> None:
     path, sent = tmp_path / "key", []
 
     class Recording(EngineClient):
@@ -140,16 +139,12 @@ def test_the_key_file_is_read_again_only_after_a_while(run: Run, tmp_path: Path)
             sent.append(authorization)
             return b""
 
-    async def rotate() -> None:
-        path.write_text("old")
-        client = Recording(key_file=str(path))
-        path.write_text("new")
+    path.write_text("old")
+    client = Recording(key_file=str(path))
+    for content in ("not a key", "new"):
+        path.write_text(content)
+        await client.key.refresh()
         await client.get("http://engine:8000/metrics", within_s=1.0)
-        assert sent == ["Bearer old"]
-        await asyncio.sleep(engine_client.KEY_RELOAD_S)
-        await client.get("http://engine:8000/metrics", within_s=1.0)
-
-    run(rotate())
     assert sent == ["Bearer old", "Bearer new"]
 
 
