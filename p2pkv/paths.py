@@ -69,13 +69,13 @@ def _is_socket(path: str) -> bool:
 def _is_listening(path: str) -> bool:
     import socket
 
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
-        try:
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
             probe.connect(path)
-        except BlockingIOError:
-            return True  # the listen backlog is full
-        except OSError:
-            return False
+    except BlockingIOError:
+        return True  # the listen backlog is full
+    except OSError:
+        return False
     return True
 
 

@@ -9,6 +9,7 @@ Block data is exchanged through shared memory and never passes through the socke
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -31,6 +32,7 @@ from p2pkv.client.arguments import (
     whole,
 )
 from p2pkv.client.connection import Connection
+from p2pkv.client.descriptors import opening_descriptors
 from p2pkv.client.gets import STATUSES, get_through_agent, into_buffers
 from p2pkv.client.holds import Hold
 from p2pkv.client.jobs import SOURCE_NAMES, STORED
@@ -452,7 +454,7 @@ class Cache:
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         connection = self._client.connection(deadline)
         try:
-            region = Region(self._client, [(os.dup(each), count) for each, count in files], offset, slot_bytes)
+            region = Region(self._client, _duplicated(files), offset, slot_bytes)
         except TypeError:
             hint = "For a file object, pass file.fileno()."
             raise InvalidArgument("fd is not a file descriptor", type=type(fd).__name__, hint=hint) from None
@@ -557,6 +559,17 @@ class Cache:
                 "the shared memory region does not belong to this client", type=type(region).__name__, hint=hint
             )
         return block_keys(keys, slots, "slots"), slots_of(slots)
+
+
+def _duplicated(files: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Duplicate the descriptors of all of a region's files, or of none."""
+    copies = []
+    with opening_descriptors(), contextlib.ExitStack() as undo:
+        for fd, slots in files:
+            undo.callback(os.close, copy := os.dup(fd))
+            copies.append((copy, slots))
+        undo.pop_all()
+    return copies
 
 
 def _ends_with(before: object, last: list[bytes]) -> bool:

@@ -12,6 +12,7 @@ from typing import Final
 
 from p2pkv import _native
 from p2pkv.client.channel import Channel
+from p2pkv.client.descriptors import opening_descriptors, receive_descriptors
 from p2pkv.errors import AgentUnavailable, RemoteProtocolError
 from p2pkv.wire.engine import CODEC, Attach, EngineError, Ready
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
@@ -40,7 +41,8 @@ class Connection(Channel):
             AgentUnavailable: no agent is listening on the socket, or the agent did not respond before the deadline.
         """
         self._path, self._name = path, name
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+        with opening_descriptors():
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         try:
             self.ready, descriptors = _handshake(sock, path, name, deadline)
             try:
@@ -74,7 +76,7 @@ class Connection(Channel):
         Raises:
             AgentUnavailable: no agent responded before the deadline.
         """
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        with opening_descriptors(), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             _, (arena, *others) = _handshake(sock, self._path, self._name, deadline)
         for descriptor in others:
             os.close(descriptor)
@@ -137,7 +139,7 @@ def _handshake(sock: socket.socket, path: str, name: str, deadline: float) -> tu
         decoder = FrameDecoder()
         while True:
             sock.settimeout(max(0.001, deadline - time.monotonic()))
-            data, fds, _, _ = socket.recv_fds(sock, 4096, 4)
+            data, fds = receive_descriptors(sock, 4096, 4)
             descriptors += fds
             if not data:
                 raise AgentUnavailable("the agent closed the connection during the handshake", socket=path)

@@ -19,6 +19,7 @@ from typing import Final, Protocol, Self
 import msgspec
 
 from p2pkv.client.connection import Connection
+from p2pkv.client.descriptors import OutOfDescriptors
 from p2pkv.client.jobs import JobKind, JobResult, Jobs
 from p2pkv.errors import AgentUnavailable, InvalidArgument, P2PKVError
 from p2pkv.paths import find_socket
@@ -105,6 +106,7 @@ class Link:
         self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._retry_at = 0.0
+        self._lacks_descriptors = False  # whether the last attempt to connect failed for that reason
         self._timing_out_since: float | None = None  # the first of consecutive attempts to connect that timed out
         self._delays_s = retry_delays_s()
         self._connecting: threading.Thread | None = None
@@ -226,7 +228,7 @@ class Link:
         if left_s < CONNECT_INLINE_MIN_S:
             return self._connection_soon(left_s)
         if not self._lock.acquire(timeout=left_s):
-            raise AgentUnavailable("not connected to the agent", socket=self._path)
+            raise self._not_connected()
         try:
             connection = self._connection
             if connection is not None and connection.broken is None:
@@ -245,7 +247,7 @@ class Link:
         if connection is not None and connection.broken is None:
             return connection
         self._connect_later()
-        raise AgentUnavailable("not connected to the agent", socket=self._path)
+        raise self._not_connected()
 
     def _connection_soon(self, left_s: float) -> Connection:
         """Connect to the agent in a background thread, and wait up to ``left_s`` seconds for the connection.
@@ -260,7 +262,7 @@ class Link:
             self._lock.release()
         connection = self._connection
         if connection is None or connection.broken is not None:
-            raise AgentUnavailable("not connected to the agent", socket=self._path)
+            raise self._not_connected()
         return connection
 
     def _connect_later(self) -> None:
@@ -333,6 +335,9 @@ class Link:
 
     # --- internals ---
 
+    def _not_connected(self, message: str = "not connected to the agent") -> AgentUnavailable:
+        return OutOfDescriptors() if self._lacks_descriptors else AgentUnavailable(message, socket=self._path)
+
     def _connect_quietly(self) -> None:
         try:
             self.connection(time.monotonic() + CONNECT_MS / 1000)
@@ -352,7 +357,7 @@ class Link:
             self._connection = None
         now = time.monotonic()
         if now < self._retry_at:
-            raise AgentUnavailable("the agent is unreachable; waiting before the next attempt", socket=self._path)
+            raise self._not_connected("the agent is unreachable; waiting before the next attempt")
         connection: Connection | None = None
         try:
             self._path = self._given_path or find_socket()  # a new agent may listen at another path
@@ -367,10 +372,11 @@ class Link:
         except P2PKVError as error:
             if connection is not None:
                 connection.close("registering the open layouts and regions failed")
+            self._lacks_descriptors = isinstance(error, OutOfDescriptors)
             self._timing_out_since = (self._timing_out_since or now) if time.monotonic() >= deadline else None
             self._retry_at = time.monotonic() + next_delay_s(self._delays_s, error)
             raise
-        self._delays_s, self._timing_out_since = retry_delays_s(), None
+        self._delays_s, self._timing_out_since, self._lacks_descriptors = retry_delays_s(), None, False
         connection.watch(self._hang_timeout_s)
         self._connection = connection
         watcher = threading.Thread(

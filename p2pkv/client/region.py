@@ -15,6 +15,7 @@ from typing import Final, cast
 from p2pkv import memfd
 from p2pkv.client.arguments import milliseconds
 from p2pkv.client.connection import Connection
+from p2pkv.client.descriptors import opening_descriptors
 from p2pkv.client.link import DEADLINE_MS, Link
 from p2pkv.errors import AgentUnavailable, Busy, P2PKVError, Unavailable
 from p2pkv.types import Status
@@ -139,6 +140,7 @@ class Staging:
         if region is not None:
             region.forget()
 
+    @opening_descriptors()
     def _map(self, connection: Connection, deadline: float) -> Region:
         length = self.slots * self._slot_bytes
         fd = memfd.create("p2pkv-staging")

@@ -8,6 +8,7 @@ the KV blocks of prompt tokens are stored.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 import mmap
@@ -245,7 +246,11 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         first = num_computed_tokens // size
         state = self._requests[request.request_id] = _Request(keys[1:], first, first)
         if num_computed_tokens % size == 0:
-            state.done += self._read(state, state.keys[first : (len(tokens) - 1) // size])
+            try:
+                state.done += self._read(state, state.keys[first : (len(tokens) - 1) // size])
+            except OSError as error:  # for example, the process is out of file descriptors
+                _close(state)
+                _log_unbuffered(str(error))
         return (state.done - first) * size, False
 
     def _read(self, state: _Request, keys: list[bytes]) -> int:
@@ -319,6 +324,11 @@ def _field(request: Any, name: str) -> Any:
     """Return a request's field, which TensorRT-LLM's bindings expose as either a property or a method."""
     value = getattr(request, name, None)
     return value() if callable(value) else value
+
+
+@functools.cache
+def _log_unbuffered(reason: str) -> None:
+    log.warning("p2pkv: cannot create the buffer for a load, so the engine computes the prefix: %s", reason)
 
 
 def _close(state: _Request) -> None:

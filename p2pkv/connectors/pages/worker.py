@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.client.connection import Connection
+from p2pkv.client.descriptors import receive_descriptors
 from p2pkv.client.gets import PinnedPart, get_through_agent
 from p2pkv.client.tracing import report_read
 from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
@@ -272,7 +273,7 @@ class PageWorker:
                 attach = wire.AttachWorker(own, self._scheduler_counts_hits)
                 connection.request(attach, Ok, deadline=request_deadline(), fds=(agent_end.fileno(),))
             orders.settimeout(REQUEST_TIMEOUT_S)
-            if not (fds := socket.recv_fds(orders, 1, 1)[1]):
+            if not (fds := receive_descriptors(orders, 1, 1)[1]):
                 raise AgentUnavailable("the agent did not send the arena's file descriptor")
             try:
                 self._agent = _Agent(connection, self._registrar.get(connection, partial(os.dup, fds[0])))
