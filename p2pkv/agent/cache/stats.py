@@ -5,11 +5,12 @@ cache hits.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 
 from p2pkv.fetch.plan import Prefill
+from p2pkv.index.key_recipe import is_recipe
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
@@ -166,14 +167,14 @@ class Savings:
         if prefill_s:
             self.seconds = (self.seconds or 0.0) + prefill_s
 
-    def direct_reads(self, blocks_total: int) -> None:
+    def direct_reads(self, blocks_total: int, in_use: Collection[Layout] = ()) -> None:
         """Record the prefill work saved by KV blocks that engines read directly from the arena, bypassing the agent.
 
         ``blocks_total`` is the cumulative number of such blocks. The agent does not know which KV-cache layout each
-        block has, so the increase since the previous call is divided evenly among all layouts.
+        block has, so the increase since the previous call is divided evenly among the layouts ``in_use``, or else all.
         """
         new, self._direct_blocks = blocks_total - self._direct_blocks, blocks_total
-        layouts = self._layouts() if new > 0 else ()
+        layouts = [each for each in in_use or self._layouts() if not is_recipe(each)] if new > 0 else ()
         for layout in layouts:
             self._add(layout.namespace, new / len(layouts), 0, None)
 

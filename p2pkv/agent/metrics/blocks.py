@@ -17,6 +17,7 @@ from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.quotas import used_by_tenant
 from p2pkv.agent.tiers.shared import SharedTier
@@ -72,7 +73,7 @@ def cache(service: CacheService) -> Iterator[Metric]:
 def _saved(service: CacheService) -> Iterator[Metric]:
     saved = service.stats.savings
     yield counter("p2pkv_lookup_tokens", "Prompt tokens that vLLM engines looked up.", saved.lookup_tokens)
-    saved.direct_reads(service.store.core.direct_reads()[0])
+    saved.direct_reads(service.store.core.direct_reads()[0], service.blocks.layouts.in_use)
     text = "Tokens that engines loaded from the cache instead of prefilling."
     yield counter("p2pkv_saved_prefill_tokens", text, saved.tokens)
     text = "Estimated prefill time saved by cache hits. Absent until an engine reports its prefill rate."
@@ -112,11 +113,16 @@ def arena(store: DramStore) -> Iterator[Metric]:
     yield counter("p2pkv_quarantines", text, stats.quarantines_total)
 
 
-def tenants(store: DramStore, disk: DiskTier | None) -> Iterator[Metric]:
-    """Yield each tenant's usage of this node's memory and disks."""
-    used = {(tenant or DEFAULT_TENANT, "dram"): size for tenant, size in used_by_tenant(store).items()}
-    if disk is not None:
-        used |= {(tenant or DEFAULT_TENANT, "ssd"): size for tenant, size in used_by_tenant(disk.store).items()}
+def tenants(local: LocalBlocks) -> Iterator[Metric]:
+    """Yield each tenant's usage of this node's memory and disks. A tenant that has left has no series."""
+    present = local.layouts.present_tenants(local.disk.store.count if local.disk else None)
+    tiers = {"dram": used_by_tenant(local.store), "ssd": used_by_tenant(local.disk.store) if local.disk else {}}
+    used = {
+        (tenant or DEFAULT_TENANT, tier): size
+        for tier, sizes in tiers.items()
+        for tenant, size in sizes.items()
+        if size or tenant in present
+    }
     yield gauge("p2pkv_tenant_bytes", "Bytes of cached blocks, by tenant and tier.", used, by=("tenant", "tier"))
 
 

@@ -48,7 +48,7 @@ class AgentCollector(Collector):
         yield from blocks.arena(plane.store)
         yield from blocks.numa(plane.tiers.prefaulter)
         yield from _kept(plane)
-        yield from blocks.tenants(plane.store, plane.tiers.blocks.disk)
+        yield from blocks.tenants(plane.tiers.blocks)
         yield from blocks.hbm(plane.hbm)
         yield from blocks.disk(plane.tiers.blocks.disk)
         yield from blocks.shared(plane.tiers.blocks.shared)

@@ -111,7 +111,10 @@ class Guard:
         """Return how many bytes a tenant may retain. By default, the node's tenants have equal shares."""
         limit = self._quotas.limit(tenant)
         if limit is None:
-            limit = self.capacity_bytes // len({tenant, *(layout.tenant for layout in self._store.layouts())})
+            local = self._tiers.blocks
+            present = local.layouts.present_tenants(local.disk.store.count if local.disk else None)
+            retaining = (blocks.layout.tenant for blocks in self._spaces.values())
+            limit = self.capacity_bytes // len({tenant, *present, *retaining})
         quota = (self._disk.quotas if self._disk else self._tiers.quotas).limit(tenant)
         return limit if quota is None else min(limit, int(QUOTA_SHARE * quota))
 

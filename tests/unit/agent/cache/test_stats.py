@@ -38,3 +38,9 @@ def test_direct_reads_count_once() -> None:
     savings.direct_reads(3)
     savings.direct_reads(3)
     assert savings.tokens == 48
+
+
+def test_direct_reads_ignore_the_layouts_of_departed_engines() -> None:
+    savings = Savings(lambda: [FULL, FULL.replace(model="departed", block_tokens=256)], {})
+    savings.direct_reads(3, [FULL])
+    assert savings.tokens == 48
