@@ -1,9 +1,12 @@
 """An agent's shares and figures count tenants, engines and requests once, and only while they are there."""
 
+import json
+
 import pytest
 
 from p2pkv.errors import Busy
 from tests.cluster.agents import eventually
+from tests.cluster.test_operator_commands import command
 from tests.cluster.test_pool import LAYOUT
 from tests.cluster.test_retention import LIMIT, stored
 
@@ -21,3 +24,18 @@ def test_departed_tenant_has_no_share_and_no_series(cluster):
         assert "visitor" in str(agent.http("/metrics")[1])
     eventually(lambda: "visitor" not in str(agent.http("/metrics")[1]))
     assert cache.retain(keys).blocks == LIMIT
+
+
+def status(agent):
+    return json.loads(agent.http("/v1/status")[1])
+
+
+def test_connections_of_one_engine_count_once_and_tools_not_at_all(cluster):
+    [agent] = cluster.start(1)
+    agent.client("tool").warm()
+    assert "no-engine" in [each["name"] for each in status(agent)["findings"]]
+    for _ in range(3):
+        agent.client("replica").open(LAYOUT)
+    assert (agent.metric("p2pkv_engines"), agent.metric("p2pkv_engine_connections")) == (1, 4)
+    assert "1 engine: replica" in command(agent, "status").stdout
+    eventually(lambda: '"engines": 1' in command(agent, "top", "--count", "1", "--json").stdout)

@@ -42,7 +42,7 @@ class Diagnostics:
             transfers.sources,
             self.pool,
             self._misses,
-            lambda: len(plane.engines.connections),
+            lambda: len(plane.engines.names()),
         )
         self.cluster_stats = ClusterStats(network, own.now)
         self.examiner = Examiner(network, lambda: (plane.state.label, self.node_findings()))

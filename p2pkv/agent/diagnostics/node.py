@@ -83,7 +83,7 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
         yield Finding("numa-uneven", WARNING, text, todo)
     if text := plane.service.spans.tracer.problem:
         yield Finding("traces-lost", WARNING, text, "Search the agent's log for p2pkv.tracing.")
-    if not plane.engines.connections:
+    if not plane.engines.names():
         text = "no engine is connected, so no blocks are stored or requested on this node"
         todo = f"Check that the engine is configured with a p2pkv connector and the socket {plane.engines.path}."
         yield Finding("no-engine", NOTE, text, todo)

@@ -33,7 +33,7 @@ class LocalNodeStats:
     """Collects this node's statistics for peers, routers and the dashboard.
 
     Args:
-        engines: callback that returns the number of connected engine clients.
+        engines: callback that returns the number of connected engines.
     """
 
     def __init__(

@@ -25,6 +25,7 @@ from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.pins import PinRequest
 from p2pkv.agent.cache.reader import SettledBlocks
 from p2pkv.agent.cache.regions import DESCRIPTORS_HINT
+from p2pkv.agent.engine.census import EngineClient
 from p2pkv.agent.engine.legacy_namespaces import LegacyNamespaces
 from p2pkv.agent.engine.session import (
     EngineContext,
@@ -34,7 +35,7 @@ from p2pkv.agent.engine.session import (
     RequestWithFds,
     deadline_s,
 )
-from p2pkv.agent.engine.tenants import user_of
+from p2pkv.agent.engine.tenants import credentials_of
 from p2pkv.agent.framing import EngineWire
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
 from p2pkv.wire.engine import (
@@ -105,7 +106,8 @@ class EngineConnection:
         self._get_socket: EngineWire | None = None
         """An additional socket for GET and RELEASE requests, provided to clients that use older protocol versions."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._session = EngineSession(context, user_of(sock), self.id, self.is_connected)
+        self._pid, user = credentials_of(sock)
+        self._session = EngineSession(context, user, self.id, self.is_connected)
         self._pending_gets: set[PinRequest] = set()
         self._long_leases: set[int] = set()  # of holds
         self._tag = 0  # identifies the engine's mapping of the arena
@@ -123,6 +125,15 @@ class EngineConnection:
     def failed_check(self) -> FailedCheck | None:
         """The reason why the engine serves without sharing, if its handshake gave one."""
         return self._attached.failed_check if self._attached else None
+
+    @property
+    def client(self) -> EngineClient | None:
+        """This connection's part in an engine, or None if it has no cache, worker or failed check."""
+        rank = self._session.rank
+        if self._closed or (rank is None and not self._session.pages.worker and not self.failed_check):
+            return None
+        # The process id in ATTACH is no substitute, because equal containers have equal ids.
+        return EngineClient(self.name, rank or 0, self._pid or self)
 
     @property
     def in_flight(self) -> int:

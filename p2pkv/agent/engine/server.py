@@ -12,6 +12,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from p2pkv.agent.engine.census import engine_names
 from p2pkv.agent.engine.connection import EngineConnection
 from p2pkv.agent.engine.session import EngineContext
 from p2pkv.errors import ConfigError
@@ -222,6 +223,10 @@ class EngineServer:
         for connection in connections:
             connection.close()
         await asyncio.gather(*(connection.closed() for connection in connections))
+
+    def names(self) -> list[str]:
+        """Return one name per connected engine, however many connections it has."""
+        return engine_names(filter(None, (each.client for each in self.connections)))
 
     def failed_checks(self) -> list[FailedCheck]:
         """Return the reasons of the connected engines that serve without sharing, oldest first."""

@@ -33,6 +33,7 @@ from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.plan import Prefill
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
+from p2pkv.index.key_recipe import is_recipe
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import NAMESPACES_MAX
@@ -131,6 +132,11 @@ class EngineSession:
         self._deadlines = EngineDeadlines()
         self.loads: set[RegionLoad] = set()
         self.pages = PagesSession(context.hbm, holder, self.check_namespace, is_connected)
+
+    @property
+    def rank(self) -> int | None:
+        """The lowest rank among the caches in use, or None if there are none."""
+        return min((each.rank for each in self._in_use.values() if not is_recipe(each)), default=None)
 
     def handle(self, message: Request) -> msgspec.Struct | PendingResponse:
         """Execute a request, and return its response or a coroutine that produces it."""

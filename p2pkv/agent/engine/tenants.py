@@ -18,10 +18,10 @@ from p2pkv.types import DEFAULT_TENANT, Layout
 _CREDENTIALS: Final = struct.Struct("3i")
 
 
-def user_of(sock: socket.socket) -> int:
-    """Return the user id that the peer of a Unix socket had when it connected."""
-    _, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
-    return int(user)
+def credentials_of(sock: socket.socket) -> tuple[int, int]:
+    """Return the process and user id of a Unix socket's peer. The former is 0 outside this PID namespace."""
+    pid, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    return pid, user
 
 
 class Tenants:

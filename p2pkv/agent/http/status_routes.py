@@ -78,6 +78,7 @@ def status_of(
         socket=plane.engines.path,
         transports=plane.transfers.transports.names(),
         engines=[connection.name for connection in plane.engines.connections],
+        engine_names=plane.engines.names(),
         tiers=_tiers(plane),
         got=block_outcomes(plane.service.stats.totals()),
         lookup_tokens=lookup_tokens,

@@ -87,7 +87,8 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     yield gauge("p2pkv_memory_available_bytes", text, memory.bytes)
     yield gauge("p2pkv_memory_total_bytes", "Total memory of the host, or the cgroup limit.", memory.total_bytes)
     engines = plane.engines
-    yield gauge("p2pkv_engines", "Connected engine clients.", len(engines.connections))
+    yield gauge("p2pkv_engines", "Connected engines, each with all its ranks.", len(engines.names()))
+    yield gauge("p2pkv_engine_connections", "Connections of engines and tools.", len(engines.connections))
     yield gauge("p2pkv_engine_requests_in_flight", "Engine requests in flight.", engines.in_flight)
     yield counter("p2pkv_engines_refused", "Engine connections rejected at the limit.", engines.refused)
     text = "Failed attempts of engines to open a cache. Such an engine shares no blocks."

@@ -231,7 +231,8 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     address: str
     socket: str
     transports: list[str]
-    engines: list[str]
+    engines: Annotated[list[str], Meta(description="One name per connection of an engine or a tool.")]
+    engine_names: Annotated[list[str], Meta(description="One name per engine.")] = []
     tiers: list[TierUse]
     got: BlockOutcomes
     peers: dict[str, int]

@@ -70,13 +70,18 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         rows.append(("memory", _kept_text(memory)))
     rows += _hit_rows(report)
     rows += _titled("pool", pool_lines(report.get("pool")))
-    names = report["engines"]  # an engine's scheduler and each of its workers connect separately
-    connections = f"{len(names)} connection{'s' * (len(names) != 1)}"
-    rows.append(("engines", f"{connections}: {', '.join(names[:8])}" if names else connections))
+    rows.append(("engines", _engines_text(report)))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
     rows += _titled("prompts", miss_lines(report, _width() - MARGIN))
     rows += _titled("capacity", curve_lines(report, _width() - MARGIN))
     return [f"{name:<{MARGIN}}{plain(text)}" for name, text in rows]
+
+
+def _engines_text(report: dict[str, Any]) -> str:
+    # Agents up to 1.2.0 list only connections, of which an engine may have several.
+    names, noun = (report["engine_names"], "engine") if "engine_names" in report else (report["engines"], "connection")
+    count = f"{len(names)} {noun}{'s' * (len(names) != 1)}"
+    return f"{count}: {', '.join(names[:8])}" if names else count
 
 
 def _titled(title: str, lines: Iterable[str]) -> list[tuple[str, str]]:

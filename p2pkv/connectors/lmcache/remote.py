@@ -80,7 +80,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         )
         self._first_rank = first_rank = metadata.worker_id == 0
         metric = AgentMetric("lmcache", layout.model, layout.tenant) if first_rank else None
-        self._store = Store(options, "lmcache", metric)
+        self._store = Store(options, f"lmcache rank {metadata.worker_id}", metric)
         if first_rank:
             self._store.describe(layout, engine_recipe(config, metadata))
         self._layout = self._store.open(layout)

@@ -68,7 +68,7 @@ function showNode() {
     lines.push([`${bytes(vitals.live_bytes)} of ${bytes(vitals.arena_bytes)} in use`, `${count(vitals.blocks)} blocks`,
       ...(vitals.hbm_blocks ? [`${count(vitals.hbm_blocks)} in HBM`] : []),
       ...(vitals.disk_bytes ? [`${bytes(vitals.disk_live_bytes)} of ${bytes(vitals.disk_bytes)} on disk`] : []),
-      `${count(vitals.engines)} engine client${vitals.engines === 1 ? "" : "s"}`]);
+      `${count(vitals.engines)} engine${vitals.engines === 1 ? "" : "s"}`]);
   } else lines.push([`${count(node.entries)} blocks in the index`]);
   lines.push([`inbound ${rate(node.pulls_bytes_per_s)}`, `outbound ${rate(node.gives_bytes_per_s)}`]);
   byId("node").replaceChildren(
