@@ -5,9 +5,9 @@ import json
 import pytest
 
 from p2pkv.errors import Busy
-from tests.cluster.agents import eventually
+from tests.cluster.agents import FOREVER_MS, eventually
 from tests.cluster.test_operator_commands import command
-from tests.cluster.test_pool import LAYOUT
+from tests.cluster.test_pool import LAYOUT, SIZE
 from tests.cluster.test_retention import LIMIT, stored
 
 pytestmark = [pytest.mark.cluster]
@@ -39,3 +39,16 @@ def test_connections_of_one_engine_count_once_and_tools_not_at_all(cluster):
     assert (agent.metric("p2pkv_engines"), agent.metric("p2pkv_engine_connections")) == (1, 4)
     assert "1 engine: replica" in command(agent, "status").stdout
     eventually(lambda: '"engines": 1' in command(agent, "top", "--count", "1", "--json").stdout)
+
+
+@pytest.mark.parametrize("directory", ["true", "false"])
+def test_repeated_hits_count_once_per_read(cluster, directory):
+    [agent] = cluster.start(1, settings={"engine.directory": directory})
+    scheduler, worker = agent.open(LAYOUT), agent.open(LAYOUT)
+    keys, requests = stored(worker, 2), 260  # more than a block's count of reads can hold
+    for _ in range(requests):
+        for _ in range(3):
+            scheduler.match(keys, deadline_ms=FOREVER_MS)
+        assert all(worker.get_into(keys, [bytearray(SIZE) for _ in keys], FOREVER_MS))
+    assert agent.metric("p2pkv_prompt_tokens_total") == requests * len(keys) * LAYOUT.block_tokens
+    assert agent.metric('p2pkv_lookup_blocks_total{result="found"}') == requests * len(keys)

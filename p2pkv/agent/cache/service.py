@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -35,6 +36,7 @@ from p2pkv.wire.engine_types import BlockOrigin
 
 log = logging.getLogger(__name__)
 
+_USES_MAX: Final = 255  # where a block's count of reads saturates
 _PEER_IF_KNOWN: Final = bytes.maketrans(b"\0\1", bytes([BlockOrigin.NONE, BlockOrigin.PEER]))
 _STATUS_OF_ORIGIN: Final = bytes(Status.MISS if origin == BlockOrigin.NONE else Status.OK for origin in range(256))
 
@@ -107,15 +109,12 @@ class CacheService:
         block index.
 
         If the engine's prefill rate is given, remote blocks that are faster to recompute than to fetch are reported as
-        absent. If ``counted`` is false, the statistics do not see the lookup.
+        absent. If ``counted`` is false, the cost model does not record the lookup.
         """
         namespace = chain.namespace
         local = self.store.present(namespace, chain.hashes)
         present = bytearray(self.holders.locate(chain).translate(_PEER_IF_KNOWN))
         Ranges.where(local).fill(present, BlockOrigin.LOCAL)
-        missing = present.count(BlockOrigin.NONE)
-        if counted:
-            self.stats.record_lookup(namespace, found=len(present) - missing, missing=missing)
         if prefill is not None:
             self.prefill_rates[namespace] = prefill
             if len(self.prefill_rates) > NAMESPACES_MAX:
@@ -134,6 +133,13 @@ class CacheService:
                 if node is not None:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
         return Matched(bytes(present), _prefix_length(local), _prefix_length(present), nodes, bytes(statuses))
+
+    def read_stamp(self, namespace: int, block_hash: bytes) -> float:
+        """Return a value that changes whenever a block is read from the arena, also through the block directory."""
+        self.store.core.reused(namespace, [block_hash], time.monotonic())  # counts a pending read of that kind
+        if (block := self.store.lookup_range(namespace, [block_hash])[0]) is None:
+            return 0
+        return block.uses if block.uses < _USES_MAX else block.used_at
 
     def _worth_loading(self, chain: Chain, local: bytes, prefill: Prefill, *, counted: bool) -> int:
         """Return how many leading blocks are faster to load than to recompute, and connect to their holders."""

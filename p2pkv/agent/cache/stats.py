@@ -13,7 +13,9 @@ from p2pkv.fetch.plan import Prefill
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.dram import DramStore
-from p2pkv.types import Layout
+from p2pkv.types import Layout, Status
+from p2pkv.wire.engine import Matched
+from p2pkv.wire.engine_types import BlockOrigin
 
 
 class Counted(enum.IntEnum):
@@ -90,10 +92,11 @@ class CacheStats:
         if usable:
             self.savings.record_hits(namespace, usable, prefill)
 
-    def record_lookup(self, namespace: int, *, found: int, missing: int) -> None:
+    def record_lookup(self, namespace: int, matched: Matched) -> None:
         """Record how many KV blocks of a prefix lookup were found on any node, and how many were missing."""
-        self.savings.record_lookup(namespace, found + missing)
-        self._counts.lookups_found += found
+        missing = matched.present.count(BlockOrigin.NONE) - matched.statuses.count(Status.RECOMPUTE)
+        self.savings.record_lookup(namespace, len(matched.present))
+        self._counts.lookups_found += len(matched.present) - missing
         self._counts.lookups_missing += missing
 
     def record_store(self, *, stored: int = 0, duplicate: int = 0, failed: int = 0) -> None:

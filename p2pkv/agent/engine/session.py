@@ -23,7 +23,7 @@ from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners, is_use
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
 from p2pkv.agent.misses.counter import MissCounter
-from p2pkv.agent.misses.lookups import UnreportedLookups
+from p2pkv.agent.misses.lookups import LookupKind, UnreportedLookups
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
@@ -186,16 +186,25 @@ class EngineSession:
         self.pages.on_prefix_hit(message.namespace, message.before)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
         found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
-        counts = is_use(message) and not message.covered
+        counts, kind = is_use(message) and not message.covered, None
         if counts and message.keys and not message.reported:
-            own_blocks = 0 if message.unplaced else len(message.before)
-            counts = self._stands_for_engine(message.namespace, layout) and self._context.unreported.on_lookup(
-                self._holder, chain, found, layout.block_tokens, own_blocks
-            )
+            if self._stands_for_engine(message.namespace, layout):
+                kind = self._count_unreported(message, chain, found, layout)
+            counts = kind is LookupKind.REQUEST
+        # A repeated batch may be the start of a new request's prompt.
+        if counted and (kind is not LookupKind.POLL or message.more):
+            self._service.stats.record_lookup(message.namespace, found)
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
         if message.trace is not None:
             self._service.spans.record_lookup(message.trace, layout, found, began)
         return found
+
+    def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:
+        own_blocks = 0 if message.unplaced else len(message.before)
+        stamp = self._service.read_stamp(message.namespace, message.keys[-1]) if found.anywhere == len(chain) else 0
+        return self._context.unreported.on_lookup(
+            self._holder, chain, found, layout.block_tokens, own_blocks, read_stamp=stamp, more=message.more
+        )
 
     def _count_prefill(self, report: ReportPrefill) -> Ok:
         misses = self._context.misses
@@ -218,7 +227,8 @@ class EngineSession:
             return Chain.of(message.namespace, unpack_hashes(message.keys))
 
         if message.hold or (replica := self.pages.replica) is None:
-            request.read(blocks())
+            request.read(chain := blocks())
+            self._context.unreported.on_read(chain.keys)
             return
         replica.pins.join(
             self.pages.worker,
@@ -236,6 +246,7 @@ class EngineSession:
         load = RegionLoad(
             self._service, message.namespace, message.keys, region, message.slots, left_s, self._holder, message.trace
         )
+        self._context.unreported.on_read(index_keys(message.namespace, message.keys[-1:]))
         self.loads.add(load)
         load.start(self._deadlines, _prefill(message), on_done)
 

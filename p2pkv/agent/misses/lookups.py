@@ -6,6 +6,7 @@ The client is assumed to load the prefix that a lookup finds, up to the first bl
 from __future__ import annotations
 
 import contextlib
+import enum
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
@@ -24,12 +25,20 @@ from p2pkv.wire.engine_types import BlockOrigin
 REPEAT_S: Final = 1.0
 """Time in seconds within which an equal lookup may belong to the same request, such as another rank's."""
 POLL_S: Final = 5.0
-"""The same time for a miss that one connection repeats. Engines poll for a waiting request once per step."""
+"""The same time for a lookup that one connection repeats. Engines poll for a waiting request once per step."""
 READ_S: Final = 120.0
 """Time in seconds after a lookup within which a read may belong to it."""
-LOOKUPS_MAX: Final = 256
+LOOKUPS_MAX: Final = 1_024
 BLOCKS_MAX: Final = 1 << 17
 """Number of blocks in the remembered lookups, at 9 bytes each. A failed read searches them."""
+
+
+class LookupKind(enum.Enum):
+    """What a lookup stands for."""
+
+    REQUEST = enum.auto()
+    POLL = enum.auto()  # the same connection asks again for a waiting request
+    OTHER_RANK = enum.auto()
 
 
 class _Lookup(msgspec.Struct):
@@ -42,13 +51,15 @@ class _Lookup(msgspec.Struct):
     found: int  # the length of the prefix that the lookup found
     usable: int  # the leading blocks that have not been counted as computed
     polled_at: float
+    read_stamp: float | None  # of the last block; None after a read through the agent
     ended: bool = False
+    polled_blocks: int = 0  # the hits up to the end of this batch that the latest poll did not count
 
-    def is_repeated_by(self, client: int, found: Matched, now: float) -> bool:
+    def is_repeated_by(self, client: int, found: Matched, now: float, *, was_read: bool) -> bool:
         if self.ended or (self.found, len(self.present)) != (found.anywhere, len(found.present)):
             return False
-        if self.found == len(self.present):
-            return client != self.client and now - self.at < REPEAT_S
+        if was_read and client == self.client and self.found == len(self.present):
+            return False
         return now - self.polled_at < (POLL_S if client == self.client else REPEAT_S) and now - self.at < READ_S
 
 
@@ -63,32 +74,52 @@ class UnreportedLookups:
         self._recent: OrderedDict[bytes, _Lookup] = OrderedDict()  # by their last key, oldest first
         self._blocks = 0
 
-    def on_lookup(self, client: int, chain: Chain, found: Matched, block_tokens: int, own_blocks: int = 0) -> bool:
-        """Count a lookup, unless it is a repetition. Return whether it was counted.
+    def on_lookup(
+        self,
+        client: int,
+        chain: Chain,
+        found: Matched,
+        block_tokens: int,
+        own_blocks: int = 0,
+        *,
+        read_stamp: float = 0,
+        more: bool = False,
+    ) -> LookupKind:
+        """Count a lookup if it stands for a new request. A request lasts until its last block is stored or read.
 
         ``own_blocks`` is the number of blocks before the chain that the client has named. Unless it has just looked
-        them up, they are hits in its own cache.
+        them up, they are hits in its own cache. ``read_stamp`` changes whenever the chain's last block is read from the
+        arena. ``more`` is whether another batch may follow, which then decides: many prompts share their first batches.
         """
         keys, blocks, now = chain.keys, len(found.present), self._clock()
         last = self._recent.get(name := keys[-KEY_BYTES:])
-        if last is not None and last.is_repeated_by(client, found, now):
-            if client == last.client:
-                last.polled_at = now
-            return False
         previous = self._previous_batch(chain, now)
+        uncounted = blocks + (previous.polled_blocks if previous else own_blocks)
+        if last is not None and last.is_repeated_by(
+            client, found, now, was_read=not more and last.read_stamp != read_stamp
+        ):
+            if client != last.client:
+                return LookupKind.OTHER_RANK
+            last.polled_at, last.polled_blocks = now, uncounted if last.usable == blocks else 0
+            return LookupKind.POLL
         behind_gap = previous is not None and not own_blocks and previous.usable < len(previous.present)
         usable = 0 if behind_gap else found.anywhere
         self._forget(name)
         self._recent[name] = _Lookup(
-            chain.namespace, keys, found.present, block_tokens, client, now, found.anywhere, usable, now
+            chain.namespace, keys, found.present, block_tokens, client, now, found.anywhere, usable, now, read_stamp
         )
         self._blocks += blocks
         while len(self._recent) > LOOKUPS_MAX or self._blocks > BLOCKS_MAX:
             self._forget(next(iter(self._recent)))
-        self._counter.add_prompt((blocks if previous else blocks + own_blocks) * block_tokens)
+        self._counter.add_prompt(uncounted * block_tokens)
         if usable < blocks:
             self._count_rest(keys, found, usable, block_tokens, behind_gap=behind_gap)
-        return True
+        return LookupKind.REQUEST
+
+    def on_read(self, keys: bytes) -> None:
+        """End the request whose hit ends with these packed index keys. Remote blocks may bypass the arena."""
+        if (lookup := self._recent.get(keys[-KEY_BYTES:])) is not None:
+            lookup.read_stamp = None
 
     def on_store(self, chain: Chain) -> None:
         """End the request whose prompt these blocks complete, so that the next lookup of that prompt counts."""
@@ -129,7 +160,7 @@ class UnreportedLookups:
         if chain.predecessor is None:
             return None
         before = self._recent.get(chain.predecessor.to_bytes(KEY_BYTES, "little"))
-        return before if before is not None and not before.ended and now - before.at < REPEAT_S else None
+        return before if before is not None and not before.ended and now - before.polled_at < REPEAT_S else None
 
     def _find(self, namespace: int, key: int) -> tuple[_Lookup, int] | None:
         """Return the latest lookup of a block, and the block's index in it."""

@@ -19,11 +19,11 @@ class Node(Cell):
         super().__init__()
         self.lookups = lookups.UnreportedLookups(self.counter, lambda: self.now)
 
-    def look_up(self, blocks, first=0, client=1, own_blocks=0):
+    def look_up(self, blocks, first=0, client=1, own_blocks=0, **options):
         present = bytes("LP".find(each) + 1 for each in blocks)
         statuses = bytes(map(STATUSES.get, blocks)) if "S" in blocks else b""
         found = Matched(present, 0, (present + b"\0").index(0), [], statuses)
-        self.lookups.on_lookup(client, PROMPT[first : first + len(blocks)], found, 1, own_blocks)
+        self.lookups.on_lookup(client, PROMPT[first : first + len(blocks)], found, 1, own_blocks, **options)
 
     def read(self, blocks, first=0):
         self.lookups.on_read_failed(PROMPT[first : first + len(blocks)], bytes(map(STATUSES.get, blocks)))
@@ -62,9 +62,19 @@ def test_polls_count_once_but_later_requests_count_again():
 
 def test_hits_count_per_request_and_not_per_rank():
     node = Node()
-    for client in 1, 2, 1, 2:
-        node.look_up("LLL", client=client)
+    for _ in range(2):
+        for client in 1, 2, 1, 2:
+            node.look_up("PPP", client=client)
+        node.lookups.on_read(PROMPT[:3].keys)
     assert node.prompt_tokens == 6
+
+
+def test_shared_first_batch_counts_once_per_request():
+    node = Node()
+    for reads, rest in enumerate(["-", "--", "-", "--"]):
+        node.look_up("LLLL", read_stamp=reads, more=True)
+        node.look_up(rest, 4)
+    assert node.prompt_tokens == 5 + 6
 
 
 def test_batches_after_a_miss_are_behind_a_gap():
