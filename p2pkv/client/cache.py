@@ -477,6 +477,7 @@ class Cache:
         before: Sequence[bytes] = (),
         counted: bool = True,
         attributed: bool = True,
+        synthetic: bool = False,
     ) -> int:
         """Start an asynchronous job that looks up which KV blocks are cached, and return the job ID.
         :meth:`AgentClient.poll` returns the result.
@@ -490,6 +491,7 @@ class Cache:
                 prompts, so it ignores a lookup if the prompt's first blocks are unknown.
             counted: whether the agent's hit rate and eviction policy see the lookup. Pass False to repeat a lookup.
             attributed: as in :meth:`match`.
+            synthetic: whether the prompt is a test's. Neither the lookup nor loads of its blocks count in hit rates.
 
         Raises:
             InvalidArgument: the keys or a numeric argument are invalid.
@@ -508,7 +510,8 @@ class Cache:
             first,
             known,
             not counted,
-            covered=not attributed,
+            covered=bool(synthetic) or not attributed,
+            synthetic=bool(synthetic),
             trace=current_trace(),
         )
         return self._client.submit(request, "match", len(keys), milliseconds(deadline_ms))

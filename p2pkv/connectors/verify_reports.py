@@ -17,6 +17,11 @@ from p2pkv.types import Layout
 SALT_PREFIX: Final = "p2pkv-verify-"
 
 
+def is_from_verify(request: Any) -> bool:
+    """Return whether ``p2pkv verify`` has sent a vLLM request."""
+    return (getattr(request, "cache_salt", None) or "").startswith(SALT_PREFIX)
+
+
 class VerifyReport(msgspec.Struct, frozen=True):
     """What a connector reports about one request."""
 
@@ -34,7 +39,7 @@ class VerifyReports:
 
     def allocated(self, request: Any) -> None:
         """Record a request's hit. Call this whenever vLLM has allocated pages for a waiting request."""
-        if not (getattr(request, "cache_salt", None) or "").startswith(SALT_PREFIX):
+        if not is_from_verify(request):
             return
         try:
             stats = request.prefill_stats

@@ -247,7 +247,8 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     count as one use. ``unplaced`` is true if blocks that the engine cannot name may precede ``before`` and ``keys``.
 
     ``reported`` is true if REPORT_PREFILL counts this lookup's tokens. ``covered`` is true if they count nowhere,
-    because another lookup has the same tokens or the keys are not a prompt.
+    because another lookup has the same tokens or the keys are not a prompt. ``synthetic`` is true for a test's prompt,
+    which must also be ``covered``. Neither the lookup nor later reads of its blocks count as hits or misses.
     """
 
     namespace: U64
@@ -264,6 +265,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     reported: bool = False
     covered: bool = False
     trace: TraceContext | None = None
+    synthetic: bool = False
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):

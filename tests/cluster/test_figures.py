@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.errors import Busy
 from tests.cluster.agents import FOREVER_MS, eventually
 from tests.cluster.test_operator_commands import command
@@ -52,3 +53,20 @@ def test_repeated_hits_count_once_per_read(cluster, directory):
         assert all(worker.get_into(keys, [bytearray(SIZE) for _ in keys], FOREVER_MS))
     assert agent.metric("p2pkv_prompt_tokens_total") == requests * len(keys) * LAYOUT.block_tokens
     assert agent.metric('p2pkv_lookup_blocks_total{result="found"}') == requests * len(keys)
+
+
+def test_synthetic_prompts_are_neither_hits_nor_misses(cluster):
+    [agent] = cluster.start(1)
+    cache = (client := agent.client()).open(LAYOUT.replace(engine="vllm"))
+    with open(memfd.create("region"), "r+b") as file:
+        file.truncate(SIZE)
+        region = cache.map_region(file.fileno(), slots=1)
+    for synthetic in True, False:
+        cache.submit_match(keys := stored(cache, 1), synthetic=synthetic)
+        assert client.poll(FOREVER_MS)
+        cache.load(keys, region, [0], FOREVER_MS)
+        assert client.poll(FOREVER_MS)
+        cache.hold(keys, deadline_ms=FOREVER_MS).release()
+    report = status(agent)
+    assert report["lookup_tokens"] == agent.metric("p2pkv_prompt_tokens_total") == LAYOUT.block_tokens
+    assert report["got"]["local"] == 2

@@ -154,7 +154,7 @@ class RegionLoad(BlockReader):
         """
         statuses = bytes(self._statuses)
         local, peer = self._sources.count(BlockOrigin.LOCAL), self._sources.count(BlockOrigin.PEER)
-        if not self._cancelled:
+        if not self._cancelled and not self._service.stats.is_synthetic(self._chain):
             recomputed = statuses.count(Status.RECOMPUTE)
             prefix = len(statuses) - len(statuses.lstrip(_OK))  # the engine recomputes all blocks after a gap
             self._service.stats.record(

@@ -115,7 +115,7 @@ class PinRequest:
     def _deliver(self, chain: Chain, settled: SettledBlocks) -> None:
         self._settled += len(settled.positions)
         self._respond(settled, self._settled < len(chain))
-        if self._counted:
+        if self._counted and not self._service.stats.is_synthetic(chain):
             self._count(chain.namespace, settled)
         if settled.status is not Status.OK and settled.positions:
             self._statuses = self._statuses or bytearray([Status.OK]) * len(chain)

@@ -6,16 +6,22 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import islice
+from typing import Final
 
 import msgspec
 
 from p2pkv.fetch.plan import Prefill
+from p2pkv.index.chain import Chain
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Matched
 from p2pkv.wire.engine_types import BlockOrigin
+
+SYNTHETIC_BLOCKS_MAX: Final = 1 << 15
+"""Number of remembered blocks of tests' prompts: twice the longest prompt of ``p2pkv verify``."""
 
 
 class Counted(enum.IntEnum):
@@ -57,6 +63,17 @@ class CacheStats:
         self._store = store
         self._counts = ServiceStats()
         self.savings = Savings(store.layouts, paces)
+        self._synthetic: dict[int, None] = {}  # index keys, oldest first
+
+    def mark_synthetic(self, chain: Chain) -> None:
+        """Remember the blocks of a test's prompt, because its engine may read them on other connections."""
+        self._synthetic.update(dict.fromkeys(chain.unpacked))
+        for key in list(islice(self._synthetic, max(0, len(self._synthetic) - SYNTHETIC_BLOCKS_MAX))):
+            del self._synthetic[key]
+
+    def is_synthetic(self, chain: Chain) -> bool:
+        """Return whether a read belongs to a test's prompt, and must not be recorded."""
+        return bool(self._synthetic and chain) and chain.unpacked[-1] in self._synthetic
 
     def record(
         self,

@@ -191,8 +191,9 @@ class EngineSession:
             if self._stands_for_engine(message.namespace, layout):
                 kind = self._count_unreported(message, chain, found, layout)
             counts = kind is LookupKind.REQUEST
-        # A repeated batch may be the start of a new request's prompt.
-        if counted and (kind is not LookupKind.POLL or message.more):
+        if message.synthetic:
+            self._service.stats.mark_synthetic(chain)
+        elif counted and (kind is not LookupKind.POLL or message.more):  # a repeated batch may start a new prompt
             self._service.stats.record_lookup(message.namespace, found)
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
         if message.trace is not None:

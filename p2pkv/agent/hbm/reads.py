@@ -5,6 +5,7 @@ local engine worker reads the pages.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -40,6 +41,7 @@ REQUEST_TIMEOUT_S: Final = 2.0
 """Timeout in seconds for a GPU page lease request to a peer, including the time to connect. The peer does no storage
 I/O to respond.
 """
+SYNTHETIC_LEASES_MAX: Final = 64
 
 A = TypeVar("A", bound=msgspec.Struct)
 
@@ -56,6 +58,7 @@ class PageReads:
         self._service = service
         self._network = network
         self._allowed = allowed
+        self._synthetic: deque[tuple[int, int]] = deque(maxlen=SYNTHETIC_LEASES_MAX)  # node and lease of tests' reads
         self.failed = 0
         """Number of direct reads that workers could not make, and that went through the arenas instead."""
 
@@ -87,6 +90,8 @@ class PageReads:
                 response = from_pages_leased(await self._request(node, legacy, PagesLeased))
         except P2PKVError:
             return []
+        if self._service.stats.is_synthetic(chain):
+            self._synthetic.extend((node, each.lease) for each in response.leases)
         return [
             msgspec.structs.replace(
                 lease, node=node, runs=[(run.start, run.stop) for run in positions.at(lease.positions).runs]
@@ -115,7 +120,8 @@ class PageReads:
         blocks, fetcher = intact.count(1), service.fetcher
         size = blocks * service.store.block_bytes(message.namespace)
         usable = Ranges.span(0, blocks if counted is Counted.BLOCKS_AND_SAVINGS else 0)
-        service.stats.record(message.namespace, peer=blocks, usable=usable)
+        if (message.node, message.lease) not in self._synthetic:
+            service.stats.record(message.namespace, peer=blocks, usable=usable)
         fetcher.stats.pulls += 1
         fetcher.stats.blocks_pulled += blocks
         fetcher.stats.bytes_pulled += size
