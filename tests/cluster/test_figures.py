@@ -1,6 +1,7 @@
 """An agent's shares and figures count tenants, engines and requests once, and only while they are there."""
 
 import json
+import re
 
 import pytest
 
@@ -38,8 +39,8 @@ def test_connections_of_one_engine_count_once_and_tools_not_at_all(cluster):
     for _ in range(3):
         agent.client("replica").open(LAYOUT)
     assert (agent.metric("p2pkv_engines"), agent.metric("p2pkv_engine_connections")) == (1, 4)
-    assert "1 engine: replica" in command(agent, "status").stdout
-    eventually(lambda: '"engines": 1' in command(agent, "top", "--count", "1", "--json").stdout)
+    assert "1 engine: replica" in command("status", agent=agent).stdout
+    assert re.search(r"this node +\d+ % +- +1 ", command("top", "--count", "1", agent=agent).stdout)
 
 
 @pytest.mark.parametrize("directory", ["true", "false"])
