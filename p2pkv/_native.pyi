@@ -533,8 +533,8 @@ class Store:
         Return the numbers of adopted and deleted blocks, and the first run of each fence. Raises OSError, or ValueError
         if the table is unreadable."""
 
-    def lift_fence(self, since: int) -> None:
-        """Allow the reuse of the slots that the earlier runs from ``since`` on were using."""
+    def lift_fence(self, since: int, except_offsets: Sequence[int]) -> None:
+        """Allow the reuse of the slots that the earlier runs from ``since`` on were using, with exceptions."""
 
     def fenced_slots(self) -> int: ...
     def prepare_exit(self) -> None: ...

@@ -22,6 +22,10 @@ MAPPED: Final = 2
 """The byte that is locked by every description that an agent or an engine may map."""
 RUNS: Final = 16
 """Byte ``RUNS + run`` is locked by every description through which operations of that run may be in flight."""
+WRITERS: Final = 1 << 40
+"""Byte ``WRITERS + run`` is also locked by those of them that are writable."""
+RELEASED: Final = 1 << 61
+"""The first of the bytes that each stand for a lease that an engine has released without its agent."""
 TAGS: Final = 1 << 62
 """The first of the bytes that each identify the description of one engine connection."""
 
@@ -37,7 +41,7 @@ def open_for(fd: int, run: int, writable: bool) -> int:
 
     Only the agent that owns the arena may ask for a writable description, and only on one thread.
     """
-    return _open_locked(fd, (MAPPED, RUNS + run), writable)
+    return _open_locked(fd, (MAPPED, RUNS + run, WRITERS + run) if writable else (MAPPED, RUNS + run), writable)
 
 
 def open_kept(fd: int) -> int:
@@ -56,6 +60,22 @@ def is_active(fd: int, first: int, last: int) -> bool:
     return first <= last and _is_locked(fd, RUNS + first, last - first + 1)
 
 
+def has_writer(fd: int, run: int) -> bool:
+    """Return whether a writable description holds the fence of ``run``. Those of agents up to 1.2.0 do not show."""
+    return _is_locked(fd, WRITERS + run, 1)
+
+
+def mark_released(fd: int, lease: int) -> None:
+    """Tell later agents that this description's process no longer reads a lease's slots. Lease IDs are random."""
+    with contextlib.suppress(OSError):  # the slots then stay in quarantine until the arena is unmapped
+        _set(fd, fcntl.F_RDLCK, RELEASED + lease % RELEASED, 1)
+
+
+def is_released(fd: int, lease: int) -> bool:
+    """Return whether :func:`mark_released` was called for a lease, on a description that still exists."""
+    return _is_locked(fd, RELEASED + lease % RELEASED, 1)
+
+
 def is_kept(fd: int) -> bool:
     """Return whether a keeper keeps the arena for the next agent."""
     try:
@@ -69,11 +89,14 @@ def is_mapped(fd: int) -> bool:
     return _is_locked(fd, MAPPED, 1)
 
 
-def tag(fd: int) -> int:
+def tag(fd: int, *, required: bool = False) -> int:
     """Lock a random byte that identifies this description, and return its offset for :func:`is_tagged`."""
     offset = TAGS + int.from_bytes(os.urandom(7))
-    with contextlib.suppress(OSError):  # a sandbox without these locks
+    try:
         _set(fd, fcntl.F_RDLCK, offset, 1)
+    except OSError:  # a sandbox without these locks
+        if required:
+            raise
     return offset
 
 

@@ -266,6 +266,7 @@ class Agent:
             retention=retention,
             tenants=tenants,
             directory=tiers.directory,
+            accesses=adoption.accesses if adoption else None,
             epoch=identity.epoch,
             deadline_ms=config.transport.deadline_ms,
             in_flight_max=config.engine.in_flight_max,

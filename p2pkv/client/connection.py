@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import logging
 import os
 import socket
 import time
+import weakref
 from typing import Final
 
-from p2pkv import _native
+from p2pkv import _native, fence
 from p2pkv.client.channel import Channel
 from p2pkv.client.descriptors import opening_descriptors, receive_descriptors
 from p2pkv.errors import AgentUnavailable, RemoteProtocolError
@@ -24,6 +26,8 @@ SEND_BYTES: Final = 1 << 20
 """Size in bytes of the socket's send buffer. The buffer is large because one engine step may submit hundreds of
 requests before the agent reads any of them. The kernel caps the size at ``net.core.wmem_max``.
 """
+LATE_RELEASES_MAX: Final = 1_024
+"""Maximum number of releases that a broken connection reports through locks, which the kernel keeps in one list."""
 
 
 class Connection(Channel):
@@ -32,6 +36,9 @@ class Connection(Channel):
     The mapping is this connection's fence (:mod:`p2pkv.fence`). It lasts while this object or any view of
     :attr:`arena` is referenced, and until then no later agent reuses a slot that was granted on this connection.
     """
+
+    _kept_arena: io.FileIO | None = None  # the mapping's description, if a later agent may adopt the arena
+    _late_releases = 0
 
     def __init__(self, path: str, *, name: str, deadline: float) -> None:
         """Connect to the agent, perform the handshake and map the agent's arena. ``deadline`` is a ``time.monotonic()``
@@ -52,6 +59,10 @@ class Connection(Channel):
                 """Reader for the shared-memory index of the arena's blocks. If None, every read requires a request to
                 the agent.
                 """
+                if fence.is_kept(descriptors[0]):
+                    self._kept_arena = io.FileIO(descriptors.pop(0))
+                    _kept_arenas.add(self._kept_arena)
+                    weakref.finalize(self, self._kept_arena.close)
             finally:
                 for descriptor in descriptors:
                     os.close(descriptor)
@@ -67,6 +78,14 @@ class Connection(Channel):
             sock.close()
             raise
         super().__init__(sock)
+
+    def release(self, lease: int) -> None:
+        """Release a lease. After a disconnect, tell the next agent, because other holds may keep the fence up."""
+        super().release(lease)
+        arena = self._kept_arena
+        if self.broken is not None and arena and not arena.closed and self._late_releases < LATE_RELEASES_MAX:
+            self._late_releases += 1
+            fence.mark_released(arena.fileno(), lease)
 
     def open_arena(self, deadline: float) -> int:
         """Return a new read-only descriptor of the current agent's arena, whose locks are not this connection's.
@@ -91,6 +110,18 @@ class Connection(Channel):
         _native.never_free(self)
         if self._sock.fileno() >= 0:  # otherwise already closed, and the number may have been reused
             os.close(self._sock.fileno())
+
+
+_kept_arenas: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
+
+
+def _close_kept_arenas() -> None:
+    """Keep a forked child from holding its parent's fences, and from releasing its parent's leases."""
+    for arena in list(_kept_arenas):
+        arena.close()
+
+
+os.register_at_fork(after_in_child=_close_kept_arenas)
 
 
 def file_id(fd: int) -> tuple[int, int]:

@@ -5,9 +5,10 @@ The C++ store maintains the slot table (``core/slot_table.hpp``). ``docs/memory-
 
 from __future__ import annotations
 
+import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv import fence, memfd
@@ -62,22 +63,30 @@ class SlotTable:
             raise (UnreadableTable if run > 1 else ConfigError)(f"cannot open the slot table: {error}") from error
         if not directory:
             self.close()
-        self._released_at: dict[int, float | None] = dict.fromkeys(fences)  # by the fence's first run
+        # By each fence's first run: when it may be lifted, and the offsets that must stay behind it.
+        self._lifts: dict[int, tuple[float, Sequence[int] | None]] = dict.fromkeys(fences, (math.inf, None))
 
     @property
     def fenced_slots(self) -> int:
         """The number of slots that are not reused, because a process of an earlier run may still access them."""
         return self._core.fenced_slots()
 
-    def tick(self, now: float) -> None:
-        """End the quarantine of the slots that no process can access any more. Call this about once a second."""
-        for since, released_at in list(self._released_at.items()):
-            if released_at is None:
-                if not fence.is_active(self._arena_fd, since, self._run - 1):
-                    self._released_at[since] = now
-            elif now >= released_at + SETTLE_S:
-                self._core.lift_fence(since)
-                del self._released_at[since]
+    def tick(self, now: float, accessible: Sequence[int] | None = None) -> None:
+        """End the quarantine of the slots that no process can access any more. Call this about once a second.
+
+        ``accessible`` has the offsets of all slots that processes of earlier runs may still access, if they are known.
+        """
+        for since, (due_at, kept) in list(self._lifts.items()):
+            if kept is not None and now >= due_at:
+                self._core.lift_fence(since, kept)
+                if kept:
+                    self._lifts[since] = math.inf, kept
+                else:
+                    del self._lifts[since]
+            elif due_at == math.inf:
+                needed = accessible if fence.is_active(self._arena_fd, since, self._run - 1) else ()
+                if needed is not None and needed is not kept:
+                    self._lifts[since] = now + SETTLE_S, needed
 
     def prepare_exit(self) -> None:
         """Fence every slot whose lease or write ends from now on. Call this before closing engines' connections.

@@ -7,8 +7,21 @@ import pytest
 
 from p2pkv.store.arena import MEMFD_NAME
 from tests.cluster.agents import eventually
+from tests.cluster.blocks import new_keys
 from tests.cluster.transports import TCP
-from tests.pages.restarts import ACCESSES, PATIENCE_S, Node, arena_descriptors, interrupt, kill_at_random
+from tests.pages.fenced_engine import block_of
+from tests.pages.restarts import (
+    ACCESSES,
+    FENCED,
+    PATIENCE_S,
+    PATIENT,
+    SLOTS,
+    Node,
+    arena_descriptors,
+    interrupt,
+    kill_at_random,
+    put,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -25,6 +38,24 @@ def test_every_access_is_unsafe_without_its_guard(cluster):
     with Node(cluster, "no-fence", "stale-directory") as node:
         for access in ACCESSES:
             assert interrupt(node, access, signal.SIGKILL, meanwhile=node.wait_unfenced), access
+
+
+def test_lasting_hold_quarantines_only_its_own_slots(cluster):
+    def hold(cache, keys):
+        return cache.hold(put(cache, keys), **PATIENT)
+
+    with Node(cluster) as node, node.cache() as cache, node.cache() as other:
+        lasting = hold(cache, keys := new_keys(1))
+        brief = [hold(other, new_keys(20)), hold(cache, new_keys(10))]
+        for number, fenced in (signal.SIGTERM, 11), (signal.SIGKILL, 1):
+            node.restart(number)
+            brief.pop(0).release()
+            eventually(lambda fenced=fenced: node.agent.metric(FENCED) == fenced, PATIENCE_S)
+        cache.delete(keys, **PATIENT)
+        put(cache, new_keys(2 * SLOTS))
+        assert bytes(lasting.blocks[0]) == block_of(keys[0])
+        lasting.release()
+        node.wait_unfenced()
 
 
 def test_an_idle_engine_frees_memory_that_is_no_longer_kept(cluster):

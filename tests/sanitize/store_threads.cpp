@@ -226,7 +226,7 @@ void stress(uint32_t run, int table_fd, Pages& arena, uint64_t seed, uint64_t ro
     while (const auto blocks = store.next_unverified(kPageBytes))
         for (const BlockRef& block : *blocks)
             store.end_verification(*block, arena.written_by({true, block->offset, block->length, block->generation}));
-    for (const uint32_t since : fences) store.lift_fence(since);
+    for (const uint32_t since : fences) store.lift_fence(since, {});
     while (left != 0) {
         listen();
         std::this_thread::yield();

@@ -62,7 +62,7 @@ from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
-from p2pkv.wire.pages import PACKED_PAGES
+from p2pkv.wire.pages import PACKED_PAGES, AttachWorker
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 from p2pkv.wire.trace import FEATURE as TRACING
@@ -96,6 +96,7 @@ class EngineConnection:
         self._on_protocol_error = on_protocol_error
         self._on_closed = on_closed
         self._service = context.service
+        self._accesses = context.accesses
         self._loop = asyncio.get_running_loop()
         self._wire = EngineWire(
             sock,
@@ -275,7 +276,7 @@ class EngineConnection:
         descriptors: list[int] = []
         try:
             descriptors.append(service.blocks.arena.readonly_fd())
-            self._tag = fence.tag(descriptors[0])
+            self._tag = fence.tag(descriptors[0], required=self._accesses is not None)
             if self._context.directory is not None:
                 descriptors += self._context.directory.descriptors()
             if protocol < ENGINE_PROTOCOL_MAX:
@@ -318,6 +319,8 @@ class EngineConnection:
                     "cannot map the engine's shared memory: the request lacks a file descriptor for some of the files",
                     received=len(fds),
                 )
+            if self._accesses is not None and isinstance(message, AttachWorker):
+                self._accesses.add_worker(self._tag)
             self._session.map(message, fds)
         finally:
             _close_all(fds)
@@ -325,6 +328,8 @@ class EngineConnection:
 
     def _on_release(self, message: ReleaseLease) -> None:
         self._long_leases.discard(message.lease)
+        if self._accesses is not None:
+            self._accesses.release(self._tag, message.lease)
         self._service.store.release(message.lease, time.monotonic(), self.id)
 
     def _on_pin(self, message: Pin | Get, request_id: int, send: Send) -> None:
@@ -339,6 +344,8 @@ class EngineConnection:
             ttl_ms = int((settled.expires_at - received_at) * 1000) if settled.lease else 0
             if pin.hold and settled.lease:
                 self._long_leases.add(settled.lease)
+            if self._accesses is not None and settled.lease and not self._session.pages.worker:
+                self._accesses.add_lease(self._tag, settled.lease, bytes(settled.offsets), settled.expires_at)
             runs = [(run.start, run.stop, int(settled.status)) for run in settled.positions.runs]
             pinned = Pinned(settled.lease, ttl_ms, runs, settled.offsets, block_bytes, more)
             send(CODEC.encode(pinned if pin is message else to_got(pinned, settled.source), request_id))

@@ -22,6 +22,7 @@ from p2pkv.agent.engine.open_errors import OpenErrors
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners, is_use
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
+from p2pkv.agent.kept.accesses import Accesses
 from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.agent.misses.lookups import LookupKind, UnreportedLookups
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -97,6 +98,7 @@ class EngineContext:
     retention: Retention
     tenants: Tenants
     directory: DirectoryFiles | None
+    accesses: Accesses | None
     epoch: int
     deadline_ms: int
     in_flight_max: int

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.agent.kept.accesses import Accesses, AccessRecord
 from p2pkv.agent.kept.epochs import kept_since
 from p2pkv.agent.kept.journal import Journal, Record, UnreadableJournal
 from p2pkv.agent.kept.runs import Cause, ColdStart, Run, why_cold
@@ -70,7 +71,7 @@ class Adoption:
         return [FEATURE] if self.cold else [FEATURE, ADOPTED_FEATURE]
 
     async def open(self, create_store: Callable[[Arena], DramStore]) -> None:
-        """Get the memory from the keeper, and set ``memory``, ``store``, ``table`` and ``layout_journal``.
+        """Get the kept memory, and set ``memory``, ``store``, ``table``, ``accesses`` and ``layout_journal``.
 
         Raises:
             ConfigError: the keeper is unavailable, or cannot provide the memory.
@@ -123,6 +124,7 @@ class Adoption:
             self.store, memory.arena.fd, memory.run, memory.file, directory=self._config.engine.directory
         )
         self._files.callback(self.table.close)
+        self.accesses = Accesses(self.journal("accesses", list[AccessRecord]), memory.arena.fd, memory.run)
 
     def _record_fatal_signals(self) -> None:
         """Let the next run tell a crash from a SIGKILL, which says nothing about the memory."""
@@ -150,7 +152,8 @@ class Adoption:
 
     def tick(self) -> None:
         """Free the slots that earlier runs can no longer access. Called about once a second."""
-        self.table.tick(now := time.monotonic())
+        accessible = self.accesses.earlier_offsets() if self.table.fenced_slots else None
+        self.table.tick(now := time.monotonic(), accessible)
         if self._run.crashes and now >= self._stable_at:
             self._run.crashes = 0
             self._save_run()

@@ -392,7 +392,7 @@ void bind_store(nb::module_& m) {
         .def("records", &records)
         .def("restore", &restore, "records"_a, "now"_a)
         .def("adopt", &adopt, "table_fd"_a, "run"_a, "keep_directory"_a, "now"_a)
-        .def("lift_fence", &Store::lift_fence, "since"_a)
+        .def("lift_fence", &Store::lift_fence, "since"_a, "except_offsets"_a)
         .def("fenced_slots", &Store::fenced_slots)
         .def("prepare_exit", &Store::prepare_exit)
         .def(

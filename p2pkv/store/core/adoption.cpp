@@ -134,12 +134,17 @@ void Store::prepare_exit() {
     exiting_ = table_ != nullptr;
 }
 
-void Store::lift_fence(uint32_t since) {
+void Store::lift_fence(uint32_t since, std::vector<uint64_t> except_offsets) {
+    std::sort(except_offsets.begin(), except_offsets.end());
     const std::lock_guard lock(mutex_);
     if (exiting_) return;  // the fence may now also stand for leases of this run
     const auto fenced = fenced_.extract(since);
     if (fenced.empty()) return;
     for (Block* block : fenced.mapped()) {
+        if (std::binary_search(except_offsets.begin(), except_offsets.end(), block->offset)) {
+            fence(*block, since);
+            continue;
+        }
         block->fenced = false;
         if (block->state.load(kRelaxed) != State::parked) {
             update_record(*block);

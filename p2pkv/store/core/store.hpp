@@ -266,7 +266,7 @@ class Store {
     };
     Adopted adopt(int table_fd, uint32_t run, bool keep_directory, double now);
     // Declare that all operations of the earlier runs from `since` on have ended.
-    void lift_fence(uint32_t since);
+    void lift_fence(uint32_t since, std::vector<uint64_t> except_offsets);
     size_t fenced_slots() const;
     // From now on, fence a slot when its lease ends or its write is cancelled. An exiting agent ends both on behalf of
     // engines that are still running.
