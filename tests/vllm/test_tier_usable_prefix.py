@@ -18,9 +18,11 @@ with warnings.catch_warnings():
 
     from p2pkv.connectors.vllm import P2PKVOffloadingConnector
     from p2pkv.connectors.vllm.common.metrics import LOAD_BLOCKS, LOAD_FAILURES, LOOKUP_BLOCKS
+    from tests.vllm import offloading_engine
     from tests.vllm.engine import BLOCK_TOKENS, make_model
     from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, OffloadingEngine
 
+from p2pkv.connectors.verify_reports import SALT_PREFIX
 from p2pkv.launch.metrics import parse, total
 from tests.cluster.agents import COMMAND, Cluster, eventually, visible
 
@@ -121,6 +123,14 @@ def test_misses_count_once_for_all_groups(cell, kinds):
     prompt, computed = counted()
     assert engine.cached_tokens(PROMPT) == 64
     eventually(lambda: counted() == [prompt + 160, computed + 96])
+
+
+def test_requests_of_verify_count_in_no_hit_rate(cell, monkeypatch):
+    monkeypatch.setattr(offloading_engine, "Request", partial(offloading_engine.Request, cache_salt=SALT_PREFIX))
+    cell.hold(engine := cell.start(), chunks(160), [160])
+    before = cell.reader.metric("p2pkv_prompt_tokens_total")
+    assert (engine.cached_tokens(PROMPT), cell.saved_tokens) == (160, 0)
+    assert cell.reader.metric("p2pkv_prompt_tokens_total") == before
 
 
 def test_a_windowed_drafter_limits_the_hit(cell):

@@ -64,7 +64,14 @@ class FakeCache:
         return region
 
     def submit_match(
-        self, keys: Sequence[bytes], *, pace: PrefillRate, first: int, before: Sequence[bytes], counted: bool = True
+        self,
+        keys: Sequence[bytes],
+        *,
+        pace: PrefillRate,
+        first: int,
+        before: Sequence[bytes],
+        counted: bool = True,
+        synthetic: bool = False,
     ) -> int:
         self.agent.before.append(list(before))
         self.agent.prefill_rates.append(pace)

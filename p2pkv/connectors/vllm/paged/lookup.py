@@ -24,6 +24,7 @@ import msgspec
 from p2pkv.client.connection import Connection
 from p2pkv.client.tracing import sampled_context
 from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.paged.findings import Findings, Span
@@ -354,6 +355,7 @@ class Lookups:
             if not lookup.repeated and first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
                 before = keys_of(request, layout, range(first))
         keys = list(chain.from_iterable(keys_of(request, layout, run) for run in runs))
+        synthetic = is_from_verify(request)
         resumes = request.num_preemptions > 0  # finding its own blocks again is no reuse
         trace = None if lookup.repeated else sampled_context(request.trace_headers)  # a long wait adds no spans
         return MatchKeys(
@@ -365,6 +367,7 @@ class Lookups:
             before,
             lookup.repeated,
             reported=True,
-            covered=resumes,
+            covered=resumes or synthetic,
+            synthetic=synthetic,
             trace=trace,
         )

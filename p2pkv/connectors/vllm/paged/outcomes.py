@@ -13,6 +13,7 @@ from itertools import compress
 from typing import Any
 
 from p2pkv.connectors.pages.prefill_report import PrefillReport
+from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.paged.findings import Absent, Span
 from p2pkv.connectors.vllm.paged.lookup import keys_of
 from p2pkv.wire.causes import Cause
@@ -42,7 +43,9 @@ class Outcomes:
         self._report = PrefillReport()
 
     def on_new_request(self, request: Any) -> None:
-        """Start tracking a request."""
+        """Start tracking a request, unless ``p2pkv verify`` has sent it."""
+        if is_from_verify(request):
+            return
         prefilled_remotely = bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
         self._unfinished[request.request_id] = _Outcome(request, prefilled_remotely)
 

@@ -17,6 +17,7 @@ from p2pkv.client.tracing import sampled_context
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.paged.internals import allow_second_load
 from p2pkv.connectors.vllm.paged.limits import Limits
@@ -113,7 +114,8 @@ class Requests:
         is_retry = self._attempts[name].failures > 0  # whose lookup ignores peers, so the first one explains more
         self._outcomes.on_admitted(name, [] if is_retry else self._lookups.explain(name))
         if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
-            self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
+            if not is_from_verify(request):
+                self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
             self.loaded_blocks.update(local=loaded.blocks - loaded.peer_blocks, peer=loaded.peer_blocks)
         if tokens:
             self._queue_load(request, blocks, tokens)

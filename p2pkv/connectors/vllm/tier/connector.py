@@ -21,7 +21,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from p2pkv.client import traced
 from p2pkv.config import parse_size
 from p2pkv.connectors.options import parse_options, require_known
-from p2pkv.connectors.verify_reports import VerifyReports
+from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.vllm.common import metrics, sizes
 from p2pkv.connectors.vllm.common.admission import LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.introspection import find_scheduler
@@ -81,9 +81,13 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config.max_num_batched_tokens)
 
     def on_new_request(self, request: Any) -> None:
-        """Add a request, and pass on its trace context, which vLLM does not give to tiers."""
+        """Add a request, and pass on its trace context and origin, which vLLM does not give to tiers."""
         with traced(request.trace_headers):
             super().on_new_request(request)
+        if is_from_verify(request):
+            for tier in getattr(self.connector_scheduler.manager, "secondary_tiers", ()):
+                if hasattr(tier, "synthetic_requests"):
+                    tier.synthetic_requests.add(request.request_id)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """Return vLLM's result, but defer a request whose load could deadlock the engine."""

@@ -153,6 +153,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._lost = LostChunks(self._options.lookup_deadline_ms / 1000)
         self._polled_at = time.monotonic()
         self._traces: dict[str, TraceContext] = {}  # of the unfinished requests that are sampled
+        self.synthetic_requests: set[str] = set()  # the unfinished ones of p2pkv verify
         self._postponed: set[tuple[str, int]] = set()  # (request, group) that send no more queries in this step
         self._positions: tuple[str, Mapping[OffloadKey, int]] = ("", {})  # of the request that sent the last query
         self._prefetches: set[int] = set()
@@ -380,6 +381,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     def on_request_finished(self, req_context: ReqContext) -> None:
         """Drop the state of a finished request. The request's in-flight loads and stores run to completion."""
         self._retention.on_finished(req_context.req_id)
+        self.synthetic_requests.discard(req_context.req_id)
         self._traces.pop(req_context.req_id, None)
         if self._planner is not None:
             self._planner.forget(req_context.req_id)
@@ -437,10 +439,10 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                 raise Busy("the agent has not responded to an earlier lookup")
             pace = self._rate_from(key, req_context) if is_chain else PrefillRate()
             before = _preceding_hashes(key, positions, first) if is_chain else []
-            counted = not self._lookups.repeats(request_id)
+            counted, synthetic = not self._lookups.repeats(request_id), request_id in self.synthetic_requests
             with in_trace(self._traces.get(request_id) if counted else None):
                 query_id = session.caches[group].submit_match(
-                    hashes, pace=pace, first=first, before=before, counted=counted
+                    hashes, pace=pace, first=first, before=before, counted=counted, synthetic=synthetic
                 )
         except P2PKVError as error:
             if isinstance(error, Busy) and self._lookups.expects_response() and not self._skips_lookups():
