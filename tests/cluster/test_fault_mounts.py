@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.errors import DeadlineExceeded
 from p2pkv.gossip.auth import keyfile
 from p2pkv.index.hashing import VllmHasher
 from tests.cluster import file_calls
@@ -182,6 +184,7 @@ def test_agent_serves_recovers_and_stops_while_all_its_files_hang(host, cluster)
     [peer] = cluster.start(seeds=(agent.address,), settings=host.cell)
     eventually(lambda: "file_reload_failures" in host.https("/metrics")[1], 30)
     assert [host.https(path)[0] for path in ("/healthz", "/v1/retention")] == [200, 200]
+    assert "file-not-reloaded" in host.https("/v1/status")[1]
     read(cache, keys)
     read(peer.open(LAYOUT), stored(cache))
 
@@ -190,6 +193,15 @@ def test_agent_serves_recovers_and_stops_while_all_its_files_hang(host, cluster)
     host.wait_for_log("keys does not respond", "reloaded the cell keys", "configuration reloaded")
     host.hang()
     assert agent.terminate() == 0
+
+
+def test_deletes_on_a_hung_tier_leave_threads_for_other_work(host):
+    cache = host.launch().ready().open(LAYOUT)
+    host.hang("shared")
+    for _ in range(40):  # the default executor has at most 32 threads
+        with contextlib.suppress(DeadlineExceeded):
+            cache.delete(new_keys(1), deadline_ms=10)
+    assert host.https("/v1/retain", PROMPT)[0] == 200
 
 
 @pytest.mark.parametrize("name", ["config", "state/identity.new"])

@@ -54,7 +54,7 @@ async def delete_local(
             deadline = time.monotonic() + WRITE_WAIT_S
             while tier.demotion.is_writing(namespace, keys) and time.monotonic() < deadline:
                 await asyncio.sleep(POLL_S)
-            deleted.update(await asyncio.to_thread(tier.store.delete, namespace, keys))
+            deleted.update(await tier.threads.run(tier.store.delete, namespace, keys))
     deleted.update(compress(keys, blocks.store.delete_range(namespace, keys)))  # read back from a lower tier meanwhile
     blocks.publish()
     return deleted

@@ -81,6 +81,8 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
     if text := plane.tiers.prefaulter.numa_problem:
         todo = "Prefault the whole arena while every NUMA node has free memory (docs/large-nodes.md)."
         yield Finding("numa-uneven", WARNING, text, todo)
+    for text in plane.network.files.problems():
+        yield Finding("file-not-reloaded", WARNING, text, "Repair the file or its mount. No restart is needed.")
     if text := plane.service.spans.tracer.problem:
         yield Finding("traces-lost", WARNING, text, "Search the agent's log for p2pkv.tracing.")
     if not plane.engines.names():

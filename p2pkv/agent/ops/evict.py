@@ -79,8 +79,8 @@ class OperatorEviction:
             # A bucket's lifecycle rule may have deleted the description of a layout that is still in use.
             found += (layout for peer in self._plane.network.peers() for layout in peer.card.layouts)
             try:
-                self._undescribed = await asyncio.to_thread(stored_namespaces, shared.store.objects)
-                found += await asyncio.to_thread(stored_layouts, shared.store.objects)
+                self._undescribed = await shared.threads.run(stored_namespaces, shared.store.objects)
+                found += await shared.threads.run(stored_layouts, shared.store.objects)
             except OSError as error:
                 shared.store.backoff.record_failure("list", error)
         self.layouts = _caches(found)
@@ -96,7 +96,7 @@ class OperatorEviction:
             for namespace in set(self.namespaces(Selection())) - own:
                 if shared not in self._tiers():
                     break
-                if await asyncio.to_thread(shared.store.keys, namespace, 1):
+                if await shared.threads.run(shared.store.keys, namespace, 1):
                     self._spared.add(namespace)
         self.layouts = [each for each in self.layouts if each.namespace in own or each.namespace in self._spared]
         self._undescribed = set()
@@ -125,7 +125,9 @@ class OperatorEviction:
             await self.evict_namespaces(each for each in self.namespaces(selection) if each not in self._spared)
         if not self._dry_run and self._blocks.disk is not None and self._counts.total() != self._synced_at:
             self._synced_at = self._counts.total()
-            await asyncio.gather(*(asyncio.to_thread(disk.rewrite_journal) for disk in self._blocks.disk.store.all))
+            await asyncio.gather(
+                *(self._blocks.disk.threads.run(disk.rewrite_journal) for disk in self._blocks.disk.store.all)
+            )
 
     async def raise_if_unattributed(self, selection: Selection) -> None:
         """Raise Busy if shared storage has blocks without a layout, which may be of the selected tenant or model."""
@@ -246,7 +248,7 @@ class OperatorEviction:
     async def _lower_tier_keys(self, namespace: int) -> list[bytes]:
         found: dict[bytes, None] = {}
         for tier in self._tiers():
-            found.update(dict.fromkeys(await asyncio.to_thread(tier.store.keys, namespace)))
+            found.update(dict.fromkeys(await tier.threads.run(tier.store.keys, namespace)))
         return list(found)
 
     async def _evict(self, namespace: int, keys: Sequence[bytes]) -> None:
