@@ -73,6 +73,7 @@ nav:
       - Gossip: algorithm.md
       - Prefix index: prefix-index.md
       - Wire protocol: protocol.md
+      - Deletion log: deletion-log.md
       - Memory format: memory-format.md
       - Storage formats: storage-formats.md
       - Dependencies: dependencies.md

@@ -11,6 +11,7 @@ import asyncio
 import gc
 import importlib
 import logging
+import random
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -21,12 +22,13 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.agent.cache.delete import FEATURE as DELETE
 from p2pkv.agent.cache.delete import Deletes
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.curve.service import CurveService
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions import legacy
+from p2pkv.agent.deletions.replica import Deletions, Restored
 from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.engine.prompts import PromptListeners
 from p2pkv.agent.engine.server import EngineServer
@@ -60,7 +62,7 @@ from p2pkv.agent.tiers.shared import FEATURES as SHARED
 from p2pkv.config import Config, parse_size
 from p2pkv.errors import ConfigError, Unavailable
 from p2pkv.gossip.addresses import format_address, own_name
-from p2pkv.gossip.catch_up import wait_for_initial_sync
+from p2pkv.gossip.catch_up import awaits_log, wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
 from p2pkv.gossip.roster import Roster
@@ -77,6 +79,7 @@ from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.tracing.tracer import Tracer
 from p2pkv.wire.checkpoints import FEATURE as CHECKPOINTS
 from p2pkv.wire.curve import FEATURE as CURVE
+from p2pkv.wire.deletions import FEATURE as DELETION_LOG
 from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
@@ -132,6 +135,7 @@ class Agent:
         self._tracer = Tracer()
         self._prefixes = HotPrefixes()
         self._recordings = Recordings()
+        self._held_events: list[Callable[[], None]] | None = []  # until the node has caught up with deletions
 
     @property
     def node(self) -> int:
@@ -215,6 +219,8 @@ class Agent:
         blocks = tiers.blocks
         events = self._build_kv_events(index, blocks)
         pages = PagesTransport(Pools(blocks.pages, blocks.on_pages_changed), blocks, tiers.io)
+        deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random())
+        await asyncio.to_thread(deletions.file.load)
         transfers = Transfers(
             config,
             exits,
@@ -223,10 +229,13 @@ class Agent:
             network=network,
             tiers=tiers,
             pages=pages,
+            pull=deletions.gate.pull,
             on_transports_changed=self._publish_metadata,
         )
         pool = join_pool(config, network=network, tiers=tiers, transfers=transfers)
-        retention = Retention(config, state=self.state, network=network, tiers=tiers, transfers=transfers)
+        retention = Retention(
+            config, state=self.state, network=network, tiers=tiers, transfers=transfers, deletions=deletions
+        )
         service = CacheService(
             node=node,
             tracer=self._tracer,
@@ -248,17 +257,13 @@ class Agent:
         prefetcher = Prefetcher(service, network, transfers.intake)
         network.on(Protect, lambda _, request: tiers.eviction.on_protect(request))
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
-        deletes = Deletes(blocks, tiers.holders, network, self._roster, adoption)
-        self._missed_deletes = deletes.missed
-        transfers.sources.peers.has_deleted_blocks = deletes.missed.is_behind
-        exits.push_async_callback(self._missed_deletes.stop)
         context = EngineContext(
             state=self.state,
             service=service,
             order=tiers.prompts,
             listeners=PromptListeners(self._record_lookup, self._record_store),
             hbm=hbm,
-            deletes=deletes,
+            deletes=Deletes(blocks, deletions, network),
             misses=misses,
             unreported=unreported,
             prefetcher=prefetcher,
@@ -290,6 +295,7 @@ class Agent:
             store=tiers.store,
             tiers=tiers,
             transfers=transfers,
+            deletions=deletions,
             pool=pool,
             curve=CurveService(network, tiers.store, learns=tiers.eviction.can_pool),
             retention=retention,
@@ -367,8 +373,10 @@ class Agent:
         network.on_data_connection = transfers.transports.accept
         network.on_peer_change = self._on_peer_change
         network.load_bytes = transfers.bytes_leased_to_peers
-        await network.publish_backlog(self._roster.earlier_peers)
-        await network.start()
+        restored = self.ops.eraser.restored(plane.deletions.log.position)
+        exits.push_async_callback(self.ops.eraser.stop)
+        exits.push_async_callback(plane.deletions.stop)
+        await network.start(announce=False)
         exits.push_async_callback(network.stop)
 
         exits.push_async_callback(plane.pool.stop)
@@ -376,6 +384,9 @@ class Agent:
         exits.push_async_callback(plane.retention.stop)
         exits.push_async_callback(plane.prefetcher.stop)
         exits.push_async_callback(plane.warmup.stop)
+        self._publish_metadata()
+        exits.callback((joining := asyncio.create_task(self._join())).cancel)
+        await self._catch_up(restored)
         await plane.engines.start()
         exits.push_async_callback(plane.engines.stop)
         exits.push_async_callback(self.diagnostics.examiner.stop)
@@ -400,10 +411,11 @@ class Agent:
             plane.engines.tick,
             plane.misses.tick,
             self._update_roster,
-            self._missed_deletes.tick,
+            plane.deletions.tick,
+            self.ops.eraser.tick,
         )
         watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
-        for work in (_run_ticks(ticks), self._become_ready(), *watches):
+        for work in (_run_ticks(ticks), self._become_ready(joining), *watches):
             exits.callback(asyncio.get_running_loop().create_task(work).cancel)
 
     async def _start_http(self) -> None:
@@ -415,12 +427,23 @@ class Agent:
         self._exits.push_async_callback(http.stop)
         self.http_port = http.port
 
-    async def _become_ready(self) -> None:
-        """Mark the agent as ready once the block index has been synced with peers and shared storage, or the sync times
-        out.
+    async def _catch_up(self, restored: Sequence[Restored]) -> None:
+        """Apply the deletions that the restored blocks have missed, and then announce the others."""
+        plane, began = self.plane, time.monotonic()
+        facts = {"had_peers": self._roster.had_peers, "restored": not all(each.is_empty for each in restored)}
+        await plane.deletions.catch_up(
+            self.ops.eraser,
+            restored,
+            lambda: awaits_log(plane.network, self.config.peer, time.monotonic() - began, **facts),
+        )
+        for tier in plane.tiers.blocks.below:
+            tier.demotion.resume()
+        held, self._held_events = self._held_events, None
+        for publish in held or ():
+            publish()
+        await plane.network.publish_backlog(self._roster.earlier_peers)
 
-        Engine requests are already served during the sync.
-        """
+    async def _join(self) -> None:
         await wait_for_initial_sync(
             self.plane.network,
             self.config.peer,
@@ -428,9 +451,18 @@ class Agent:
             had_peers=self._roster.had_peers,
             remembered=self._roster.remembered,
         )
+
+    async def _become_ready(self, joining: asyncio.Task[None]) -> None:
+        """Mark the agent as ready once it has synced its index with peers and shared storage, or has timed out.
+
+        Engine requests are already served during the sync.
+        """
+        await joining
         if (shared := self.plane.tiers.blocks.shared) is not None:
             await shared.join(LISTING_S)
         self.state.finish_startup()
+        if self._adoption is not None:
+            await legacy.take_over(self._adoption, self.plane.deletions.publish_again)
 
     # --- stop
 
@@ -448,6 +480,8 @@ class Agent:
                 await self.ops.drain.hand_over(hand_over_s)
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
+        if (shared := self.plane.tiers.blocks.shared) is not None:
+            await shared.flush()  # while deletions still reach this node
         self._update_roster()
         self.plane.network.leave()
         deadline = time.monotonic() + DRAIN_S
@@ -492,14 +526,17 @@ class Agent:
             self._update_roster()
         report_peer(self.plane.pool, self.plane.network, peer)
         self.plane.curve.members.on_peer_change(peer)
-        self._missed_deletes.on_peer_change(peer)
+        self.plane.deletions.on_peer_change(peer)
 
     def _update_roster(self) -> None:
-        self._roster.update(self.plane.network.peers(), time.time())
+        self._roster.update(self.plane.network.peers())
 
     def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
         assert self.plane.events is not None
-        self.plane.events.on_blocks_changed(keys, named)
+        if self._held_events is None:
+            self.plane.events.on_blocks_changed(keys, named)
+        else:
+            self._held_events.append(partial(self.plane.events.on_blocks_changed, keys, named))
 
     def _record_store(self, batch: StoreBatch) -> None:
         self.plane.pool.borrower.on_store(batch)
@@ -544,7 +581,8 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
             HOT,
             EXAMINE,
             VITALS,
-            DELETE,
+            legacy.FEATURE,
+            DELETION_LOG,
             EVICT,
             DISTINCT,
             CURVE,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.curve.service import CurveService
+from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.engine.server import EngineServer
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kv_events.service import KvEvents
@@ -46,6 +47,7 @@ class DataPlane:
     store: DramStore
     tiers: Tiers
     transfers: Transfers
+    deletions: Deletions
     pool: PoolMember
     curve: CurveService
     retention: Retention

@@ -124,7 +124,7 @@ class Released(NamedTuple):
 
     Attributes:
         blocks: number of blocks that the lease named. It is 0 if the lease is unknown or has expired.
-        unreachable: number of nodes that did not respond. They keep their part of the lease until it expires.
+        unreachable: number of nodes that did not respond. They end their part of the lease when they return.
     """
 
     blocks: int
@@ -226,9 +226,10 @@ class Cache:
         return held
 
     def delete(self, keys: Sequence[bytes], *, deadline_ms: int = 2 * DEADLINE_MS) -> list[bool]:
-        """Delete blocks on this node and on every peer that responds. Return True for each block that existed.
+        """Delete blocks in the whole cell. Return True for each block that existed on a node that has responded.
 
         Raises:
+            Busy: shared storage failed, and may keep the blocks.
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         request = Delete(self.namespace, block_keys(keys))

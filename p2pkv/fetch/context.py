@@ -9,6 +9,7 @@ from p2pkv.fetch.destination import Destination, PickTransport
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.fetch.single_flight import FlightTable
 from p2pkv.fetch.stats import PullCounts, Pulled
+from p2pkv.transport.base import RunPull
 
 
 class FetchContext(FlightTable, Protocol):
@@ -16,6 +17,7 @@ class FetchContext(FlightTable, Protocol):
 
     destination: Destination
     transport: PickTransport
+    pull: RunPull
     estimate: Callable[[Source], Estimate]
     lower_sources: Callable[[Source], Sequence[Source]]
     make_room: Callable[[Source, int, int], None]

@@ -33,7 +33,7 @@ from p2pkv.fetch.single_flight import Flights
 from p2pkv.fetch.stats import FetchStats, PullCounts, Pulled
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
-from p2pkv.transport.base import NO_PLACES
+from p2pkv.transport.base import NO_PLACES, RunPull
 from p2pkv.types import format_node
 
 log = logging.getLogger(__name__)
@@ -76,6 +76,7 @@ class Fetcher:
         lower_sources: callback that returns the slower tiers to try after a miss at the given source. Those tiers may
             hold the block, because a node announces only its fastest copy.
         make_room: callback invoked with the source, the namespace and the number of slots before each reservation.
+        pull: function that runs each pull on its transport.
         label: function that formats a node id for log lines.
     """
 
@@ -99,9 +100,11 @@ class Fetcher:
         estimate: Callable[[Source], Estimate] | None = None,
         lower_sources: Callable[[Source], Sequence[Source]] = lambda source: (),
         make_room: Callable[[Source, int, int], None] = lambda source, namespace, count: None,
+        pull: RunPull = lambda transport, request: transport.pull(request),
         label: Callable[[int], str] = format_node,
     ) -> None:
         self.label = label
+        self.pull = pull
         self.lower_sources = lower_sources
         self.make_room = make_room
         self.beside = beside

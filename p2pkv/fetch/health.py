@@ -43,7 +43,6 @@ class PeerHealth:
     ) -> None:
         self.estimates = Estimates(default_estimate)
         self.breakers = Breakers(rng or random.Random())
-        self.has_deleted_blocks: Callable[[int], bool] = lambda node: False
         self._heard_at = heard_at
         self._on_open = on_open
         self._setup_s = setup_s
@@ -76,9 +75,9 @@ class PeerHealth:
 
     def usable(self, node: int) -> bool:
         """Return whether KV blocks may be requested from the node, which is the case only while the node's circuit
-        breaker is closed, and after it has caught up with this node's deletions.
+        breaker is closed.
         """
-        return self.breakers.state(node, self._clock()) is BreakerState.CLOSED and not self.has_deleted_blocks(node)
+        return self.breakers.state(node, self._clock()) is BreakerState.CLOSED
 
     def should_probe(self, node: int) -> bool:
         """Return whether the node's circuit breaker allows a probe request now. The caller must report the probe's

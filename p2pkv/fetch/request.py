@@ -401,7 +401,7 @@ class FetchRequest:
             fetcher.peers.on_pull_started(batch.source, pull.size)
             result: PullResult | None = None
             try:
-                result = await transport.pull(request)
+                result = await fetcher.pull(transport, request)
             finally:
                 self._finish_pull(pull, admitted, transport, result, time.monotonic() - started)
         except Exception as error:

@@ -11,6 +11,7 @@ from typing import Final
 from p2pkv.config import Peer as PeerSettings
 from p2pkv.gossip.discovery import dns
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.wire.deletions import FEATURE as DELETION_LOG
 from p2pkv.wire.peer import OBSERVER
 
 log = logging.getLogger("p2pkv.gossip")
@@ -25,6 +26,21 @@ SEEDS_FIRST_S: Final = 0.5
 """Time in seconds before a restarted node tries its earlier peers. Its seeds go first, because they may have been
 changed to move the node to another cell.
 """
+JOIN_S: Final = 1.0
+"""Maximum time in seconds that a node without restored blocks delays its engines to learn the deletion log."""
+
+
+def awaits_log(
+    network: PeerNetwork, settings: PeerSettings, waited_s: float, *, had_peers: bool, restored: bool
+) -> bool:
+    """Return whether a starting agent should go on waiting for a peer that has the deletion log."""
+    if waited_s >= (REJOIN_S if restored else JOIN_S):
+        return False
+    if network.live_with(DELETION_LOG) or not network.synced:
+        return True
+    if not network.is_alone():  # so far, only with older agents
+        return waited_s < QUIET_S
+    return had_peers or settings.zeroconf or network.awaits_dns
 
 
 async def wait_for_initial_sync(

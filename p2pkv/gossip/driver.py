@@ -177,6 +177,7 @@ class PeerNetwork:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._slow_at = 0.0
+        self._announces = True
         self._processing = False
         self._stopping = False
         self.peers = self.cell.peers
@@ -189,7 +190,7 @@ class PeerNetwork:
     # --- lifecycle
 
     async def publish_backlog(self, peers: int) -> None:
-        """Publish the blocks that survived a restart at once. Call this before :meth:`start`.
+        """Publish the blocks that survived a restart at once, after ``start(announce=False)``.
 
         Peers then fetch them as one snapshot, whereas deltas take 20 s or more per million blocks. ``peers`` is the
         expected number of other agents, or 0 if it is unknown. Blocks beyond an equal share of the index budget follow
@@ -204,14 +205,17 @@ class PeerNetwork:
             await asyncio.sleep(0)
         for delta in last:
             self._core.publish(delta.seq, delta.checksum, delta.keys_by_tier)
+        self._announces = True
 
-    async def start(self) -> None:
+    async def start(self, *, announce: bool = True) -> None:
         """Bind the peer port and start discovery. Peers can connect once this returns.
+
+        Without ``announce``, peers learn of no blocks until :meth:`publish_backlog`.
 
         Raises:
             ConfigError: the port is in use, the host is not an address of this machine, or a seed is malformed.
         """
-        settings = self._settings
+        settings, self._announces = self._settings, announce
         listener, udp = sockets.listen(settings.host, settings.port)
         self._bound_host, self.port = listener.getsockname()[:2]
         advertised_address = address = advertised(settings, self.port)
@@ -234,7 +238,7 @@ class PeerNetwork:
                 cell=self.cell.name,
                 node=self.card.node,
                 address=advertised_address,
-                alone=self._alone,
+                alone=self.is_alone,
                 unmet=lambda: self._core.unmet(monotonic()),
             )
             for number, source in enumerate(self._sources):
@@ -313,7 +317,7 @@ class PeerNetwork:
 
     def join_problems(self) -> list[UnmetSeed]:
         """Return the unmet seeds that need attention. A node with peers omits those that may be deleted pods."""
-        alone = self._alone()
+        alone = self.is_alone()
         return [seed for seed in self._joining if alone or not seed.may_be_deleted]
 
     @property
@@ -330,7 +334,7 @@ class PeerNetwork:
     def _named_sources(self) -> list[NamedSeeds]:
         return [source for source in self._sources if isinstance(source, NamedSeeds)]
 
-    def _alone(self) -> bool:
+    def is_alone(self) -> bool:
         """Return whether no other agent is alive. Routers do not count, because new agents do not look for them."""
         peers = (self.peer(node) for node, *_ in self._core.members())
         return not any(peer and peer.alive and OBSERVER not in peer.card.features for peer in peers)
@@ -447,7 +451,7 @@ class PeerNetwork:
         self._timer_at = float("inf")
         now = monotonic()
         self._core.set_load(self.load_bytes() >> 20)
-        if self._core.flush_due(now) and not self.cell.leaving:
+        if self._core.flush_due(now) and self._announces and not self.cell.leaving:
             if (card := self._budget.updated(self.card)) is not self.card:
                 self.cell.card = card
                 self._publish_metadata()
@@ -460,7 +464,7 @@ class PeerNetwork:
             self._control.tick()
             self._budget.tick(self.peers(), now)
             unconfirmed = {address for source in self._named_sources() for address in source.unconfirmed()}
-            self._joining.tick(now, self._core.unmet(now), alone=self._alone(), unconfirmed=unconfirmed)
+            self._joining.tick(now, self._core.unmet(now), alone=self.is_alone(), unconfirmed=unconfirmed)
             self._datagrams.refresh()
             self.files.tick()
         self._process_output()

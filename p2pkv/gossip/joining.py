@@ -94,7 +94,7 @@ _BY_CODE: Final = {
     "key": JoinFailure.KEY, "cell": JoinFailure.CELL, "full": JoinFailure.FULL, "protocol": JoinFailure.PROTOCOL,
     "stale": JoinFailure.STALE, "draining": JoinFailure.LEAVING, DATAGRAMS: JoinFailure.DATAGRAMS,
 }  # fmt: skip
-_ROUTINE: Final = frozenset({JoinFailure.REFUSED, JoinFailure.SILENT, JoinFailure.LEAVING})
+ROUTINE: Final = frozenset({JoinFailure.REFUSED, JoinFailure.SILENT, JoinFailure.LEAVING})
 """The reasons for failing to join through a seed node that are expected in normal operation, such as the seed being
 down. They are logged as warnings only if this node has no live peers.
 """
@@ -111,7 +111,7 @@ class UnmetSeed(NamedTuple):
     @property
     def may_be_deleted(self) -> bool:
         """Whether an outdated DNS record would explain the failure."""
-        return self.unconfirmed and self.why in _ROUTINE
+        return self.unconfirmed and self.why in ROUTINE
 
     @property
     def hint(self) -> str:
@@ -162,7 +162,7 @@ class SeedMonitor:
             return  # the seed joined during the probe
         self._unmet[address] = seed = seed._replace(why=why)
         if why is not None:
-            level = logging.WARNING if alone or why not in _ROUTINE else logging.INFO
+            level = logging.WARNING if alone or why not in ROUTINE else logging.INFO
             log.log(level, "cannot join through seed %s: %s. %s", address, why.value[0], seed.hint)
 
 

@@ -1,17 +1,22 @@
-"""Remembers the cell's agents for longer than the member table does, and across restarts."""
+"""Remembers the cell's agents for longer than the member table does, and across restarts.
+
+A restarted node rejoins through them. Absent agents of 1.2.0 are also tracked here, because they read no deletion log.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import os
+import time
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from p2pkv.file_threads import FileWriter
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.wire.peer import OBSERVER
@@ -26,7 +31,6 @@ ABSENT_MAX: Final = 4_096
 """Maximum number of absent agents that are remembered. Those absent longest are forgotten first."""
 GREETED_MAX: Final = 32
 """Maximum number of agents, and of routers, through which a restarted node tries to rejoin. One is enough."""
-WRITE_S: Final = 2.0
 
 
 class KnownAgent(msgspec.Struct, frozen=True):
@@ -64,7 +68,8 @@ class Roster:
         self._saved = _read(self._path) if self._path is not None and restarted else None
         earlier = self._saved or _File(FORMAT, [])
         self._agents, self._routers = earlier.agents, earlier.routers
-        self._writing: asyncio.Task[None] | None = None
+        self._unix_offset_s = time.time() - time.monotonic()  # fixed, so that a step of the clock changes no age
+        self._writer = FileWriter(path, lambda: partial(_write, path, self._saved)) if (path := self._path) else None
         self.had_peers = restarted and (self._saved is None or bool(earlier.agents))
         latest = sorted(earlier.agents, key=lambda each: -(each.absent_since or math.inf))[:GREETED_MAX]
         self.remembered = [each.address for each in latest] + earlier.routers[:GREETED_MAX]
@@ -80,8 +85,9 @@ class Roster:
         """Whether no other agent is known."""
         return not self._agents
 
-    def update(self, peers: Iterable[PeerView], now: float) -> list[KnownAgent]:
+    def update(self, peers: Iterable[PeerView], now: float | None = None) -> list[KnownAgent]:
         """Merge the member table into the roster at Unix time ``now``, and return all known agents."""
+        now = time.monotonic() + self._unix_offset_s if now is None else now
         known = {
             each.node: each if each.absent_since is not None else msgspec.structs.replace(each, absent_since=now)
             for each in self._agents
@@ -103,16 +109,14 @@ class Roster:
 
     async def stop(self) -> None:
         """Finish saving the roster, within a timeout."""
-        for _ in range(2):  # the write in flight, then the changes since it began
-            self._save()
-            if self._writing is not None:
-                await asyncio.wait([self._writing], timeout=WRITE_S / 2)
+        self._save()
+        if self._writer is not None:
+            await self._writer.flush()
 
     def _save(self) -> None:
-        file = _File(FORMAT, self._agents, self._routers)
-        if self._path is not None and file != self._saved and (self._writing is None or self._writing.done()):
+        if self._writer is not None and (file := _File(FORMAT, self._agents, self._routers)) != self._saved:
             self._saved = file
-            self._writing = asyncio.create_task(asyncio.to_thread(_write, self._path, file))
+            self._writer.on_changed()
 
 
 def _read(path: Path) -> _File | None:
@@ -129,9 +133,6 @@ def _read(path: Path) -> _File | None:
     return found
 
 
-def _write(path: Path, file: _File) -> None:
-    try:
-        (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(file))
-        os.replace(new, path)
-    except OSError as error:
-        log.warning("cannot save the list of known agents in %s: %s", path, error)
+def _write(path: Path, file: _File | None) -> None:
+    (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(file))
+    os.replace(new, path)

@@ -59,5 +59,10 @@ class Tasks:
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("the background task %s failed", task.get_name(), exc_info=error)
+        log_failure(task)
+
+
+def log_failure(task: asyncio.Task[object]) -> None:
+    """Log the exception that has ended a task, if any."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("the background task %s failed", task.get_name(), exc_info=error)

@@ -20,6 +20,7 @@ import tempfile
 import threading
 import time
 from array import array
+from collections import deque
 from collections.abc import Sequence
 from itertools import compress
 from pathlib import Path
@@ -34,12 +35,14 @@ from p2pkv.store.disk_files import (
     BLOCKS,
     LOCK,
     MANIFEST,
+    POSITION,
     as_config_errors,
     check_free_space,
     is_at,
     lock_directory,
     open_blocks,
     replace_fd,
+    replace_file,
 )
 from p2pkv.store.disk_manifest import DiskLayouts, DiskManifest, read_manifest
 from p2pkv.store.disk_recovery import (
@@ -63,6 +66,7 @@ JOURNAL_SHARE: Final = 128
 The journal is compacted when it holds twice as many records as there are stored blocks.
 """
 JOURNAL_BYTES_MIN: Final = 64 << 10
+POSITION_BYTES_MAX: Final = 4 << 20
 LEASE_S_MAX: Final = 600.0
 _OPERATIONS: Final = ("read", "write to", "move a retained block in", "write the journal of")
 """The text for each ``Operation`` of native/disk/block_file.hpp."""
@@ -91,6 +95,10 @@ class DiskStore:
         self._bad_blocks = 0
         self.restored_blocks = 0
         self.startup_loss: StartupLoss | None = None
+        self.position = b""
+        """The encoded position in the deletion log that was read or saved last."""
+        self._unjournaled = deque[bytes]()  # the records of deleted blocks
+        self._unjournaled_lock = threading.Lock()
         self._lock_fd = lock_fd
         limits = LeaseLimits(ttl_max_s=LEASE_S_MAX)
         blocks_bytes = capacity_bytes - max(capacity_bytes // JOURNAL_SHARE, 2 * JOURNAL_BYTES_MIN)
@@ -168,6 +176,8 @@ class DiskStore:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def _restore(self, manifest: DiskManifest, manifest_problem: str, found_bytes: int) -> None:
+        with contextlib.suppress(OSError), open(self.directory / POSITION, "rb") as file:
+            self.position = file.read(POSITION_BYTES_MAX)  # without it, the whole log applies to this disk
         records = self._journal.read()
         restored, damaged = self._core.restore(records, time.monotonic())
         truncated = self._drop_beyond(found_bytes)
@@ -235,6 +245,8 @@ class DiskStore:
         self._layouts.save()
         with self._compaction_lock:
             self._journal.begin(self._core.records)
+        if self.position:
+            self.save_position(self.position)
         self._repair_pending = False
         log.warning(
             "the disk tier's files in %s were deleted or truncated, and have been recreated; %d blocks are lost",
@@ -311,6 +323,12 @@ class DiskStore:
         found = self._core.hot(namespace, limit, place)
         return HotBlocksPage(found[:-1], found[-1]) if found else None
 
+    def delete_range(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Delete blocks without I/O, and return the hashes of those that existed. Then call :meth:`update_journal`."""
+        if existed := list(compress(keys, self._core.delete_range(namespace, keys))):
+            self._unjournaled.append(self._core.record_gone_range(namespace, existed))
+        return existed
+
     def take_changes(self) -> StoreChanges | None:
         """Return the index keys of the blocks removed and added since the last call, or None if nothing changed."""
         changes = self._core.take_changes()
@@ -361,10 +379,8 @@ class DiskStore:
         """Delete blocks permanently, including from the journal. Return the hashes of those that existed."""
         deleted: list[bytes] = []
         for at in range(0, len(keys), DELETE_STEP_BLOCKS):
-            step = keys[at : at + DELETE_STEP_BLOCKS]
-            existed = list(compress(step, self._core.delete_range(namespace, step)))
-            self.update_journal(self._core.record_gone_range(namespace, existed))
-            deleted += existed
+            deleted += self.delete_range(namespace, keys[at : at + DELETE_STEP_BLOCKS])
+            self.update_journal()
         return deleted
 
     def discard_corrupt(self, namespace: int, key: bytes) -> None:
@@ -373,11 +389,26 @@ class DiskStore:
         log.warning("deleted a corrupt block from the disk tier: checksum mismatch")
         self.delete(namespace, [key])
 
-    def update_journal(self, records: bytes = b"") -> None:
-        """Append records to the journal, and compact it if it has grown too large. Errors are recorded, not raised."""
+    def save_position(self, position: bytes) -> None:
+        """Sync the journal, and then save a position in the deletion log. Raises OSError."""
+        if not is_at(self._lock_fd, self.directory / LOCK):
+            raise OSError("the directory was unmounted or deleted")
+        self._journal_deletions()
+        with self._compaction_lock:
+            self._journal.sync()
+            replace_file(self.directory / POSITION, position)
+            self.position = position
+
+    def _journal_deletions(self) -> None:
+        with self._unjournaled_lock:
+            while self._unjournaled:
+                self._journal.file.append(self._unjournaled[0])
+                self._unjournaled.popleft()
+
+    def update_journal(self) -> None:
+        """Journal the deletions, and compact the journal if it has grown too large. Errors are recorded, not raised."""
         try:
-            if records:
-                self._journal.file.append(records)
+            self._journal_deletions()
             needed = RECORD_BYTES * self._core.stats()["blocks_live"]
             too_long = self._journal.file.size > 2 * needed + JOURNAL_BYTES_MIN
             if too_long and not self._damaged and self._compaction_lock.acquire(blocking=False):
@@ -392,6 +423,7 @@ class DiskStore:
         """Save the metadata and unlock the directory. No thread may be reading or writing."""
         try:
             if is_at(self._lock_fd, self.directory / LOCK):  # otherwise it is unmounted, or another agent's
+                self._journal_deletions()
                 self._layouts.save(blocks := self._core.stats()["blocks_live"])
                 if blocks <= ORDERED_BLOCKS_MAX:
                     self._journal.begin(lambda: records_in_eviction_order(self._core, self.layouts()))

@@ -18,6 +18,7 @@ from p2pkv.store.mounts import NotMounted
 MANIFEST: Final = "manifest.json"
 BLOCKS: Final = "blocks"
 LOCK: Final = "lock"
+POSITION: Final = "deletions"
 CAPACITY_MIN: Final = 4 << 20
 
 
@@ -102,6 +103,20 @@ def open_blocks(path: Path, size: int) -> int:
         os.close(fd)
         raise
     return fd
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Replace a file atomically."""
+    write_synced(new := path.with_name(f"{path.name}.new"), os.O_CREAT | os.O_TRUNC, content)
+    os.replace(new, path)
+
+
+def write_synced(path: Path, flags: int, content: bytes) -> None:
+    """Open a file with additional flags, write to it, and wait for the device."""
+    with open(os.open(path, os.O_WRONLY | flags, 0o600), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fdatasync(file.fileno())
 
 
 def replace_fd(fd: int, new_fd: int) -> None:

@@ -106,6 +106,13 @@ class Journal:
             if old != path:
                 old.unlink(missing_ok=True)
 
+    def sync(self) -> None:
+        """Wait until the appended records are on the device. Raises OSError."""
+        with self._lock:
+            if self._fd < 0:
+                raise OSError("the journal is closed")
+            os.fdatasync(self._fd)
+
     def close(self) -> None:
         """Sync and close the journal file."""
         with self._lock:

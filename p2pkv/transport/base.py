@@ -20,7 +20,7 @@ the transport has committed or aborted its slot and reported the outcome. Every 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from p2pkv._native import BlockRange
@@ -194,3 +194,7 @@ class Transport(Protocol):
     def peer_gone(self, node: int) -> None:
         """Drop the connections and cached state of a node that is unreachable or has left."""
         ...
+
+
+RunPull = Callable[[Transport, PullRequest], Awaitable[PullResult]]
+"""A function that runs a pull on a transport, under the same rules as :meth:`Transport.pull`."""

@@ -59,7 +59,7 @@ class Extent(msgspec.Struct, frozen=True, array_like=True):
 class Delete(msgspec.Struct, frozen=True, array_like=True):
     """Request to delete blocks. The response is DELETED.
 
-    An agent that receives this request from an engine forwards it to the peers that hold the blocks.
+    An agent that receives this request from an engine adds it to the deletion log.
     """
 
     namespace: U64

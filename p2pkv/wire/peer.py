@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, protect, retention
+from p2pkv.wire import checkpoints, curve, deletions, eviction, hand_over, pages, pool, prefetch, protect, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
@@ -106,6 +106,10 @@ class PeerType(enum.IntEnum):
     PROTECTED = 67
     ATTACH = 74
     ATTACHED = 75
+    APPEND = 76
+    APPENDED = 77
+    SYNC_LOG = 78
+    LOG_SYNCED = 79
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -524,6 +528,10 @@ CODEC: Final = Codec(
         PeerType.PREPARED: Prepared,
         PeerType.DELETE: Delete,
         PeerType.DELETED: Deleted,
+        PeerType.APPEND: deletions.Append,
+        PeerType.APPENDED: deletions.Appended,
+        PeerType.SYNC_LOG: deletions.SyncLog,
+        PeerType.LOG_SYNCED: deletions.LogSynced,
         PeerType.ERROR: PeerError,
         PeerType.LEASE_RUNS: pages.LeaseRuns,
         PeerType.RUNS_LEASED: pages.RunsLeased,

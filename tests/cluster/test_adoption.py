@@ -156,11 +156,8 @@ def test_full_pool_survives_a_rolling_restart_and_deleted_blocks_do_not(cluster,
     wait_until_ready(first)
     stop(second, first)
     cache.delete(deleted, **WAIT)
-    assert cache.release("any").unreachable == 1
-    assert "its keeper keeps its blocks" in str(ask(first, "/v1/evict", OPERATOR, everything=True, cell=True))
     resume(second, first)
-    eventually(lambda: not here(second) & numbers(deleted))
-    assert here(second)
+    assert here(second) and not here(second) & numbers(deleted)
     assert ask(first, "/v1/evict", OPERATOR, everything=True, cell=True)[1]["confirmed"] == 2
     restart(second)
     assert not here(second)

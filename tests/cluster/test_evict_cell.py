@@ -69,6 +69,18 @@ def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, t
     assert (status, asked.metric("p2pkv_blocks")) == (503, 0) and "did not confirm" in reply["error"]
 
 
+def test_paused_node_is_purged_and_evicts_when_it_resumes(cluster, settings):  # noqa: F811
+    asked, paused = cluster.start(2, settings=settings | {"peer.purge_s": 1, "peer.silence_ms": 1_000})
+    wait_until_ready(asked)
+    keys, cache = new_keys(4), paused.open(BLUE)
+    assert all(cache.put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+    paused.signal(signal.SIGSTOP)
+    eventually(lambda: not asked.nodes()["peers"], 60)
+    assert ask(asked, "/v1/evict", OPERATOR, everything=True, cell=True)[0] == 200
+    paused.signal(signal.SIGCONT)
+    eventually(lambda: not paused.metric("p2pkv_blocks"), 60)
+
+
 def test_prompt_is_evicted_from_a_cache_that_only_shared_storage_has(cluster, settings, tmp_path):  # noqa: F811
     shared = settings | {"shared.url": tmp_path / "kv", "shared.write": "through"}
     [asked], keys = cluster.start(settings=settings), new_keys(4)

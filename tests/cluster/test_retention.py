@@ -389,13 +389,12 @@ def test_tenant_above_its_part_cannot_renew(cluster):
     assert first.retain(prompts["b"], ttl_s=900, lease_id="b").blocks == second.retain(stored(second, 30)).blocks == 30
 
 
-def test_release_counts_a_holder_that_is_restarting(cluster, disk):
+def test_release_counts_a_holder_that_is_unreachable(cluster, disk):
     [holder] = cluster.start(1, capacity="16MiB", settings=disk)
     [other] = cluster.start(1, seeds=(holder.address,))
     cluster.connected()
     holder.open(LAYOUT).retain(new_keys(5), lease_id="a")
-    assert holder.terminate() == 0
-    eventually(lambda: [peer["state"] for peer in other.nodes()["peers"]] == ["left"])
+    holder.kill()
     assert other.open(LAYOUT).release("a") == (0, 1)
 
 

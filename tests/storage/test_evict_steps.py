@@ -1,17 +1,16 @@
 """The races and failures of a cell-wide eviction, on in-process agents."""
 
 import asyncio
-import socket
 import threading
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
-from p2pkv.agent.ops import evict_absent, evict_steps
+from p2pkv.agent.ops import evict_steps
 from p2pkv.agent.ops.evict import OperatorEviction
 from p2pkv.errors import Busy, InvalidArgument
-from p2pkv.gossip import joining
-from p2pkv.gossip.addresses import parse
+from p2pkv.gossip.joining import JoinFailure, UnmetSeed
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
@@ -119,34 +118,24 @@ async def test_shared_blocks_without_a_layout_are_reported_or_evicted(cell, agen
     assert ((await evict(agent)).blocks, objects(Path(cell.url))) == (3, 0)
 
 
-async def test_node_that_may_still_flush_to_shared_storage_is_unconfirmed(cell, agent):
-    await cell.start(2)
-    await until(lambda: agent.network.supports(2, "evict"))
-    cell.agents[2].network.leave()
-    await until(lambda: not agent.network.peer(2).alive)
-    [node] = (await evict(agent)).unconfirmed
-    assert "shutting down" in node.reason
-
-
-async def test_node_that_stopped_before_the_coordinator_joined_is_unconfirmed(cell, agent, monkeypatch):
-    monkeypatch.setattr(evict_absent, "SHUTDOWN_S", 3_600.0)
+@pytest.mark.parametrize("logged", [True, False])
+async def test_node_that_stopped_before_the_coordinator_joined_is_left_to_the_log(cell, agent, monkeypatch, logged):
     await cell.start(2)
     await until(lambda: agent.network.supports(2, "evict"))
     await cell.agents.pop(2).stop()
     await until(lambda: not agent.network.peer(2).alive)
     await cell.start(3)
+    if not logged:
+        monkeypatch.setattr(cell.agents[3].plane.deletions, "publish", AsyncMock(side_effect=Busy("overloaded")))
     result = await evict(cell.agents[3])
-    assert (result.confirmed, [int(each.node, 16) for each in result.unconfirmed]) == (2, [2])
+    assert (result.confirmed, [int(each.node, 16) for each in result.unconfirmed]) == (2, [] if logged else [2])
 
 
-async def test_seed_that_never_responded_is_unconfirmed(agent, monkeypatch):
-    monkeypatch.setattr(joining, "PROBE_AFTER_S", 0.0)
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        agent.network._on_seeds(0, [parse(address := f"127.0.0.1:{closed.getsockname()[1]}")])
-        await until(agent.network.unmet_seeds)
-        result = await evict(agent)
-    assert [each.address for each in result.unconfirmed] == [address]
+async def test_seed_is_unconfirmed_only_if_it_runs(agent, monkeypatch):
+    seeds = [UnmetSeed(why.name, why, 0) for why in (JoinFailure.REFUSED, JoinFailure.SILENT, JoinFailure.KEY)]
+    monkeypatch.setattr(agent.network, "unmet_seeds", lambda: seeds)
+    result = await evict(agent)
+    assert [each.address for each in result.unconfirmed] == ["KEY"]
     assert "knows no other agent" in result.remains[0]
 
 

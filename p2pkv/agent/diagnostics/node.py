@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.deletions import deletion_findings
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
@@ -55,6 +56,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
             *_blocks(plane, history),
             *_retention(plane, last_hour),
             *tiers,
+            *deletion_findings(plane.deletions),
             *kept_findings(plane.tiers.adoption, time.monotonic() - plane.started_at),
         ]
     )

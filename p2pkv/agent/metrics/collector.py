@@ -13,6 +13,8 @@ from prometheus_client.registry import Collector
 import p2pkv
 from p2pkv import _native
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions.log import Stream
+from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.layouts import LayoutFindings
 from p2pkv.agent.kept.runs import Cause
@@ -48,6 +50,7 @@ class AgentCollector(Collector):
         yield from blocks.arena(plane.store)
         yield from blocks.numa(plane.tiers.prefaulter)
         yield from _kept(plane)
+        yield from _deletions(plane.deletions)
         yield from blocks.tenants(plane.tiers.blocks)
         yield from blocks.hbm(plane.hbm)
         yield from blocks.disk(plane.tiers.blocks.disk)
@@ -101,6 +104,17 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     yield gauge("p2pkv_peers_with_other_layouts", text, len(layouts.by_peer))
     yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
     yield counter("p2pkv_trace_spans", SPANS_HELP, plane.service.spans.tracer.health.spans, by="state")
+
+
+def _deletions(deletions: Deletions) -> Iterator[Metric]:
+    yield gauge("p2pkv_deletion_log_bytes", "Memory that the deletion log uses.", deletions.log.size_bytes)
+    text = "Times that `blocks` or `leases` were emptied, because they had missed more than the deletion log holds."
+    gaps = {stream.name.lower(): deletions.emptied[stream] for stream in Stream}
+    yield counter("p2pkv_deletion_log_gaps", text, gaps, by="emptied")
+    text = "Files of the deletion log that cannot be written."
+    yield gauge("p2pkv_deletion_log_unsaved_files", text, len(deletions.problems()))
+    text = "1 while restored blocks are served, although no peer has supplied the deletion log."
+    yield gauge("p2pkv_deletion_log_unconfirmed", text, int(deletions.unconfirmed))
 
 
 def _kept(plane: DataPlane) -> Iterator[Metric]:

@@ -25,6 +25,7 @@ from p2pkv.monitor.findings import abbreviate
 from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.eviction import Selection
+from p2pkv.wire.pages import PAGES_MAX, UpdatePages
 
 if TYPE_CHECKING:
     from p2pkv.agent.tiers.disk import DiskTier
@@ -105,7 +106,7 @@ class OperatorEviction:
         """Name in the result those of these caches that have blocks of a prompt in a lower tier."""
         for layout, keys in prompt:
             below = await self._lower_tier_keys(layout.namespace)
-            if await asyncio.to_thread(_take_wanted, layout.namespace, below, set(unpack_keys(keys))):
+            if await asyncio.to_thread(take_wanted, layout.namespace, below, set(unpack_keys(keys))):
                 self._spared.add(layout.namespace)
 
     def namespaces(self, selection: Selection) -> list[int]:
@@ -191,7 +192,7 @@ class OperatorEviction:
             if not self._dry_run and self._blocks.store.is_fenced(namespace):
                 await self._wait_for_fetches(namespace)
             below = await self._lower_tier_keys(namespace)
-            await self._evict(namespace, await asyncio.to_thread(_take_wanted, namespace, below, wanted))
+            await self._evict(namespace, await asyncio.to_thread(take_wanted, namespace, below, wanted))
             await self._evict_from_arena(namespace, wanted)
 
     def rows(self) -> list[EvictedNamespace]:
@@ -273,12 +274,24 @@ class OperatorEviction:
             after = b""
             with contextlib.suppress(InvalidArgument):  # the block to continue from is gone: scan again
                 while wanted and (page := await self._plane.hot.page(namespace, after)):
-                    found = _take_wanted(namespace, page, wanted)
+                    found = take_wanted(namespace, page, wanted)
                     await self._evict(namespace, found)
                     after = next((key for key in reversed(page) if self._dry_run or key not in found), after)
                     await asyncio.sleep(0)
             if not wanted:
                 return
+
+
+async def withdraw_pages(plane: DataPlane, selection: Selection) -> None:
+    """Forget which blocks the selected engines hold in HBM, so that they are neither served nor saved again."""
+    pools, layouts = plane.hbm.pools, plane.tiers.blocks.layouts.in_use
+    selected = {layout.namespace for layout in layouts if selection.matches(layout)}
+    for pool in [each for each in pools.all if not selected.isdisjoint(each.groups)]:
+        pages = pools.table.filled_pages(pool.number) if pool in pools.all else []
+        for at in range(0, len(pages), PAGES_MAX):
+            if pool in pools.all:
+                pools.apply(pool, UpdatePages.of(pages[at : at + PAGES_MAX]))
+                await asyncio.sleep(0)
 
 
 def _unfinished_write() -> Busy:
@@ -294,7 +307,7 @@ def _errors(tier: DiskTier | SharedTier) -> int:
     return sum(health.read_errors + health.write_errors for health in tier.health)
 
 
-def _take_wanted(namespace: int, keys: Sequence[bytes], wanted: set[int]) -> list[bytes]:
+def take_wanted(namespace: int, keys: Sequence[bytes], wanted: set[int]) -> list[bytes]:
     """Select the block hashes in ``keys`` that correspond to a block index key in the set ``wanted``.
 
     Return the selected hashes, and remove their index keys from ``wanted``.

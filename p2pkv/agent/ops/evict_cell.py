@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -21,6 +21,7 @@ from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.roster import KnownAgent, Roster
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.types import Layout
+from p2pkv.wire.deletions import EvictCaches
 from p2pkv.wire.eviction import FEATURE, NOTES_MAX, Evict, EvictProgress, MissingNode, Selection, Step
 
 log = logging.getLogger(__name__)
@@ -36,10 +37,10 @@ RESULTS_MAX: Final = 64
 class CellEvictions:
     """The cell-wide evictions that operators have started on this node. Runs on the event loop thread."""
 
-    def __init__(self, plane: DataPlane, roster: Roster) -> None:
+    def __init__(self, plane: DataPlane, roster: Roster, on_evicted: Callable[[int], None]) -> None:
         self._plane = plane
         self._roster = roster
-        self._steps = EvictionSteps(plane, roster)
+        self._steps = EvictionSteps(plane, roster, on_evicted)
         self._tasks = Tasks(JOBS_MAX)
         self._jobs: dict[str, tuple[_Coordinator, asyncio.Task[None]]] = {}
 
@@ -53,7 +54,7 @@ class CellEvictions:
         """
         if self._plane.state.label == "starting":
             raise Busy("cannot evict from the cell while this node is joining it", hint="Retry when it is ready.")
-        request = Evict(secrets.randbits(64), Step.LOCAL, True, selection, dry_run, user)
+        request = Evict(secrets.randbits(64), Step.LOCAL, True, selection, dry_run, user, logged=True)
         coordinator = _Coordinator(self._plane, self._roster, self._steps, request, unsearched)
         self._jobs[job := f"{request.job:016x}"] = coordinator, self._tasks.start(coordinator.run(), "p2pkv-evict")
         if len(self._jobs) > RESULTS_MAX:
@@ -108,7 +109,6 @@ class _Coordinator:
         self._progress: dict[int, EvictProgress] = {}
         self._asked: dict[int, tuple[Step, float]] = {}  # each node's latest request
         self._failures: dict[int, str] = {}
-        self._began_at = time.time()
         job = f"{request.job:016x}"
         self.result = Evicted(blocks=0, size=0, dry_run=request.dry_run, namespaces=[], state="running", job=job)
 
@@ -116,6 +116,8 @@ class _Coordinator:
         """Evict, and set ``result``."""
         agents = [each.node for each in self._agents() if each.absent_since is None and FEATURE in each.features]
         await self._run_step(Step.LOCAL, agents)
+        if not self._request.dry_run:
+            await self._add_to_log()
         ranked = sorted(self._progress.items(), key=lambda each: (not each[1].read_only, each[0] == self._plane.node))
         for node in {progress.storage: node for node, progress in ranked if progress.storage}.values():
             await self._run_step(Step.SHARED, [node])  # in turn, because two URLs may name the same storage
@@ -130,10 +132,18 @@ class _Coordinator:
                 result.job, result.blocks, result.confirmed, len(result.unconfirmed),
             )  # fmt: skip
 
+    async def _add_to_log(self) -> None:
+        """Log the eviction for the nodes and disks that are away. If that fails, absent nodes count as unconfirmed."""
+        try:
+            await self._plane.deletions.publish(EvictCaches(self._request.job, self._request.selection))
+        except Busy as error:
+            log.warning("cannot add the cell-wide eviction %s to the deletion log: %s", self.result.job, error.message)
+            self._request = msgspec.structs.replace(self._request, logged=False)
+
     def _agents(self) -> list[KnownAgent]:
         card = self._plane.network.card
         own = KnownAgent(card.node, card.name, format_address(card.address), card.features, None, False)
-        return [own, *self._roster.update(self._plane.network.peers(), time.time())]
+        return [own, *self._roster.update(self._plane.network.peers())]
 
     async def _run_step(self, step: Step, nodes: Collection[int]) -> None:
         """Poll the nodes until each has finished a step or failed. Meanwhile, keep the other nodes' jobs alive."""
@@ -175,7 +185,7 @@ class _Coordinator:
             if errors.get(each.node)
         ]
         including_absent = msgspec.structs.replace(self._request, absent=[])
-        found += missing_nodes(self._plane, self._roster, including_absent, self._began_at)
+        found += missing_nodes(self._plane.network, self._roster, including_absent)
         found += (node for each in self._progress.values() for node in each.missing)
         found += self._unsearched
         identified = {each.address for each in agents} | {each.address for each in found if each.node}
@@ -195,7 +205,9 @@ class _Coordinator:
         unconfirmed = [UnconfirmedNode(f"{each.node:016x}", each.name, each.address, each.reason) for each in missing]
         notes = list(dict.fromkeys(note for each in self._progress.values() for note in each.notes))
         if self._roster.is_empty:
-            notes.insert(0, "this node knows no other agent, so any others keep their copies")
+            notes.insert(0, "this node knows no other agent, so any others keep their copies until they join it")
+        elif {each.node for each in self._agents() if each.absent_since is not None} - {each.node for each in missing}:
+            notes.insert(0, "nodes that have stopped or were purged keep their copies until they rejoin the cell")
         return msgspec.structs.replace(
             self.result,
             blocks=sum(row.blocks for row in rows.values()),

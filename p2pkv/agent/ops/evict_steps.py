@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 import xxhash
 
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.ops.evict import OperatorEviction
+from p2pkv.agent.ops.evict import OperatorEviction, withdraw_pages
 from p2pkv.agent.ops.evict_absent import missing_nodes
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.roster import Roster
@@ -23,7 +23,6 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.store.shared.urls import without_password
 from p2pkv.wire.eviction import FEATURE, MISSING_MAX, NOTES_MAX, ROWS_MAX, Evict, EvictProgress, Step
 from p2pkv.wire.limits import TEXT_CHARS_MAX
-from p2pkv.wire.pages import PAGES_MAX, UpdatePages
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +36,6 @@ ABANDON_S: Final = 30.0
 @dataclass(slots=True)
 class _Job:
     eviction: OperatorEviction
-    began_at: float
     step: Step | None = None
     task: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
@@ -45,9 +43,14 @@ class _Job:
 
 
 class EvictionSteps:
-    """Handles EVICT requests. Runs on the event loop thread."""
+    """Handles EVICT requests. Runs on the event loop thread.
 
-    def __init__(self, plane: DataPlane, roster: Roster) -> None:
+    Args:
+        on_evicted: callback invoked with a job's ID once this node's memory and disks have none of its blocks.
+    """
+
+    def __init__(self, plane: DataPlane, roster: Roster, on_evicted: Callable[[int], None]) -> None:
+        self._on_evicted = on_evicted
         self._plane = plane
         self._roster = roster
         self._jobs: dict[int, _Job] = {}
@@ -89,7 +92,7 @@ class EvictionSteps:
             job.error[:TEXT_CHARS_MAX],
             rows[:ROWS_MAX],
             job.eviction.notes[:NOTES_MAX],
-            missing=missing_nodes(self._plane, self._roster, request, job.began_at)[:MISSING_MAX],
+            missing=missing_nodes(self._plane.network, self._roster, request)[:MISSING_MAX],
             layouts=layouts[:ROWS_MAX],
         )
 
@@ -111,7 +114,7 @@ class EvictionSteps:
         if not request.dry_run:
             log.info("%r began the cell-wide eviction %016x at %s", request.user, request.job, network.label(sender))
             self._plane.store.fences[request.job] = request.selection.matches
-        self._jobs[request.job] = job = _Job(OperatorEviction(self._plane, dry_run=request.dry_run), time.time())
+        self._jobs[request.job] = job = _Job(OperatorEviction(self._plane, dry_run=request.dry_run))
         return job
 
     def _abandon(self, number: int) -> None:
@@ -129,23 +132,14 @@ class EvictionSteps:
         """Run a step. The last one repeats the first, for pages that engines have loaded from each other meanwhile."""
         try:
             if not request.dry_run and request.selection.prompt is None:
-                await self._withdraw_pages(request)
+                await withdraw_pages(self._plane, request.selection)
             await job.eviction.find_layouts(with_shared=request.step is Step.SHARED)
             await job.eviction.evict(request.selection)
             await job.eviction.raise_if_unattributed(request.selection)
             job.eviction.raise_if_failed()
+            if request.step is Step.LOCAL and not request.dry_run:
+                self._on_evicted(request.job)
         except P2PKVError as error:
             job.error = job.error or error.message
         if request.step is Step.FINISH and not request.dry_run and (shared := self._plane.tiers.blocks.shared):
             shared.on_vanished()
-
-    async def _withdraw_pages(self, request: Evict) -> None:
-        """Forget which blocks the selected engines hold in HBM, so that they are neither served nor saved again."""
-        pools, layouts = self._plane.hbm.pools, self._plane.tiers.blocks.layouts.in_use
-        selected = {layout.namespace for layout in layouts if request.selection.matches(layout)}
-        for pool in [each for each in pools.all if not selected.isdisjoint(each.groups)]:
-            pages = pools.table.filled_pages(pool.number) if pool in pools.all else []
-            for at in range(0, len(pages), PAGES_MAX):
-                if pool in pools.all:
-                    pools.apply(pool, UpdatePages.of(pages[at : at + PAGES_MAX]))
-                    await asyncio.sleep(0)

@@ -24,7 +24,7 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.chain import Chain
-from p2pkv.transport.base import Transport
+from p2pkv.transport.base import RunPull, Transport
 from p2pkv.types import Tier
 
 
@@ -49,6 +49,7 @@ class Transfers:
         network: PeerNetwork,
         tiers: Tiers,
         pages: Transport,
+        pull: RunPull,
         on_transports_changed: Callable[[], None],
     ) -> None:
         node, host, lease_ttl_s = int(identity.node), config.peer.host, config.store.lease_ttl_ms / 1000
@@ -83,7 +84,7 @@ class Transfers:
         )
         exits.push_async_callback(self.corruption.stop)
         self.pull_stats = PullStats(network)
-        self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers)
+        self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull)
         exits.push_async_callback(self.stager.stop)
         self.fetcher = Fetcher(
             destination=tiers.blocks,
@@ -92,6 +93,7 @@ class Transfers:
             lower_sources=self._lower_sources,
             transport=self.transports.for_source,
             peers=self.sources.peers,
+            pull=pull,
             in_flight_bytes=parse_size(
                 config.transport.in_flight, key="transport.in_flight", percent_of=tiers.arena.capacity_bytes
             ),

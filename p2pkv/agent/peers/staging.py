@@ -22,7 +22,7 @@ from p2pkv.fetch.plan import IN_PAGES, Estimate, Source
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
-from p2pkv.transport.base import PullRequest, PullResult, Transport, is_timeout
+from p2pkv.transport.base import PullRequest, PullResult, RunPull, Transport, is_timeout
 from p2pkv.types import Status
 from p2pkv.wire.peer import Prepare, Prepared
 
@@ -118,6 +118,7 @@ class Stager:
         holders: KnownHolders,
         transport: Callable[[Source], Transport],
         peers: PeerHealth,
+        pull: RunPull,
     ) -> None:
         self._blocks = blocks
         self.fetcher = Fetcher(
@@ -126,6 +127,7 @@ class Stager:
             holders=holders.own_sources,
             transport=transport,
             peers=peers,
+            pull=pull,
             in_flight_bytes=blocks.arena.capacity_bytes // IN_FLIGHT_DIVISOR,
             blocks_max=BLOCKS_MAX,
             batch_limit_divisor=BATCH_LIMIT_DIVISOR,

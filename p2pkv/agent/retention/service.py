@@ -23,6 +23,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.retention import kept, saved
@@ -40,6 +41,8 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout, Tier
+from p2pkv.wire.deletions import FEATURE as LOG
+from p2pkv.wire.deletions import ReleaseLease
 from p2pkv.wire.retention import (
     FEATURE,
     EndLease,
@@ -87,7 +90,14 @@ class Retention:
     """
 
     def __init__(
-        self, config: Config, *, state: NodeState, network: PeerNetwork, tiers: Tiers, transfers: Transfers
+        self,
+        config: Config,
+        *,
+        state: NodeState,
+        network: PeerNetwork,
+        tiers: Tiers,
+        transfers: Transfers,
+        deletions: Deletions,
     ) -> None:
         self.guard = Guard(config, tiers, transfers.intake)
         self.table = LeaseTable(self.guard.remove, self._on_changed)
@@ -99,6 +109,7 @@ class Retention:
         self._state = state
         self._network = network
         self._tiers = tiers
+        self._deletions = deletions
         self._intake = transfers.intake
         self._usable = transfers.sources.peers.usable
         self._node = network.card.node
@@ -190,12 +201,20 @@ class Retention:
                 )
 
     async def release(self, tenant: str, lease_id: str) -> RetentionEnded:
-        """End a lease on all nodes. A node that is unreachable or restarting keeps its part until that expires."""
+        """End a lease on all nodes. One that is away ends its part when it returns."""
         async with self._in_order(tenant, lease_id):
             peers = [peer for peer in self._network.peers() if FEATURE in peer.card.features]
-            nodes = [self._node, *(int(peer.node) for peer in peers if peer.alive)]
-            counts = await self._revoke_on(nodes, Revoke(tenant, lease_id))
-        return RetentionEnded(sum(filter(None, counts)), counts.count(None) + sum(map(_may_return_with_leases, peers)))
+            older = [int(peer.node) for peer in peers if peer.alive and LOG not in peer.card.features]
+            results, counts = await asyncio.gather(
+                self._deletions.publish(ReleaseLease(tenant, lease_id)),
+                self._revoke_on(older, Revoke(tenant, lease_id)),
+            )
+        counts += (None if each is None else each.released_blocks for each in results)
+        return RetentionEnded(sum(filter(None, counts)), counts.count(None) + sum(map(_may_keep_leases, peers)))
+
+    def release_here(self, tenant: str, lease_id: str) -> int:
+        """End this node's part of a lease, and return its number of blocks."""
+        return self._on_revoke(Revoke(tenant, lease_id)).blocks
 
     @contextlib.asynccontextmanager
     async def _in_order(self, tenant: str, lease_id: str) -> AsyncIterator[None]:
@@ -470,6 +489,7 @@ async def _nothing_granted(grant: Grant) -> Granted:
     return Granted(bytes(len(grant.keys)), 0)
 
 
-def _may_return_with_leases(peer: PeerView) -> bool:
-    keeps_blocks = DISK in peer.card.features or KEEPER in peer.card.features
-    return peer.state is PeerState.UNREACHABLE or (peer.state is PeerState.LEFT and keeps_blocks)
+def _may_keep_leases(peer: PeerView) -> bool:
+    features = peer.card.features
+    resumes_leases = LOG not in features and (DISK in features or KEEPER in features)
+    return peer.state is PeerState.UNREACHABLE or (peer.state is PeerState.LEFT and resumes_leases)

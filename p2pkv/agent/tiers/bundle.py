@@ -58,7 +58,12 @@ class Tiers:
     verifier: Verifier | None
 
     def recover(self, exits: AsyncExitStack) -> None:
-        """Announce the blocks that an earlier run left in memory and on disk, and start the work on adopted ones."""
+        """Index the blocks that an earlier run left in memory and on disk, and start the work on adopted ones.
+
+        The caller must resume the lower tiers' demotion once the node has caught up with the deletion log.
+        """
+        for tier in self.blocks.below:
+            tier.demotion.suspended = True
         if self.adoption is not None:
             exits.callback(asyncio.create_task(self.blocks.catch_up()).cancel)
             self.blocks.publish()

@@ -167,6 +167,7 @@ class Demotion:
         self._day_bytes = 0
         self._limit_logged = False
         self._stopping = self._stopped = False
+        self.suspended = False
         self._warn_at = clock()
         self._recently_evicted = recently_evicted
         self.missed_blocks = 0
@@ -370,7 +371,7 @@ class Demotion:
             self._queue.rotate()
 
     def _accepts_writes(self) -> bool:
-        return not self._tier.paused and not self._tier.full
+        return not self.suspended and not self._tier.paused and not self._tier.full
 
     def _write(self, batch: BlockRange) -> bytes | None:
         """Write blocks in a writer thread. Return an outcome for each, or None if the tier rejects their layout."""
@@ -395,12 +396,19 @@ class Demotion:
             self._day_began, self._day_bytes, self._limit_logged = now, 0, False
         return not self._write_max or self._day_bytes < self._write_max
 
+    def resume(self) -> None:
+        """End the suspension of writes."""
+        self.suspended = False
+        self._start_writes()
+
     async def stop(self) -> None:
         """Flush in-memory KV blocks to the lower tier, then stop the writer threads.
 
         Blocks that the tier does not have are written hottest first, until the tier's capacity or the shutdown timeout
         is reached.
         """
+        if self._stopped:
+            return
         self._stopping = True
         if self._write_policy == "none":
             self._stop_s = 0.0

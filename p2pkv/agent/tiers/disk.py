@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -14,7 +14,7 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
-from p2pkv.file_threads import FileThreads
+from p2pkv.file_threads import FileThreads, FileWriter
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
@@ -50,6 +50,7 @@ class DiskTier:
         self.demotion = demotion
         self.quotas = quotas
         self._deleting: asyncio.Task[None] | None = None
+        self._journals = {each: _journal_writer(each) for each in disk.all}
         self._checkers = ThreadPoolExecutor(len(disk.all), thread_name_prefix="p2pkv-disk-check")
         self._checks: dict[DiskStore, Future[None]] = {}
         self._keys = PrefixIndex(max_nodes=1)
@@ -136,6 +137,20 @@ class DiskTier:
             await self.threads.run(self.store.delete, namespace, keys)
         self._deleting = None
 
+    def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Delete blocks at once, and journal that in the background. Return the hashes of those that existed."""
+        deleted = []
+        for disk, journal in self._journals.items():
+            if existed := disk.delete_range(namespace, keys):
+                deleted += existed
+                journal.on_changed()
+        return deleted
+
+    async def flush_deletions(self) -> None:
+        """Wait until the deletions are in the journals, except on a disk that is slow or hangs."""
+        for journal in self._journals.values():
+            await journal.flush()
+
     async def stop(self) -> None:
         """Flush in-memory KV blocks to disk, most recently used first, until the shutdown timeout expires. Then close
         the disk tier.
@@ -146,3 +161,7 @@ class DiskTier:
         await self.transport.stop()
         self.threads.close()
         await asyncio.to_thread(self.store.close)
+
+
+def _journal_writer(disk: DiskStore) -> FileWriter:
+    return FileWriter(disk.directory, lambda: disk.update_journal)

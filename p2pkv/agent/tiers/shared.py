@@ -517,15 +517,17 @@ class SharedTier:
             self._on_changes()
             await asyncio.sleep(ANNOUNCE_PAUSE_S)
 
-    async def stop(self) -> None:
-        """Flush in-memory KV blocks to shared storage, most recently used first, until the shutdown timeout expires.
-        Then close the storage.
-        """
+    async def flush(self) -> None:
+        """Write the blocks in memory, most recently used first, until ``shared.stop_s`` expires. Then write no more."""
         self._stopping = True
         if self._check_task is not None:
             self._check_task.cancel()
         self.store.end_quota_pause()  # the quota may have been renewed, and a paused tier is not flushed
         await self.demotion.stop()
+
+    async def stop(self) -> None:
+        """Flush, unless that is done, and close the storage."""
+        await self.flush()
         if self.store.changed and not self.store.backoff.writes_paused:
             self._marking = self._loop.run_in_executor(self._marker_thread, self.store.mark_changed)
         await asyncio.gather(self.transport.stop(), self._misses.stop(), self._finish_marking())

@@ -72,7 +72,7 @@ def evict(
     if unconfirmed := evicted.get("unconfirmed"):
         raise Busy(
             f"{len(unconfirmed)} of {len(unconfirmed) + evicted['confirmed']} nodes did not confirm the eviction",
-            hint="Their blocks can spread through the cell again. Repeat the command when they are back or repaired.",
+            hint="Their engines may still read the blocks. Repeat the command when they are back, repaired or purged.",
         )
     if (spared := evicted.get("spared")) and not dry_run:
         raise Busy(

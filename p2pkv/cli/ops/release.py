@@ -30,7 +30,5 @@ def release(
         unknown = "No running node has this lease: it has expired, belongs to another tenant, or is on a stopped node."
         print(f"Released {result['blocks']} blocks." if result["blocks"] else unknown)
         if result["unreachable"]:
-            print(
-                f"{result['unreachable']} nodes did not respond and may still hold the lease. Retry when they return."
-            )
+            print(f"{result['unreachable']} nodes did not respond and may hold the lease until they return.")
     raise typer.Exit(0 if result["blocks"] and not result["unreachable"] else 1)

@@ -29,7 +29,7 @@ from p2pkv.errors import (
 )
 from p2pkv.gossip.auth.sealed import Incarnation
 from p2pkv.types import NodeId
-from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, protect, retention
+from p2pkv.wire import checkpoints, curve, deletions, eviction, hand_over, pages, pool, prefetch, protect, retention
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.frame import Frame, FrameDecoder
 from p2pkv.wire.peer import (
@@ -90,6 +90,8 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     prefetch.PrefetchBlocks: prefetch.BlocksPrefetched,
     protect.Protect: protect.Protected,
     Delete: Deleted,
+    deletions.Append: deletions.Appended,
+    deletions.SyncLog: deletions.LogSynced,
     NodeStatsRequest: NodeStats,
     curve.Simulate: curve.Simulated,
     pages.LeaseRuns: pages.RunsLeased,

@@ -248,7 +248,7 @@ async def test_dead_address_is_reported_only_if_dns_keeps_it(
 ) -> None:
     records.append((await nodes(1)).net.port)
     joiner = await nodes(2, dns="peers.test:1")
-    await joiner.until(lambda: joiner.net.unmet_seeds() and not joiner.net._alone())
+    await joiner.until(lambda: joiner.net.unmet_seeds() and not joiner.net.is_alone())
     assert joiner.net.join_problems() == []
     if deleted:
         del records[0]
@@ -277,10 +277,12 @@ async def test_blocks_from_before_a_restart_arrive_as_a_snapshot_within_the_shar
     old.vanish()
     new = Node(card(2, 2, host="", instance=0), seeds=(peer.address,))
     new.put(keys := range(1, 30_000))
-    await new.net.publish_backlog(peers)
-    assert (len(new.log) == len(keys)) == at_once
-    await new.net.start()
+    await new.net.start(announce=False)
     try:
+        await peer.until(lambda: (view := peer.net.peer(2)) and view.epoch == 2 and view.alive)
+        assert not len(new.log)
+        await new.net.publish_backlog(peers)
+        assert (len(new.log) == len(keys)) == at_once
         await peer.until(lambda: peer.keys_of(new) == set(keys))
     finally:
         await new.net.stop()

@@ -12,6 +12,11 @@ from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.wire.peer import OBSERVER, Address, NodeMetadata
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    monkeypatch.setattr("p2pkv.file_threads.SLOW_S", 60)
+
+
 def peer(node, port, *features):
     card = NodeMetadata(node, 1, Address("127.0.0.1", port), "", "", [], [], features=list(features))
     return PeerView(node, 1, card.address, PeerState.ALIVE, 0, 0, 0, card, None, node)
@@ -29,7 +34,7 @@ async def test_restart_knows_whether_there_were_peers(tmp_path, peers):
     first = Roster(tmp_path, restarted=False)
     assert not first.had_peers
     first.update(peers, 10)
-    await first._writing
+    await first.stop()
     second = Roster(tmp_path, restarted=True)
     assert (second.had_peers, len(second.update([], 20))) == (bool(peers), len(peers))
     await second.stop()
@@ -58,7 +63,15 @@ async def test_only_a_node_that_had_peers_waits_for_one(monkeypatch):
 async def test_restart_remembers_the_addresses_of_agents_and_routers(tmp_path):
     first = Roster(tmp_path, restarted=False)
     first.update([peer(1, 1), peer(2, 2)], 10)
-    await first._writing
+    await first.stop()
     first.update([peer(2, 2), peer(3, 3, OBSERVER)], 20)
-    await first._writing
+    await first.stop()
     assert Roster(tmp_path, restarted=True).remembered == ["127.0.0.1:2", "127.0.0.1:1", "127.0.0.1:3"]
+
+
+def test_step_of_the_wall_clock_forgets_no_agent(monkeypatch):
+    roster = Roster(None, restarted=False)
+    roster.update([peer(1, 1)])
+    roster.update([])
+    monkeypatch.setattr("time.time", lambda: 1e12)
+    assert roster.update([])

@@ -111,7 +111,7 @@ async def test_starts_that_the_host_fails_do_not_cost_the_memory(kept, monkeypat
 
 
 @pytest.mark.parametrize(
-    "name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0", "deletes", "checkpoints"]
+    "name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0", "deletions", "checkpoints"]
 )
 async def test_file_with_an_unknown_format(kept, name):
     node = await kept()

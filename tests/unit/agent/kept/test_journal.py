@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from p2pkv import memfd
-from p2pkv.agent.cache.missed_deletes import Cursor, Logged
+from p2pkv.agent.deletions.legacy import Cursor, Logged
 from p2pkv.agent.kept import journal as journals
 from p2pkv.agent.kept.adoption import LayoutChange
 from p2pkv.agent.kept.journal import Journal, UnreadableJournal

@@ -1,0 +1,167 @@
+"""Keeps fetches from bringing deleted blocks back.
+
+A peer that has not applied a deletion may still have the blocks, and one that has applied it has only blocks that were
+stored again. So a pull that may include deleted blocks first syncs the log with its source. Other pulls do not wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from p2pkv.agent.deletions.log import Change, Gap, Stream, cost_bytes, stream_of
+from p2pkv.errors import P2PKVError
+from p2pkv.fetch.plan import SHARED_NODE
+from p2pkv.index.hashing import index_keys
+from p2pkv.index.key_map import KeyMap
+from p2pkv.transport.base import PullRequest, PullResult, Transport, is_timeout
+from p2pkv.types import Layout, Status
+from p2pkv.wire.deletions import DeleteBlocks, Entry, EvictCaches, Position, RetireOrigins
+
+RECENT_BYTES_MAX: Final = 1 << 20
+"""Size of the latest entries, whose blocks are tracked. A peer that may lack an older one is synced before any pull."""
+SYNCS_MAX: Final = 3
+
+
+@dataclass(eq=False, slots=True)
+class _Arrival:
+    """Entries that this node learned together. ``serial`` counts the arrivals."""
+
+    serial: int
+    entries: list[Entry]
+    keys: bytes
+
+
+class PullGate:
+    """Runs all pulls of an agent. Used on the event loop.
+
+    Args:
+        layout: returns a namespace's layout, if it is registered.
+        sync: syncs the log with a peer, and reports the result to :meth:`on_synced`. Raises P2PKVError.
+    """
+
+    def __init__(
+        self, layout: Callable[[int], Layout | None], sync: Callable[[int], Coroutine[object, None, object]]
+    ) -> None:
+        self._layout = layout
+        self._sync = sync
+        self._open = asyncio.Event()
+        self._serial = 0
+        self._untracked = 0  # the last arrival that may have deleted any block
+        self._arrivals = deque[_Arrival]()
+        self._arrivals_bytes = 0
+        self._by_entry: dict[tuple[int, int], int] = {}
+        self._by_key = KeyMap[_Arrival]()
+        self._evictions = deque[tuple[int, EvictCaches]]()
+        self._confirmed: dict[int, int] = {}  # by peer, the arrival up to which it has applied all
+        self._pulls: dict[asyncio.Future[None], PullRequest] = {}
+
+    def open(self, position: Position) -> None:
+        """Let pulls start, once this node has caught up to a position."""
+        self._serial = self._untracked = int(Stream.BLOCKS in map(stream_of, position))
+        self._open.set()
+
+    def on_learned(self, entries: Sequence[Entry], changes: Sequence[Change]) -> None:
+        """Record new entries, and the changes that they cause."""
+        entries, gap = [each for each in entries if stream_of(each.origin) is Stream.BLOCKS], Gap(Stream.BLOCKS)
+        if not entries and gap not in changes:
+            return
+        self._serial = serial = self._serial + 1
+        keys = b"".join(index_keys(each.namespace, each.keys) for each in changes if isinstance(each, DeleteBlocks))
+        self._arrivals.append(arrival := _Arrival(serial, entries, keys))
+        self._arrivals_bytes += sum(map(cost_bytes, entries))
+        self._by_entry.update(((each.origin, each.number), serial) for each in entries)
+        self._by_key.assign(keys, arrival)
+        self._evictions.extend((serial, each) for each in changes if isinstance(each, EvictCaches))
+        # After a retirement, a peer's position no longer shows which of the earlier entries it lacks.
+        untracks = gap in changes or any(isinstance(each, RetireOrigins) for each in changes)
+        while self._arrivals and (self._arrivals_bytes > RECENT_BYTES_MAX or untracks):
+            self._untrack(self._arrivals.popleft())
+
+    def _untrack(self, arrival: _Arrival) -> None:
+        self._untracked = arrival.serial
+        self._arrivals_bytes -= sum(map(cost_bytes, arrival.entries))
+        self._by_key.discard(arrival.keys, arrival)
+        for entry in arrival.entries:
+            self._by_entry.pop((entry.origin, entry.number), None)
+        while self._evictions and self._evictions[0][0] <= arrival.serial:
+            self._evictions.popleft()
+
+    def on_synced(self, node: int, applied: Position, own: Position) -> None:
+        """Record up to which position a peer has applied the log, which ends at ``own`` on this node."""
+        lacking = (
+            self._by_entry.get((origin, number + 1), 1)
+            for origin, last in own.items()
+            if (number := applied.get(origin, 0)) < last and stream_of(origin) is Stream.BLOCKS
+        )
+        self._confirmed[node] = min(lacking, default=self._serial + 1) - 1
+
+    def forget(self, node: int) -> None:
+        """Forget what a peer has applied, because it may have restarted or left."""
+        self._confirmed.pop(node, None)
+
+    def pulls_of(self, changes: Sequence[Change]) -> set[asyncio.Future[None]]:
+        """Return a future for the end of each running pull that may deliver blocks that these changes delete."""
+        return {ended for ended, pull in self._pulls.items() if any(self._deletes(each, pull) for each in changes)}
+
+    async def pull(self, transport: Transport, request: PullRequest) -> PullResult:
+        """Pull blocks once their source cannot have deleted ones. Follows :mod:`p2pkv.transport.base`."""
+        waited_s = 0.0
+        if self._must_wait(request):
+            began = time.monotonic()
+            if (refusal := await self._wait(request)) is not None:
+                return PullResult(bytes([refusal[0]]) * len(request.hashes), 0, refusal[1])
+            waited_s = time.monotonic() - began
+            request = request._replace(deadline_s=max(0.001, request.deadline_s - waited_s))
+        self._pulls[ended := asyncio.get_running_loop().create_future()] = request
+        try:
+            result = await transport.pull(request)
+            return result._replace(setup_s=result.setup_s + waited_s) if waited_s else result
+        finally:
+            del self._pulls[ended]
+            ended.set_result(None)
+
+    async def _wait(self, request: PullRequest) -> tuple[Status, str] | None:
+        """Wait until a pull may start, or return the status of its blocks and the reason."""
+        syncing = asyncio.create_task(asyncio.wait_for(self._sync_source(request), request.deadline_s))
+        request.cancel.on_cancel(syncing.cancel)
+        await asyncio.wait([syncing])
+        if syncing.cancelled():
+            return Status.LOST, "cancelled"
+        try:
+            syncing.result()
+        except (P2PKVError, TimeoutError) as error:
+            status = Status.TIMEOUT if is_timeout(error) else Status.UNREACHABLE
+            return status, f"cannot sync the deletion log: {str(error) or 'timed out'}"
+        return (Status.MISS, "the peer has not applied a deletion yet") if self._must_wait(request) else None
+
+    async def _sync_source(self, request: PullRequest) -> None:
+        await self._open.wait()
+        for _ in range(SYNCS_MAX):  # a sync that was running may not cover the latest entries
+            if self._must_wait(request):
+                await self._sync(request.node)
+
+    def _must_wait(self, request: PullRequest) -> bool:
+        if not self._open.is_set():
+            return True
+        confirmed = self._confirmed.get(request.node, 0) if request.node > SHARED_NODE else math.inf
+        if confirmed >= self._serial:
+            return False
+        arrivals = (each for _, each in self._by_key.runs(index_keys(request.namespace, request.hashes)))
+        return (
+            confirmed < self._untracked
+            or any(each is not None and each.serial > confirmed for each in arrivals)
+            or any(serial > confirmed and self._deletes(each, request) for serial, each in self._evictions)
+        )
+
+    def _deletes(self, change: Change, pull: PullRequest) -> bool:
+        if isinstance(change, DeleteBlocks):
+            return change.namespace == pull.namespace and not set(change.keys).isdisjoint(pull.hashes)
+        if isinstance(change, EvictCaches):
+            return (layout := self._layout(pull.namespace)) is not None and change.covers(layout)
+        return change == Gap(Stream.BLOCKS)
