@@ -9,6 +9,10 @@ since_1_0 = pytest.mark.parametrize("source", list(RELEASED)[1:], indirect=True)
 """0.1.0 had no disk tier, no shared storage and no page connector, and shares no blocks with later agents."""
 since_1_1 = pytest.mark.parametrize("source", list(RELEASED)[2:], indirect=True)
 """1.1.0 added the pool and retention leases."""
+since_1_2 = pytest.mark.parametrize("source", list(RELEASED)[3:], indirect=True)
+"""1.2.0 added the keeper and cell-wide eviction."""
+before_1_2 = pytest.mark.parametrize("source", ["1.0.0", "1.1.0"], indirect=True)
+only_1_2 = pytest.mark.parametrize("source", ["1.2.0"], indirect=True)
 only_1_0 = pytest.mark.parametrize("source", ["1.0.0"], indirect=True)
 
 

@@ -7,13 +7,13 @@ from tests.cluster.test_admin import OPERATOR, settings  # noqa: F401
 from tests.cluster.test_evict_cell import wait_until_ready
 from tests.cluster.test_operator_commands import command
 from tests.cluster.test_retention import LAYOUT, stored
-from tests.upgrade.conftest import since_1_0, since_1_1
+from tests.upgrade.conftest import before_1_2, since_1_1
 from tests.upgrade.test_released import agent_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
-@since_1_0
+@before_1_2
 def test_released_agent_is_listed_as_unconfirmed_and_still_evicts_alone(cluster, released, settings):  # noqa: F811
     [new] = cluster.start(settings=settings)
     old = cluster.launch(seeds=[new.address], settings=settings, program=agent_of(released)).ready()

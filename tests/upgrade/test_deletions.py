@@ -1,0 +1,78 @@
+"""Kept memory and deletions across an upgrade, a rollback and a mixed cell."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.cluster.agents import alive_peers, eventually, visible
+from tests.cluster.test_admin import OPERATOR, settings  # noqa: F401
+from tests.cluster.test_adoption import LAYOUT, WAIT, assert_served, restart, store
+from tests.cluster.test_evict_cell import wait_until_ready
+from tests.cluster.test_operator_commands import command
+from tests.upgrade.conftest import only_1_2, since_1_2
+from tests.upgrade.releases import ROOT, agent_of, running_in
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
+
+
+@since_1_2
+@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+def test_kept_memory_and_its_leases_survive_an_upgrade_and_a_rollback(cluster, released, tmp_path, how):
+    socket = cluster.directory / "released-keeper.sock"
+    run = running_in(released, f"from p2pkv.cli import main; main(['keeper', '--socket', {str(socket)!r}])")
+    with subprocess.Popen([sys.executable, *run]) as keeper:
+        try:
+            eventually(socket.exists, 60)
+            kept = {"store.keeper": socket, "state_dir": tmp_path / "state"}
+            [agent] = cluster.start(program=agent_of(released), settings=kept)
+            cache, stored, deleted = agent.open(LAYOUT), [], []
+            for site in ROOT, released, ROOT:
+                stored += store(cache, 10)
+                deleted += store(cache, 1)
+                cache.retain(stored, lease_id="a", ttl_s=3600)
+                assert cache.delete(deleted[-1:], **WAIT) == [True]
+                agent.program = agent_of(site)
+                assert_served(cache := restart(agent, how), stored)
+                assert not any(cache.match([key], **WAIT).anywhere for key in deleted)
+            assert cache.release("a").blocks == 30 and "Traceback" not in agent.log()
+        finally:
+            keeper.kill()
+
+
+@since_1_2
+@pytest.mark.parametrize("versions", ["new new old old", "new new old new", "old old new new", "old new old old"])
+def test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released, versions):
+    """The versions are those of the deleting agent before and after its restart, and then those of the absent one."""
+    programs = [agent_of(ROOT if each == "new" else released) for each in versions.split()]
+    [deleter] = cluster.start(keeper=True, program=programs[0])
+    [away] = cluster.start(keeper=True, program=programs[2], seeds=(deleter.address,))
+    cluster.connected()
+    visible(cache := deleter.open(LAYOUT), keys := store(away.open(LAYOUT), 10))
+    assert cache.delete(keys[8:], **WAIT) == [True, True]
+    assert away.terminate() == 0
+    eventually(lambda: not alive_peers(deleter), 60)
+    cache.delete(keys[5:8], **WAIT)
+    deleter.program, away.program = programs[1], programs[3]
+    cache = restart(deleter, signal.SIGTERM)
+    away.launch()
+    own = away.ready().open(LAYOUT)
+    eventually(lambda: own.match(keys, **WAIT).local == 5, 60)
+    visible(cache, keys[:5])
+    assert_served(cache, keys[:5])
+
+
+@only_1_2
+@pytest.mark.parametrize("coordinator_is_new", [True, False])
+def test_eviction_fails_for_a_stopped_node_that_the_log_does_not_cover(cluster, released, settings, coordinator_is_new):  # noqa: F811
+    sites = (ROOT, released) if coordinator_is_new else (released, ROOT)
+    [coordinator] = cluster.start(program=agent_of(sites[0]), settings=settings)
+    [other] = cluster.start(keeper=True, program=agent_of(sites[1]), seeds=(coordinator.address,))
+    cluster.connected()
+    wait_until_ready(coordinator)
+    keys = store(cache := other.open(LAYOUT), 4)
+    assert command("evict", "--everything", "--cell", agent=coordinator, P2PKV_TOKEN=OPERATOR).returncode == 0
+    assert not cache.match(keys, **WAIT).local and other.terminate() == 0
+    ended = command("evict", "--everything", "--cell", agent=coordinator, P2PKV_TOKEN=OPERATOR)
+    assert ended.returncode > 1 and other.address in ended.stdout, ended
