@@ -223,6 +223,11 @@ def test_peers_kv_of_earlier_weights_is_not_excused(cell, monkeypatch, reset):
         run(cell, Scenario(Settings(), [Read(0, 0, 12), Read(1, 2, 12), *reset, Update(1, 1), Read(1, 0, 12)]))
 
 
+def test_old_kv_that_an_engine_has_saved_for_itself_is_excused(cell):
+    operations = [Read(0, 3), Ask(1, 3, 195), Step(1), Update(1, 1), Read(1, 3), Audit()]
+    assert run(cell, Scenario(Settings(kinds=("full", "window"), pages=32), operations))["excused reads"]
+
+
 def test_engine_that_never_becomes_idle_fails(cell, monkeypatch):
     monkeypatch.setattr(SchedulerSide, "has_pending_work", True)
     monkeypatch.setattr(cell, "patience_s", 0.1)

@@ -69,6 +69,11 @@ class Oracle:
         """Record that a load into these pages begins."""
         self._loaded_under |= dict.fromkeys(pages, weights)
 
+    def on_private_load(self, pages: Iterable[int]) -> None:
+        """Record that a load only returns what this replica has saved, which it may have loaded under other weights."""
+        for page in pages:
+            self._loaded_under.pop(page, None)
+
     def truth(self, query: Query, version: Version, tokens: list[int]) -> list[list[int]]:
         """Return the correct KV of a request's tokens, by group and position."""
         if version not in query.truths:

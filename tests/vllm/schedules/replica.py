@@ -190,7 +190,7 @@ class Replica:
         own = 1 if self._settings.other == "first" else 0
         sides = children(self.scheduler.connector)[own], children(self.worker.connector)[own]
         if self._settings.connector == "paged":
-            return PagedTransfers(*sides, self.worker.pages, self._counts)
+            return PagedTransfers(*sides, self.worker.pages, self._oracle, self._counts)
         return OffloadingTransfers(*sides, self._counts)
 
     def _pace_transfers(self) -> None:

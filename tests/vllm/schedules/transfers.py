@@ -10,6 +10,8 @@ from typing import Any
 
 from vllm.v1.kv_offload.base import get_offload_block_hash, get_offload_group_idx
 
+from p2pkv.types import PRIVATE_PREFIX
+from tests.vllm.schedules.oracle import Oracle
 from tests.vllm.schedules.pages import Pages
 
 
@@ -42,10 +44,10 @@ class Transfers:
 class PagedTransfers(Transfers):
     """The loads of a ``P2PKVConnector``, which start only in :meth:`finish` until they are released."""
 
-    def __init__(self, scheduler: Any, worker: Any, pages: Pages, counts: Counter[str]) -> None:
+    def __init__(self, scheduler: Any, worker: Any, pages: Pages, oracle: Oracle, counts: Counter[str]) -> None:
         assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
         self._pool, self._worker, self._pages = scheduler._scheduler.pool, worker.p2pkv_worker, pages
-        self._pace = scheduler._scheduler._pace
+        self._pace, self._oracle = scheduler._scheduler._pace, oracle
         self._counts, self._allowed, self._released = counts, threading.Event(), False
         self._load, self._worker._pages.load = self._worker._pages.load, self._paced_load
 
@@ -69,6 +71,8 @@ class PagedTransfers(Transfers):
 
     def _paced_load(self, layout: Any, keys: Sequence[bytes], pages: Sequence[int], deadline: float) -> bool:
         self._allowed.wait()
+        if PRIVATE_PREFIX in layout.revision:
+            self._oracle.on_private_load(pages)
         loaded = self._load(layout, keys, pages, deadline)
         if self.fail_next_load:
             self.fail_next_load = loaded = False
