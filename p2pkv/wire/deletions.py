@@ -32,6 +32,7 @@ class EvictCaches(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     job: U64
     selection: Selection
+    older_agents: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # those without the log that have evicted
 
     def covers(self, layout: Layout) -> bool:
         """Return whether a cache may have evicted blocks.

@@ -1,5 +1,6 @@
 """Kept memory and deletions across an upgrade, a rollback and a mixed cell."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -43,11 +44,13 @@ def test_kept_memory_and_its_leases_survive_an_upgrade_and_a_rollback(cluster, r
 
 @since_1_2
 @pytest.mark.parametrize("versions", ["new new old old", "new new old new", "old old new new", "old new old old"])
-def test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released, versions):
+def test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released, tmp_path, versions):
     """The versions are those of the deleting agent before and after its restart, and then those of the absent one."""
     programs = [agent_of(ROOT if each == "new" else released) for each in versions.split()]
-    [deleter] = cluster.start(keeper=True, program=programs[0])
-    [away] = cluster.start(keeper=True, program=programs[2], seeds=(deleter.address,))
+    [deleter] = cluster.start(keeper=True, program=programs[0], settings={"state_dir": tmp_path / "a"})
+    [away] = cluster.start(
+        keeper=True, program=programs[2], seeds=(deleter.address,), settings={"state_dir": tmp_path / "b"}
+    )
     cluster.connected()
     visible(cache := deleter.open(LAYOUT), keys := store(away.open(LAYOUT), 10))
     assert cache.delete(keys[8:], **WAIT) == [True, True]
@@ -56,11 +59,29 @@ def test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released,
     cache.delete(keys[5:8], **WAIT)
     deleter.program, away.program = programs[1], programs[3]
     cache = restart(deleter, signal.SIGTERM)
+    away.arguments += ["--seed", deleter.address]
     away.launch()
     own = away.ready().open(LAYOUT)
     eventually(lambda: own.match(keys, **WAIT).local == 5, 60)
     visible(cache, keys[:5])
     assert_served(cache, keys[:5])
+
+
+@only_1_2
+def test_upgraded_node_keeps_its_blocks_although_the_log_has_moved_on(cluster, released, settings, tmp_path):  # noqa: F811
+    [new] = cluster.start(settings=settings)
+    [old] = cluster.start(
+        keeper=True, program=agent_of(released), seeds=(new.address,), settings={"state_dir": tmp_path / "state"}
+    )
+    cluster.connected()
+    wait_until_ready(new)
+    cache, many = new.open(LAYOUT), [os.urandom(64) for _ in range(16_384)]
+    for _ in range(17):
+        cache.delete(many, **WAIT)
+    assert command("evict", "--everything", "--cell", agent=new, P2PKV_TOKEN=OPERATOR).returncode == 0
+    keys, old.program = store(old.open(LAYOUT), 4), agent_of(ROOT)
+    for _ in range(2):
+        assert_served(restart(old, signal.SIGTERM), keys)
 
 
 @only_1_2

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import struct
@@ -78,6 +77,7 @@ class LogFile:
 
     Attributes:
         missed: the table of :class:`~.legacy.LegacyPeers`, which is saved with the log.
+        is_missing: whether :meth:`load` found a state directory without the file.
     """
 
     def __init__(self, directory: Path | None, cell: str, deletions: DeletionLog) -> None:
@@ -87,6 +87,7 @@ class LogFile:
         self._unwritten: list[bytes] = []
         self._room_bytes = -1  # for appending; if negative, the next write replaces the file
         self.missed: dict[int, Position] = {}
+        self.is_missing = False
         self.writer = FileWriter(self._path or Path(), self._prepare)
 
     def load(self) -> None:
@@ -94,13 +95,15 @@ class LogFile:
         if self._path is None:
             return
         try:
-            with contextlib.suppress(FileNotFoundError), open(self._path, "rb") as file:
+            with open(self._path, "rb") as file:
                 frames = _frames(file.read(BYTES_MAX))
                 if (header := msgspec.msgpack.decode(next(frames, b""), type=Mark)) != self._header:
                     raise ValueError(f"it has format {header.format}, and belongs to the cell {header.cell!r}")
                 for record in map(msgspec.msgpack.Decoder(Record).decode, frames):
                     self._log.merge(record.batch)
                     self.missed = self.missed if record.missed is None else record.missed
+        except FileNotFoundError:
+            self.is_missing = True
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             log.warning("cannot read all of the deletion log %s, so peers must supply the rest: %s", self._path, error)
 

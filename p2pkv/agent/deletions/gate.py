@@ -1,7 +1,7 @@
 """Keeps fetches from bringing deleted blocks back.
 
 A peer that has not applied a deletion may still have the blocks, and one that has applied it has only blocks that were
-stored again. So a pull that may include deleted blocks first syncs the log with its source. Other pulls do not wait.
+stored again. So a pull that may include deleted blocks first syncs the log with its source.
 """
 
 from __future__ import annotations

@@ -39,12 +39,13 @@ class Gap(msgspec.Struct, frozen=True):
     stream: Stream
 
 
+_STREAMS: Final = tuple(Stream)
 Change = Deletion | Gap | RetireOrigins
 
 
 def stream_of(origin: int) -> Stream:
     """Return the stream that an origin writes to."""
-    return Stream(origin & 1)
+    return _STREAMS[origin & 1]
 
 
 def decode(entry: Entry) -> Change:
@@ -66,8 +67,9 @@ class DeletionLog:
         self._entries = [OrderedDict[tuple[int, int], Entry]() for _ in Stream]  # oldest first
         self._bytes = [0 for _ in Stream]
 
-    def __bool__(self) -> bool:
-        return bool(self._last)
+    def __len__(self) -> int:
+        """Return the number of origins."""
+        return len(self._last)
 
     @property
     def position(self) -> Position:
@@ -82,10 +84,6 @@ class DeletionLog:
     def last(self, origin: int) -> int:
         """Return the number of an origin's last entry."""
         return self._last.get(origin) or self._retired.get(origin, 0)
-
-    def get(self, origin: int, number: int) -> Entry | None:
-        """Return an entry, if the log has it."""
-        return self._entries[origin & 1].get((origin, number))
 
     def next_entry(self, content: Deletion | RetireOrigins) -> Entry:
         """Return this run's next entry, which the caller must merge before it asks for another."""

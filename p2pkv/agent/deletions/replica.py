@@ -14,6 +14,7 @@ import time
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -37,6 +38,7 @@ from p2pkv.wire.deletions import (
     Entry,
     LogSynced,
     Position,
+    ReleaseLease,
     SyncLog,
 )
 
@@ -44,7 +46,7 @@ log = logging.getLogger(__name__)
 
 APPEND_S: Final = 1.0
 """Time in seconds that a deletion waits for a peer."""
-APPLY_S: Final = 1.0
+APPLY_S: Final = 0.25
 """Maximum time in seconds that the response to a sync waits for blocks to be deleted."""
 SYNC_S: Final = 3.0
 BATCH_BYTES: Final = 512 << 10
@@ -53,6 +55,8 @@ ROUNDS_MAX: Final = 256
 APPLYING_MAX: Final = 4_096
 RESULTS_MAX: Final = 64
 POLL_S: Final = 0.01
+RECORD_DELAY_S: Final = 50e-6
+"""Delay of recording a position, per origin and batch in flight. Recording then takes at most about 1 % of the loop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +68,7 @@ class Restored:
     position: Position
     is_empty: bool
     apply: Callable[[Sequence[Change]], Awaitable[object]]
+    has_applied: Callable[[Change], bool] = lambda change: False  # although the change follows the position
 
 
 class Target(Protocol):
@@ -107,6 +112,8 @@ class Deletions:
         self._network = network
         self._roster = roster
         self._rng = rng
+        self._is_saved = directory is not None
+        self._recording: asyncio.TimerHandle | None = None
         self._legacy = LegacyPeers(network, roster, self.log, self.file)
         self._target: Target | None = None  # set once this node has caught up
         self._tasks = Tasks()
@@ -126,28 +133,35 @@ class Deletions:
         """
         has_state = not all(each.is_empty for each in restored)
         if not await self._sync_with_any(keep_waiting, caught_up=has_state):
-            for each in restored:  # if the entries are lost, whatever lacks them must be emptied
+            for each in (
+                () if self._is_saved else restored
+            ):  # the entries may be lost, so whatever lacks them is emptied
                 self._merge(Batch(dropped=each.position))
             self.unconfirmed = has_state and self._roster.had_peers and self._network.is_alone()
             if self.unconfirmed:
                 log.warning("no agent has responded: restored blocks are served, and may include deleted ones")
         position = self.log.position
-        for each, changes in [(each, self.log.changes_after(each.position)) for each in restored if not each.is_empty]:
+        for each, later in [(each, self.log.changes_after(each.position)) for each in restored if not each.is_empty]:
+            changes = list(filterfalse(each.has_applied, later))
             self._report_gap(changes, each.stream, each.name)
             await each.apply(changes)
         self._target = target
         self.gate.open(self.log.position)
         if has_state and (changes := self.log.changes_after(position)):
             await self._start_applying(changes, {origin: position.get(origin, 0) for origin in self.log.position})
-        target.record(self._applied())
+        self._record()
+        if self.file.is_missing:
+            self.file.append(Record(Batch()))
 
     async def _sync_with_any(self, keep_waiting: Callable[[], bool], *, caught_up: bool) -> bool:
         """Sync with one peer. With ``caught_up``, one that is starting counts only if all known agents are."""
-        synced, earlier = set[int](), {each.node for each in self._roster.agents}
+        tries, synced, earlier = Counter[int](), set[int](), {each.node for each in self._roster.agents}
         while keep_waiting():
             peers = [each for each in self._network.peers() if each.state is not PeerState.LEFT]
             if agents := [each for each in peers if FEATURE in each.card.features]:
-                node = int(self._rng.choice([each for each in agents if each.alive] or agents).node)
+                self._rng.shuffle(agents)  # a new node comes last, because it may not have the log either
+                node = int(max(agents, key=lambda each: (-tries[each.node], each.alive, each.node in earlier)).node)
+                tries[node] += 1
                 with contextlib.suppress(P2PKVError):
                     if await self.sync(node) or not caught_up:
                         return True
@@ -302,14 +316,22 @@ class Deletions:
             result = await first
             if running := pulls | self.gate.pulls_of(changes):
                 await asyncio.wait(running)  # each has a deadline
-                await target.apply(changes, late=late)
+                await target.apply([each for each in changes if not _ends_leases(each)], late=late)
             del self._applying[task]
-            target.record(self._applied())
+            delay_s = RECORD_DELAY_S * (len(self.log) + len(self._applying))
+            self._recording = self._recording or asyncio.get_running_loop().call_later(delay_s, self._record)
             return result
 
         self._applying[task := asyncio.create_task(finish(), name="p2pkv-apply-deletions")] = before
         task.add_done_callback(log_failure)  # its entries then stay unapplied until the next start
         return task
+
+    def _record(self) -> None:
+        if self._recording is not None:
+            self._recording.cancel()
+            self._recording = None
+        if self._target is not None:
+            self._target.record(self._applied())
 
     def _applied(self) -> Position:
         position = self.log.position
@@ -333,4 +355,9 @@ class Deletions:
         for task in (running := [*self._syncs.values(), *self._applying]):
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
+        self._record()
         await self.file.writer.flush()
+
+
+def _ends_leases(change: Change) -> bool:
+    return isinstance(change, ReleaseLease) or change == Gap(Stream.LEASES)

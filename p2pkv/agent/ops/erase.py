@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import compress
 from operator import not_, or_
@@ -54,6 +55,7 @@ class Eraser:
             for disk in (blocks.disk.store.all if blocks.disk else ())
         }
         self._shared_deletes = Tasks(SHARED_DELETES_MAX)
+        self._overdue: asyncio.Task[None] | None = None  # while it runs, no deletion waits for shared storage
 
     # --- positions
 
@@ -74,7 +76,13 @@ class Eraser:
         for disk in self._disks:
             name, position = f"the disk tier in {disk.directory}", read_position(disk.position, self._cell)
             parts.append(Restored(name, Stream.BLOCKS, position, not disk.restored_blocks, partial(self._erase, disk)))
+        if self._plane.deletions.file.is_missing and self._plane.identity.epoch > 1:  # the first start after an upgrade
+            return [each if each.position else replace(each, has_applied=self._applied_without_log) for each in parts]
         return parts
+
+    def _applied_without_log(self, change: Change) -> bool:
+        """Return whether an older agent of this node got a change as a request. This is assumed for a gap."""
+        return isinstance(change, Gap) or (isinstance(change, EvictCaches) and self._plane.node in change.older_agents)
 
     def record(self, position: Position) -> None:
         """Record a position in kept memory at once, and on the disks in the background."""
@@ -108,7 +116,7 @@ class Eraser:
         """Apply changes to kept memory or one disk. No block moves between tiers yet."""
         evictions = _evictions(changes)
         for layout in store.layouts():
-            for keys in _evicted_keys(store, layout, evictions):
+            async for keys in _evicted_keys(store, layout, evictions):
                 await self._erase_keys(store, layout.namespace, keys)
         for namespace, keys in _deleted_keys(changes):
             await self._erase_keys(store, namespace, keys)
@@ -156,14 +164,14 @@ class Eraser:
                 for layout in store.layouts():
                     if any(each.matches(layout) for each in whole):
                         self._plane.retention.table.release_namespace(layout.namespace)
-                    for keys in _evicted_keys(store, layout, evictions):
+                    async for keys in _evicted_keys(store, layout, evictions):
                         await self._delete(layout.namespace, keys, True, in_shared=_EVERYTHING not in evictions)
                         await asyncio.sleep(0)
         finally:
             del blocks.store.fences[id(evictions)]
 
     async def _delete(self, namespace: int, keys: Sequence[bytes], late: bool, *, in_shared: bool = True) -> set[bytes]:
-        """Delete blocks. A late deletion spares those in shared storage that this node cannot have written."""
+        """Delete blocks. In shared storage, a late deletion covers only those that this node had or announces."""
         blocks, shared = self._blocks, self._blocks.shared
         found = await delete_local(blocks, namespace, keys, [blocks.disk] if blocks.disk else [])
         self._plane.retention.guard.on_blocks_deleted(namespace, keys)
@@ -181,8 +189,10 @@ class Eraser:
             shared.store.backoff.record_failure("delete from", "too many deletions are in flight", write=True)
         elif keys:
             deleting = self._shared_deletes.start(delete_shared(), "p2pkv-delete-shared")
-            waits = not (late and shared.store.write_failing)  # or each batch of an eviction would time out
-            if waits and not (await asyncio.wait([deleting], timeout=SHARED_S))[0]:
+            responds = self._overdue is None or self._overdue.done()
+            if responds and not (await asyncio.wait([deleting], timeout=SHARED_S))[0]:
+                self._overdue = deleting
+            if not deleting.done():
                 shared.store.backoff.record_failure("delete from", "timed out", write=True)
         return found
 
@@ -203,16 +213,17 @@ def _deleted_keys(changes: Iterable[Change]) -> Iterator[tuple[int, list[bytes]]
         yield from ((namespace, keys[at : at + KEYS_MAX]) for at in range(0, len(keys), KEYS_MAX))
 
 
-def _evicted_keys(
+async def _evicted_keys(
     store: DramStore | DiskStore | Disks, layout: Layout, evictions: Sequence[EvictCaches]
-) -> Iterator[list[bytes]]:
+) -> AsyncIterator[list[bytes]]:
     """Yield the hashes of a cache's evicted blocks in batches. The caller must delete each before it takes the next."""
     namespace, wanted = layout.namespace, set[int]()
     for eviction in (each for each in evictions if each.covers(layout)):
-        if not (parts := [keys for each, keys in eviction.selection.prompt or () if each == layout]):
-            yield from iter(partial(store.keys, namespace, STEP_BLOCKS), [])
+        if not (parts := [packed for each, packed in eviction.selection.prompt or () if each == layout]):
+            while keys := store.keys(namespace, STEP_BLOCKS):
+                yield keys
             return
         wanted.update(*map(unpack_keys, parts))
-    stored = store.keys(namespace, store.count(namespace)) if wanted else []
+    stored = await asyncio.to_thread(store.keys, namespace, store.count(namespace)) if wanted else []
     for at in range(0, len(stored), KEYS_MAX):
         yield take_wanted(namespace, stored[at : at + KEYS_MAX], wanted)

@@ -21,6 +21,7 @@ from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.roster import KnownAgent, Roster
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.types import Layout
+from p2pkv.wire.deletions import FEATURE as LOG
 from p2pkv.wire.deletions import EvictCaches
 from p2pkv.wire.eviction import FEATURE, NOTES_MAX, Evict, EvictProgress, MissingNode, Selection, Step
 
@@ -134,8 +135,9 @@ class _Coordinator:
 
     async def _add_to_log(self) -> None:
         """Log the eviction for the nodes and disks that are away. If that fails, absent nodes count as unconfirmed."""
+        older = [each.node for each in self._agents() if each.node in self._progress and LOG not in each.features]
         try:
-            await self._plane.deletions.publish(EvictCaches(self._request.job, self._request.selection))
+            await self._plane.deletions.publish(EvictCaches(self._request.job, self._request.selection, older))
         except Busy as error:
             log.warning("cannot add the cell-wide eviction %s to the deletion log: %s", self.result.job, error.message)
             self._request = msgspec.structs.replace(self._request, logged=False)

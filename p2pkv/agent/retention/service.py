@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import random
 import secrets
 import time
@@ -281,6 +282,10 @@ class Retention:
             return await self._place(grant, others, ask)
 
     async def _grant(self, node: int, grant: Grant) -> Granted:
+        was_released = self._releases.released_after(grant.layout.tenant, grant.lease_id, -math.inf)
+        # If the node has missed that release, it would end the new lease when it catches up.
+        if was_released and node != self._node and not await self._deletions.sync(node):
+            raise Busy("the node is starting")
         granted = await (self._on_grant(grant) if node == self._node else self._request(node, grant, Granted))
         if len(granted.protected) != len(grant.keys) or granted.ttl_ms > grant.ttl_ms:
             raise Busy("the node's response does not match the request")

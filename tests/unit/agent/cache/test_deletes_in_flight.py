@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.file_threads import FileThreads
 from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
 from p2pkv.store.tier import WriteOutcome
@@ -58,7 +59,10 @@ async def test_a_deletion_outlasts_transfers_in_flight() -> None:
     arena: Any = SimpleNamespace(capacity_bytes=PAGE, view=lambda offset, length: memoryview(bytes(length)))
     demotion = Demotion(store, arena, tier, RecentlyEvicted(), write="through", stop_s=0.0)
     blocks: Any = SimpleNamespace(
-        store=store, disk=None, shared=SimpleNamespace(store=tier, demotion=demotion), publish=lambda: None
+        store=store,
+        disk=None,
+        shared=SimpleNamespace(store=tier, demotion=demotion, threads=FileThreads("test")),
+        publish=lambda: None,
     )
     put(store)
     demotion.stored(LAYOUT.namespace, [KEY])

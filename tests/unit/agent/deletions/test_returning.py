@@ -58,6 +58,8 @@ def findings(node):
 def patient(monkeypatch):
     for name in "REJOIN_S", "JOIN_S":
         monkeypatch.setattr(f"p2pkv.gossip.catch_up.{name}", PATIENCE_S)
+    monkeypatch.setattr("p2pkv.file_threads.SLOW_S", PATIENCE_S)
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPLY_S", PATIENCE_S)
 
 
 @pytest.fixture(params=["keeper", "disk"])
@@ -176,6 +178,38 @@ async def test_no_node_reads_deleted_blocks_from_a_peer_that_missed_the_deletion
     await call(deleter, "delete", keys[2:])
     assert (await call(reader, "get_into", keys[:2]), held(holder, keys)) == (2, 4)
     assert (await call(reader, "get_into", keys), held(holder, keys)) == (2, 2)
+
+
+async def test_missed_release_does_not_end_a_later_lease_with_the_same_id(start, monkeypatch):
+    asked, holder = await start(), await start()
+    await asked.sees(holder, keys := await holder.put(4))
+    monkeypatch.setattr(asked.plane.deletions, "_sync_later", Mock())
+    holder.network.on(Append, Mock(side_effect=Busy("paused")))
+    await asked.plane.retention.release("blue", "chat")
+    assert (await asked.plane.retention.retain(BLUE, keys, "chat", 3_600_000)).node == holder.node
+    await asked.plane.deletions.sync(holder.node)
+    assert holder.plane.retention.table.has("blue", "chat")
+
+
+async def test_disk_from_another_cell_empties_no_peer(start, tmp_path):
+    await call(foreign := await start(disk=disk_in(tmp_path / "disk")), "delete", [bytes(16)])
+    await foreign.stop()
+    node = await start(disk=disk_in(tmp_path / "disk"), state_dir=str(tmp_path / "state"))
+    keys = await (peer := await start(peer=node.config.peer)).put(1)
+    node.network.greet([f"127.0.0.1:{peer.network.port}"])
+    await node.sees(peer)
+    await node.plane.deletions.sync(peer.node)
+    assert (held(peer, keys), findings(peer)) == (1, [])
+
+
+async def test_deletion_outlasts_a_restart_of_a_cell_without_state_directories(start, tmp_path):
+    first, second = [await start(disk=disk_in(tmp_path / name)) for name in "ab"]
+    own, keys = await first.put(1), await second.put(1)
+    await stop(second, first)
+    await call(first, "delete", keys)
+    await first.stop()
+    first, second = [await start(disk=disk_in(tmp_path / name)) for name in "ab"]
+    assert (held(first, own), held(second, keys)) == (1, 0)
 
 
 async def test_running_node_applies_a_missed_eviction_to_all_tiers(start, tmp_path, monkeypatch):
