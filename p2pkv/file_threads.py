@@ -16,9 +16,9 @@ from typing import Final, ParamSpec, TypeVar
 
 log = logging.getLogger(__name__)
 
-SLOW_S: Final = 1.0
+SLOW_S: Final = 0.5
 """Maximum time in seconds that a caller waits for a write."""
-HUNG_S: Final = 30.0
+HUNG_S: Final = 5.0
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -87,10 +87,11 @@ class FileWriter:
         if self.error:
             self.on_changed()
 
-    async def flush(self) -> None:
-        """Wait until all changes are written, or until the write in flight has taken :data:`SLOW_S`."""
+    async def flush(self, extra_s: float = 0.0) -> bool:
+        """Return whether all changes so far are written before the write in flight has taken ``SLOW_S + extra_s``."""
         if (last := self._next or self._running) is not None:
-            await asyncio.wait([last], timeout=max(0.0, self._began_at + SLOW_S - time.monotonic()))
+            await asyncio.wait([last], timeout=max(0.0, self._began_at + SLOW_S + extra_s - time.monotonic()))
+        return (last is None or last.done()) and not self.error
 
     def _on_written(self, write: asyncio.Future[None]) -> None:
         error = None if write.cancelled() else write.exception()

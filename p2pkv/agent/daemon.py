@@ -429,15 +429,10 @@ class Agent:
 
     async def _catch_up(self, restored: Sequence[Restored]) -> None:
         """Apply the deletions that the restored blocks have missed, and then announce the others."""
-        plane, began = self.plane, time.monotonic()
-        facts = {"had_peers": self._roster.had_peers, "restored": not all(each.is_empty for each in restored)}
-        await plane.deletions.catch_up(
-            self.ops.eraser,
-            restored,
-            lambda: awaits_log(plane.network, self.config.peer, time.monotonic() - began, **facts),
-        )
-        for tier in plane.tiers.blocks.below:
-            tier.demotion.resume()
+        plane = self.plane
+        keep_waiting = partial(awaits_log, plane.network, self.config.peer, time.monotonic())
+        await plane.deletions.catch_up(self.ops.eraser, restored, keep_waiting)
+        self.ops.eraser.resume_writes()
         held, self._held_events = self._held_events, None
         for publish in held or ():
             publish()
@@ -481,6 +476,8 @@ class Agent:
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
         if (shared := self.plane.tiers.blocks.shared) is not None:
+            await self.plane.deletions.refresh()
+            self.ops.eraser.resume_writes()
             await shared.flush()  # while deletions still reach this node
         self._update_roster()
         self.plane.network.leave()

@@ -30,11 +30,9 @@ JOIN_S: Final = 1.0
 """Maximum time in seconds that a node without restored blocks delays its engines to learn the deletion log."""
 
 
-def awaits_log(
-    network: PeerNetwork, settings: PeerSettings, waited_s: float, *, had_peers: bool, restored: bool
-) -> bool:
+def awaits_log(network: PeerNetwork, settings: PeerSettings, began: float, had_peers: bool, restored: bool) -> bool:
     """Return whether a starting agent should go on waiting for a peer that has the deletion log."""
-    if waited_s >= (REJOIN_S if restored else JOIN_S):
+    if (waited_s := time.monotonic() - began) >= (REJOIN_S if restored else JOIN_S):
         return False
     if network.live_with(DELETION_LOG) or not network.synced:
         return True

@@ -31,6 +31,7 @@ ABSENT_MAX: Final = 4_096
 """Maximum number of absent agents that are remembered. Those absent longest are forgotten first."""
 GREETED_MAX: Final = 32
 """Maximum number of agents, and of routers, through which a restarted node tries to rejoin. One is enough."""
+WRITE_S: Final = 1.5
 
 
 class KnownAgent(msgspec.Struct, frozen=True):
@@ -111,7 +112,7 @@ class Roster:
         """Finish saving the roster, within a timeout."""
         self._save()
         if self._writer is not None:
-            await self._writer.flush()
+            await self._writer.flush(WRITE_S)
 
     def _save(self) -> None:
         if self._writer is not None and (file := _File(FORMAT, self._agents, self._routers)) != self._saved:

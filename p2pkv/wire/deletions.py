@@ -106,6 +106,7 @@ class SyncLog(msgspec.Struct, frozen=True, array_like=True):
 
     position: Position
     batch: Batch
+    age_s: float  # the time since the sender's log last grew, so all of its entries are older
 
 
 class LogSynced(msgspec.Struct, frozen=True, array_like=True):
@@ -113,4 +114,5 @@ class LogSynced(msgspec.Struct, frozen=True, array_like=True):
 
     position: Position
     batch: Batch
+    age_s: float
     applied: Position | None

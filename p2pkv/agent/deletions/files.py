@@ -34,10 +34,11 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int
     cell: str
     position: Position = {}
+    had_peers: bool = False  # so that an agent without a state directory knows to wait for them
 
-    def position_in(self, cell: str) -> Position:
-        """Return the position, or the log's beginning if it has another format or cell."""
-        return self.position if (self.format, self.cell) == (FORMAT, cell) else {}
+    def in_cell(self, cell: str) -> Mark:
+        """Return this mark, or that of the log's beginning if it has another format or cell."""
+        return self if (self.format, self.cell) == (FORMAT, cell) else Mark(FORMAT, cell)
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -53,12 +54,12 @@ def frame(record: Mark | Record) -> bytes:
     return FRAME.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content
 
 
-def read_position(content: bytes, cell: str) -> Position:
-    """Return the position in a disk's file, or the log's beginning if that is missing or damaged."""
+def read_mark(content: bytes, cell: str) -> Mark:
+    """Return the mark in a disk's file, or that of the log's beginning if it is missing or damaged."""
     try:
-        return msgspec.msgpack.decode(next(_frames(content), b""), type=Mark).position_in(cell)
+        return msgspec.msgpack.decode(next(_frames(content), b""), type=Mark).in_cell(cell)
     except (ValueError, msgspec.MsgspecError):
-        return {}
+        return Mark(FORMAT, cell)
 
 
 def _frames(content: bytes) -> Iterator[bytes]:

@@ -51,6 +51,7 @@ class PullGate:
         self._layout = layout
         self._sync = sync
         self._open = asyncio.Event()
+        self.has_pulled_from_peers = False
         self._serial = 0
         self._untracked = 0  # the last arrival that may have deleted any block
         self._arrivals = deque[_Arrival]()
@@ -118,6 +119,7 @@ class PullGate:
                 return PullResult(bytes([refusal[0]]) * len(request.hashes), 0, refusal[1])
             waited_s = time.monotonic() - began
             request = request._replace(deadline_s=max(0.001, request.deadline_s - waited_s))
+        self.has_pulled_from_peers |= request.node > SHARED_NODE
         self._pulls[ended := asyncio.get_running_loop().create_future()] = request
         try:
             result = await transport.pull(request)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import random
 import time
 from collections import Counter, OrderedDict
@@ -18,7 +19,7 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Final, Protocol
 
-from p2pkv.agent.deletions.files import LogFile, Record
+from p2pkv.agent.deletions.files import FORMAT, LogFile, Mark, Record
 from p2pkv.agent.deletions.gate import PullGate
 from p2pkv.agent.deletions.legacy import LegacyPeers
 from p2pkv.agent.deletions.log import Change, DeletionLog, Gap, Stream
@@ -49,6 +50,10 @@ APPEND_S: Final = 1.0
 APPLY_S: Final = 0.25
 """Maximum time in seconds that the response to a sync waits for blocks to be deleted."""
 SYNC_S: Final = 3.0
+SAVE_S: Final = 2.5
+"""Additional time in seconds to wait for a write that no peer can make up for."""
+YOUNG_S: Final = 10.0
+"""Uptime in seconds until which a node that started empty skips older entries. Peers find a restarted seed by then."""
 BATCH_BYTES: Final = 512 << 10
 ROUNDS_MAX: Final = 256
 """Number of requests in one sync, which is enough for a full log."""
@@ -65,7 +70,7 @@ class Restored:
 
     name: str
     stream: Stream
-    position: Position
+    mark: Mark
     is_empty: bool
     apply: Callable[[Sequence[Change]], Awaitable[object]]
     has_applied: Callable[[Change], bool] = lambda change: False  # although the change follows the position
@@ -77,7 +82,7 @@ class Target(Protocol):
     def apply(self, changes: Sequence[Change], *, late: bool) -> Awaitable[Appended]:
         """Apply changes in bounded time. If they arrive ``late``, other nodes may have stored the blocks again."""
 
-    def record(self, position: Position) -> None:
+    def record(self, mark: Mark) -> None:
         """Record in kept memory and on the disks that all entries up to a position are applied."""
 
     def not_stored(self, deletion: DeleteBlocks) -> DeleteBlocks:
@@ -102,6 +107,7 @@ class Deletions:
         directory: Path | None,
         layout: Callable[[int], Layout | None],
         rng: random.Random,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.log = DeletionLog(rng)
         self.file = LogFile(directory, network.cell.name, self.log)
@@ -112,6 +118,10 @@ class Deletions:
         self._network = network
         self._roster = roster
         self._rng = rng
+        self._clock = clock
+        self._grown_at = clock()
+        self._empty_at = -math.inf  # when this node had no blocks and no leases
+        self._marked_peers = False
         self._is_saved = directory is not None
         self._recording: asyncio.TimerHandle | None = None
         self._legacy = LegacyPeers(network, roster, self.log, self.file)
@@ -125,23 +135,29 @@ class Deletions:
 
     # --- startup
 
-    async def catch_up(self, target: Target, restored: Sequence[Restored], keep_waiting: Callable[[], bool]) -> None:
+    async def catch_up(
+        self, target: Target, restored: Sequence[Restored], keep_waiting: Callable[[bool, bool], bool]
+    ) -> None:
         """Learn the log from a peer, and apply to each restored part what it has missed.
 
         The caller must not announce or serve blocks before this returns. Once ``keep_waiting`` returns False, the node
-        continues with the entries that it has.
+        continues with the entries that it has. Its arguments are whether the node had peers, and has restored state.
         """
         has_state = not all(each.is_empty for each in restored)
-        if not await self._sync_with_any(keep_waiting, caught_up=has_state):
+        had_peers = self._roster.had_peers or any(each.mark.had_peers for each in restored)
+        self._empty_at = -math.inf if has_state else self._clock()
+        if not await self._sync_with_any(lambda: keep_waiting(had_peers, has_state), caught_up=has_state):
             for each in (
                 () if self._is_saved else restored
             ):  # the entries may be lost, so whatever lacks them is emptied
-                self._merge(Batch(dropped=each.position))
-            self.unconfirmed = has_state and self._roster.had_peers and self._network.is_alone()
+                self._merge(Batch(dropped=each.mark.position))
+            self.unconfirmed = has_state and had_peers and self._network.is_alone()
             if self.unconfirmed:
                 log.warning("no agent has responded: restored blocks are served, and may include deleted ones")
         position = self.log.position
-        for each, later in [(each, self.log.changes_after(each.position)) for each in restored if not each.is_empty]:
+        for each, later in [
+            (each, self.log.changes_after(each.mark.position)) for each in restored if not each.is_empty
+        ]:
             changes = list(filterfalse(each.has_applied, later))
             self._report_gap(changes, each.stream, each.name)
             await each.apply(changes)
@@ -177,7 +193,7 @@ class Deletions:
         """Log a deletion and apply it on all live agents. Return their results, with None for those that are late.
 
         Raises:
-            Busy: this node is starting, or too many deletions are in flight.
+            Busy: this node is starting, too many deletions are in flight, or absent nodes may never get the entry.
         """
         if self._target is None:
             raise Busy("cannot delete while the agent is starting", hint="Retry when it is ready.")
@@ -192,7 +208,11 @@ class Deletions:
         )
         older = await self._legacy.send(entry, deletion, APPEND_S) if isinstance(deletion, DeleteBlocks) else []
         await self.file.writer.flush()
-        return [*await asked, *older]
+        results = await asked
+        if not any(results[1:]) and not self._roster.is_empty and not await self.file.writer.flush(SAVE_S):
+            hint = "Repair the file system of state_dir, and repeat the request."
+            raise Busy("the deletion took effect here, but was neither saved nor received by a peer", hint=hint)
+        return [*results, *older]
 
     async def publish_again(self, deletion: DeleteBlocks) -> None:
         """Delete blocks that an agent without the log may have spread, unless they were stored again on this node."""
@@ -223,6 +243,12 @@ class Deletions:
             running.add_done_callback(lambda task: task.cancelled() or task.exception())  # callers may have given up
         return await asyncio.shield(running)
 
+    async def refresh(self) -> None:
+        """Try to sync with one peer, before this node passes on blocks or leases that may have been deleted."""
+        if peers := self._network.live_with(FEATURE):
+            with contextlib.suppress(P2PKVError, TimeoutError):
+                await asyncio.wait_for(self.sync(int(self._rng.choice(peers).node)), APPEND_S)
+
     async def _sync(self, node: int) -> bool:
         try:
             if (card := self._network.card_of(node)) is None or not card.transports:
@@ -243,8 +269,9 @@ class Deletions:
         """Sync until each side has what the other had at first, and return the position that the peer has applied."""
         batch, own, theirs = Batch(), self.log.position, None
         for _ in range(ROUNDS_MAX):
-            response = await self._network.call(node, SyncLog(self.log.position, batch), LogSynced, SYNC_S)
-            self._merge(response.batch)
+            request = SyncLog(self.log.position, batch, self._clock() - self._grown_at)
+            response = await self._network.call(node, request, LogSynced, SYNC_S)
+            self._merge(response.batch, age_s=response.age_s)
             theirs = response.position if theirs is None else theirs
             batch = self.log.after(response.position, BATCH_BYTES)
             has_sent = not batch or all(response.position.get(origin, 0) >= last for origin, last in own.items())
@@ -253,15 +280,18 @@ class Deletions:
         raise Busy(f"the deletion logs still differ after {ROUNDS_MAX} requests")
 
     async def _on_sync(self, request: SyncLog) -> LogSynced:
-        self._merge(request.batch)
+        self._merge(request.batch, age_s=request.age_s)
         if self._applying and not self.log.after(request.position, 0):
             await asyncio.wait(self._applying, timeout=APPLY_S)
         applied = None if self._target is None else self._applied()
-        return LogSynced(self.log.position, self.log.after(request.position, BATCH_BYTES), applied)
+        batch = self.log.after(request.position, BATCH_BYTES)
+        return LogSynced(self.log.position, batch, self._clock() - self._grown_at, applied)
 
     def on_peer_change(self, peer: PeerView) -> None:
         """Sync with a peer that may have been away, unless other syncs are running."""
         self.gate.forget(node := int(peer.node))
+        if not self._marked_peers:
+            self._record()
         if peer.alive and self._wants_syncs and not self._tasks and self._rng.random() * len(self._roster.agents) < 3:
             self._sync_later(node)  # about three agents do so, whatever the size of the cell
 
@@ -290,7 +320,7 @@ class Deletions:
 
     # --- applying
 
-    def _merge(self, batch: Batch, *, late: bool = True) -> None:
+    def _merge(self, batch: Batch, *, late: bool = True, age_s: float = 0.0) -> None:
         if len(self._applying) >= APPLYING_MAX:
             raise Busy(f"{APPLYING_MAX} deletions are in flight on this node", hint="Check its tiers: p2pkv status.")
         before = {each: self.log.last(each) for each in (*batch.dropped, *(entry.origin for entry in batch.entries))}
@@ -298,8 +328,11 @@ class Deletions:
         if not new:
             return
         self.file.append(Record(new))
+        self._grown_at = now = self._clock()
         if self._target is not None:
             self.gate.on_learned(new.entries, changes)
+            if now - self._empty_at < min(age_s, YOUNG_S) and not self.gate.has_pulled_from_peers:
+                changes = []  # all that this node has was stored after them
             applying = self._start_applying(changes, before, late=late)
             self._results.update(((each.origin, each.number), applying) for each in new.entries[-RESULTS_MAX:])
             while len(self._results) > RESULTS_MAX:
@@ -331,7 +364,8 @@ class Deletions:
             self._recording.cancel()
             self._recording = None
         if self._target is not None:
-            self._target.record(self._applied())
+            self._marked_peers = not self._roster.is_empty
+            self._target.record(Mark(FORMAT, self._network.cell.name, self._applied(), self._marked_peers))
 
     def _applied(self) -> Position:
         position = self.log.position
@@ -342,7 +376,7 @@ class Deletions:
     def _report_gap(self, changes: Sequence[Change], stream: Stream, name: str) -> None:
         if Gap(stream) in changes:
             self.emptied[stream] += 1
-            self.emptied_at[name] = time.monotonic()
+            self.emptied_at[name] = self._clock()
             log.warning("emptying %s: the deletion log no longer has the entries that were missed", name)
 
     def problems(self) -> list[str]:
@@ -356,7 +390,7 @@ class Deletions:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
         self._record()
-        await self.file.writer.flush()
+        await self.file.writer.flush(SAVE_S)
 
 
 def _ends_leases(change: Change) -> bool:

@@ -13,7 +13,7 @@ from p2pkv.monitor.findings import NOTE, WARNING, Finding
 def deletion_findings(deletions: Deletions) -> Iterator[Finding]:
     """Yield findings about deletions that this node has missed, or may miss."""
     if deletions.unconfirmed:
-        text = "no agent has responded since the restart, so the restored blocks may include some that were deleted"
+        text = "no agent has responded, so restored blocks may include deleted ones, and writes to shared storage wait"
         yield Finding("deletions-unconfirmed", NOTE, text, "Start the cell's other agents, if it still has any.")
     for name, at in deletions.emptied_at.items():
         if time.monotonic() - at < RECENT_S:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -11,11 +12,13 @@ from itertools import compress
 from operator import not_, or_
 from typing import Final
 
+import msgspec
+
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.deletions.files import FORMAT, Mark, frame, read_position
+from p2pkv.agent.deletions.files import FORMAT, Mark, frame, read_mark
 from p2pkv.agent.deletions.log import Change, Gap, Stream, stream_of
-from p2pkv.agent.deletions.replica import Restored
+from p2pkv.agent.deletions.replica import SAVE_S, Restored
 from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted, withdraw_pages
 from p2pkv.file_threads import FileWriter
 from p2pkv.gossip.tasks import Tasks
@@ -33,6 +36,8 @@ KEPT_FILE: Final = "deletions"
 SHARED_S: Final = 10.0
 """Maximum time in seconds that a deletion waits for shared storage. The request continues afterwards."""
 SHARED_DELETES_MAX: Final = 256
+UNCONFIRMED_S: Final = 3_600.0
+"""Uptime in seconds after which a node without peers assumes that they were removed."""
 _EVERYTHING: Final = EvictCaches(0, Selection())
 
 
@@ -49,7 +54,7 @@ class Eraser:
         self._blocks = blocks = plane.tiers.blocks
         self._cell = plane.config.peer.cell
         self._kept = plane.tiers.adoption.journal(KEPT_FILE, list[Mark]) if plane.tiers.adoption else None
-        self._disk_position: Position = {}
+        self._disk_mark = Mark(FORMAT, self._cell)
         self._disks = {
             disk: FileWriter(disk.directory / POSITION, partial(self._prepare_save, disk))
             for disk in (blocks.disk.store.all if blocks.disk else ())
@@ -61,56 +66,66 @@ class Eraser:
 
     def restored(self, saved_log: Position) -> list[Restored]:
         """Return what earlier runs have left. Leases that were saved at a shutdown are as old as the saved log."""
-        adoption, position = self._plane.tiers.adoption, saved_log
+        adoption, mark = self._plane.tiers.adoption, Mark(FORMAT, self._cell, saved_log)
         if adoption is not None and adoption.cold is None and self._kept is not None:
-            position = marks[-1].position_in(self._cell) if (marks := self._kept.read_or_reset()) else {}
+            mark = marks[-1].in_cell(self._cell) if (marks := self._kept.read_or_reset()) else Mark(FORMAT, self._cell)
 
         async def release(changes: Sequence[Change]) -> None:
             self._release(changes)
 
         no_blocks, no_leases = not self._blocks.store.stats().blocks_live, not len(self._plane.retention.table)
         parts = [
-            Restored("the retention leases", Stream.LEASES, position, no_leases, release),
-            Restored("the kept memory", Stream.BLOCKS, position, no_blocks, partial(self._erase, self._blocks.store)),
+            Restored("the retention leases", Stream.LEASES, mark, no_leases, release),
+            Restored("the kept memory", Stream.BLOCKS, mark, no_blocks, partial(self._erase, self._blocks.store)),
         ]
         for disk in self._disks:
-            name, position = f"the disk tier in {disk.directory}", read_position(disk.position, self._cell)
-            parts.append(Restored(name, Stream.BLOCKS, position, not disk.restored_blocks, partial(self._erase, disk)))
+            name, mark = f"the disk tier in {disk.directory}", read_mark(disk.position, self._cell)
+            parts.append(Restored(name, Stream.BLOCKS, mark, not disk.restored_blocks, partial(self._erase, disk)))
         if self._plane.deletions.file.is_missing and self._plane.identity.epoch > 1:  # the first start after an upgrade
-            return [each if each.position else replace(each, has_applied=self._applied_without_log) for each in parts]
+            return [
+                each if each.mark.position else replace(each, has_applied=self._applied_without_log) for each in parts
+            ]
         return parts
 
     def _applied_without_log(self, change: Change) -> bool:
         """Return whether an older agent of this node got a change as a request. This is assumed for a gap."""
         return isinstance(change, Gap) or (isinstance(change, EvictCaches) and self._plane.node in change.older_agents)
 
-    def record(self, position: Position) -> None:
+    def record(self, mark: Mark) -> None:
         """Record a position in kept memory at once, and on the disks in the background."""
         if self._kept is not None:
-            self._kept.replace([Mark(FORMAT, self._cell, position)])
-        of_blocks = {origin: number for origin, number in position.items() if stream_of(origin) is Stream.BLOCKS}
-        if of_blocks != self._disk_position:
-            self._disk_position = of_blocks
+            self._kept.replace([mark])
+        of_blocks = {origin: number for origin, number in mark.position.items() if stream_of(origin) is Stream.BLOCKS}
+        if (mark := msgspec.structs.replace(mark, position=of_blocks)) != self._disk_mark:
+            self._disk_mark = mark
             for writer in self._disks.values():
                 writer.on_changed()
 
     def _prepare_save(self, disk: DiskStore) -> Callable[[], None]:
-        return partial(disk.save_position, frame(Mark(FORMAT, self._cell, self._disk_position)))
+        return partial(disk.save_position, frame(self._disk_mark))
 
     def problems(self) -> list[str]:
         """Describe the disks whose position cannot be recorded."""
         return [writer.problem for writer in self._disks.values() if writer.problem]
 
     def tick(self) -> None:
-        """Retry failed writes. Called about once a second."""
+        """Retry failed writes, and resume suspended ones. Called about once a second."""
+        self.resume_writes()
         for writer in self._disks.values():
             writer.tick()
 
     async def stop(self) -> None:
         """Finish recording the position, within a timeout."""
-        await asyncio.gather(self._shared_deletes.stop(), *(writer.flush() for writer in self._disks.values()))
+        await asyncio.gather(self._shared_deletes.stop(), *(writer.flush(SAVE_S) for writer in self._disks.values()))
 
     # --- at startup
+
+    def resume_writes(self) -> None:
+        """Let the lower tiers write. Shared storage cannot catch up later, so it waits until a peer has responded."""
+        waits = self._plane.deletions.unconfirmed and time.monotonic() - self._plane.started_at < UNCONFIRMED_S
+        for tier in self._blocks.below:
+            if tier.demotion.suspended and not (waits and tier is self._blocks.shared):
+                tier.demotion.resume()
 
     async def _erase(self, store: DramStore | DiskStore, changes: Sequence[Change]) -> None:
         """Apply changes to kept memory or one disk. No block moves between tiers yet."""

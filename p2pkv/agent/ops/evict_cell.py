@@ -16,6 +16,7 @@ from p2pkv.agent.ops.evict import REMAINS
 from p2pkv.agent.ops.evict_absent import missing_nodes
 from p2pkv.agent.ops.evict_steps import ABANDON_S, JOBS_MAX, RESPONSE_S, EvictionSteps
 from p2pkv.agent.ops.types import Evicted, EvictedNamespace, UnconfirmedNode
+from p2pkv.agent.tiers.shared import FEATURE as SHARED
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.roster import KnownAgent, Roster
@@ -122,6 +123,9 @@ class _Coordinator:
         ranked = sorted(self._progress.items(), key=lambda each: (not each[1].read_only, each[0] == self._plane.node))
         for node in {progress.storage: node for node, progress in ranked if progress.storage}.values():
             await self._run_step(Step.SHARED, [node])  # in turn, because two URLs may name the same storage
+        if not any(progress.storage for _, progress in ranked):
+            users = (each.node for each in self._agents() if SHARED in each.features)
+            self._failures = dict.fromkeys(users, "no responding node uses its shared storage") | self._failures
         absent = [each.node for each in self._agents() if each.absent_since is not None]
         self._request = msgspec.structs.replace(self._request, asked=agents, absent=absent)
         await self._run_step(Step.FINISH, list(self._progress))
@@ -209,7 +213,7 @@ class _Coordinator:
         if self._roster.is_empty:
             notes.insert(0, "this node knows no other agent, so any others keep their copies until they join it")
         elif {each.node for each in self._agents() if each.absent_since is not None} - {each.node for each in missing}:
-            notes.insert(0, "nodes that have stopped or were purged keep their copies until they rejoin the cell")
+            notes.insert(0, "nodes that have stopped or were purged evict their copies only when they rejoin the cell")
         return msgspec.structs.replace(
             self.result,
             blocks=sum(row.blocks for row in rows.values()),

@@ -372,6 +372,8 @@ class Retention:
         This node keeps its leases too, in case the drain is undone.
         """
         await self._resuming.wait(STALL_S)
+        if len(self.table):
+            await self._deletions.refresh()
         turns = asyncio.Semaphore(HAND_OVERS_MAX)
         async with asyncio.TaskGroup() as group:
             for entry in self._own():

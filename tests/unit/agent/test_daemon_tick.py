@@ -48,7 +48,8 @@ async def test_stop_waits_for_a_drain_in_progress() -> None:
     agent.state.begin_drain()
     agent.ops, agent.plane, agent._roster = mock.AsyncMock(), mock.Mock(), mock.Mock()
     agent.plane.engines.in_flight, agent.plane.hbm.leases = 0, []
-    agent.plane.transfers.estimates_file = agent.plane.tiers.blocks.shared = mock.AsyncMock()
+    agent.plane.tiers.blocks.shared = None
+    agent.plane.transfers.estimates_file = mock.AsyncMock()
     agent.plane.store.stats.return_value.leases = 0
     await agent.stop()
     agent.ops.drain.hand_over.assert_awaited_once_with(5.0)

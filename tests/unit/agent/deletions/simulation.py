@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from types import SimpleNamespace
 
-from p2pkv.agent.deletions.files import FILE
+from p2pkv.agent.deletions.files import FILE, Mark
 from p2pkv.agent.deletions.log import Gap, Stream
 from p2pkv.agent.deletions.replica import Deletions, Restored
 from p2pkv.errors import DeadlineExceeded, P2PKVError
@@ -93,13 +93,16 @@ class Node:
 
     async def run(self):
         roster = Roster(None, restarted=False)
-        self.agent = agent = Deletions(self, roster, self.directory, lambda _: BLUE, self.rng)
+        self.agent = agent = Deletions(self, roster, self.directory, lambda _: BLUE, self.rng, self.world.now)
         agent.file.load()
         self.world.on_change(self)
-        media = [Restored("", Stream.BLOCKS, m.position, not m.blocks, m.erase) for m in (self.memory, self.disk)]
+        media = [
+            Restored("", Stream.BLOCKS, Mark(1, "cell", m.position), not m.blocks, m.erase)
+            for m in (self.memory, self.disk)
+        ]
         until, faults, peers = self.world.now() + 5, self.world.faults, self.reachable()
         known = [each.applied() for each in peers] if all(each.serving for each in peers) else []
-        await agent.catch_up(self, media, lambda: self.world.now() < until)
+        await agent.catch_up(self, media, lambda *_: self.world.now() < until)
         self.serving = True
         if known and faults == self.world.faults:  # it must have learned what all of its peers knew
             self.check(set.intersection(*known))
@@ -167,8 +170,8 @@ class Node:
         self.world.counts["emptied"] += Gap(Stream.BLOCKS) in changes
         return Appended()
 
-    def record(self, position):
-        self.memory.position = self.disk.position = position
+    def record(self, mark):
+        self.memory.position = self.disk.position = mark.position
 
     # --- as the network
 

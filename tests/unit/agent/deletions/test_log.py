@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from p2pkv.agent.deletions import files, log
-from p2pkv.agent.deletions.files import FILE, LogFile, Record, read_position
+from p2pkv.agent.deletions.files import FILE, LogFile, Record, read_mark
 from p2pkv.agent.deletions.gate import PullGate
 from p2pkv.agent.deletions.log import DeletionLog, Gap, Stream
 from p2pkv.transport.base import CancelToken, PullRequest
@@ -103,4 +103,4 @@ def test_format_1_opens():
     directory = Path(__file__).with_name("format-1")
     _, deletions = loaded(directory)
     assert deletions.changes_after({}) == SAMPLE
-    assert deletions.changes_after(read_position((directory / "deletions").read_bytes(), "cell")) == SAMPLE[1:]
+    assert deletions.changes_after(read_mark((directory / "deletions").read_bytes(), "cell").position) == SAMPLE[1:]

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from functools import partial
 from unittest.mock import Mock
 
@@ -40,6 +41,12 @@ async def evict(node, **selection):
 async def stop(node, seen_by):
     await node.stop()
     await until(lambda: not seen_by.network.peer(node.node).alive)
+
+
+async def start_alone(start, monkeypatch, **settings):
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pkv.gossip.catch_up.REJOIN_S", 0)
+        return await start(**settings)
 
 
 def held(node, keys, layout=BLUE):
@@ -202,14 +209,69 @@ async def test_disk_from_another_cell_empties_no_peer(start, tmp_path):
     assert (held(peer, keys), findings(peer)) == (1, [])
 
 
-async def test_deletion_outlasts_a_restart_of_a_cell_without_state_directories(start, tmp_path):
+async def test_deletion_outlasts_a_restart_of_a_cell_without_state_directories(start, tmp_path, monkeypatch):
     first, second = [await start(disk=disk_in(tmp_path / name)) for name in "ab"]
     own, keys = await first.put(1), await second.put(1)
     await stop(second, first)
     await call(first, "delete", keys)
     await first.stop()
-    first, second = [await start(disk=disk_in(tmp_path / name)) for name in "ab"]
+    first = await start_alone(start, monkeypatch, disk=disk_in(tmp_path / "a"))
+    assert findings(first) == ["deletions-unconfirmed"]
+    second = await start(disk=disk_in(tmp_path / "b"))
     assert (held(first, own), held(second, keys)) == (1, 0)
+
+
+async def test_missed_release_is_not_undone_by_a_hand_over(start, monkeypatch):
+    asked, holder = await start(), await start()
+    await asked.put(1)
+    await asked.sees(holder, keys := await holder.put(4))
+    await holder.plane.retention.retain(BLUE, keys, "chat", 3_600_000)
+    monkeypatch.setattr(asked.plane.deletions, "_sync_later", Mock())
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPEND_S", PATIENCE_S)
+    holder.network.on(Append, Mock(side_effect=Busy("paused")))
+    await asked.plane.retention.release("blue", "chat")
+    await holder.drain()
+    assert not len(asked.plane.retention.table)
+
+
+async def test_restarted_seed_keeps_what_it_stores_before_its_peers_find_it(start, monkeypatch):
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.YOUNG_S", PATIENCE_S)
+    await evict(peer := await start())
+    monkeypatch.setattr(peer.plane.deletions, "_clock", lambda: time.monotonic() + PATIENCE_S)
+    keys = await (seed := await start(peer=peer.config.peer)).put(1)
+    peer.network.greet([f"127.0.0.1:{seed.network.port}"])
+    await peer.sees(seed)
+    await peer.plane.deletions.sync(seed.node)
+    assert held(seed, keys) == 1
+
+
+async def test_node_that_returns_alone_writes_nothing_to_shared_storage(start, tmp_path, monkeypatch):
+    with keeper_thread() as keeper:
+        peer, node = await start(), await start(keeper=keeper)
+        await node.put(4)
+        await node.stop()
+        await peer.stop()
+        await (
+            await start_alone(start, monkeypatch, keeper=keeper, shared=Shared(url=str(tmp_path), capacity=""))
+        ).stop()
+    assert not objects(tmp_path)
+
+
+async def test_deletion_fails_if_absent_nodes_may_never_learn_of_it(start, returning, tmp_path, monkeypatch):
+    node, away = await start(state_dir=str(tmp_path / "own")), await returning()
+    await node.sees(away)
+    await stop(away, node)
+    monkeypatch.setattr("os.fdatasync", Mock(side_effect=OSError("no space")))
+    with pytest.raises(Busy, match="neither saved nor received"):
+        await call(node, "delete", [bytes(16)])
+    assert (await evict(node)).state == "incomplete"
+
+
+async def test_eviction_fails_if_only_an_absent_node_has_shared_storage(start, tmp_path):
+    node, away = await start(), await start(shared=Shared(url=str(tmp_path), capacity=""))
+    await node.sees(away)
+    await stop(away, node)
+    assert "shared storage" in (await evict(node)).unconfirmed[0].reason
 
 
 async def test_running_node_applies_a_missed_eviction_to_all_tiers(start, tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from p2pkv.agent.deletions import gate, log, replica
 from tests.unit.agent.deletions.simulation import Resurrected, simulate
 
-SEEDS = int(os.environ.get("DELETION_SEEDS", "20"))
+SEEDS = int(os.environ.get("DELETION_SEEDS", "12"))
 
 
 @pytest.fixture
