@@ -125,10 +125,11 @@ def test_agents_of_both_versions_exchange_statistics(source, released):
         eventually(lambda: expected.items() <= cell(new[0])["pool"].items(), 30)
         for agent in (old, *new):
             agent.open().match(new_keys(1), deadline_ms=30_000)
-        eventually(lambda: cell(new[0])["misses"]["prompt_tokens"] == 2 * make_layout().block_tokens, 30)
+        excluded = source.parent.name in ("1.0.0", "1.1.0")
+        eventually(lambda: cell(new[0])["misses"]["prompt_tokens"] == (3 - excluded) * make_layout().block_tokens, 30)
         note = "Excludes 1 agent of 1.1.0 or earlier."
-        assert note in cell(new[0])["misses"]["notes"]
-        eventually(lambda: note in cell(new[0])["curve_advice"], 30)
+        assert (note in cell(new[0])["misses"]["notes"]) is excluded
+        eventually(lambda: (note in cell(new[0])["curve_advice"]) is excluded, 30)
 
 
 @since_1_1
