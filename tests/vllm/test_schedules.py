@@ -21,6 +21,7 @@ with warnings.catch_warnings():
     from tests.vllm.schedules.cell import Cell, Hang
     from tests.vllm.schedules.generate import generate
     from tests.vllm.schedules.oracle import WrongKV
+    from tests.vllm.schedules.replica import Replica
     from tests.vllm.schedules.run import RECOVERS_IN_FLIGHT, run
     from tests.vllm.schedules.search import SeedFailed, check_seed
     from tests.vllm.schedules.shrink import shrink
@@ -188,6 +189,26 @@ def test_request_whose_load_failed_does_not_block_one_that_holds_its_pages(cell,
     settings = Settings(connector, kinds=("full", "fine"), pages=69, chunk_tokens=16, other="first", transfer_steps=4)
     operations = [Ask(0, 1, 195, other=OtherLoad(3, valid=2)), Ask(0, 3, 167, other=OtherLoad(2, valid=2))]
     assert run(cell, Scenario(settings, operations))["requests"] == 2
+
+
+def test_urgent_load_does_not_take_pages_that_earlier_loads_need(cell):
+    settings = Settings(pages=18, priorities=True, reserve_prompt=False, transfer_steps=50)
+    stored = [Ask(0, 5, 195), Finish(0), Ask(0, 2, 32), Ask(0, 0, 33), Finish(0)]
+    loads = [Ask(1, 2, 32, priority=2), Ask(1, 5, 195, priority=1), Step(1, 3), Ask(1, 0, 73)]
+    assert run(cell, Scenario(settings, stored + loads))[PEER_READS]
+
+
+def test_no_chunk_is_loaded_while_a_copy_from_before_a_reset_may_overwrite_it(cell, monkeypatch):
+    plan = Replica._plan
+
+    def load_before_the_step(replica, planned):
+        replica.transfers.finish()
+        return plan(replica, planned)
+
+    monkeypatch.setattr(Replica, "_plan", load_before_the_step)
+    before = [Read(0, 2), Ask(1, 0, 195), Step(1, 2), Ask(1, 2, 16), Reset(1, running=True, connector=True)]
+    settings = Settings("offloading", step_tokens=80, encoder_tokens=40)
+    assert run(cell, Scenario(settings, [*before, Finish(1), Read(1, 2)]))[PEER_READS]
 
 
 def test_state_is_not_stored_from_a_page_that_was_reallocated(cell):

@@ -37,6 +37,8 @@ RECOVERS_IN_FLIGHT: Final = Version(vllm.__version__).release >= (0, 36)
 """Whether vLLM preempts a request whose synchronous load has failed. Earlier versions only rewind it. It then hangs
 with asynchronous scheduling, or if the later images that it still holds leave the encoder no room for an earlier one.
 """
+ROLLS_BACK_ENCODER: Final = Version(vllm.__version__).release >= (0, 35)
+"""Whether a priority preemption undoes that step's encoder allocations. Otherwise the worker later crashes."""
 
 
 def run(cell: Cell, scenario: Scenario) -> Counter[str]:
@@ -47,6 +49,8 @@ def run(cell: Cell, scenario: Scenario) -> Counter[str]:
         Hang: an engine does not become idle, or does not reconnect to its agent.
         Exception: an engine has crashed.
     """
+    if scenario.settings.encoder_tokens and not ROLLS_BACK_ENCODER:
+        scenario = replace(scenario, settings=replace(scenario.settings, priorities=False))
     with contextlib.ExitStack() as stack:
         running = _Run(cell, scenario.settings, stack)
         replicas = range(len(scenario.settings.nodes))

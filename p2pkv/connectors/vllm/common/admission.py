@@ -1,7 +1,8 @@
 """Keeps concurrent loads from deadlocking an engine. Runs on the scheduler thread.
 
 A request holds its pages from the start of its load, and cannot be preempted until it runs. vLLM reserves pages for the
-rest of its prompt, but none in a sliding-window group. Loads can then fill the KV cache so that no request ever runs.
+rest of its prompt, but none in a sliding-window group, and without ``scheduler_reserve_full_isl`` it does not check
+that they are free. Loads can then fill the KV cache so that no request ever runs.
 """
 
 from __future__ import annotations
@@ -20,20 +21,21 @@ class LoadAdmission:
 
     Args:
         manager: vLLM's ``KVCacheManager``.
-        step_tokens: the maximum number of tokens that one step computes.
+        config: vLLM's ``SchedulerConfig``.
     """
 
-    def __init__(self, manager: Any, step_tokens: int) -> None:
+    def __init__(self, manager: Any, config: Any) -> None:
         groups, cached = manager.coordinator.single_type_managers, manager.kv_cache_config.prefix_cacheable_group_ids
         self._groups = [(groups[number].block_size, groups[number].get_num_skipped_tokens) for number in cached]
         self._spare_pages = len(groups)  # one for each ring buffer, and for each other group's draft tokens
         self._pages = manager.block_pool.get_num_free_blocks()
-        self._step_tokens = step_tokens
+        self._step_tokens = config.max_num_batched_tokens
+        self._reserves_prompts = getattr(config, "scheduler_reserve_full_isl", False)
         self._offered: dict[Any, int] = {}  # the pages that each request needs to start running
 
     def admits(self, request: Any, hit_tokens: int) -> bool:
         """Return whether a request may now load a hit that ends at ``hit_tokens``. A single load always may."""
-        if not any(skipped(request.num_tokens) for _, skipped in self._groups):
+        if self._reserves_prompts and not any(skipped(request.num_tokens) for _, skipped in self._groups):
             return True
         pages, first_step_end = self._spare_pages, min(request.num_tokens, hit_tokens + self._step_tokens)
         for size, skipped in self._groups:

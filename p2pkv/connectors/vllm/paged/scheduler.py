@@ -122,7 +122,7 @@ class SchedulerSide:
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
         require_reports_from_all_stages(config, executor)
         check_scheduler(self._core, manager)
-        self._admission = LoadAdmission(manager, config.scheduler_config.max_num_batched_tokens)
+        self._admission = LoadAdmission(manager, config.scheduler_config)
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
         try:
             self._start_sharing(config, cache, options)

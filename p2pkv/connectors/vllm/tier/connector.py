@@ -78,7 +78,7 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         """Learn the size of the GPU's KV cache. vLLM calls this in the scheduler, before the first request."""
         super().bind_kv_cache_manager(kv_cache_manager)
         self._engine_scheduler = find_scheduler(kv_cache_manager)
-        self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config.max_num_batched_tokens)
+        self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config)
 
     def on_new_request(self, request: Any) -> None:
         """Add a request, and pass on its trace context and origin, which vLLM does not give to tiers."""

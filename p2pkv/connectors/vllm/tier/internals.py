@@ -16,7 +16,13 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import Of
 from vllm.v1.core.kv_cache_utils import get_block_hash
 from vllm.v1.core.sched.interface import SchedulerInterface
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.kv_offload.base import OffloadKey, ReqContext, RequestOffloadingContext, make_offload_key
+from vllm.v1.kv_offload.base import (
+    OffloadingManager,
+    OffloadKey,
+    ReqContext,
+    RequestOffloadingContext,
+    make_offload_key,
+)
 from vllm.v1.kv_offload.tiering import base as tiering
 from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
 
@@ -179,6 +185,34 @@ def pending_flushes_set_aside(scheduler: Any) -> Iterator[None]:
         pending.update(earlier)
 
 
+def suspend_loads_after_resets(scheduler: Any) -> None:
+    """Refuse loads until the workers have finished the copies that a cache reset has dropped, as later vLLMs do.
+
+    vLLM 0.32 frees their slots in the CPU pool at once, so a late copy could overwrite a newly loaded chunk.
+    """
+    if hasattr(OffloadingManager, "on_reset_flushed"):
+        return
+    reset, update = scheduler.reset_cache, scheduler.update_connector_output
+    pending: dict[int, int] = {}  # by job, the workers that have not finished it
+
+    def hooked_reset() -> None:
+        pending.update((number, job.pending_count) for number, job in scheduler._jobs.items())
+        scheduler.manager._promotions_held = bool(pending)
+        reset()
+
+    def hooked_update(output: Any) -> Any:
+        if pending and (report := output.kv_connector_worker_meta) is not None:
+            for number, workers in report.completed_jobs.items():
+                if (left := pending.pop(number, 0) - workers) > 0:
+                    pending[number] = left
+            scheduler.manager._promotions_held = bool(pending)
+        return update(output)
+
+    has_work = scheduler.has_pending_push_work
+    scheduler.reset_cache, scheduler.update_connector_output = hooked_reset, hooked_update
+    scheduler.has_pending_push_work = lambda: bool(pending) or has_work()
+
+
 def installed_identity(scheduler: Any) -> Any | None:
     """Return the ``BlockIdentity`` that another p2pkv tier of this offloading scheduler has installed, if any."""
     return getattr(scheduler, "p2pkv_identity", None)
@@ -262,7 +296,7 @@ class SchedulerHooks:
 
     @property
     def loads_suspended(self) -> bool:
-        """Whether vLLM (0.35 and later) refuses loads until its workers have confirmed a cache reset."""
+        """Whether loads are refused until the workers have confirmed a cache reset."""
         return bool(getattr(self.manager, "_promotions_held", False))
 
     @contextlib.contextmanager
