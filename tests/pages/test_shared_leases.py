@@ -35,7 +35,9 @@ class Cell:
         self.on, self.supports, self.is_connected = self.handlers.__setitem__, lambda *_: packed, lambda: True
         self.holder = PageLeases(self, self, 600.0, lambda size: not self.charged.append(size))
         run = SimpleNamespace(source=Source(HOLDER, Tier.HBM), positions=Ranges.span(0, blocks))
-        reads = PageReads(SimpleNamespace(plan=lambda *_: SimpleNamespace(runs=[run])), self, lambda node: True)
+        stats = SimpleNamespace(is_synthetic=lambda chain: False)
+        service = SimpleNamespace(plan=lambda *_: SimpleNamespace(runs=[run]), stats=stats)
+        reads = PageReads(service, self, lambda node: True)
         self.keys = pack_hashes([n.to_bytes(8, "big") for n in range(blocks)])
         self.create = partial(SharedLeases, reads, LeaseRuns(2, self.keys, 100), ttl_s)
         self.ranks = {name: RankLeases(reads) for name in "ab"}

@@ -11,7 +11,20 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import checkpoints, curve, engine, eviction, hand_over, pages, peer, pool, prefetch, protect, retention
+from p2pkv.wire import (
+    checkpoints,
+    curve,
+    deletions,
+    engine,
+    eviction,
+    hand_over,
+    pages,
+    peer,
+    pool,
+    prefetch,
+    protect,
+    retention,
+)
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -62,6 +75,9 @@ workers = st.builds(pages.WorkerPages, names, u32, u32, st.sampled_from(["DRAM",
 filled = st.builds(
     pages.FilledPage, u32, st.integers(1, 1 << 63), st.integers(0, 255), st.binary(min_size=8, max_size=64)
 )
+positions = st.dictionaries(u64, u64, max_size=2)
+entries = st.builds(deletions.Entry, u64, u64, st.binary(max_size=20))
+batches = st.builds(deletions.Batch, st.lists(entries, max_size=2), positions, positions)
 PASSED_ON = [
     st.builds(Delete, u64, hashes),
     st.builds(Deleted, hashes),
@@ -159,6 +175,10 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(retention.RetentionEnded, u64, u32),
         st.builds(prefetch.PrefetchBlocks, layouts, hashes),
         st.builds(prefetch.BlocksPrefetched, u32),
+        st.builds(deletions.Append, entries),
+        st.builds(deletions.Appended, hashes, u64, st.booleans()),
+        st.builds(deletions.SyncLog, positions, batches, amounts),
+        st.builds(deletions.LogSynced, positions, batches, amounts, st.none() | positions),
         st.builds(protect.Protect, st.binary(max_size=64), st.integers(0, protect.TTL_MS_MAX)),
         st.builds(protect.Protected, st.integers(0, 1 << 16)),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
