@@ -226,6 +226,11 @@ def test_failed_load_before_images_is_synchronous_only_where_vllm_survives_it(ce
             run(cell, scenario)
 
 
+def test_request_that_a_reset_has_preempted_loads_again(cell):
+    operations = [Ask(0, 0, 81, outputs=26), Step(0, 9), Reset(0, running=True)]
+    assert run(cell, Scenario(Settings("offloading"), operations))["preemptions"]
+
+
 def test_two_resets_in_a_row_succeed(cell):
     operations = [Ask(0, 2, 17), Step(0), Reset(0, connector=True), Reset(0, connector=True)]
     assert run(cell, Scenario(Settings("offloading"), operations))["requests"] == 1

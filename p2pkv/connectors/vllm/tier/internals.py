@@ -185,14 +185,16 @@ def pending_flushes_set_aside(scheduler: Any) -> Iterator[None]:
         pending.update(earlier)
 
 
-def suspend_loads_after_resets(scheduler: Any) -> None:
+def suspend_loads_after_resets(engine: Any, scheduler: Any) -> None:
     """Refuse loads until the workers have finished the copies that a cache reset has dropped, as later vLLMs do.
 
     vLLM 0.32 frees their slots in the CPU pool at once, so a late copy could overwrite a newly loaded chunk.
+    It also crashes if a request that the reset has preempted starts a load in the next step.
     """
     if hasattr(OffloadingManager, "on_reset_flushed"):
         return
     reset, update = scheduler.reset_cache, scheduler.update_connector_output
+    match, has_work = scheduler.get_num_new_matched_tokens, scheduler.has_pending_push_work
     pending: dict[int, int] = {}  # by job, the workers that have not finished it
 
     def hooked_reset() -> None:
@@ -208,7 +210,11 @@ def suspend_loads_after_resets(scheduler: Any) -> None:
             scheduler.manager._promotions_held = bool(pending)
         return update(output)
 
-    has_work = scheduler.has_pending_push_work
+    def hooked_match(request: Any, *arguments: Any, **named: Any) -> Any:
+        is_preempted = request.request_id in engine.reset_preempted_req_ids
+        return (None, False) if is_preempted else match(request, *arguments, **named)
+
+    scheduler.get_num_new_matched_tokens = hooked_match
     scheduler.reset_cache, scheduler.update_connector_output = hooked_reset, hooked_update
     scheduler.has_pending_push_work = lambda: bool(pending) or has_work()
 

@@ -232,7 +232,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         with checking("step_order"):
             for failure in filter(None, workers.call(internals.store_before_steps) if workers else ()):
                 raise failure
-            internals.suspend_loads_after_resets(scheduler)
+            internals.suspend_loads_after_resets(engine, scheduler)
         with checking("doubtful_pages"):
             internals.skip_reallocated_states(engine, scheduler)
             internals.install_doubt(scheduler, Doubt(engine, workers, self._identity.make_private))
