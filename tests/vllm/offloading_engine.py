@@ -27,16 +27,17 @@ from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_config, plan_kv_ca
 HAS_LAYER_CONFIGS = hasattr(kv_cache, "KVCacheLayerConfig")  # vLLM 0.35
 PAGE_BYTES = 4096
 WINDOW_TOKENS = 2 * BLOCK_TOKENS
+WINDOWS = dict.fromkeys(("window", "fine", "drafter"), WINDOW_TOKENS) | {"uneven": 41}  # of no whole blocks or chunks
 
 _names = (f"request {n}" for n in itertools.count())
 
 
 def make_group(kind, layer):
-    """Return a group of one layer: full, window, fine (a window of small blocks), state, ring or drafter."""
+    """Return a group of one layer: full, window, uneven, fine (a window of small blocks), state, ring or drafter."""
     tokens = 4 if kind == "fine" else BLOCK_TOKENS
     shape = {"block_size": tokens, "num_kv_heads": 1, "head_size": PAGE_BYTES // 8 // tokens, "dtype": torch.float32}
     state = {"block_size": tokens, "shapes": ((PAGE_BYTES // 4,),), "dtypes": (torch.float32,)}
-    window = {"sliding_window": WINDOW_TOKENS} if kind in ("window", "fine", "drafter") else {}
+    window = {"sliding_window": WINDOWS[kind]} if kind in WINDOWS else {}
     if not HAS_LAYER_CONFIGS:
         if kind == "state":
             return kv_cache.KVCacheGroupSpec([layer], kv_cache.MambaSpec(**state, mamba_cache_mode="align"))

@@ -35,6 +35,7 @@ from tests.vllm.schedules.scenario import (
     Pause,
     Read,
     Reset,
+    RestartAgent,
     Resume,
     Scenario,
     Settings,
@@ -213,6 +214,27 @@ def test_no_chunk_is_loaded_while_a_copy_from_before_a_reset_may_overwrite_it(ce
 
 def test_state_is_not_stored_from_a_page_that_was_reallocated(cell):
     assert run(cell, with_connector(STATE_OF_A_REALLOCATED_PAGE, "offloading"))[PEER_READS]
+
+
+def test_chunk_is_not_stored_without_its_pages_before_the_window(cell, monkeypatch):
+    def serve(replica, text, tokens):
+        return [Ask(replica, text, tokens), Finish(replica)]
+
+    only_on_the_gpu = [*serve(0, 0, 129), *serve(0, 2, 129), *serve(0, 4, 129), *serve(0, 6, 129), RestartAgent(0)]
+    scenario = Scenario(
+        Settings("offloading", kinds=("uneven",), retention=0, chunk_blocks=2, pool_chunks=4),
+        [*only_on_the_gpu, *serve(0, 8, 33), *serve(0, 0, 129), *serve(1, 0, 65), *serve(1, 0, 97)],
+    )
+    run(cell, scenario)
+    monkeypatch.setattr(tier_internals, "skip_incomplete_chunks", lambda scheduler: None)
+    with pytest.raises(WrongKV, match="replica 1"):
+        run(cell, scenario)
+
+
+def test_chunk_is_not_stored_after_one_of_its_pages_was_reallocated(cell):
+    settings = Settings("offloading", kinds=("window",), pages=15, chunk_tokens=24, chunk_blocks=2)
+    crowd = [Ask(1, 4, 144, outputs=8), Step(1), Ask(1, 1, 195), Step(1, 3), Ask(1, 4, 177), Step(1), Ask(1, 1, 176)]
+    assert run(cell, Scenario(settings, [*crowd, Step(1, 7), Ask(0, 1, 80)]))["requests"] == 5
 
 
 def test_failed_load_before_images_is_synchronous_only_where_vllm_survives_it(cell, monkeypatch):

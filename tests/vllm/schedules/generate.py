@@ -57,7 +57,12 @@ def generate(seed: int) -> Scenario:
             step_tokens=256,
             chunk_tokens=rng.choice((24, 32, 48, 48)),
         )
-    return Scenario(settings, list(_Operations(rng, settings).generate(overloaded=overloaded)))
+    operations = list(_Operations(rng, settings).generate(overloaded=overloaded))
+    if rng.random() < 0.5:
+        settings = replace(settings, kinds=tuple("uneven" if kind == "window" else kind for kind in settings.kinds))
+    if settings.chunk_blocks > 1:
+        settings = replace(settings, chunk_blocks=rng.choice((2, 3)), pool_chunks=rng.choice((8, settings.pool_chunks)))
+    return Scenario(settings, operations)
 
 
 def _pages_of_one_request(kinds: tuple[str, ...]) -> int:

@@ -9,10 +9,10 @@ import zlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from tests.vllm.offloading_engine import WINDOW_TOKENS
+from tests.vllm.offloading_engine import WINDOWS
 from tests.vllm.schedules.texts import IMAGE_TOKENS, IMAGES, TOKENS_MAX, Image
 
-SPANS: Final = {"full": TOKENS_MAX, "window": WINDOW_TOKENS - 1, "fine": WINDOW_TOKENS - 1, "state": 1}
+SPANS: Final = {"full": TOKENS_MAX, "state": 1} | {kind: tokens - 1 for kind, tokens in WINDOWS.items()}
 """The number of earlier tokens whose KV a token reads, by kind of KV cache group."""
 
 

@@ -21,6 +21,7 @@ from vllm.v1.kv_offload.base import (
     OffloadKey,
     ReqContext,
     RequestOffloadingContext,
+    get_offload_group_idx,
     make_offload_key,
 )
 from vllm.v1.kv_offload.tiering import base as tiering
@@ -268,6 +269,39 @@ def skip_reallocated_states(engine: Any, scheduler: Any) -> None:
             for request_id, states in pages.boundary_state_offloads.items():
                 states[:] = [state for state in states if has_state(request_id, *state[1:])]
         return build(planned)
+
+    scheduler.build_connector_meta = hooked
+
+
+def skip_incomplete_chunks(scheduler: Any) -> None:
+    """Keep the offloading scheduler from storing a chunk of which some pages have left the attention window.
+
+    vLLM stores it under the complete chunk's key, although a hit that ends earlier reads the missing pages.
+    """
+    build = scheduler.build_connector_meta
+
+    def is_complete(key: OffloadKey, context: ReqContext) -> bool:
+        config, status = scheduler.config, scheduler._req_status[context.req_id]
+        for group, state in zip(config.kv_group_configs, status.group_states, strict=True):
+            is_windowed = group.sliding_window_size_in_chunks is not None and not group.requires_cow_source
+            if is_windowed and group.group_idx == get_offload_group_idx(key):
+                last = (context.get_offload_key_position(key) - 1) // group.tokens_per_block
+                return all(state.block_ids[last - last % config.blocks_per_chunk : last + 1])  # 0 is the null page
+        return True
+
+    def hooked(planned: Any) -> Any:
+        manager, prepare_store = scheduler.manager, scheduler.manager.prepare_store
+        if scheduler.config.blocks_per_chunk == 1:
+            return build(planned)
+
+        def prepare(keys: Collection[OffloadKey], context: ReqContext, **named: Any) -> Any:
+            return prepare_store([key for key in keys if is_complete(key, context)], context, **named)
+
+        manager.prepare_store = prepare
+        try:
+            return build(planned)
+        finally:
+            manager.prepare_store = prepare_store
 
     scheduler.build_connector_meta = hooked
 
