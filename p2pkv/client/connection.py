@@ -14,6 +14,7 @@ from typing import Final
 
 from p2pkv import _native, fence
 from p2pkv.client.channel import Channel
+from p2pkv.client.connect_errors import LOG_HINT, PATH_HINT, VERSION_HINT, explain
 from p2pkv.client.descriptors import opening_descriptors, receive_descriptors
 from p2pkv.errors import AgentUnavailable, RemoteProtocolError
 from p2pkv.wire.engine import CODEC, Attach, EngineError, Ready
@@ -68,11 +69,12 @@ class Connection(Channel):
                     os.close(descriptor)
         except OSError as error:
             sock.close()
+            limit = "SELinux or AppArmor policy" if isinstance(error, PermissionError) else "address space (ulimit -v)"
             raise AgentUnavailable(
                 "the agent's arena cannot be mapped",
                 arena_bytes=self.ready.arena_bytes,
                 reason=error.strerror,
-                hint="Is the address space of this process limited (ulimit -v)?",
+                hint=f"Check this process's {limit}.",
             ) from error
         except BaseException:
             sock.close()
@@ -173,7 +175,9 @@ def _handshake(sock: socket.socket, path: str, name: str, deadline: float) -> tu
             data, fds = receive_descriptors(sock, 4096, 4)
             descriptors += fds
             if not data:
-                raise AgentUnavailable("the agent closed the connection during the handshake", socket=path)
+                raise AgentUnavailable(
+                    "the agent closed the connection during the handshake", socket=path, hint=LOG_HINT
+                )
             for frame in decoder.feed(data):
                 answer = CODEC.decode(frame)
                 if isinstance(answer, Ready):
@@ -185,23 +189,15 @@ def _handshake(sock: socket.socket, path: str, name: str, deadline: float) -> tu
                         given, descriptors = descriptors, []
                         return answer, given
                 reason = answer.message if isinstance(answer, EngineError) else type(answer).__name__
-                raise AgentUnavailable("the agent rejected this client", socket=path, reason=reason)
-    except TimeoutError as error:
-        raise AgentUnavailable("the handshake with the agent timed out", socket=path) from error
+                busy = isinstance(answer, EngineError) and answer.code == "busy"
+                hint = "Raise that limit of the agent, or close other clients." if busy else VERSION_HINT
+                raise AgentUnavailable("the agent rejected this client", socket=path, reason=reason, hint=hint)
     except RemoteProtocolError as error:
         raise AgentUnavailable(
-            "the process on the socket is not a compatible agent", socket=path, reason=error.message
+            "the process on the socket is not a compatible agent", socket=path, reason=error.message, hint=PATH_HINT
         ) from error
-    except PermissionError as error:
-        hint = "The agent runs as another user. Set its engine.socket_mode and engine.socket_group."
-        raise AgentUnavailable("this user may not connect to the agent", socket=path, hint=hint) from error
     except OSError as error:
-        raise AgentUnavailable(
-            "no agent listens on the socket",
-            socket=path,
-            reason=error.strerror or str(error),
-            hint="Start one with `p2pkv agent`, or set P2PKV_SOCKET.",
-        ) from error
+        raise explain(path, error) from error
     finally:
         for descriptor in descriptors:
             os.close(descriptor)

@@ -107,6 +107,7 @@ class Link:
         self._connection: Connection | None = None
         self._retry_at = 0.0
         self._lacks_descriptors = False  # whether the last attempt to connect failed for that reason
+        self._failure: dict[str, str] = {}  # the reason and the hint of that attempt, if it failed
         self._timing_out_since: float | None = None  # the first of consecutive attempts to connect that timed out
         self._delays_s = retry_delays_s()
         self._connecting: threading.Thread | None = None
@@ -336,7 +337,9 @@ class Link:
     # --- internals ---
 
     def _not_connected(self, message: str = "not connected to the agent") -> AgentUnavailable:
-        return OutOfDescriptors() if self._lacks_descriptors else AgentUnavailable(message, socket=self._path)
+        if self._lacks_descriptors:
+            return OutOfDescriptors()
+        return AgentUnavailable(message, socket=self._path, **self._failure)
 
     def _connect_quietly(self) -> None:
         try:
@@ -373,10 +376,12 @@ class Link:
             if connection is not None:
                 connection.close("registering the open layouts and regions failed")
             self._lacks_descriptors = isinstance(error, OutOfDescriptors)
+            self._failure = {"reason": str(error.context.get("reason", error.message)), "hint": error.hint}
             self._timing_out_since = (self._timing_out_since or now) if time.monotonic() >= deadline else None
             self._retry_at = time.monotonic() + next_delay_s(self._delays_s, error)
             raise
         self._delays_s, self._timing_out_since, self._lacks_descriptors = retry_delays_s(), None, False
+        self._failure = {}
         connection.watch(self._hang_timeout_s)
         self._connection = connection
         watcher = threading.Thread(
