@@ -21,6 +21,7 @@ from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
+from p2pkv.agent.ops.drain_advice import Obstacle
 from p2pkv.agent.ops.drain_copies import RECONFIRM_S, STEP_BLOCKS, OtherCopies
 from p2pkv.agent.ops.drain_offers import Offers
 from p2pkv.agent.ops.drain_order import DrainOrder, Listing, Pages
@@ -71,6 +72,8 @@ class _DrainProgress:
     budget_bytes: int = 0
     """Number of bytes that may still be offered to peers in the current drain pass, out of the ``top_bytes`` limit."""
     left_behind: Counter[str] = field(default_factory=Counter)
+    obstacles: list[Obstacle] = field(default_factory=list)
+    """The reasons for leaving blocks behind, other than peers' refusals."""
 
 
 class Drain:
@@ -127,7 +130,7 @@ class Drain:
             top_bytes = sys.maxsize if request.top_bytes is None else request.top_bytes
             copies = OtherCopies(self._service, self._network)
             offers = Offers(self._service, self._network, self._prefetcher, copies)
-            self._run = _DrainProgress(top_bytes, time.monotonic(), copies, offers)
+            self._run = _DrainProgress(top_bytes, time.monotonic(), copies, offers, budget_bytes=top_bytes)
             self._state.begin_drain()
             self._warmup.warm(Warm(0, 0, stop=True))
             self._task = asyncio.get_running_loop().create_task(self._drain(self._run, request.within_s))
@@ -162,7 +165,19 @@ class Drain:
             refused=run.offers.refused,
             left_behind=dict(+run.left_behind) if done else {},
             leases_left=self._retention.leases_left() if done else 0,
+            advice=self._advice(run) if done else [],
         )
+
+    def _advice(self, run: _DrainProgress) -> list[str]:
+        left, disk, lines = +run.left_behind, self._service.blocks.disk, []
+        if left.keys() - {"hbm"}:
+            lines = [*run.offers.advice(), *map(str, run.obstacles)]
+            if run.budget_bytes <= 0:
+                lines.append(Obstacle.TOP.value)
+            if disk and any(each.paused for each in disk.store.all):
+                lines.append(Obstacle.DISK.value)
+            lines.append("To hand over more: p2pkv drain --undo, then drain again.")
+        return [Obstacle.HBM.value] * ("hbm" in left) + lines
 
     def _undo(self) -> None:
         if self._run is not None:
@@ -181,9 +196,11 @@ class Drain:
                     if not await self._peer_returns(run, asked):
                         break
         except TimeoutError:
+            run.obstacles.append(Obstacle.RESTARTING if run.why else Obstacle.TIME)
             run.why = run.why or "timed out before peers had fetched all blocks"
         except Exception as error:  # whatever the cause, the drain must finish so that callers stop waiting
             run.why = f"internal error: {error!r}"
+            run.obstacles.append(Obstacle.INTERNAL)
             log.exception("drain failed while handing blocks over to peers")
         try:
             await run.copies.reconfirm()
@@ -232,6 +249,7 @@ class Drain:
         run.offers.came, run.offers.came_bytes = came, came_bytes
         if run.offers.came < run.offers.asked and run.why == COMPLETE:
             run.why = "peers did not keep all blocks that they had fetched"
+            run.obstacles.append(Obstacle.NOT_KEPT)
 
     async def _hand_over(self, run: _DrainProgress, within_s: float) -> str:
         """Hand this draining node's hot KV blocks over to peers, and return a message that explains why the hand-over

@@ -10,6 +10,7 @@ from itertools import compress
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.ops.drain_advice import Obstacle, obstacle_of
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.drain_legacy import hand_over_by_replication
 from p2pkv.agent.ops.drain_order import Listing
@@ -62,7 +63,7 @@ class Offers:
         self._exhausted: dict[Layout, set[int]] = defaultdict(set)
         self._responsive: set[int] = set()  # the peers that have taken blocks since they last failed to respond
         self._unreachable: set[int] = set()
-        self._last_problem: dict[Layout, str] = {}
+        self._refusals: dict[Layout, dict[int, tuple[Obstacle, str]]] = defaultdict(dict)  # by peer, with its words
         self._given_up: Counter[Layout] = Counter()
         self._unreadable: dict[Layout, list[bytes]] = defaultdict(list)
         self._ranks = 0
@@ -71,6 +72,19 @@ class Offers:
     def asked(self) -> int:
         """The number of accepted blocks."""
         return sum(map(len, self.accepted.values()))
+
+    def advice(self) -> list[str]:
+        """Return a line for each reason for which layouts were given up."""
+        lines = {kind: line for layout in +self._given_up for kind, line in self._advice_for(layout).items()}
+        return list(lines.values())
+
+    def _advice_for(self, layout: Layout) -> dict[Obstacle, str]:
+        refusals = dict.fromkeys(self._unreachable, (Obstacle.SILENT, "")) | self._refusals[layout]
+        lines = {
+            kind: f"{kind} ({layout.model} on {self._network.label(node)}{words and ': '}{words})"
+            for node, (kind, words) in refusals.items()
+        }
+        return lines or {Obstacle.NO_PEER: Obstacle.NO_PEER.value}
 
     def begin_pass(self) -> None:
         """Forget which blocks no peer took, because they will be listed again."""
@@ -144,8 +158,8 @@ class Offers:
         self.stalled += stalled
         self.refused += len(queue) - stalled
         if not self._given_up[layout]:
-            problem = self._last_problem.get(layout, "there is no reachable peer")
-            log.info("no peer took over the remaining blocks of %s; %s", layout.model, problem)
+            problem = " ".join(self._advice_for(layout).values())
+            log.info("no peer took over the remaining blocks of %s. %s", layout.model, problem)
         self._given_up[layout] += len(queue)
         queue.clear()
 
@@ -160,9 +174,9 @@ class Offers:
         responded, on_disk = True, 0 in self._service.store.present(layout.namespace, keys)
         try:
             statuses = await self._send(node, HandOver(layout, keys, int(STALL_S * 1000), on_disk))
-            problem = "no room in its arena or quota" if Status.NO_SPACE in statuses else "its pull failed"
+            problem = Obstacle.NO_ROOM if Status.NO_SPACE in statuses else Obstacle.PULL_FAILED, ""
         except P2PKVError as error:
-            statuses, problem = bytes([Status.NO_SPACE]) * len(keys), error.message
+            statuses, problem = bytes([Status.NO_SPACE]) * len(keys), (obstacle_of(error), error.message)
             responded = not isinstance(error, DeadlineExceeded | PeerUnavailable)
         for (rank, key), status in zip(batch, statuses, strict=True):
             if status == Status.NO_SPACE and key in new:
@@ -176,8 +190,9 @@ class Offers:
             self.came += came
             self.came_bytes += came * layout.block_bytes
             self._responsive.add(node)
+            self._refusals[layout].pop(node, None)
         else:
-            self._last_problem[layout] = f"the last one asked was {self._network.label(node)}: {problem}"
+            self._refusals[layout][node] = problem
             self._on_nothing_taken(node, layout, responded)
 
     def _on_nothing_taken(self, node: int, layout: Layout, responded: bool) -> None:

@@ -49,6 +49,7 @@ class DrainState(msgspec.Struct, kw_only=True):
         dict[str, int], Meta(description="Once done: blocks that exist only on this node, by tier (hbm, dram, ssd).")
     ] = {}
     leases_left: Annotated[int, Meta(description="Once done: retention leases that no peer has taken over.")] = 0
+    advice: Annotated[list[str], Meta(description="Once done: why blocks were left behind, and what to do.")] = []
 
 
 class EvictRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):

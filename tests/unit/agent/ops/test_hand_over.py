@@ -11,12 +11,13 @@ import msgspec
 import pytest
 
 from p2pkv.agent.ops import drain, drain_copies, drain_offers
+from p2pkv.agent.ops.drain_advice import Obstacle
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.retention import service
 from p2pkv.cli.ops.status import drain_progress, left_behind
 from p2pkv.config import Disk
-from p2pkv.errors import DeadlineExceeded
+from p2pkv.errors import DeadlineExceeded, LayoutMismatch, OutOfSpace
 from p2pkv.wire.hand_over import HandedOver, HandOver
 from p2pkv.wire.retention import Grant, Granted
 from tests.unit.agent.nodes import BLOCK, BLUE, RED, Node, Start, until
@@ -45,6 +46,7 @@ async def test_count_follows_the_peers_replies_without_gossip(
     monkeypatch.setattr(OtherCopies, "recheck", evict)
     state = await leaving.drain()
     assert (state.asked, state.came, state.left_behind.get("dram", 0)) == (32, 32 - evicted, evicted)
+    assert state.advice[:1] == [Obstacle.NOT_KEPT] * bool(evicted)
 
 
 async def test_blocks_that_one_peer_refuses_go_to_another(start: Start) -> None:
@@ -156,3 +158,32 @@ async def test_summary_counts_the_blocks_that_no_peer_accepts(start: Start) -> N
     await node.put(40)
     state = msgspec.to_builtins(await node.drain())
     assert "handed over 0 of 40 blocks" in drain_progress(state) and "--within" not in str(left_behind(state))
+    assert state["advice"][0] == Obstacle.NO_PEER
+
+
+@pytest.mark.parametrize(
+    "name", ["TENANT", "NO_ROOM", "DRAINING", "SILENT", "PULL_FAILED", "LAYOUT", "TOO_LARGE", "TIME", "TOP"]
+)
+async def test_advice_names_only_the_real_obstacle(start: Start, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    peer = await start(tenants=["red" if name == "TENANT" else "blue"], quotas=[f"blue={BLOCK}"] * (name == "NO_ROOM"))
+    leaving, _ = await leaving_with(start, peer)
+
+    def refuse(*_: object) -> HandedOver:
+        raise LayoutMismatch("differs") if name == "LAYOUT" else OutOfSpace("a block of this layout does not fit")
+
+    match name:
+        case "DRAINING":
+            await peer.drain()
+        case "SILENT":
+            time_out(monkeypatch, leaving, peer, lambda _: True)
+        case "PULL_FAILED":
+            monkeypatch.setattr(peer.plane.transfers.intake, "_fetch", lambda *_: asyncio.sleep(0))
+        case "LAYOUT" | "TOO_LARGE":
+            peer.network.on(HandOver, refuse)
+        case "TIME":
+            peer.network.on(HandOver, lambda *_: asyncio.Event().wait())
+            leaving.ops.drain.apply(DrainRequest(within_s=0.01))
+        case "TOP":
+            leaving.ops.drain.apply(DrainRequest(top_bytes=BLOCK))
+    reason, again = (await leaving.drain()).advice
+    assert reason.startswith(Obstacle[name]) and "--undo" in again
