@@ -37,6 +37,10 @@ class ConfigError(P2PKVError):
     """Raised when a setting is unknown, malformed or unusable on this host. The user must fix the configuration."""
 
 
+class HostNotReady(ConfigError):
+    """A valid setting needs something that the host lacks now, but may have later: a user, a port or free space."""
+
+
 class LayoutMismatch(P2PKVError):
     """Raised when two KV cache layouts have the same cache identity, such as the model name, but are incompatible.
     ``fields`` lists the layout fields that differ.

@@ -42,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     except OSError as error:
         if error.filename is None:
             raise
-        failure = InvalidArgument("cannot access a file", path=error.filename, reason=error.strerror)
+        failure = file_error(error)
     except MemoryError:
         failure = P2PKVError("the command ran out of memory", hint="Use a smaller input, or raise the memory limit.")
     except KeyboardInterrupt:
@@ -51,6 +51,11 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
         raise SystemExit(0)
     report(failure, as_json="--json" in arguments)
     raise SystemExit(EXIT_ERROR)
+
+
+def file_error(error: OSError) -> P2PKVError:
+    """Return the error to report for a failed operation on a file."""
+    return InvalidArgument("cannot access a file", path=error.filename, reason=error.strerror)
 
 
 def shorten(value: object) -> str:

@@ -12,8 +12,8 @@ import typer
 
 from p2pkv import config as configuration
 from p2pkv.cli import process
-from p2pkv.cli.checks.needed import check_startup
 from p2pkv.cli.logs import set_up_logging
+from p2pkv.cli.startup import check_startup
 from p2pkv.cli.watchdog import StopSignals
 from p2pkv.config import WITHOUT_EFFECT, Config, SettingValue, service_variables
 from p2pkv.errors import ConfigError
@@ -71,13 +71,13 @@ def _run(config: str | None, overrides: list[SettingValue], signals: StopSignals
     for key in sorted(ignored):
         log.warning("the setting %s has no effect: %s", key, WITHOUT_EFFECT[key])
     process.fill_standard_descriptors()
-    check_startup(settings)
 
     def reload() -> None:
         nonlocal settings
         settings = reload_config(config, overrides, settings)
 
     with process.exit_for_restart():
+        check_startup(settings)
         process.run(settings, signals, ready_fd, reload)
 
 

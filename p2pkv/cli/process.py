@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import json
 import logging
@@ -12,11 +13,10 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from p2pkv.cli import report
+from p2pkv.cli import file_error, report
 from p2pkv.cli.watchdog import STOP_SIGNALS, THREADS_S, StopSignals, exit_after
 from p2pkv.config import Config
-from p2pkv.errors import ConfigError
-from p2pkv.keeper.protocol import KeeperUnavailable
+from p2pkv.errors import ConfigError, HostNotReady, P2PKVError, Unavailable
 
 if TYPE_CHECKING:
     from p2pkv.agent.daemon import Agent
@@ -29,6 +29,8 @@ STANDARD_FDS: Final = 3
 """Number of standard file descriptors (stdin, stdout and stderr). The agent never closes these descriptors. Otherwise,
 a file opened later could reuse the number of stdout or stderr and receive log output.
 """
+LASTING: Final = (None, errno.EINVAL, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP, errno.EPERM)
+"""The system's errors that no wait repairs. EACCES is not one: a mount point belongs to root until it is mounted."""
 
 
 def stop_limit_s(settings: Config) -> float:
@@ -113,13 +115,24 @@ def run(settings: Config, signals: StopSignals, ready_fd: int | None, reload: Ca
     uvloop.run(main())
 
 
+def is_transient(error: BaseException | None) -> bool:
+    """Return whether a start that failed with this error may succeed later with the same settings."""
+    if isinstance(error, HostNotReady | Unavailable | TimeoutError):
+        return True
+    if isinstance(error, OSError):  # the errno of an invalid certificate is OpenSSL's
+        return error.errno not in LASTING and type(error).__module__ != "ssl"
+    return error is not None and is_transient(error.__cause__)
+
+
 @contextlib.contextmanager
 def exit_for_restart(*, as_json: bool = False) -> Iterator[None]:
-    """Exit with status 1 if the keeper is unavailable. After status 2, systemd would not restart the service."""
+    """Exit with status 1 after a transient error. After status 2, systemd would not restart the service."""
     try:
         yield
-    except KeeperUnavailable as error:
-        report(error, as_json=as_json)
+    except (P2PKVError, OSError) as error:
+        if not is_transient(error) or (isinstance(error, OSError) and error.filename is None):
+            raise
+        report(file_error(error) if isinstance(error, OSError) else error, as_json=as_json)
         raise SystemExit(1) from None
 
 

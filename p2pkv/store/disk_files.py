@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, HostNotReady
 from p2pkv.store import journal
 from p2pkv.store.mounts import NotMounted
 
@@ -35,6 +35,8 @@ def as_config_errors(directory: Path) -> Iterator[None]:
         raise ConfigError("the disk tier is not mounted", path=directory, reason=error.strerror, hint=hint) from error
     except OSError as error:
         hint = "Set disk.path to a directory that the agent's user may write, on a local disk."
+        if error.errno == errno.EROFS:
+            hint += " The systemd unit makes /home, /usr and /etc read-only."
         raise ConfigError("the disk tier cannot be opened", path=directory, reason=error.strerror, hint=hint) from error
 
 
@@ -54,7 +56,7 @@ def check_free_space(directory: Path, nearest_existing: Path, capacity_bytes: in
     available = used + system.f_bavail * system.f_frsize
     if capacity_bytes > available:
         hint = "Set a smaller disk.capacity, or free up disk space."
-        raise ConfigError("disk.capacity exceeds the free disk space", path=directory, room=available, hint=hint)
+        raise HostNotReady("disk.capacity exceeds the free disk space", path=directory, room=available, hint=hint)
 
 
 def lock_directory(directory: Path) -> int:

@@ -1,4 +1,7 @@
-"""Tests that an agent that cannot start prints an actionable error, exits with status 2 and cleans up."""
+"""Tests that an agent that cannot start prints an actionable error, and cleans up.
+
+Its exit status is 2 for an invalid setting, and 1 if the host may yet become ready.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +40,8 @@ def start(
     )  # fmt: skip
 
 
-def assert_rejected(done: subprocess.CompletedProcess[str], *words: str) -> None:
-    assert done.returncode == 2, done.stderr
+def assert_rejected(done: subprocess.CompletedProcess[str], *words: str, status: int = 2) -> None:
+    assert done.returncode == status, done.stderr
     assert "Traceback" not in done.stderr, done.stderr
     assert "error: " in done.stderr
     for word in words:
@@ -63,7 +66,7 @@ def test_port_in_use_is_rejected_by_name(tmp_path: Path, key: str) -> None:
         done = start(
             tmp_path, flag, port, "--set", "http.enabled=true", *([] if key == "http.port" else ["--http-port", "0"])
         )
-    assert_rejected(done, port)
+    assert_rejected(done, port, status=1)
     assert not (tmp_path / "agent.sock").exists(), "the socket was left behind"
 
 
@@ -79,7 +82,7 @@ def test_invalid_capacity_is_rejected(tmp_path: Path, capacity: str) -> None:
 
 def test_socket_that_another_agent_listens_on_is_rejected_and_left_alone(tmp_path: Path, cluster: Cluster) -> None:
     [agent] = cluster.start(1, http_on=False)
-    assert_rejected(start(tmp_path, "--socket", agent.socket), "another agent")
+    assert_rejected(start(tmp_path, "--socket", agent.socket), "another agent", status=1)
     agent.open().match([b"x" * 16])
 
 
@@ -97,12 +100,12 @@ def test_socket_path_that_is_too_long_is_rejected(tmp_path: Path) -> None:
 def test_state_directory_in_use_is_rejected(tmp_path: Path, cluster: Cluster) -> None:
     state = tmp_path / "state"
     cluster.start(1, http_on=False, settings={"state_dir": state})
-    assert_rejected(start(tmp_path, "--set", f"state_dir={state}"), "state")
+    assert_rejected(start(tmp_path, "--set", f"state_dir={state}"), "state", status=1)
 
 
 def test_non_loopback_bind_requires_opt_in(tmp_path: Path) -> None:
     assert_rejected(start(tmp_path, "--set", "peer.host=0.0.0.0"), "peer.insecure")
-    assert_rejected(start(tmp_path, "--set", "peer.host=192.0.2.1", "--insecure"))
+    assert_rejected(start(tmp_path, "--set", "peer.host=192.0.2.1", "--insecure"), status=1)
 
 
 def test_unavailable_huge_pages_are_rejected(tmp_path: Path) -> None:

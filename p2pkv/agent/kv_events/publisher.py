@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from p2pkv.agent.engine.server import set_permissions
 from p2pkv.agent.kv_events.format import END, SEQUENCE_BYTES, encode
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, HostNotReady
 from p2pkv.extras import install_hint
 
 if TYPE_CHECKING:
@@ -214,5 +214,6 @@ def _bind(socket: zmq.Socket[bytes], endpoint: str, setting: str) -> str:
     try:
         socket.bind(endpoint)
     except zmq.ZMQError as error:
-        raise ConfigError(f"cannot publish KV events at {setting}", address=endpoint, reason=str(error)) from error
+        kind = ConfigError if error.errno in (zmq.EINVAL, zmq.EPROTONOSUPPORT) else HostNotReady
+        raise kind(f"cannot publish KV events at {setting}", address=endpoint, reason=str(error)) from error
     return socket.getsockopt_string(zmq.LAST_ENDPOINT)

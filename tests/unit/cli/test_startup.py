@@ -1,0 +1,40 @@
+"""Which failed starts a service manager should repeat."""
+
+import socket
+import ssl
+from pathlib import Path
+
+import pytest
+
+from p2pkv import config
+from p2pkv.cli.process import is_transient
+from p2pkv.cli.startup import check_startup
+from p2pkv.errors import ConfigError, TransportUnavailable
+from p2pkv.store import mounts
+
+
+@pytest.mark.parametrize(
+    ("settings", "transient"),
+    [
+        ("peer.host=192.0.2.1 peer.port=7841 peer.insecure=true", True),
+        ("disk.path=late/tier disk.capacity=8MiB", True),
+        ("disk.path=tier disk.capacity=900TiB", True),
+        ("peer.keys=late/keys", True),
+        ("peer.keys=fstab", False),
+        ("peer.keys=late/keys store.capacity=900TiB", False),
+    ],
+)
+def test_failed_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: str, transient: bool) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mounts, "FSTAB", "fstab")
+    Path("fstab").write_text(f"/dev/x {tmp_path}/late ext4 nofail")
+    given = f"state_dir=:memory: http.enabled=false peer.port=0 engine.socket=s {settings}".split()
+    loaded = config.load(None, environ={}, overrides=config.pairs(given))
+    with pytest.raises(ConfigError) as raised:
+        check_startup(loaded)
+    assert is_transient(raised.value) == transient
+
+
+def test_names_and_devices_may_appear_but_certificates_stay_invalid() -> None:
+    assert is_transient(socket.gaierror(socket.EAI_AGAIN, "")) and is_transient(TransportUnavailable("no device"))
+    assert not is_transient(ssl.SSLError(9, "PEM lib"))
