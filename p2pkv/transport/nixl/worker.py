@@ -354,8 +354,9 @@ def bind_to_parent(parent_pid: int) -> None:
     libc.prctl(PR_SET_TIMERSLACK, 1, 0, 0, 0)  # the default slack would add 50 us to each 20 us sleep
     if os.getppid() != parent_pid:
         os._exit(os.EX_OK)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the agent handles Ctrl-C
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # the mask is inherited from the agent
+    # A terminal or a service manager may signal the whole group. The agent needs NIXL until its hand-over has ended.
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        signal.signal(number, signal.SIG_IGN)
     _, hard = resource.getrlimit(resource.RLIMIT_CORE)
     resource.setrlimit(resource.RLIMIT_CORE, (0, hard))  # a core would contain the arena
 

@@ -25,7 +25,7 @@ from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, Transpor
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl.reads import Batch, NixlReads
 from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, STRIDE_BYTES
-from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess, spawn
+from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess, RequestCallbacks, spawn
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import NixlEndpoint
 from tests.cluster.agents import eventually, state_of
@@ -489,6 +489,21 @@ async def test_idle_process_uses_almost_no_cpu() -> None:
         before = used()
         await asyncio.sleep(2)  # the measurement interval
         assert used() - before <= 0.04
+
+
+@needs_nixl
+async def test_signals_to_the_agents_group_do_not_end_the_process() -> None:
+    node, answered = Node(1, MIB, ucx=TCP), asyncio.Queue[P2PKVError | None]()
+    try:
+        await node.process.start()
+        for number in signal.SIGTERM, signal.SIGINT, signal.SIGHUP:
+            os.kill(node.pid, number)
+        node.process.ask(wire.Ping(), RequestCallbacks(answered.put_nowait, lambda: answered.put_nowait(None)))
+        assert await answered.get() is None
+    finally:
+        await node.process.stop()
+        node.memory.close()
+        os.close(node.fd)
 
 
 async def test_missing_nixl_error_has_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
