@@ -46,9 +46,9 @@ from p2pkv.agent.ops.log_buffer import RecentLog
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.peers.corruption import FEATURE as SUSPECT
-from p2pkv.agent.peers.link_speed import BITS, why_no_rdma
-from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
-from p2pkv.agent.pool.bundle import join_pool, report_peer, takes_part
+from p2pkv.agent.peers.link_speed import BITS
+from p2pkv.agent.peers.transports import Transports
+from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -367,8 +367,6 @@ class Agent:
         exits.push_async_callback(transfers.fetcher.stop)
         exits.push_async_callback(transfers.transports.stop)
         await transfers.transports.start()
-        if transfers.transports.nixl is not None and self.config.peer.tls_certificate:
-            log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
 
         network.on_data_connection = transfers.transports.accept
         network.on_peer_change = self._on_peer_change
@@ -415,7 +413,8 @@ class Agent:
             self.ops.eraser.tick,
         )
         watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
-        for work in (_run_ticks(ticks), self._become_ready(joining), *watches):
+        links = transfers.transports.watch(self._on_links_changed)
+        for work in (_run_ticks(ticks), self._become_ready(joining), links, *watches):
             exits.callback(asyncio.get_running_loop().create_task(work).cancel)
 
     async def _start_http(self) -> None:
@@ -509,9 +508,15 @@ class Agent:
             layouts=layouts,
             idle_namespaces=plane.tiers.blocks.layouts.idle_among(layouts),
             transports=plane.transfers.transports.names(),
+            link_mbps=int(plane.transfers.transports.links.known_bytes_per_s * BITS / 1e6),
             arena_bytes=plane.store.stats().capacity_bytes,
         )
         plane.network.set_card(card)
+
+    def _on_links_changed(self) -> None:
+        self.plane.transfers.on_links_changed()
+        self.plane.pool.mover.bytes_per_s = pool_bytes_per_s(self.config, self.plane.transfers)
+        self._publish_metadata()
 
     def _on_blocks_stored(self, keys: Sequence[int]) -> None:
         self.plane.retention.guard.on_blocks_stored(keys)
@@ -597,7 +602,6 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
         + [POOL, CLAIM, CHECKPOINTS] * takes_part(config),
         name=own_name(config.peer.name),
         rack=config.peer.rack,
-        link_mbps=int(known_link_bytes_per_s(config.peer.host, not why_no_rdma()) * BITS / 1e6),
     )
 
 

@@ -129,7 +129,7 @@ class CostModel:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._peers = peers
-        self._link_bytes_per_s = link_bytes_per_s
+        self.link_bytes_per_s = link_bytes_per_s
         self._salt = salt
         self._probe = probe
         self._prepare = prepare
@@ -156,7 +156,7 @@ class CostModel:
             block_bytes=max(1, block_bytes),
             deadline_s=deadline_s,
             prefill=prefill,
-            link_bytes_per_s=self._link_bytes_per_s,
+            link_bytes_per_s=self.link_bytes_per_s,
             salt=self._salt,
         )
 

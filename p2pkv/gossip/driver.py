@@ -176,6 +176,8 @@ class PeerNetwork:
         self._bound_host = ""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
+        self._seed_hosts: list[str] = []
+        self._alive_before = 0
         self._slow_at = 0.0
         self._announces = True
         self._processing = False
@@ -434,13 +436,18 @@ class PeerNetwork:
 
     def _on_seeds(self, source: int, addresses: list[Address]) -> None:
         self._core.on_seeds(monotonic(), source, [format_address(address) for address in addresses])
-        if self._bound_host in WILDCARDS and not self._settings.advertise and addresses:
+        if addresses:
+            self._seed_hosts = [address.host for address in addresses]
+            self._update_own_host()
+        self._process_output()
+
+    def _update_own_host(self) -> None:
+        if self._bound_host in WILDCARDS and not self._settings.advertise:
             # The route to the seeds shows which of this host's networks the cell is on.
-            host = own_host(self._bound_host, [address.host for address in addresses])
+            host = own_host(self._bound_host, self._seed_hosts)
             if host != self.card.address.host:
                 self.cell.card = msgspec.structs.replace(self.card, address=Address(host, self.port))
                 self._publish_metadata()
-        self._process_output()
 
     async def _diagnose_seed(self, address: str) -> JoinFailure | None:
         return unreachable(self._bound_host, address) or await probe_seed(
@@ -467,6 +474,9 @@ class PeerNetwork:
             self._joining.tick(now, self._core.unmet(now), alone=self.is_alone(), unconfirmed=unconfirmed)
             self._datagrams.refresh()
             self.files.tick()
+            if self._core.alive > self._alive_before:  # the cell's network may have come up only now
+                self._update_own_host()
+            self._alive_before = self._core.alive
         self._process_output()
 
     def _use_keys(self, ring: keyring.Keyring) -> None:

@@ -13,6 +13,7 @@ from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
+from p2pkv.agent.peers.link_speed import NO_DEVICE
 from p2pkv.agent.pool.peers import LOWER_TIERS
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.driver import PeerNetwork
@@ -177,6 +178,12 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
         why = plane.transfers.transports.why_no_nixl or "it has no usable RDMA device"
         text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
         yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")
+    elif plane.config.transport.kind == "auto" and (why := plane.transfers.transports.why_no_nixl) not in (
+        "",
+        NO_DEVICE,
+    ):
+        todo = "Check the port with `rdma link`, and access to /dev/infiniband. No restart is needed."
+        yield Finding("rdma-unused", NOTE, f"this node has RDMA, but pulls use TCP: {why}", todo)
 
 
 def _rdma_paths(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:

@@ -10,7 +10,7 @@ from p2pkv.agent.peers.corruption import CorruptionReports
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.staging import Stager
-from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
+from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
@@ -71,7 +71,7 @@ class Transfers:
             arena_ready=tiers.prefaulter.wait_until_placed,
             encrypted=bool(config.peer.tls_certificate),
         )
-        self.sources = SourceMonitor(network, self.transports, host, on_answer=self._on_probe_answered)
+        self.sources = SourceMonitor(network, self.transports, on_answer=self._on_probe_answered)
         self.estimates_file = EstimatesFile(identity.directory, self.sources.peers)
         self.estimates_file.load()
         self.corruption = CorruptionReports(
@@ -116,11 +116,17 @@ class Transfers:
         )
         self.cost_model = CostModel(
             self.sources.peers,
-            link_bytes_per_s=known_link_bytes_per_s(host, self.transports.rdma) or math.inf,
+            link_bytes_per_s=self.transports.links.known_bytes_per_s or math.inf,
             salt=node,
             probe=self.fetcher.probe,
             prepare=self.transports.prepare,
         )
+
+    def on_links_changed(self) -> None:
+        """Plan with the links' new speed, and measure the peers again."""
+        self.cost_model.link_bytes_per_s = self.transports.links.known_bytes_per_s or math.inf
+        for peer in self._network.peers():
+            self._on_path_change(int(peer.node))
 
     def on_peer_change(self, peer: PeerView) -> None:
         """Drop the connections, probes and pulls of a peer that has become unreachable or has left."""

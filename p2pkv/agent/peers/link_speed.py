@@ -15,6 +15,7 @@ from p2pkv.gossip.own_address import interface_address
 from p2pkv.transport.rails import ROOT, rails, usable_ports
 
 BITS: Final = 8
+NO_DEVICE: Final = "no RDMA device"
 NET: Final = Path("/sys/class/net")
 RDMA: Final = Path("/sys/class/infiniband")
 VERBS: Final = Path("/sys/class/infiniband_verbs")
@@ -50,7 +51,7 @@ def why_no_rdma(rdma: Path = RDMA, verbs: Path = VERBS, devices: Path = VERBS_DE
     The device is actually opened, because a container sees the host's devices in sysfs even if it has no access to
     them.
     """
-    reason = "no RDMA device"
+    reason = NO_DEVICE
     for found in sorted(verbs.glob("uverbs*")):
         try:
             name = (found / "ibdev").read_text().strip()

@@ -14,7 +14,8 @@ from typing import Final
 
 from p2pkv._native import BlockRange
 from p2pkv.agent.peers.link_speed import BITS
-from p2pkv.agent.peers.transports import UNKNOWN_LINK_BYTES_PER_S, Transports, known_link_bytes_per_s, link_bytes_per_s
+from p2pkv.agent.peers.link_watch import UNKNOWN_LINK_BYTES_PER_S
+from p2pkv.agent.peers.transports import Transports
 from p2pkv.fetch.estimates import DEFAULT_SPREAD, NodeLocation, default_peer_estimate
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import ON_DISK, SHARED_NODE, Estimate, Source
@@ -53,16 +54,11 @@ class SourceMonitor:
     """
 
     def __init__(
-        self, network: PeerNetwork, transports: Transports, host: str, *, on_answer: Callable[[int], None] | None = None
+        self, network: PeerNetwork, transports: Transports, *, on_answer: Callable[[int], None] | None = None
     ) -> None:
         self._network = network
         self._transports = transports
         self._probing: dict[int, asyncio.Task[None]] = {}
-        self.link_bytes_per_s = link_bytes_per_s(host, transports.rdma)
-        """The nominal bandwidth of this host's network link in bytes per second, or a default if the host does not
-        report it.
-        """
-        self._tcp_bytes_per_s = known_link_bytes_per_s(host, rdma=False)
         self.peers = PeerHealth(
             self.default_estimate,
             heard_at=self._last_message_at,
@@ -71,6 +67,11 @@ class SourceMonitor:
             load_bytes=network.load_of,
         )
         self._on_answer = on_answer or self.peers.record_success
+
+    @property
+    def link_bytes_per_s(self) -> float:
+        """The nominal bandwidth of this host's network link, or a default if the host does not report it."""
+        return self._transports.links.bytes_per_s
 
     def default_estimate(self, source: Source) -> Estimate:
         """Return the default latency and throughput estimate for a block source that has not been measured yet."""
@@ -97,7 +98,8 @@ class SourceMonitor:
         """
         if self._transports.rdma and self._transports.pick(node) is not self._transports.tcp:
             return self.link_bytes_per_s
-        return self._tcp_bytes_per_s or max(UNKNOWN_LINK_BYTES_PER_S, self.peers.estimates.typical_bytes_per_s())
+        known = self._transports.links.tcp_bytes_per_s
+        return known or max(UNKNOWN_LINK_BYTES_PER_S, self.peers.estimates.typical_bytes_per_s())
 
     @property
     def open_breakers(self) -> int:

@@ -14,15 +14,17 @@ import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from p2pkv import _native
-from p2pkv.agent.peers import link_speed
+from p2pkv.agent.peers.link_watch import Links, read_links, watch_links
 from p2pkv.agent.peers.staging import StagingTransport
 from p2pkv.agent.peers.tcp_fallback import TcpFallback
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.config import Transport as TransportSettings
 from p2pkv.config import is_loopback, parse_size
+from p2pkv.errors import ConfigError
 from p2pkv.fetch.plan import IN_PAGES, SHARED_NODE, Source
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.arena import Arena
@@ -52,9 +54,6 @@ NIXL is ready.
 FAILOVER_SHARE: Final = 0.8
 """Fraction of ``transport.stall_ms`` after which a silent NIXL pull moves to TCP, before the fetch blames the peer."""
 
-UNKNOWN_LINK_BYTES_PER_S: Final = 1.25e9
-"""The link speed that is assumed if the host reports none: 10 Gb/s."""
-
 PREPARING_MAX: Final = 64
 """Maximum number of peer connections being opened in advance of a block pull. Above this limit, the connection is
 opened when the pull starts.
@@ -66,19 +65,6 @@ DATA_CONNECTIONS_MAX: Final = 4_096
 """Maximum total number of inbound data connections from peers. An idle connection costs a file descriptor and a few
 hundred bytes.
 """
-
-
-def known_link_bytes_per_s(host: str, rdma: bool) -> float:
-    """Return the speed of this host's network link in bytes per second, or 0 if the host does not report it."""
-    speeds = (link_speed.link_bytes_per_s(host), link_speed.rdma_bytes_per_s() if rdma else None)
-    return max((speed for speed in speeds if speed), default=0.0)
-
-
-def link_bytes_per_s(host: str, rdma: bool) -> float:
-    """Return the speed of this host's network link in bytes per second. If the host does not report a speed, 10 Gb/s is
-    assumed.
-    """
-    return known_link_bytes_per_s(host, rdma) or UNKNOWN_LINK_BYTES_PER_S
 
 
 class Transports:
@@ -114,12 +100,16 @@ class Transports:
         self._encrypted = encrypted
         self._settings = settings
         self._network = network
-        self._why_no_rdma = link_speed.why_no_rdma()
-        self.rdma = not self._why_no_rdma
+        # On loopback, UCX's own sockets would otherwise listen on every interface.
+        devices = settings.nixl_devices or ("lo" if is_loopback(host) else "")
+        self._configured_ucx = partial(environment.configured, devices, settings.nixl_tls, os.environ)
+        self._read_links: Callable[[], Links] = lambda: read_links(host, self._configured_ucx())
+        self.ucx = self._configured_ucx()
+        self.links: Links = self._read_links()
         serve_max = 0
         if settings.serve_max:
             serve_max = parse_size(
-                settings.serve_max, key="transport.serve_max", percent_of=int(link_bytes_per_s(host, self.rdma))
+                settings.serve_max, key="transport.serve_max", percent_of=int(self.links.bytes_per_s)
             )
         self.server = _native.Server(
             blocks.store.core,
@@ -142,9 +132,6 @@ class Transports:
             allow_bbr=settings.allow_bbr,
             lease_ttl_s=lease_ttl_s,
         )
-        # On loopback, UCX's own sockets would otherwise listen on every interface.
-        devices = settings.nixl_devices or ("lo" if is_loopback(host) else "")
-        self.ucx = environment.configured(devices, settings.nixl_tls, os.environ)
         self.fallback: TcpFallback = TcpFallback(
             connect=lambda node: self._nixl.connect(node),
             is_alive=lambda node: (peer := network.peer(node)) is not None and peer.alive,
@@ -163,7 +150,7 @@ class Transports:
             node=node,
             epoch=epoch,
             options=NixlOptions(
-                ucx=environment.for_agent(self.ucx, os.environ),
+                ucx=self.links.ucx,
                 backend=settings.nixl_backend,
                 quarantine_bytes_max=parse_size(
                     settings.quarantine, key="transport.quarantine", percent_of=arena.capacity_bytes
@@ -185,13 +172,18 @@ class Transports:
         """The NIXL transport, or None if this agent does not use NIXL. The NIXL helper process may not be ready yet."""
 
     @property
+    def rdma(self) -> bool:
+        """Whether this agent has found a usable RDMA port."""
+        return not self.links.why_no_rdma
+
+    @property
     def why_no_nixl(self) -> str:
         """The reason why block pulls cannot currently use NIXL, or an empty string if NIXL is available."""
         if self.nixl is not None:
             return "" if self.nixl.ready else self.nixl.process.failure or "the NIXL process is registering the arena"
         if self._settings.kind == "tcp":
             return "transport.kind is tcp"
-        return self._why_no_rdma or "NIXL is not installed"
+        return self.links.why_no_rdma or "NIXL is not installed"
 
     @property
     def rdma_unused(self) -> bool:
@@ -223,19 +215,45 @@ class Transports:
         """Start the TCP transport, and also the NIXL transport if it is enabled and the host supports it.
 
         Raises:
+            ConfigError: ``transport.kind`` is ``nixl``, but NIXL is not installed.
             TransportUnavailable: ``transport.kind`` is ``nixl``, but NIXL cannot run on this host.
         """
         await self.tcp.start()
+        await self._start_nixl(NIXL_WAIT_S)
+
+    async def watch(self, on_change: Callable[[], None]) -> None:
+        """Start using the links that come up, and call ``on_change`` after each change. Runs until cancelled."""
+
+        async def use(links: Links) -> None:
+            before, self.links = self.links, links
+            if links.bytes_per_s != before.bytes_per_s and self._settings.serve_max.endswith("%"):
+                log.warning("the link's speed has changed; restart the agent to apply it to transport.serve_max")
+            ports = links.ports - before.ports
+            if self._settings.kind != "tcp" and (ports or (self.rdma and before.why_no_rdma)):
+                log.info("RDMA ports have come up: %s", ", ".join(sorted(ports)) or "none that NIXL may use")
+                self.ucx = self._configured_ucx()
+                self._nixl.process.reconfigure(links.ucx)
+                if self.nixl is None:
+                    await self._start_nixl(0)
+            on_change()
+
+        await watch_links(self.links, self._read_links, use)
+
+    async def _start_nixl(self, wait_s: float) -> None:
         kind = self._settings.kind
         if kind == "tcp" or (kind == "auto" and not self.rdma):
             return
-        if kind == "auto" and not any(map(importlib.util.find_spec, PACKAGES)):
+        if not any(map(importlib.util.find_spec, PACKAGES)):
+            if kind == "nixl":
+                raise ConfigError("transport.kind is nixl, but NIXL is not installed", hint=INSTALL_HINT)
             log.warning("this host has RDMA, but NIXL is not installed, so pulls use TCP. %s", INSTALL_HINT)
             return
-        if self._settings.nixl_backend == "ucx" and "efa" in drivers():
+        if self._settings.nixl_backend == "ucx" and "efa" in await asyncio.to_thread(drivers):
             log.warning("this host has EFA devices, for which NIXL recommends transport.nixl_backend: libfabric")
-        await self._nixl.start(wait_s=NIXL_WAIT_S if kind == "auto" else None)
+        await self._nixl.start(wait_s=wait_s if kind == "auto" else None)
         self.nixl = self._nixl
+        if self._encrypted:
+            log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
         if not self._nixl.ready and not self._nixl.process.failure:
             log.info("pulls use TCP until the NIXL process has registered the arena")
 

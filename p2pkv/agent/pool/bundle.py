@@ -24,9 +24,14 @@ def takes_part(config: Config) -> bool:
     return config.pool.enabled and ALIASES.get(config.store.eviction, config.store.eviction) == "ours"
 
 
+def pool_bytes_per_s(config: Config, transfers: Transfers) -> int:
+    """Return ``pool.bandwidth`` at the link's current speed."""
+    link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
+    return max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s))
+
+
 def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: Transfers) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
-    link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
     disk = tiers.blocks.disk.store if tiers.blocks.disk is not None else None
     member: PoolMember = PoolMember(
         store=tiers.store,
@@ -34,7 +39,7 @@ def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: 
         peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs),
         intake=transfers.intake,
         enabled=takes_part(config),
-        bytes_per_s=max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s)),
+        bytes_per_s=pool_bytes_per_s(config, transfers),
         reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,
     )
     if takes_part(config):

@@ -62,7 +62,7 @@ class PoolMember:
         self._enabled = enabled
         self._tasks = Tasks()
         self._check: asyncio.Handle | None = None
-        mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
+        self.mover = mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone

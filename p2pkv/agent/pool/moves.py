@@ -50,7 +50,7 @@ class Mover:
         self._peers = peers
         self._reuse = reuse
         self._stats = stats
-        self._bytes_per_s = bytes_per_s
+        self.bytes_per_s = bytes_per_s
         self._clock = clock
         self._idle_at = -float("inf")  # when the batches so far will have used up their bandwidth
 
@@ -100,7 +100,7 @@ class Mover:
         start = max(self._idle_at, now - BURST_S)
         if start - now > BACKLOG_S:
             return False
-        self._idle_at = start + size / self._bytes_per_s
+        self._idle_at = start + size / self.bytes_per_s
         if start > now:
             await asyncio.sleep(start - now)
         return True

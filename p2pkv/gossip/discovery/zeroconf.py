@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from zeroconf.asyncio import AsyncZeroconf
 
 SERVICE: Final = "_p2pkv._tcp.local."
+ADDRESSES_S: Final = 10.0
+"""Seconds between checks for new local addresses, which may be assigned after the agent has started."""
 RESOLVE_MS: Final = 3_000
 RESOLVES_MAX: Final = 32
 """Maximum number of concurrent zeroconf lookups. The limit keeps a flood of announcements from creating an unbounded
@@ -47,6 +49,7 @@ class ZeroconfSeeds:
         self._address = address
         self._seen: dict[str, tuple[Address, ...]] = {}
         self._tasks = Tasks()
+        self._following = Tasks()
         self._zeroconf: AsyncZeroconf | None = None
         self._found: Found
 
@@ -56,11 +59,28 @@ class ZeroconfSeeds:
         Raises:
             ConfigError: this agent's address cannot be announced.
         """
+        self._found = found
+        await self._open(hosts := await self._hosts())
+        if self._address.host in WILDCARDS:
+            self._following.start(self._follow_addresses(hosts), "p2pkv-zeroconf-addresses")
+
+    async def _follow_addresses(self, hosts: list[str]) -> None:
+        warned = False
+        while True:
+            await asyncio.sleep(ADDRESSES_S)
+            try:
+                if set(current := await self._hosts()) - set(hosts) or self._zeroconf is None:
+                    await self._close()
+                    await self._open(current)
+                    hosts, warned = current, False
+            except (ConfigError, OSError) as error:
+                log.log(logging.DEBUG if warned else logging.WARNING, "cannot update zeroconf's addresses: %s", error)
+                warned = True
+
+    async def _open(self, hosts: list[str]) -> None:
         from zeroconf import ServiceInfo
         from zeroconf.asyncio import AsyncZeroconf
 
-        self._found = found
-        hosts = await self._hosts()
         try:
             self._zeroconf = AsyncZeroconf(interfaces=hosts)
         except OSError as error:
@@ -78,6 +98,10 @@ class ZeroconfSeeds:
 
     async def stop(self) -> None:
         """Withdraw this agent's zeroconf announcement and close the multicast sockets."""
+        await self._following.stop()
+        await self._close()
+
+    async def _close(self) -> None:
         await self._tasks.stop()
         if self._zeroconf is not None:
             await self._zeroconf.async_close()
@@ -91,7 +115,8 @@ class ZeroconfSeeds:
         if host in WILDCARDS:
             import ifaddr  # comes with zeroconf
 
-            found = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if isinstance(ip.ip, str)]
+            adapters = await asyncio.to_thread(ifaddr.get_adapters)
+            found = [ip.ip for adapter in adapters for ip in adapter.ips if isinstance(ip.ip, str)]
             return [ip for ip in found if not ip.startswith("127.")][:4] or ["127.0.0.1"]
         try:
             async with asyncio.timeout(RESOLVE_MS / 1000):

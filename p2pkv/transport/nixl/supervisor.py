@@ -11,6 +11,7 @@ backoff is longer after a failed start, because each start attempt may pin the w
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import os
@@ -19,7 +20,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -131,6 +132,7 @@ class NixlProcess:
         self._readers: dict[Hashable, float] = {}  # peers that read from this node -> when their read expires
         self._serve_until = 0.0
         self._was_ready = False  # whether the current incarnation ever became ready
+        self._outdated = asyncio.Event()  # the options have changed since the last process was started
         self._ping: asyncio.TimerHandle | None = None
         self._supervisor: asyncio.Task[None] | None = None
 
@@ -170,16 +172,26 @@ class NixlProcess:
             self._supervisor.cancel()
             await asyncio.gather(self._supervisor, return_exceptions=True)
 
+    def reconfigure(self, ucx: Mapping[str, str]) -> None:
+        """Set the UCX variables, and replace the current process, if any, without a backoff."""
+        self._options = replace(self._options, ucx=ucx)
+        self._outdated.set()
+        if self._process is not None:
+            self._process.kill()
+
     async def _supervise(self, first: asyncio.Future[None], *, retry: bool) -> None:
         options, pause = self._options, self._options.backoff_s
         if self._arena_ready is not None:
             await self._arena_ready()
         while True:
             self.incarnation += 1
+            self._outdated.clear()
             self._was_ready, began = False, time.monotonic()
             try:
                 await self._run_process(first)
             except (P2PKVError, OSError) as error:
+                if self._outdated.is_set():
+                    continue
                 if not first.done():
                     if not retry:
                         first.set_exception(error)
@@ -195,7 +207,9 @@ class NixlProcess:
             if self._was_ready and time.monotonic() - began > STABLE_S:
                 pause = options.backoff_s
             pause = min(pause, options.backoff_max_s if self._was_ready else options.start_backoff_max_s)
-            await asyncio.sleep(pause)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause):
+                    await self._outdated.wait()
             pause *= 2
 
     async def _run_process(self, first: asyncio.Future[None]) -> None:
@@ -213,7 +227,7 @@ class NixlProcess:
         try:
             decoder = FrameDecoder()
             async with asyncio.timeout(start_s) as starting:
-                while data := await reader.read(RECEIVE_BYTES):
+                while not self._outdated.is_set() and (data := await reader.read(RECEIVE_BYTES)):
                     for frame in decoder.feed(data):
                         message = wire.CODEC.decode(frame)
                         if isinstance(message, wire.Ready) and self.ready is None:

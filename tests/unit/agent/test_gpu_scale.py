@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.agent.peers import probes as sources_module
+from p2pkv.agent.peers.link_watch import Links
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.fetch.cost_model import PROBE_INTERVAL_S, PROBE_S, CostModel
 from p2pkv.fetch.estimates import RateSample
@@ -171,35 +171,37 @@ def test_batches_from_an_unmeasured_peer_grow_to_full_size(block_bytes: int) -> 
     assert (sizes[0], sizes[-1]) == (1, int(BATCH_S * 50e9) // block_bytes)
 
 
-def make_sources(monkeypatch: pytest.MonkeyPatch, *, tcp: float, rdma: float) -> SourceMonitor:
+def make_sources(*, tcp: float, rdma: float) -> SourceMonitor:
     """Build the sources of a host with these links. Only PEER is reached over RDMA."""
-    monkeypatch.setattr(sources_module, "known_link_bytes_per_s", lambda host, rdma: tcp)
-    monkeypatch.setattr(sources_module, "link_bytes_per_s", lambda host, has_rdma: max(tcp, rdma))
     peer = SimpleNamespace(card=SimpleNamespace(host_id="b", rack="", link_mbps=0), rtt_ms=0.1)
     network: Any = SimpleNamespace(
         card=SimpleNamespace(host_id="a", rack=""), peer=lambda node: peer, load_of=lambda node: 0
     )
     transports: Any = SimpleNamespace(
-        rdma=bool(rdma), tcp="tcp", setup_s=lambda node: 0.0, pick=lambda node: "nixl" if node == PEER.node else "tcp"
+        links=Links("", tcp, rdma),
+        rdma=bool(rdma),
+        tcp="tcp",
+        setup_s=lambda node: 0.0,
+        pick=lambda node: "nixl" if node == PEER.node else "tcp",
     )
-    return SourceMonitor(network, transports, "10.0.0.1")
+    return SourceMonitor(network, transports)
 
 
-def test_an_unmeasured_peer_is_estimated_by_the_path_that_its_blocks_take(monkeypatch: pytest.MonkeyPatch) -> None:
-    sources = make_sources(monkeypatch, tcp=12.5e9, rdma=400e9)
+def test_an_unmeasured_peer_is_estimated_by_the_path_that_its_blocks_take() -> None:
+    sources = make_sources(tcp=12.5e9, rdma=400e9)
     transfer(sources.peers, ON_DISK, 100 * BLOCK, 6e9)
     rates = [sources.default_estimate(source).bytes_per_s for source in (PEER, OTHER, Source(PEER.node, Tier.SSD))]
     assert rates == pytest.approx([50e9, 12.5e9, 6e9])
 
 
-def test_where_the_link_speed_is_unknown_a_new_peer_is_like_the_measured_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    sources = make_sources(monkeypatch, tcp=0.0, rdma=0.0)
+def test_where_the_link_speed_is_unknown_a_new_peer_is_like_the_measured_ones() -> None:
+    sources = make_sources(tcp=0.0, rdma=0.0)
     assert sources.default_estimate(OTHER).bytes_per_s == 1.25e9
     transfer(sources.peers, PEER, 100 * BLOCK, 20e9)
     assert sources.default_estimate(OTHER).bytes_per_s == pytest.approx(20e9)
 
 
-def test_pages_of_a_local_replica_are_used_before_they_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_of_a_local_replica_are_used_before_they_are_measured() -> None:
     node = Node({})
-    node.peers.estimates = make_sources(monkeypatch, tcp=0.0, rdma=0.0).peers.estimates
+    node.peers.estimates = make_sources(tcp=0.0, rdma=0.0).peers.estimates
     assert node.plan([[IN_PAGES]] * LONG).stop == LONG

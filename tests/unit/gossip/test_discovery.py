@@ -216,6 +216,19 @@ async def test_two_agents_find_each_other_by_zeroconf_on_loopback() -> None:
             await source.stop()
 
 
+async def test_zeroconf_announces_a_late_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = ZeroconfSeeds(cell="c", node=NodeId(1), address=Address("0.0.0.0", 1))
+    hosts, opened = asyncio.Queue[list[str]](), asyncio.Queue[list[str]]()
+    monkeypatch.setattr("p2pkv.gossip.discovery.zeroconf.ADDRESSES_S", 0)
+    monkeypatch.setattr(source, "_hosts", hosts.get)
+    monkeypatch.setattr(source, "_open", opened.put)
+    hosts.put_nowait(["127.0.0.1"])
+    await source.start(SeedCollector())
+    hosts.put_nowait(["10.0.0.5"])
+    assert [await opened.get(), await opened.get()] == [["127.0.0.1"], ["10.0.0.5"]]
+    await source.stop()
+
+
 def test_settings_choose_the_sources() -> None:
     def chosen(settings: Peer) -> list[str]:
         sources = from_settings(settings, cell="c", node=1, address=Address("10.0.0.1", 1), alone=lambda: True)

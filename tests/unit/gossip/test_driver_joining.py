@@ -19,6 +19,7 @@ from p2pkv.gossip.own_address import own_host
 from p2pkv.launch.ports import free_ports
 from p2pkv.types import Tier
 from p2pkv.wire.peer import LAYOUTS_MAX, OBSERVER, Address
+from tests.unit.agent.nodes import until
 from tests.unit.gossip.network import Node
 
 
@@ -173,6 +174,14 @@ async def test_wildcard_listener_advertises_reachable_address(nodes: Any) -> Non
         assert other.net.card.address.host == "127.0.0.1", "its seed is on this host"
         await one.until(lambda n=10 + number, o=one: o.net.peer(n) is not None and o.net.peer(n).alive)  # type: ignore[misc]
         assert one.net.peer(10 + number).address.host == "127.0.0.1"
+
+
+async def test_wildcard_listener_learns_a_late_address(nodes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(driver, "own_host", lambda *_: "127.0.0.1")
+    one = await nodes(1, host="0.0.0.0", insecure=True)
+    monkeypatch.setattr(driver, "own_host", lambda *_: "127.0.0.2")
+    await nodes(2, one)
+    await until(lambda: one.net.card.address.host == "127.0.0.2")
 
 
 async def test_dual_stack_and_ipv4_nodes_form_one_cell(nodes: Any) -> None:

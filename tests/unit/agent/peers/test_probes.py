@@ -57,7 +57,7 @@ async def sources(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         peer.recovered.append(node)
         made.peers.record_success(node)
 
-    made = SourceMonitor(network, transports, "127.0.0.1", on_answer=on_answer)  # type: ignore[arg-type]
+    made = SourceMonitor(network, transports, on_answer=on_answer)  # type: ignore[arg-type]
     monkeypatch.setattr(made.peers, "should_probe", lambda node: True)  # without the pauses
     yield made
     await made.stop()

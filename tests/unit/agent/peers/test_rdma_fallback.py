@@ -1,4 +1,4 @@
-"""An agent on a host with RDMA whose NIXL process is slow to start, or fails to."""
+"""An agent on a host with RDMA whose ports come up late, or whose NIXL process is slow or fails to start."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ import pytest
 
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.metrics.collector import render
-from p2pkv.agent.peers import link_speed, transports
+from p2pkv.agent.peers import link_speed, link_watch, transports
 from p2pkv.agent.tiers import prefault
 from p2pkv.config import Config, Engine, Http, Peer, Store
 from p2pkv.monitor.findings import NOTE, WARNING
 from p2pkv.store.arena import ArenaPages
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl import supervisor
+from tests.unit.agent.nodes import until
 from tests.unit.transport.nixl.test_supervisor import Script
 
 READY = wire.Ready(b"metadata", 1 << 40, "0")
@@ -116,3 +117,41 @@ async def test_registration_waits_for_huge_pages_but_not_forever(
                 assert script.spawned.is_set() == (agent.plane.tiers.arena.backing.pages is not ArenaPages.THP)
                 process.terminate()
             await until_on_rdma(agent)
+
+
+async def test_ports_that_come_up_late_are_used(
+    script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    states, started = [link_watch.Links("no port is active", 0, 0)], []
+    monkeypatch.setattr(link_watch, "POLL_S", 0.001)
+    monkeypatch.setattr(transports, "read_links", lambda *_: states[-1])
+    monkeypatch.setattr(supervisor, "spawn", lambda *given: started.append(given[3]) or script.spawn(*given))
+    async with running(script, tmp_path) as agent:
+        assert fallback(agent) == [(NOTE, "no port is active")]
+        for ports in ["a:1"], ["a:1", "b:1"]:
+            ucx = {"UCX_NET_DEVICES": ",".join(ports)}
+            states.append(link_watch.Links("", 0, 50e9 * len(ports), ucx, frozenset(ports)))
+            await until(lambda: started == [each.ucx for each in states[1:]])
+            await until_on_rdma(agent)
+        assert agent.network.card.link_mbps == 800_000
+        assert (agent.plane.transfers.cost_model.link_bytes_per_s, agent.plane.pool.mover.bytes_per_s) == (100e9, 10e9)
+    assert "died" not in caplog.text
+
+
+def test_only_new_ports_and_addresses_are_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_speed, "why_no_rdma", lambda: "")
+
+    def write(path: str, text: str) -> link_watch.Links:
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+        return link_watch.read_links("127.0.0.1", {}, tmp_path)
+
+    port = "sys/class/infiniband/a/ports/1"
+    write("sys/class/infiniband_verbs/uverbs0/ibdev", "a")
+    for name, text in {"state": "4: ACTIVE", "rate": "400", "link_layer": "Ethernet", "gids/0": "fe80::1"}.items():
+        write(f"{port}/{name}", text)
+    links = write("dev/infiniband/uverbs0", "")
+    assert links.ports == {"a:1"}
+    assert links.updated(write(f"{port}/gids/2", "::ffff:a00:1")).ports == {"a:1", "a:1 with IPv4"}
+    assert not link_watch.read_links("127.0.0.1", {"UCX_NET_DEVICES": "b:1"}, tmp_path).ports
+    assert links.updated(write(f"{port}/state", "1: DOWN")) == links

@@ -274,21 +274,23 @@ async def test_a_failing_callback_costs_no_other_message(monkeypatch: pytest.Mon
 
 async def test_restart_backoff_doubles_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
-    real_sleep = asyncio.sleep
+    real_timeout = asyncio.timeout
 
-    async def sleep(seconds: float) -> None:
+    def timeout(seconds: float) -> asyncio.Timeout:
+        if seconds >= NixlOptions.start_s:
+            return real_timeout(seconds)
         pauses.append(seconds)
-        await real_sleep(0)
+        return real_timeout(0)
 
     async with agent(monkeypatch, backoff_s=0.5, backoff_max_s=3.0) as it:
-        monkeypatch.setattr(supervisor.asyncio, "sleep", sleep)
-        async with asyncio.timeout(30):
+        monkeypatch.setattr(supervisor.asyncio, "timeout", timeout)
+        async with real_timeout(30):
             for incarnation in range(2, 8):
                 it.script.spawned.clear()
                 it.script.sock.shutdown(socket.SHUT_RDWR)
                 await it.script.spawned.wait()
                 while it.process.ready is None or it.process.incarnation != incarnation:
-                    await real_sleep(0.001)
+                    await asyncio.sleep(0.001)
         monkeypatch.undo()
     assert [pause for pause in pauses if pause >= 0.5] == [0.5, 1.0, 2.0, 3.0, 3.0, 3.0]
 
