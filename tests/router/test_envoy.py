@@ -8,10 +8,9 @@ from collections.abc import Iterator
 
 import grpc
 import pytest
-from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
-from envoy.service.ext_proc.v3.external_processor_pb2_grpc import ExternalProcessorStub
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from p2pkv.scheduler.server.envoy_messages import SERVICE, BodySendMode, ProcessingRequest, ProcessingResponse
 from tests.cluster.agents import eventually
 from tests.router.conftest import Running
 from tests.router.engines import Engine
@@ -134,21 +133,26 @@ def test_unbuffered_bodies_are_routed_by_load(router: Running, mode: str) -> Non
     assert fallbacks(router.url, "body_unread") == before + 1
 
 
+def process(router: Running, *messages: ProcessingRequest) -> list[ProcessingResponse]:
+    """Send messages to the picker as Envoy does, and return its responses."""
+    with grpc.insecure_channel(f"127.0.0.1:{router.ext_proc}") as channel:
+        call = channel.stream_stream(
+            f"/{SERVICE}/Process", ProcessingRequest.SerializeToString, ProcessingResponse.FromString
+        )
+        return list(call(iter(messages), timeout=30))
+
+
 def test_repeated_last_body_chunk_is_answered_once(router: Running) -> None:
     last = ProcessingRequest(request_body={"body": b'{"model": "m"}', "end_of_stream": True})
-    with grpc.insecure_channel(f"127.0.0.1:{router.ext_proc}") as channel:
-        messages = iter([ProcessingRequest(request_headers={}), last, last])
-        answers = [each.WhichOneof("response") for each in ExternalProcessorStub(channel).Process(messages, timeout=30)]
-    assert answers == ["request_headers", "request_body"]
+    answers = process(router, ProcessingRequest(request_headers={}), last, last)
+    assert [each.WhichOneof("response") for each in answers] == ["request_headers", "request_body"]
 
 
 @pytest.mark.parametrize(("mode", "status"), [("FULL_DUPLEX_STREAMED", 413), ("BUFFERED", 413), ("NONE", 0)])
 def test_declared_body_over_the_limit_is_rejected_if_it_would_be_read(router: Running, mode: str, status: int) -> None:
     headers = {"headers": {"headers": [{"key": "content-length", "raw_value": b"99999999999"}]}}
-    message = ProcessingRequest(request_headers=headers, protocol_config={"request_body_mode": mode})
-    with grpc.insecure_channel(f"127.0.0.1:{router.ext_proc}") as channel:
-        answers = ExternalProcessorStub(channel).Process(iter([message]), timeout=30)
-        assert [each.immediate_response.status.code for each in answers] == [status]
+    message = ProcessingRequest(request_headers=headers, protocol_config={"request_body_mode": BodySendMode[mode]})
+    assert [each.immediate_response.status.code for each in process(router, message)] == [status]
 
 
 def test_grpc_health_service_reports_status(router: Running) -> None:

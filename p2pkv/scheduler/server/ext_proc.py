@@ -21,13 +21,6 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 import grpc
-from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
-from envoy.extensions.filters.http.ext_proc.v3.processing_mode_pb2 import ProcessingMode
-from envoy.service.ext_proc.v3 import external_processor_pb2 as ext
-from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
-    ExternalProcessorServicer,
-    add_ExternalProcessorServicer_to_server,
-)
 
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
@@ -37,7 +30,9 @@ from p2pkv.scheduler.requests.routes import RESPONSES
 from p2pkv.scheduler.requests.usage import UsageCorrection
 from p2pkv.scheduler.routing.placement import same_weights
 from p2pkv.scheduler.routing.queue import ReleaseReason
+from p2pkv.scheduler.server import envoy_messages as ext
 from p2pkv.scheduler.server.certificate import self_signed
+from p2pkv.scheduler.server.envoy_messages import BodySendMode
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
 from p2pkv.scheduler.server.request import RoutedRequest
@@ -47,11 +42,11 @@ from p2pkv.scheduler.server.traffic import SHUTTING_DOWN, Refused, Traffic
 DESTINATION: Final = "x-gateway-destination-endpoint"
 LB: Final = "envoy.lb"
 SUBSET: Final = "envoy.lb.subset_hint"
-DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
-BYPASS: Final = ProcessingMode(
-    request_body_mode=ProcessingMode.NONE,
-    response_body_mode=ProcessingMode.NONE,
-    response_trailer_mode=ProcessingMode.SEND,
+DUPLEX: Final = BodySendMode.FULL_DUPLEX_STREAMED
+BYPASS: Final = ext.ProcessingMode(
+    request_body_mode=BodySendMode.NONE,
+    response_body_mode=BodySendMode.NONE,
+    response_trailer_mode=ext.SEND,
 )
 """The mode without bodies. Waiting for trailers makes Envoy keep the gRPC stream open until the response ends."""
 CHUNK_BYTES: Final = 60_000
@@ -62,7 +57,7 @@ REJECT_S: Final = 1.0
 """Time for Envoy to receive the errors of the requests that are still waiting at the end of a shutdown."""
 
 
-class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
+class EndpointPicker:
     """The gRPC service that Envoy calls, with one stream per HTTP request. Must be used from the event loop thread.
 
     Args:
@@ -88,7 +83,10 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         # A buffered body is one message. With SO_REUSEPORT, a second router would silently share the port.
         longest = min(2 * self._traffic.body_max + (1 << 20), (1 << 31) - 1)
         server = grpc.aio.server(options=[("grpc.max_receive_message_length", longest), ("grpc.so_reuseport", 0)])
-        add_ExternalProcessorServicer_to_server(self, server)
+        process = grpc.stream_stream_rpc_method_handler(
+            self._process, ext.ProcessingRequest.FromString, ext.ProcessingResponse.SerializeToString
+        )
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(ext.SERVICE, {"Process": process})])
         add_health(server, self._ready)
         try:
             if tls:
@@ -130,7 +128,7 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         finally:
             self._waits.discard(wait)
 
-    async def Process(self, request_iterator: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+    async def _process(self, request_iterator: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         """Handle Envoy's message stream for one HTTP request."""
         with (
             RoutedRequest(self._traffic) as routed,
@@ -171,7 +169,7 @@ class _Stream:
         """Record that the response has ended."""
         self._in_sample.close()
         if self._streams:
-            unread = self._bypassed or self._response_mode == ProcessingMode.NONE
+            unread = self._bypassed or self._response_mode == BodySendMode.NONE
             self._traffic.picker_streams["bypassed" if unread else "read"] += 1
 
     async def handle(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
@@ -211,7 +209,7 @@ class _Stream:
         if part.end_of_stream:
             self._routed.on_end()
         if self._correction is not None:
-            last = part.end_of_stream or self._response_mode not in (DUPLEX, ProcessingMode.STREAMED)
+            last = part.end_of_stream or self._response_mode not in (DUPLEX, BodySendMode.STREAMED)
             body = self._correction.feed(received) + (self._correction.flush() if last else b"")
         if self._response_mode == DUPLEX:
             return _chunks("response_body", body, part.end_of_stream)
@@ -228,7 +226,7 @@ class _Stream:
         self._path = unquote(self._headers.get(":path", "").partition("?")[0])
         self._routed.spans.start(self._headers.get(":method", ""), self._path, self._headers)
         self._subset = _subset(message)
-        buffers = self._request_mode in (DUPLEX, ProcessingMode.BUFFERED)
+        buffers = self._request_mode in (DUPLEX, BodySendMode.BUFFERED)
         self._routed.admit(self._headers.get("content-length", "") if buffers else "")
         self._tunnel = (
             self._headers.get("upgrade", "").lower() == "websocket" or self._headers.get(":method") == "CONNECT"
@@ -241,7 +239,7 @@ class _Stream:
         if message.request_headers.end_of_stream or not buffers:
             decided = await self._decide("request_headers")
             if not message.request_headers.end_of_stream:
-                self._routed.body_withheld(ProcessingMode.BodySendMode.Name(self._request_mode))
+                self._routed.body_withheld(BodySendMode.name_of(self._request_mode))
             return [decided]
         return [] if self._request_mode == DUPLEX else [ext.ProcessingResponse(request_headers=ext.HeadersResponse())]
 
@@ -276,7 +274,7 @@ class _Stream:
         ``field`` selects whether the response answers Envoy's headers message or its body message.
         """
         routed, path = self._routed, self._path
-        sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
+        sees_response = self._response_mode in (DUPLEX, BodySendMode.STREAMED)
         await routed.choose(
             path,
             self._headers,
@@ -334,10 +332,10 @@ class _Stream:
         self._streams = status == "200" and content_type.startswith("text/event-stream")
         if self._streams:
             routed.spans.on_stream()
-        if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
+        if message.response_headers.end_of_stream or self._response_mode == BodySendMode.NONE:
             routed.on_end()
         self._correction = routed.usage_correction(content_type)
-        if self._correction is not None and self._response_mode == ProcessingMode.NONE:
+        if self._correction is not None and self._response_mode == BodySendMode.NONE:
             routed.on_usage_uncorrected("Envoy's response_body_mode is NONE; set it to STREAMED")
         elif self._correction is not None:
             mutation.remove_headers.append("content-length")
@@ -347,10 +345,10 @@ class _Stream:
     def _may_override(self) -> bool:
         return DUPLEX not in (self._request_mode, self._response_mode)
 
-    def _response_override(self) -> ProcessingMode | None:
+    def _response_override(self) -> ext.ProcessingMode | None:
         """Return the mode in which the response's body bypasses the picker, or None if the picker reads the body."""
         at = self._routed.current
-        if not (self._streams and at and self._may_override and self._response_mode == ProcessingMode.STREAMED):
+        if not (self._streams and at and self._may_override and self._response_mode == BodySendMode.STREAMED):
             return None
         needed = self._correction is not None or self._is_stored  # a stored response's id is in its first event
         if needed or self._sample.includes(at.endpoint, at.prefill_s, self._connection, time.monotonic()):
@@ -389,9 +387,9 @@ def _subset(message: ext.ProcessingRequest) -> frozenset[str] | None:
 
 def _set(headers: Iterable[tuple[str, str]]) -> ext.HeaderMutation:
     """Return a header mutation that sets these headers, overwriting any values that the client sent."""
-    action = HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD
-    values = [HeaderValue(key=name, raw_value=value.encode()) for name, value in headers]
-    return ext.HeaderMutation(set_headers=[HeaderValueOption(header=each, append_action=action) for each in values])
+    action = ext.OVERWRITE_IF_EXISTS_OR_ADD
+    values = [{"key": name, "raw_value": value.encode()} for name, value in headers]
+    return ext.HeaderMutation(set_headers=[{"header": each, "append_action": action} for each in values])
 
 
 def _chunks(field: str, body: bytes, ends: bool) -> Iterator[ext.ProcessingResponse]:

@@ -9,9 +9,10 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from p2pkv.errors import ConfigError
+from p2pkv.scheduler.server.envoy_messages import SERVICE
 
 LIVENESS: Final = "liveness"
-READINESS: Final = ("", "readiness", "inference-extension", "envoy.service.ext_proc.v3.ExternalProcessor")
+READINESS: Final = ("", "readiness", "inference-extension", SERVICE)
 MESSAGE_BYTES_MAX: Final = 4_096
 
 
