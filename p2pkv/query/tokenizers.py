@@ -86,10 +86,7 @@ def _encode(tokenizer: Any, text: str) -> list[int]:
     """
     if len(text) <= PIECE_CHARS:
         return _ids(tokenizer, text, special=True)
-    probe = tokenizer.encode("a")
-    text_positions = [i for i, added in enumerate(probe.special_tokens_mask) if not added]
-    ids: list[int] = probe.ids[: text_positions[0]] if text_positions else probe.ids
-    suffix = probe.ids[text_positions[-1] + 1 :] if text_positions else []
+    ids, suffix = _special_tokens(tokenizer)
     shared: dict[int, int] = {}  # one object for each distinct ID, instead of 32 bytes for each token
     begin = 0
     while begin < len(text) and len(ids) <= TOKENS_MAX:
@@ -100,6 +97,13 @@ def _encode(tokenizer: Any, text: str) -> list[int]:
         begin = end
     ids += suffix
     return ids
+
+
+def _special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:
+    """Return the tokens that a tokenizer adds before and after every text."""
+    plain, whole = _ids(tokenizer, "a"), _ids(tokenizer, "a", special=True)
+    at = next((at for at in range(len(whole)) if plain and whole[at : at + len(plain)] == plain), len(whole))
+    return whole[:at], whole[at + len(plain) :]
 
 
 def _boundary(tokenizer: Any, text: str, near: int) -> int:
@@ -121,20 +125,25 @@ def _boundary(tokenizer: Any, text: str, near: int) -> int:
 
 def _ids(tokenizer: Any, text: str, *, special: bool = False) -> list[int]:
     # A batch of one, because encode() holds the GIL and the batch methods release it.
-    ids: list[int] = tokenizer.encode_batch_fast([text], add_special_tokens=special)[0].ids
+    encode = getattr(tokenizer, "encode_batch_fast", tokenizer.encode_batch)  # 1.x has only the latter
+    ids: list[int] = encode([text], add_special_tokens=special)[0].ids
     return ids
 
 
 def _load(path: Path) -> Any:
     try:
-        from tokenizers import Tokenizer
+        from tokenizers import Tokenizer, __version__
     except ImportError as error:
         hint = install_hint("tokenizers")
-        raise ConfigError("http.tokenizers needs the tokenizers package", hint=hint) from error
+        raise ConfigError("a configured tokenizer needs the tokenizers package", hint=hint) from error
     file = path / FILE if path.is_dir() else path
     try:
-        tokenizer = Tokenizer.from_str(read_limited(file, "the tokenizer file", FILE_BYTES_MAX).decode())
-        tokenizer.no_truncation()  # engines neither truncate nor pad, regardless of the file's settings
+        tokenizer: Any = Tokenizer.from_str(read_limited(file, "the tokenizer file", FILE_BYTES_MAX).decode())
+        # Engines neither truncate nor pad, regardless of the file's settings.
+        if hasattr(tokenizer, "compile"):  # 1.x
+            tokenizer.truncation = tokenizer.padding = None
+            return tokenizer.compile()
+        tokenizer.no_truncation()
         tokenizer.no_padding()
         return tokenizer
     except ConfigError:
@@ -142,4 +151,6 @@ def _load(path: Path) -> Any:
     except OSError as error:
         raise ConfigError("cannot read the tokenizer file", path=file, reason=error.strerror) from error
     except Exception as error:  # the library raises plain Exception
-        raise ConfigError("the file is not a valid tokenizer", path=file, reason=str(error)) from error
+        problem = f"the file is not a valid tokenizer for tokenizers {__version__}"
+        hint = f"Use the model's {FILE}, and the version of the tokenizers package that the engines have."
+        raise ConfigError(problem, path=file, reason=str(error), hint=hint) from error

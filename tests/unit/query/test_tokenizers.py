@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
@@ -14,12 +15,22 @@ from p2pkv.query.tokenizers import Tokenizers, UnknownModel
 tokenizers = pytest.importorskip("tokenizers", reason="the tokenizers extra is not installed here")
 
 
-def save(path: Path) -> str:
-    """Save a tokenizer with a vocabulary of three words."""
-    made = tokenizers.Tokenizer(tokenizers.models.WordLevel({"<s>": 0, "a": 1, "b": 2, "?": 3}, unk_token="?"))
-    made.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    made.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 0)])
-    made.save(str(path))
+def save(path: Path, **fields: object) -> str:
+    """Save a tokenizer, by default with three words. The library's classes for building one differ by version."""
+    start, text = {"SpecialToken": {"id": "<s>", "type_id": 0}}, {"Sequence": {"id": "A", "type_id": 0}}
+    defaults = {
+        "version": "1.0",
+        "added_tokens": [],
+        "model": {"type": "WordLevel", "vocab": {"<s>": 0, "a": 1, "b": 2, "?": 3}, "unk_token": "?"},
+        "pre_tokenizer": {"type": "Whitespace"},
+        "post_processor": {
+            "type": "TemplateProcessing",
+            "single": [start, text],
+            "pair": [text, {"Sequence": {"id": "B", "type_id": 1}}],
+            "special_tokens": {"<s>": {"id": "<s>", "ids": [0], "tokens": ["<s>"]}},
+        },
+    }
+    path.write_text(json.dumps(defaults | fields))
     return str(path)
 
 
@@ -33,11 +44,9 @@ async def test_text_is_tokenized_as_an_engine_would(tmp_path: Path, directory: b
 
 
 async def test_truncation_and_padding_are_disabled(tmp_path: Path) -> None:
-    path = save(tmp_path / "tokenizer.json")
-    made = tokenizers.Tokenizer.from_file(path)
-    made.enable_truncation(2)
-    made.enable_padding(length=8)
-    made.save(path)
+    truncation = {"direction": "Right", "max_length": 2, "strategy": "LongestFirst", "stride": 0}
+    padding = {"direction": "Right", "strategy": {"Fixed": 8}, "pad_id": 3, "pad_type_id": 0, "pad_token": "?"}
+    path = save(tmp_path / "tokenizer.json", truncation=truncation, padding=padding)
     assert await Tokenizers([f"m={path}"]).encode("m", "a b a") == [0, 1, 2, 1]
 
 
@@ -51,6 +60,13 @@ async def test_encoding_a_long_text_does_not_block_the_event_loop(tmp_path: Path
     assert turns > 100  # only a handful if the GIL were held
 
 
+async def test_long_text_gets_its_special_tokens_once(tmp_path: Path) -> None:
+    ends = {"type": "BertProcessing", "cls": ["<s>", 0], "sep": ["?", 3]}
+    made = Tokenizers([f"m={save(tmp_path / 'tokenizer.json', post_processor=ends)}"])
+    assert await made.encode("m", "a b " * 10_000) == [0, *[1, 2] * 10_000, 3]
+
+
+@pytest.mark.skipif(not hasattr(tokenizers, "trainers"), reason="this version of tokenizers cannot train")
 @pytest.mark.parametrize("style", ["byte level", "leading space"])
 async def test_chunked_encoding_gives_the_same_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, style: str
