@@ -363,8 +363,8 @@ def test_values_out_of_bounds_are_refused(message_type: int, fields: list[object
         peer.CODEC.decode(Frame(message_type, 1, 0, msgspec.msgpack.encode(fields)))
 
 
-@pytest.mark.parametrize("depth", [1_000, 1_000_000])
-def test_deep_nesting_is_a_remote_protocol_error(depth: int) -> None:
+def test_deep_nesting_is_a_remote_protocol_error() -> None:
+    depth = 1_000_000  # beyond the recursion limit of every Python; shallower unknown fields are skipped
     for codec in CODECS.values():
         for message_type in codec._structs:
             with pytest.raises(RemoteProtocolError):
