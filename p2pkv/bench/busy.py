@@ -151,7 +151,11 @@ def check_targets(rows: list[BusyRow]) -> list[Target]:
         at_most("busy.ttft_over_idle", ratio(ttft["busy"], ttft["idle"]), TTFT_RATIO_MAX, "x", what),
         *(
             at_least(
-                f"busy.{source}.pulled", share[source], SHARE_MIN, "of the prefix", "lowest share fetched from the peer"
+                f"busy.{source}.pulled",
+                share[source],
+                SHARE_MIN,
+                "of the prefix",
+                f"{source} source: lowest share fetched from the peer",
             )
             for source in PHASES
         ),

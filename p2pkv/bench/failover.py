@@ -183,10 +183,22 @@ def check_targets(rows: list[FailoverRow]) -> list[Target]:
         small = [row for row in fault_rows if row.victim_bytes != FULL_BYTES]
         during = percentile([nan_if_none(row.during_over_before) for row in small], 50)
         after = percentile([nan_if_none(row.after_over_before) for row in small], 50)
-        what = f"p99 of {GETS} local gets vs. before the fault, median of {len(small)} rounds"
+        what = f"{fault}: p99 of {GETS} local gets, median of {len(small)} rounds"
         targets += [
-            at_most(f"failover.{fault}.local_p99.during_over_before", during, P99_RATIO_MAX, "x", what),
-            at_most(f"failover.{fault}.local_p99.after_over_before", after, P99_RATIO_MAX, "x", what),
+            at_most(
+                f"failover.{fault}.local_p99.during_over_before",
+                during,
+                P99_RATIO_MAX,
+                "x",
+                f"{what}, during vs. before the fault",
+            ),
+            at_most(
+                f"failover.{fault}.local_p99.after_over_before",
+                after,
+                P99_RATIO_MAX,
+                "x",
+                f"{what}, after vs. before the fault",
+            ),
         ]
         for bytes_, suffix in ((CAPACITY_BYTES, ""), (FULL_BYTES, ".full_arena")):
             of_size = [row for row in fault_rows if row.victim_bytes == bytes_]
@@ -196,8 +208,16 @@ def check_targets(rows: list[FailoverRow]) -> list[Target]:
             follow_up = max(max(nan_if_none(row.then_extra_ms), nan_if_none(row.hidden_extra_ms)) for row in of_size)
             what = f"latency beyond a cold miss, worst of {len(of_size)} rounds, {bytes_ >> 20} MiB arena"
             targets += [
-                at_most(f"failover.{fault}.first_get{suffix}", first, MISS_MS_MAX[fault], "ms", what),
-                at_most(f"failover.{fault}.then{suffix}", follow_up, FOLLOW_UP_MS_MAX, "ms", what),
+                at_most(
+                    f"failover.{fault}.first_get{suffix}",
+                    first,
+                    MISS_MS_MAX[fault],
+                    "ms",
+                    f"{fault}, first get: {what}",
+                ),
+                at_most(
+                    f"failover.{fault}.then{suffix}", follow_up, FOLLOW_UP_MS_MAX, "ms", f"{fault}, later gets: {what}"
+                ),
             ]
     return targets
 

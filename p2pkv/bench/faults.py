@@ -194,12 +194,12 @@ def check_targets(rows: Sequence[FaultRow]) -> list[Target]:
     for case in CASES:
         if case.fault:
             row = by_case[case.name]
-            what = "minimum sent by the faulty holder in the preceding get, while healthy"
+            what = f"minimum sent by the {case.fault} holder in the preceding get, while healthy"
             name = f"faults.{case.fault}.was_a_source"
             targets.append(at_least(name, _mib(row.healthy_bytes), PART_BYTES / MIB, "MiB", what))
             least = SLOW_BYTES if case.fault == "slow" else FAULT_AFTER_BYTES
             until = "in total" if case.fault == "slow" else f"before it was {case.fault}"
-            what = f"minimum sent by the faulty holder in the timed get, {until}"
+            what = f"minimum sent by the {case.fault} holder in the timed get, {until}"
             targets.append(at_least(f"faults.{case.fault}.had_given", _mib(row.given_bytes), least / MIB, "MiB", what))
     lost = sum(row.missing_blocks for row in rows)
     targets.append(at_most("faults.missing", lost, 0, "blocks", "blocks not received, over all cases"))

@@ -186,16 +186,23 @@ def check_targets(case: FetchCase, rows: Sequence[Times]) -> list[Target]:
     medians = {row.way: row.p50_us for row in rows}
     p2pkv_us, raw = medians[case.way], f"raw_{case.transport}"
     name, over = f"fetch.{case.transport}.{case.way}.{case.name}", f"interleaved, over {rows[0].link}"
+    label = f"{case.transport}, {case.way}, {case.name}"
     if case.target == "share":
-        what = f"median throughput vs. {raw}, {over}"
+        what = f"{label}: median throughput vs. {raw}, {over}"
         return [at_least(f"{name}.of_{raw}", ratio(medians[raw], p2pkv_us), case.limit, "x", what)]
     if case.target == "cpu":
         used_s = sum(side or math.nan for row in rows if row.way == case.way for side in row.cpu_s_gb.values())
-        what = f"CPU time of one {case.way} in all processes, over {rows[0].link}"
+        what = f"{label}: CPU time of one {case.way} in all processes, over {rows[0].link}"
         return [at_most(f"{name}.cpu", used_s * case.read_bytes / 1e6, case.limit, "ms", what)]
     limits = {raw: case.limit} | {baseline: 1.0 for baseline in medians if baseline in BASELINES}
     return [
-        at_most(f"{name}.over_{way}", ratio(p2pkv_us, medians[way]), limit, "x", f"median latency vs. {way}, {over}")
+        at_most(
+            f"{name}.over_{way}",
+            ratio(p2pkv_us, medians[way]),
+            limit,
+            "x",
+            f"{label}: median latency vs. {way}, {over}",
+        )
         for way, limit in limits.items()
     ]
 
@@ -210,7 +217,7 @@ def check_baseline(case: FetchCase, rows: Sequence[Times], hosts: Hosts, progres
         progress.say("iperf3 is not installed, so the raw TCP baseline is not checked against it")
     what = "throughput vs. raw_tcp, which is too slow a baseline above the limit"
     return [
-        at_most(f"fetch.tcp.baseline.{way}", ratio(rate, gb_s["raw_tcp"]), OVER_BASELINE_MAX, "x", what)
+        at_most(f"fetch.tcp.baseline.{way}", ratio(rate, gb_s["raw_tcp"]), OVER_BASELINE_MAX, "x", f"{way}: {what}")
         for way, rate in rivals.items()
     ]
 

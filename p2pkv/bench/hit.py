@@ -115,11 +115,19 @@ def _row(connector: str, workload: Workload, samples: Sequence[Sample]) -> HitRo
 
 def _targets(row: HitRow, samples: Sequence[Sample]) -> Iterator[Target]:
     name, transfers = f"hit.{row.connector}", float("nan") if row.transfers is None else row.transfers
-    what = "extra TTFT of a hit from a peer vs. the raw transfer time"
+    what = f"{row.connector}: extra TTFT of a hit from a peer vs. the raw transfer time"
     yield at_most(f"{name}.transfers", transfers, TRANSFERS_MAX, "x", what)
     fetched = min(each.cached_tokens for each in samples) / row.tokens
-    yield at_least(f"{name}.fetched", fetched, 1.0, "of the prefix", "lowest share fetched from the peer")
-    yield at_most(f"{name}.wrong_outputs", sum(not each.equal for each in samples), 0, "prompts", "outputs that differ")
+    yield at_least(
+        f"{name}.fetched", fetched, 1.0, "of the prefix", f"{row.connector}: lowest share fetched from the peer"
+    )
+    yield at_most(
+        f"{name}.wrong_outputs",
+        sum(not each.equal for each in samples),
+        0,
+        "prompts",
+        f"{row.connector}: outputs that differ",
+    )
 
 
 def workload_of(model: Path, tokens: int) -> Workload:

@@ -61,7 +61,7 @@ def check_targets(rows: list[IdleRow]) -> list[Target]:
     for transport in dict.fromkeys(row.transport for row in rows):
         totals = [row.total_percent for row in rows if row.transport == transport]
         worst = float("nan") if None in totals else max(total for total in totals if total is not None)
-        what = "CPU of an idle agent and its children, the busier of two"
+        what = f"{transport}: CPU of an idle agent and its children, the busier of two"
         targets.append(below(f"idle.{transport}.agent", worst, LIMIT_PERCENT, "% of a core", what))
     return targets
 

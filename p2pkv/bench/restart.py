@@ -80,9 +80,21 @@ def check_targets(rows: list[RestartRow]) -> list[Target]:
     for row in rows:
         name, seconds = f"restart.{row.signal.lower()}", row.first_hit_s or float("nan")
         targets += [
-            at_most(f"{name}.first_hit", seconds, LIMIT_S, "s", "time from the agent's start to its first hit"),
-            at_least(f"{name}.kept", 100 * row.kept_blocks / row.blocks, 99, "%", "blocks that are still cached"),
-            at_most(f"{name}.wrong", row.wrong_blocks, 0, "blocks", "blocks with wrong bytes"),
+            at_most(
+                f"{name}.first_hit",
+                seconds,
+                LIMIT_S,
+                "s",
+                f"{row.signal}: time from the agent's start to its first hit",
+            ),
+            at_least(
+                f"{name}.kept",
+                100 * row.kept_blocks / row.blocks,
+                99,
+                "%",
+                f"{row.signal}: blocks that are still cached",
+            ),
+            at_most(f"{name}.wrong", row.wrong_blocks, 0, "blocks", f"{row.signal}: blocks with wrong bytes"),
         ]
     return targets
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import signal
 import sys
 from collections.abc import Iterator
@@ -425,6 +426,8 @@ def ttft(
     if any(length % 256 for length in tokens or ()):
         raise typer.BadParameter("must be a multiple of 256, the block size", param_hint="--tokens")
     progress, rates = Progress(), [rate * 1e6 for rate in mbit or ()]
+    if not all(map(math.isfinite, rates)):
+        raise typer.BadParameter("must be a finite number", param_hint="--mbit")
     with interruptible(), bench.throttled(model_dir=model, progress=progress.say) as scene:
         measured = bench.run(scene, lengths=tokens or (), rates=rates, quick=quick, progress=progress)
     finish(measured, json=json, check=check)

@@ -11,7 +11,7 @@ import os
 import ssl
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
@@ -37,6 +37,7 @@ ANSWER_BYTES_MAX: Final = 64 << 20
 REASON_BYTES_MAX: Final = 2_000
 TOKEN: Final = "P2PKV_TOKEN"
 NOTE: Final = "p2pkv-note"
+NOT_AN_AGENT: Final = "Check that --agent is the HTTP endpoint of an agent of this version."
 
 AgentOption = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="The agent's HTTP endpoint; default: this node's agent.")
@@ -65,12 +66,16 @@ class ResponseFields(dict[str, Any]):
     """
 
     def __missing__(self, name: str) -> Any:
-        hint = "Check that --agent is the HTTP endpoint of an agent of this version."
-        raise AgentUnavailable("unexpected response from the agent: a field is missing", lacks=name, hint=hint)
+        raise AgentUnavailable("unexpected response from the agent: a field is missing", lacks=name, hint=NOT_AN_AGENT)
 
 
-def _decode(body: bytes) -> Any:
-    return json.loads(body, object_hook=ResponseFields)
+def _decode(body: bytes, url: str) -> Any:
+    """Decode a JSON response: a list of objects from ``/v1/plan``, and one object from every other route."""
+    decoded = json.loads(body, object_hook=ResponseFields)
+    objects = decoded if url.endswith("/v1/plan") else [decoded]
+    if not isinstance(objects, list) or not all(isinstance(each, dict) for each in objects):
+        raise AgentUnavailable("unexpected response from the agent: wrong JSON type", url=url, hint=NOT_AN_AGENT)
+    return decoded
 
 
 class AgentResponse(NamedTuple):
@@ -119,7 +124,7 @@ class Endpoint:
 
     def text(self, path: str) -> str:
         """Send a GET request and return the response as text."""
-        return str(self._send(urllib.request.Request(self.url + path), lambda body: body.decode(errors="replace")).body)
+        return str(self._send(urllib.request.Request(self.url + path), as_text=True).body)
 
     def post(self, path: str, body: dict[str, Any], right: str) -> Any:
         """Send an authenticated POST request to the agent and return the decoded JSON response. ``right`` names the
@@ -141,7 +146,7 @@ class Endpoint:
             request.add_unredirected_header("Authorization", f"Bearer {token}")
         return request
 
-    def _send(self, request: urllib.request.Request, decode: Callable[[bytes], Any] = _decode) -> AgentResponse:
+    def _send(self, request: urllib.request.Request, *, as_text: bool = False) -> AgentResponse:
         """Send an HTTP request to the agent and decode the response.
 
         Raises:
@@ -155,7 +160,8 @@ class Endpoint:
                     raise AgentUnavailable(
                         "the response is too large", url=self.url, limit=f"{ANSWER_BYTES_MAX >> 20} MiB"
                     )
-                return AgentResponse(decode(body), response.headers.get(NOTE, ""))
+                decoded = body.decode(errors="replace") if as_text else _decode(body, request.full_url)
+                return AgentResponse(decoded, response.headers.get(NOTE, ""))
         except urllib.error.HTTPError as error:
             with error:
                 reason, hint = _parse_error(error)
@@ -245,9 +251,7 @@ def _parse_error(response: urllib.error.HTTPError) -> tuple[str, str]:
         fields = json.loads(body)
         return str(fields["error"]), str(fields.get("hint") or "Correct the request and try again.")
     except (OSError, HTTPException, ValueError, TypeError, KeyError, RecursionError):
-        return body[:500].decode(
-            errors="replace"
-        ), "Check that --agent is the HTTP endpoint of an agent of this version."
+        return body[:500].decode(errors="replace"), NOT_AN_AGENT
 
 
 def node_text(row: Mapping[str, Any]) -> str:

@@ -39,7 +39,7 @@ def sim(
     ] = 0.0,
     restarts: Annotated[int, typer.Option("--restart", help="Number of simultaneous restarts of all nodes.")] = 0,
     chaos: Annotated[
-        int, typer.Option(help="Run this many small cells with random faults instead of one scenario.")
+        int, typer.Option(min=0, help="Run this many small cells with random faults instead of one scenario.")
     ] = 0,
     seed: Annotated[int, typer.Option(help="Random seed. The same seed gives identical output.")] = 1,
     replay: Annotated[Path | None, typer.Option(help="Rerun the scenario in a report written with --json.")] = None,

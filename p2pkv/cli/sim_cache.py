@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from p2pkv.bench.harness import trace as traces
 from p2pkv.bench.harness.progress import Progress
@@ -17,13 +18,13 @@ from p2pkv.bench.sim.cache_plot import svg
 from p2pkv.cli.bench import Check, Json, finish
 from p2pkv.cli.output import check_writable
 from p2pkv.errors import InvalidArgument
-from p2pkv.store.eviction.policy import POLICIES, Policy, policy_class
+from p2pkv.store.eviction.policy import ALIASES, POLICIES, Policy, policy_class
 
 
 def sim_cache(
     trace: Annotated[Path, typer.Option(help="Request trace in JSON Lines format, optionally gzipped.")],
     policy: Annotated[
-        str, typer.Option(help="all, or a comma-separated list of lru, s3-fifo, reuse (ours) or module:Class.")
+        str, typer.Option(help="all, or a comma-separated list of lru, s3-fifo, reuse or module:Class.")
     ] = "all",
     sizes: Annotated[
         str, typer.Option(help="Cache sizes, as block counts or percentages of the trace's distinct blocks.")
@@ -56,10 +57,20 @@ def sim_cache(
         report = pool.run(requests, node_counts, parse_sizes(sizes, distinct), progress)
     else:
         report = bench.run(requests, policies, parse_sizes(sizes, distinct), progress, in_store=store)
+    rows = [row for row in report.rows if isinstance(row, bench.CacheRow)]
     if plot is not None:
-        rows = [row for row in report.rows if isinstance(row, bench.CacheRow)]
         plot.write_text(svg(f"Hit ratio of {trace.name}", rows))
+    if json:
+        report = replace(report, rows=[_with_json_names(row, policy) for row in rows])
     finish(report, json=json, check=check)
+
+
+def _with_json_names(row: bench.CacheRow, policy: str) -> bench.CacheRow:
+    """Name the reuse policy as released JSON does: as ``--policy`` spells it, and ``ours`` by default."""
+    spellings = [name for name in map(str.strip, policy.split(",")) if name in ("reuse", "ours")]
+    keys = {"reuse": spellings or ["ours"]}
+    hits = {key: percent for name, percent in row.hit_percent.items() for key in keys.get(name, [name])}
+    return replace(row, hit_percent=hits)
 
 
 def parse_policies(text: str) -> dict[str, type[Policy]]:
@@ -71,10 +82,10 @@ def parse_policies(text: str) -> dict[str, type[Policy]]:
     """
     names = list(POLICIES) if text == "all" else [name.strip() for name in text.split(",") if name.strip()]
     if not names:
-        raise InvalidArgument("--policy is empty", hint=f"Choose from all, reuse, {', '.join(POLICIES)}.")
+        raise InvalidArgument("--policy is empty", hint=f"Choose from all, {', '.join(POLICIES)}.")
     if any(":" in name for name in names) and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
-    return {name: policy_class(name) for name in names}
+    return {ALIASES.get(name, name): policy_class(name) for name in names}
 
 
 def parse_node_counts(text: str) -> list[int]:

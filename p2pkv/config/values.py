@@ -97,16 +97,16 @@ def choice(*words: str) -> Kind:
     return Kind(", ".join(words[:-1]) + f" or {words[-1]}", read, {"enum": list(words)})
 
 
-def policy(*words: str) -> Kind:
+def policy(*words: str, **aliases: str) -> Kind:
     """Return a setting type that accepts the name of a built-in eviction policy, or a custom policy as
-    ``module:Class``.
+    ``module:Class``. ``aliases`` maps former names to current ones.
     """
     one = choice(*words)
     own = r"^[\w.]+:\w+$"
     return Kind(
         f"{', '.join(words)} or module:Class",
-        lambda text: text if re.match(own, text) else one.read(text),
-        {"anyOf": [dict(one.schema), {"type": "string", "pattern": own}]},
+        lambda text: text if re.match(own, text) else one.read(aliases.get(text.lower(), text)),
+        {"anyOf": [{"enum": [*words, *aliases]}, {"type": "string", "pattern": own}]},
     )
 
 
@@ -132,7 +132,22 @@ def text(what: str = "text", *, empty: bool = True) -> Kind:
 def own_host(what: str) -> Kind:
     """Return a setting type that accepts a listen address or hostname. An IPv6 address may be in brackets."""
     given = text(what, empty=False)
-    return Kind(what, lambda text: given.read(text.removeprefix("[").removesuffix("]")), given.schema)
+
+    def read(text: str) -> Any:
+        if not _is_encodable(host := text.removeprefix("[").removesuffix("]")):
+            raise ValueError
+        return given.read(host)
+
+    return Kind(what, read, given.schema)
+
+
+def _is_encodable(host: str) -> bool:
+    """Return whether socket calls accept a host. For a name such as ``a..b``, their error is not an OSError."""
+    try:
+        host.encode("idna")
+    except UnicodeError:
+        return False
+    return True
 
 
 def expand(path: str) -> str:
@@ -356,6 +371,7 @@ def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
         not separator
         or not host
         or "/" in host
+        or not _is_encodable(host)
         or not port.isascii()
         or not port.isdigit()
         or len(port) > 20

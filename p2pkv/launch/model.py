@@ -17,6 +17,14 @@ CONFIG_BYTES_MAX: Final = 64 << 20
 MODEL_S: Final = 300.0
 MODEL_TOKENS_MAX: Final = 16_384
 KV_CACHE_BYTES_MIN: Final = 1 << 30
+SIZE_FIELDS: Final = (
+    "head_dim",
+    "hidden_size",
+    "max_position_embeddings",
+    "num_attention_heads",
+    "num_hidden_layers",
+    "num_key_value_heads",
+)
 
 
 def context_tokens(model: Path) -> int:
@@ -39,14 +47,19 @@ def token_bytes(model: Path) -> int:
     return int(config.get("num_hidden_layers", 0) * (config.get("num_key_value_heads") or heads) * head_size * 8)
 
 
-def _text_config(model: Path) -> dict[str, Any]:
+def _text_config(model: Path) -> dict[str, int]:
     path = model / "config.json"
     try:
         config: dict[str, Any] = json.loads(read_limited(path, "the model's configuration", CONFIG_BYTES_MAX))
-        return {**config.get("text_config", {}), **config}
+        config = {**config.get("text_config", {}), **config}
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         reason = TOO_DEEP if isinstance(error, RecursionError) else error
         raise ConfigError("the model's configuration is not a JSON object", path=path, reason=reason) from None
+    sizes = {name: config[name] for name in SIZE_FIELDS if config.get(name) is not None}
+    for name, size in sizes.items():
+        if not isinstance(size, int) or size < 0:
+            raise ConfigError(f"the model's {name} is not a whole number", path=path, value=size)
+    return sizes
 
 
 def make_model(

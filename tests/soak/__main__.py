@@ -14,6 +14,8 @@ import time
 import traceback
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2pkv.bench.harness.report import make_report, write_tables
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import ProcessFailed
@@ -167,7 +169,8 @@ def main() -> int:
     if options.json:
         print(report.to_json())
     else:
-        write_tables(report, sys.stdout)
+        named = [replace(each, what=f"{each.id}: {each.what}") for each in report.claims]
+        write_tables(replace(report, claims=named), sys.stdout)
     return 0 if report.ok else 1
 
 

@@ -156,7 +156,7 @@ def run_targets(rows: Sequence[RunRow]) -> Iterator[Target]:
             ratios.setdefault(own.run_of, []).append(own.computed_tokens / min(same))
     for workload, each in ratios.items():
         if len(each) > 1:
-            what = "prompt tokens that p2pkv computes in its worst run vs. the best other system"
+            what = f"{workload}: prompt tokens that p2pkv computes in its worst run vs. the best other system"
             yield at_most(f"fleet.{workload}.worst_run_over_best", max(each), 1.0, "x", what)
 
 
@@ -186,19 +186,21 @@ def targets(rows: Sequence[FleetRow]) -> Iterator[Target]:
         name = f"fleet.{workload}"
         if own and others:
             best = min(row.computed_share or math.inf for row in others)
-            what = "prompt tokens that p2pkv computes vs. the best other system"
+            what = f"{workload}: prompt tokens that p2pkv computes vs. the best other system"
             yield at_most(f"{name}.computed_over_best", ratio(own.computed_share, best), 1.0, "x", what)
         if routed and others and workload.startswith("agentic"):
             best = min(row.ttft_mean_ms or math.inf for row in others)
-            what = "mean TTFT of p2pkv with its router vs. the best other system"
+            what = f"{workload}: mean TTFT of p2pkv with its router vs. the best other system"
             yield at_most(f"{name}.ttft_over_best", ratio(routed.ttft_mean_ms, best), 0.8, "x", what)
         if own and alone and workload.startswith("long-"):
             throughput, ttft = (
                 ratio(own.requests_per_s, alone.requests_per_s),
                 ratio(own.ttft_mean_ms, alone.ttft_mean_ms),
             )
-            yield at_least(f"{name}.throughput_over_vllm", throughput, 6.4, "x", "throughput of p2pkv vs. vLLM alone")
-            yield at_most(f"{name}.ttft_over_vllm", ttft, 0.1, "x", "mean TTFT of p2pkv vs. vLLM alone")
+            yield at_least(
+                f"{name}.throughput_over_vllm", throughput, 6.4, "x", f"{workload}: throughput of p2pkv vs. vLLM alone"
+            )
+            yield at_most(f"{name}.ttft_over_vllm", ttft, 0.1, "x", f"{workload}: mean TTFT of p2pkv vs. vLLM alone")
 
 
 class ResultDirectory:

@@ -30,7 +30,8 @@ Overrides = Mapping[str, Mapping[str, str]]
 class Target(msgspec.Struct, frozen=True, kw_only=True):
     """A measured value checked against a limit. Created by :func:`at_most`, :func:`below` or :func:`at_least`.
 
-    If the measurement failed, ``value`` is None and ``ok`` is False.
+    If the measurement failed, ``value`` is None and ``ok`` is False. Only JSON has the ``id``, so ``what`` must
+    tell the target from the others in its report.
     """
 
     id: str
@@ -241,20 +242,10 @@ def write_tables(report: Report, out: TextIO) -> None:
         _write_table([names] + [[_format(getattr(row, name)) for name in names] for row in rows], out)
     if report.claims:
         out.write("\n")
-        table = [["target", "value", "", "limit", "unit", "", "description"]]
-        for target in report.claims:
-            verdict = "ok" if target.ok else "NOT OK"
-            table.append(
-                [
-                    target.id,
-                    _format(target.value),
-                    target.relation,
-                    _format(target.limit),
-                    target.unit,
-                    verdict,
-                    target.what,
-                ]
-            )
+        table = [["result", "value", "", "limit", "unit", "target"]]
+        for each in report.claims:
+            verdict = "ok" if each.ok else "NOT OK"
+            table.append([verdict, _format(each.value), each.relation, _format(each.limit), each.unit, each.what])
         _write_table(table, out)
 
 

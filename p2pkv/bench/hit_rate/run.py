@@ -70,7 +70,7 @@ def run(
     cells = {routing: play(nodes, blocks, routing) for routing in dict.fromkeys(routings) if nodes > 1}
     for routing, cell in cells.items():
         value, what = ratio(cell.hit_rate, single.hit_rate), "the cell's hits over those of one agent with its memory"
-        targets.append(at_least(f"hit_rate.pool.{routing}", value, POOL_RATIO_MIN, "x", what))
+        targets.append(at_least(f"hit_rate.pool.{routing}", value, POOL_RATIO_MIN, "x", f"{routing} routing: {what}"))
     predicted = cells.get(routings[0], single).curve.points[SCALES.index(2)].hit_rate
     error = 100 * abs(predicted - play(nodes, 2 * blocks, routings[0]).hit_rate)
     what = "the error of the curve's prediction for twice the memory"

@@ -299,21 +299,29 @@ def check_targets(rows: list[Row]) -> list[Target]:
     for row in rows:
         if isinstance(row, LookupRow) and row.way == "core":
             id_ = f"index.match.{row.workload}.{row.query}"
-            what = "a chain of 512 keys, from Python"
+            what = f"{row.workload}, {row.query}: lookup of 512 keys from Python"
             targets.append(at_most(id_, nan_if_none(row.p50_us), LOOKUP_US[row.workload], "us", f"{what}, p50"))
             targets.append(at_most(f"{id_}.p99", nan_if_none(row.p99_us), LOOKUP_P99_US, "us", f"{what}, p99"))
         if isinstance(row, StoreRow) and row.way == "core":
             id_, limit = f"index.store.{row.workload}.{row.event_blocks}", STORE_NS[row.event_blocks]
-            targets.append(at_most(id_, nan_if_none(row.ns_per_key), limit, "ns", "CPU time per inserted key"))
+            targets.append(
+                at_most(
+                    id_,
+                    nan_if_none(row.ns_per_key),
+                    limit,
+                    "ns",
+                    f"{row.workload}, events of {row.event_blocks}: CPU time per inserted key",
+                )
+            )
             if row.event_blocks == EVENTS[0] and row.workload in MEMORY_BYTES and row.keys >= MEMORY_KEYS_MIN:
-                what = "resident bytes per (node, key) entry"
+                what = f"{row.workload}: resident bytes per (node, key) entry"
                 id_, limit = f"index.memory.{row.workload}", MEMORY_BYTES[row.workload]
                 targets.append(at_most(id_, nan_if_none(row.rss_bytes_per_entry), limit, "B", what))
         if isinstance(row, HttpRow):
-            id_, what = "index.http.query_by_hash", f"{row.hashes} hashes, {row.owners} owners"
+            id_, what = "index.http.query_by_hash", f"HTTP query, {row.hashes} hashes, {row.owners} owners"
             targets.append(at_most(f"{id_}.p50", nan_if_none(row.p50_us), HTTP_US, "us", f"{what}, round trip"))
             targets.append(at_least(f"{id_}.rate", nan_if_none(row.per_s), HTTP_PER_S, "1/s", f"{what}, one core"))
-            targets.append(at_most(f"{id_}.differing", float(row.differing), 0, "answers", "differ from the reference"))
+            targets.append(at_most(f"{id_}.differing", float(row.differing), 0, "answers", f"{what}, wrong answers"))
         if isinstance(row, LargeIndexRow) and row.entries >= MEMORY_KEYS_MIN:
             what = f"resident bytes per entry with {row.entries} distinct keys"
             value = nan_if_none(row.rss_bytes_per_entry) if row.wrong == 0 else math.nan

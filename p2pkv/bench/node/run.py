@@ -112,7 +112,7 @@ def _measure_cells(chosen: Sequence[Case], disk: Path | None, progress: Progress
     rows: dict[Case, TurnRow] = {}
     for cell in dict.fromkeys(case.cell for case in chosen):
         together = [case for case in chosen if case.cell == cell]
-        names = ", ".join(map(_name, together))
+        names = "; ".join(map(_label, together))
         progress.say(f"{len(rows)} of {len(chosen)} cases done; measuring {names}")
         try:
             rows.update(zip(together, measure(together, disk), strict=True))
@@ -155,17 +155,25 @@ def targets(rows: Mapping[Case, TurnRow]) -> Iterator[Target]:
     """Check the time per turn of small blocks, the time per GB of real ones, and that the sources were used."""
     longest = max((case.prompt_blocks for case in rows if case.model == REAL), default=0)
     for case, row in rows.items():
-        name = f"node.{_name(case)}"
+        name, label = f"node.{_name(case)}", _label(case)
         if case.model != REAL and case.source in TURN_MS_MAX:
             limit = TURN_MS_MAX[case.source] * (2 if row.block_tokens == 16 else 1)
-            yield at_most(name, ratio(row.loop_ms, 1), limit, "ms", "event loop time per turn")
+            yield at_most(name, ratio(row.loop_ms, 1), limit, "ms", f"{label}: event loop time per turn")
         elif case.model == REAL and case.prompt_blocks == longest and case.source in GB_PER_S_MIN:
             limit = 1000 / GB_PER_S_MIN[case.source]
-            yield at_most(name, ratio(row.ms_per_gb, 1), limit, "ms/GB", "event loop time of a whole turn, per GB")
+            yield at_most(
+                name, ratio(row.ms_per_gb, 1), limit, "ms/GB", f"{label}: event loop time of a whole turn, per GB"
+            )
             if row.marginal_ms_per_gb is not None:
-                yield at_most(f"{name}.marginal", row.marginal_ms_per_gb, limit, "ms/GB", "time per additional GB")
+                yield at_most(
+                    f"{name}.marginal", row.marginal_ms_per_gb, limit, "ms/GB", f"{label}: time per additional GB"
+                )
     least = min(row.from_source or 0.0 for row in rows.values())
     yield at_least("node.from_source", least, 0.9, "of the blocks", "came from the case's source, in the worst case")
+
+
+def _label(case: Case) -> str:
+    return _name(case).replace(".", ", ")
 
 
 def _name(case: Case) -> str:

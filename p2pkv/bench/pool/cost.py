@@ -214,19 +214,19 @@ def check_targets(traffic: dict[Case, TrafficRow], probes: LatencyRow, failed_pr
     """Check the results, and that the conditions under which they count were met."""
     half, equal = traffic[FORWARDING], traffic[EQUAL]
     targets = []
-    for name, row in (("half_idle", half), ("all_busy", equal)):
-        what = "blocks sent between nodes per block requested"
+    for name, label, row in (("half_idle", "half idle", half), ("all_busy", "all busy", equal)):
+        what = f"{label}: blocks sent between nodes per block requested"
         targets.append(at_most(f"pool.{name}.sent", ratio(row.sent_per_requested, 1), 1.0, "x", what))
-        what = "requests whose system prompt was a local hit, on the worst node"
+        what = f"{label}: requests whose system prompt was a local hit, on the worst node"
         targets.append(at_least(f"pool.{name}.system_local", ratio(row.system_local, 0.01), 100, "%", what))
-        what = "blocks sent after the requests had stopped"
+        what = f"{label}: blocks sent after the requests had stopped"
         targets.append(at_most(f"pool.{name}.sent_when_idle", row.sent_when_idle, 0, "blocks", what))
     forwarded, wrong = "blocks forwarded per block stored", sum(row.wrong_blocks for row in traffic.values())
     return [
         *targets,
-        at_least("pool.half_idle.forwarded", ratio(half.forwarded_per_stored, 1), 0.1, "x", forwarded),
-        at_most("pool.all_busy.forwarded", ratio(equal.forwarded_per_stored, 1), 1.0, "x", forwarded),
-        at_least("pool.all_busy.full", ratio(equal.memory_used, 0.01), 95, "%", "memory in use"),
+        at_least("pool.half_idle.forwarded", ratio(half.forwarded_per_stored, 1), 0.1, "x", f"half idle: {forwarded}"),
+        at_most("pool.all_busy.forwarded", ratio(equal.forwarded_per_stored, 1), 1.0, "x", f"all busy: {forwarded}"),
+        at_least("pool.all_busy.full", ratio(equal.memory_used, 0.01), 95, "%", "all busy: memory in use"),
         at_most(
             "pool.probe.p99_over_off", ratio(probes.p99_over, 1), 1.1, "x", "p99 of a remote load, pool on vs. off"
         ),

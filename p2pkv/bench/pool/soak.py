@@ -196,7 +196,7 @@ def measure(seconds: float, progress: Progress) -> tuple[list[Row], list[Target]
         tracebacks=counts["tracebacks"],
     )
     return [row], [
-        at_most("pool.soak.wrong", row.wrong_blocks, 0, "blocks", "hits with wrong bytes"),
+        at_most("pool.soak.wrong", row.wrong_blocks, 0, "blocks", "hits with wrong bytes in the soak"),
         at_most("pool.soak.hung", row.hung_calls, 0, "calls", f"calls that took more than {HUNG_S:g} s"),
         at_most("pool.soak.stalls", row.stalls, 0, "times", "forwarding did not resume, or work stayed in flight"),
         at_most("pool.soak.tracebacks", row.tracebacks, 0, "errors", "unexpected errors in the agents' logs"),

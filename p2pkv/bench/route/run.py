@@ -10,6 +10,8 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Final
 
+from msgspec.structs import replace
+
 from p2pkv.bench.harness import report
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
@@ -85,11 +87,10 @@ def run(
         for speed in speeds:
             if (requests[-1].at_s - requests[0].at_s) / speed > SPAN_MAX_S:
                 raise InvalidArgument(f"the timestamps span more than {SPAN_MAX_S:g} s", path=trace, speed=speed)
-            new_rows, new_targets = comparisons[comparison](
-                Experiment(trace.name.partition(".")[0], requests, speed, engines, runs, progress)
-            )
+            name = trace.name.partition(".")[0]
+            new_rows, new_targets = comparisons[comparison](Experiment(name, requests, speed, engines, runs, progress))
             rows += new_rows
-            targets += new_targets
+            targets += [replace(each, what=f"{name} at {speed:g}x: {each.what}") for each in new_targets]
     progress.step("all", 1, 1)
     return report.make_report("route", rows, targets, quick=quick)
 

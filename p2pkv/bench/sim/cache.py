@@ -157,22 +157,25 @@ def best_hits(trace: Sequence[Request], upcoming: list[list[int]], size: int, fi
 
 
 def check_targets(rows: Sequence[CacheRow]) -> list[Target]:
-    """Compare the hit rate of the reuse-aware eviction policy (``ours``) with LRU and the optimal policy, and return
+    """Compare the hit rate of the reuse-aware eviction policy (``reuse``) with LRU and the optimal policy, and return
     the pass/fail checks.
 
     The list is empty if the reuse-aware policy or LRU was not simulated, or if LRU already matches the optimal policy.
     """
-    name = "ours" if any("ours" in row.hit_percent for row in rows) else "reuse"  # two names of one policy
-    both = [row.hit_percent for row in rows if {"lru", name} <= row.hit_percent.keys()]
-    known = [(each["lru"] or 0.0, each[name] or 0.0, each[OPTIMUM] or 0.0) for each in both]
+    both = [row.hit_percent for row in rows if {"lru", "reuse"} <= row.hit_percent.keys()]
+    known = [(each["lru"] or 0.0, each["reuse"] or 0.0, each[OPTIMUM] or 0.0) for each in both]
     gap = math.fsum(best - lru for lru, _, best in known)
     if not gap:
         return []
-    gap_closed = math.fsum(ours - lru for lru, ours, _ in known) / gap
-    behind = max(lru - ours for lru, ours, _ in known)
+    gap_closed = math.fsum(reuse - lru for lru, reuse, _ in known) / gap
+    behind = max(lru - reuse for lru, reuse, _ in known)
     return [
         at_least(
-            "sim_cache.way", gap_closed, 0.25, "", "share of the gap from LRU to the optimum closed, over all sizes"
+            "sim_cache.way",
+            gap_closed,
+            0.25,
+            "",
+            "reuse: share of the gap from LRU to the optimum closed, over all sizes",
         ),
-        at_most("sim_cache.behind_lru", behind, 0.5, "points", "largest hit rate deficit vs. LRU at any size"),
+        at_most("sim_cache.behind_lru", behind, 0.5, "points", "reuse: largest hit rate deficit vs. LRU at any size"),
     ]

@@ -69,6 +69,11 @@ class SimOutcome(msgspec.Struct):
     detection: list[tuple[float, float]]  # (seconds after a crash, share of nodes that still list the crashed node)
 
 
+def _check_seed(seed: int) -> None:
+    if not 0 <= seed < 1 << 64:
+        raise InvalidArgument("the seed must be from 0 to 2^64 - 1", seed=seed)
+
+
 def build(scenario: Scenario) -> Simulation:
     """Create the simulated cell for a scenario, with no node started yet.
 
@@ -77,6 +82,7 @@ def build(scenario: Scenario) -> Simulation:
     """
     if not 2 <= scenario.nodes <= 4_000:
         raise InvalidArgument("a simulated cell must have 2 to 4,000 nodes", nodes=scenario.nodes)
+    _check_seed(scenario.seed)
     for name in ("loss", "doubled", "corrupt"):
         if not 0 <= getattr(scenario, name) < 1:
             raise InvalidArgument(f"{name} must be at least 0 and less than 1", value=getattr(scenario, name))
@@ -334,6 +340,7 @@ def run_chaos(seeds: int, *, first: int = 1, progress: Progress | None = None) -
     broken: list[SimRow] = []
     checks = 0
     for seed in range(first, first + seeds):
+        _check_seed(seed)
         what, seed_checks, _ = chaos(seed)
         checks += seed_checks
         if what:

@@ -17,15 +17,12 @@ same predecessor in every prompt.
 POLICIES: Final = {
     "lru": "p2pkv.store.eviction.lru:Lru",
     "s3-fifo": "p2pkv.store.eviction.s3fifo:S3Fifo",
-    "ours": "p2pkv.store.eviction.reuse:ReuseAware",
+    "reuse": "p2pkv.store.eviction.reuse:ReuseAware",
 }
 """Maps the name of each built-in eviction policy, as shown in reports, to the import path of its class."""
 
-ALIASES: Final = {"reuse": "ours"}
-"""Aliases of eviction policy names.
-
-``reuse`` is an alias of ``ours``. The name ``ours`` stays canonical because it appears in JSON output.
-"""
+ALIASES: Final = {"ours": "reuse"}
+"""Former policy names, which are accepted but not shown."""
 
 
 class Policy(ABC):
@@ -76,11 +73,11 @@ def policy_class(name: str) -> type[Policy]:
     import_path = POLICIES.get(ALIASES.get(name, name), name)
     module, _, attribute = import_path.partition(":")
     if not module or not attribute:
-        hint = f"Use one of {', '.join([*ALIASES, *POLICIES])}, or module:Class for a custom policy."
+        hint = f"Use one of {', '.join(POLICIES)}, or module:Class for a custom policy."
         raise InvalidArgument("unknown eviction policy", policy=name, hint=hint)
     try:
         found = getattr(importlib.import_module(module), attribute)
-    except (ImportError, AttributeError) as error:
+    except Exception as error:  # a custom module may raise anything
         hint = "Is its directory in PYTHONPATH?"
         raise InvalidArgument("cannot import the eviction policy", policy=name, reason=error, hint=hint) from error
     if not (isinstance(found, type) and issubclass(found, Policy)):

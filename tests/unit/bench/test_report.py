@@ -117,8 +117,8 @@ def test_report_is_ok_only_if_all_targets_are_met() -> None:
 def test_tables_show_missing_values_and_missed_targets() -> None:
     out = io.StringIO()
     write_tables(_report(at_most("bad", math.nan, 2, "x", "of what")), out)
-    (line,) = (line for line in out.getvalue().splitlines() if line.startswith("bad"))
-    assert line.split() == ["bad", "-", "<=", "2", "x", "NOT", "OK", "of", "what"]
+    (line,) = (line for line in out.getvalue().splitlines() if line.startswith("NOT OK"))
+    assert line.split() == ["NOT", "OK", "-", "<=", "2", "x", "of", "what"]
     assert "transport" not in out.getvalue()  # empty in every row
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import random
+import re
 from collections.abc import Sequence
 from itertools import combinations
 from pathlib import Path
@@ -138,9 +139,28 @@ def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureF
     assert not ended.value.code
     report = json.loads(capsys.readouterr().out)
     assert report["rows"][0]["blocks"] == 100
-    assert all(list(row["hit_percent"]) == [*POLICIES, "optimum", "endless"] for row in report["rows"])
+    assert all(list(row["hit_percent"]) == ["lru", "s3-fifo", "ours", "optimum", "endless"] for row in report["rows"])
     assert {target["id"] for target in report["claims"]} == {"sim_cache.way", "sim_cache.behind_lru"}
     assert plot.read_text().count("<polyline") == len(POLICIES) + 2
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "sim-cache --trace TRACE --sizes 5%",
+        "sim-cache --trace TRACE --sizes 5% --policy lru,ours",
+        "sim-cache --trace TRACE --sizes 5% --policy reuse --json",
+        "sim-cache --trace TRACE --policy unknown",
+        "sim-cache --help",
+    ],
+)
+def test_output_has_no_internal_names(tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str) -> None:
+    lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain, *_ in talks(requests=100)]
+    trace = str(write(tmp_path / "trace.jsonl", lines))
+    with pytest.raises(SystemExit):
+        cli.main([trace if word == "TRACE" else word for word in command.split()])
+    text = "".join(capsys.readouterr())
+    assert "reuse" in text and not re.search(r"\bours\b|sim_cache\.", text)
 
 
 def test_more_nodes_hit_more(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

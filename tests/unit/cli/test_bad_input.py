@@ -103,6 +103,13 @@ def test_large_standard_input(error_of, monkeypatch, command):
         ("sim-cache --trace any --nodes", LONG, "from 1 to"),
         ("sim --nodes 3 --changes", "nan", "from 0 to"),
         ("sim --nodes 3 --frames-per-s", "0", "greater than 0"),
+        ("sim --nodes 3 --seed", "-1", "from 0 to"),
+        ("sim --chaos 1 --seed", "-1", "from 0 to"),
+        ("sim --chaos", "-1", "--chaos"),
+        ("bench ttft --mbit", "inf", "finite"),
+        ("sim-cache --trace any --policy", ".:Policy", "cannot import"),
+        ("agent --show-config --seed", "a..b:7841", "peer.seeds"),
+        ("agent --show-config --set", "http.host=a..b", "http.host"),
         ("token --file", LONG, "name too long"),
         ("status --agent", "[", "invalid agent address"),
     ],
@@ -110,6 +117,12 @@ def test_large_standard_input(error_of, monkeypatch, command):
 )
 def test_large_or_malformed_argument(error_of, command, value, named):
     assert named in error_of(command, value)
+
+
+def test_model_with_a_malformed_size(tmp_path):
+    (tmp_path / "config.json").write_text('{"hidden_size": "large"}')
+    with pytest.raises(ConfigError, match="hidden_size"):
+        token_bytes(tmp_path)
 
 
 def test_files_that_settings_name(tmp_path):

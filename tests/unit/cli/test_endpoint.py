@@ -88,9 +88,11 @@ def test_http_503_raises_busy(agent: Scripted) -> None:
 def test_queries_use_local_agent_and_print_notes(
     agent: Scripted, command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    body = "[]" if command == "explain" else "{}"
+    agent.answer = agent.answer.replace(b"{}", body.encode())
     with pytest.raises(SystemExit) as ended:
         main([command, "--model", "m", "--hashes", "0" * 16, "--json"])
-    assert (ended.value.code, *capsys.readouterr()) == (0, "{}\n", "note: one is left out\n")
+    assert (ended.value.code, *capsys.readouterr()) == (0, f"{body}\n", "note: one is left out\n")
 
 
 def test_local_agent_tls_needs_no_hostname_or_client_certificate(tmp_path: Path) -> None:
@@ -99,3 +101,11 @@ def test_local_agent_tls_needs_no_hostname_or_client_certificate(tmp_path: Path)
     http = Http(host="10.0.0.5", tls_certificate=certificate, tls_key=key)
     assert not endpoint._context(http, own=True).check_hostname
     assert endpoint._context(http, own=False).check_hostname
+
+
+@pytest.mark.parametrize("path", ["/v1/plan", "/query"])
+@pytest.mark.parametrize("body", [b"null", b'"text"', b"[1]"])
+def test_json_of_another_type_is_rejected(agent: Scripted, path: str, body: bytes) -> None:
+    agent.answer = b"HTTP/1.1 200 OK\r\n\r\n" + body
+    with pytest.raises(AgentUnavailable, match="wrong JSON type"):
+        Endpoint("").ask(path, {})

@@ -146,10 +146,6 @@ def test_reuse_policy_has_two_names(name: str) -> None:
     assert policy_class(name) is ReuseAware
 
 
-def test_default_reports_keep_their_policy_names() -> None:
-    assert list(POLICIES) == ["lru", "s3-fifo", "ours"]
-
-
 @pytest.mark.parametrize("name", ["", "belady", "lru:", ":Lru", "no_such_module:Lru", "random:NoSuch", "random:Random"])
 def test_unknown_policy_is_rejected(name: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
