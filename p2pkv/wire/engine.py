@@ -21,6 +21,7 @@ from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX, NODES_MAX, REGION_FILES_MAX, REPLICAS_MAX
+from p2pkv.wire.saved import SavedPrefill
 from p2pkv.wire.trace import ReportRead, TraceContext
 
 Slots = Annotated[list[U32], Meta(max_length=KEYS_MAX)]
@@ -318,11 +319,15 @@ class ReportPrefill(msgspec.Struct, frozen=True, array_like=True):
     Each token is in one field. ``cached_tokens`` were loaded, or were in the engine's own cache. ``computed`` has the
     tokens whose cause the engine knows, by cause. The agent finds the causes for ``missed``, so the engine must report
     these blocks before it shares them.
+
+    ``saved`` has the hits that p2pkv supplied. A connection's loads count as unconfirmed until it has sent this field,
+    so an engine sends an empty report before its first load.
     """
 
     cached_tokens: U64
     computed: Annotated[dict[Name, U64], Meta(max_length=CAUSES_MAX)]
     missed: Annotated[list[MissedBlocks], Meta(max_length=MISSED_RUNS_MAX)]
+    saved: SavedPrefill | None = None
 
 
 class Prefetch(msgspec.Struct, frozen=True, array_like=True):

@@ -64,7 +64,10 @@ def test_causes_add_up_to_what_the_engines_computed(vllm_python, tmp_path, reque
         computed, attributed = of_engines(source="local_compute"), sum(causes.values())
         say(f"of {sent} prompt tokens, vLLM computed {computed:.0f}, and the causes add up to {attributed}: {causes}")
         assert attributed == pytest.approx(computed, rel=0.05)
-        assert of_engines(source="external_kv_transfer") > 0 and of_engines(source="local_cache_hit") > 0
+        saved, external = of_agents("p2pkv_saved_prompt_tokens_total"), of_engines(source="external_kv_transfer")
+        say(f"p2pkv saved {saved}; vLLM had {external:.0f} external and {sent - computed - external:.0f} own hits")
+        assert saved == pytest.approx(external, rel=0.02)
+        assert external > 0 and of_engines(source="local_cache_hit") > 0
         assert causes["evicted"] > 0.05 * computed
         blocks = {hash(tuple(prompt[:end])) for _, prompt in traffic for end in range(32, len(prompt), 32)}
         assert causes["new"] == pytest.approx(32 * len(blocks), rel=0.2)  # both engines may compute a block at once

@@ -15,6 +15,7 @@ from p2pkv.connectors.pages import pool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.paged import lookup, requests
+from p2pkv.launch.metrics import parse, total
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import Cluster, eventually
 from tests.vllm.engine import PATIENCE_MS
@@ -37,6 +38,18 @@ class CountingFleet(Fleet):
     def __init__(self, agents, folder):
         super().__init__(agents, folder)
         self._before = self._counts()
+        self._saved_before = self._saved()
+
+    def _saved(self):
+        names = ("saved_prompt_tokens", "saved_prompt_untimed_tokens", "saved_prompt_seconds", "unconfirmed_tokens")
+        pages = [parse(agent.http("/metrics")[1].decode()) for agent in self.agents]
+        return [sum(total(page, f"p2pkv_{name}_total") for page in pages) for name in names]
+
+    def saved(self):
+        """Return this test's saved tokens, the untimed ones among them, and the seconds of the others."""
+        *saved, unconfirmed = (now - then for now, then in zip(self._saved(), self._saved_before, strict=True))
+        assert not unconfirmed
+        return saved
 
     def _counts(self):
         counts = Counter()
@@ -92,6 +105,20 @@ def test_tokens_count_once_for_all_groups_ranks_and_shards(fleet, hosts, kinds):
     a, b = fleet.start(hosts, kinds=kinds, **CHUNKED), fleet.start([1 - each for each in hosts], kinds=kinds)
     assert b.computes(fleet.computed_by(a) + prompt_of(32)) == 37
     fleet.expect(cached=160, new=32, uncacheable=5)
+    assert fleet.saved() == [160, 160, 0]
+
+
+def test_savings_exclude_the_engines_own_hit_and_a_load_after_a_preemption(fleet, monkeypatch):
+    a, b = fleet.start([0]), fleet.start([1], {"cost_aware": False})
+    monkeypatch.setattr(PrefillPace, "seconds", lambda _, position, blocks: 100 * position + blocks)
+    prompt = fleet.computed_by(a)
+    assert with_params(b, prompt[:65], max_load_tokens=0) == 65
+    request = b.add(prompt, max_tokens=8)
+    eventually(lambda: (b.step(), request.num_output_tokens)[1])
+    assert b.scheduler.reset_prefix_cache(reset_running_requests=True)
+    b.computes()
+    fleet.expect(cached=160, uncacheable=70, preempted=5)
+    assert fleet.saved() == pytest.approx([96, 0, 406])
 
 
 @pytest.mark.parametrize("hosts", [(0,), (0, 1)])
@@ -128,6 +155,7 @@ def test_failed_load_counts_the_tokens_that_its_retry_does_not_load(fleet, monke
     cached = 16 * arrived * retry_works
     assert b.computes(fleet.computed_by(a) + prompt_of(32)) == 197 - cached
     fleet.expect(cached=cached, fetch_failed=160 - cached, new=32, uncacheable=5)
+    assert fleet.saved()[0] == cached
 
 
 def test_failed_load_does_not_change_the_causes_behind_it(fleet, monkeypatch):
@@ -157,6 +185,7 @@ def test_load_that_a_reset_discards_is_unused(fleet):
     b.model_executor.weights += 1
     assert b.computes() == 165
     fleet.expect(unused=160, uncacheable=5)
+    assert fleet.saved()[0] == 0
 
 
 def test_short_prompts_and_opt_outs_are_uncacheable(fleet):

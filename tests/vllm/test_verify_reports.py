@@ -59,7 +59,8 @@ def test_report_separates_misses_loads_and_local_hits(fleet, agents, monkeypatch
 def test_requests_of_verify_count_in_no_hit_rate(fleet, agents):
     def counted():
         status = json.loads(agents[B].http("/v1/status")[1])
-        tokens = [agents[B].metric(f"p2pkv_{name}_tokens_total") for name in ("prompt", "lookup", "saved_prefill")]
+        names = ("prompt", "lookup", "saved_prefill", "saved_prompt")
+        tokens = [agents[B].metric(f"p2pkv_{name}_tokens_total") for name in names]
         return [*tokens, sum(status["got"].values())]
 
     a, b = fleet.start(A), fleet.start(B)
@@ -68,4 +69,4 @@ def test_requests_of_verify_count_in_no_hit_rate(fleet, agents):
     wait_until_indexed(fleet, agents[B], prompt)
     assert report_of(b, prompt)["loaded_tokens"] == report_of(b, prompt)["local_tokens"] == 160
     b.computes(prompt)  # without the salt, this is an ordinary miss
-    eventually(lambda: [now - then for now, then in zip(counted(), before, strict=True)] == [len(prompt), 160, 0, 0])
+    eventually(lambda: [now - then for now, then in zip(counted(), before, strict=True)] == [len(prompt), 160, 0, 0, 0])

@@ -125,6 +125,17 @@ def test_dashboard_fits_the_screen_without_overlapping_labels(browser: Browser, 
         assert browser.complaints == []
 
 
+def test_dashboard_says_that_it_is_loading_until_all_nodes_have_reported(browser: Browser) -> None:
+    cell = simulated_cell(3)
+    vitals, cell.nodes[2].vitals = cell.nodes[2].vitals, None
+    with served(cell) as url:
+        browser.open(url)
+        browser.until("document.body.innerText.includes('Loading: these figures cover the 2 of 3 nodes')")
+        cell.nodes[2].vitals = vitals
+        browser.until("!document.body.innerText.includes('Loading')")
+        browser.open("about:blank")
+
+
 def test_prompt_input_kind_is_detected(browser: Browser) -> None:
     digest = "ab" * 32
     with served(simulated_cell(1)) as url:

@@ -18,8 +18,8 @@ from tests.watch.pages import PAGE, documented
 from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program
 
 DASHBOARDS = sorted((FILES / "dashboards").glob("*.json"))
-RARE = ("p2pkv_evictions_total", "p2pkv_saved_gpu_seconds_estimated_total", "p2pkv_capacity_curve_warming_up")
-"""Metrics whose queries are empty without evictions, until an engine reports its prefill rate, or during warm-up."""
+RARE = ("p2pkv_evictions_total", "p2pkv_saved_prompt_", "p2pkv_capacity_curve_warming_up")
+"""Metrics whose queries are empty without evictions, until an engine reports its savings, or during warm-up."""
 
 
 def queries(dashboard: Path) -> Iterator[str]:
@@ -42,6 +42,41 @@ def test_each_alert_fires_when_it_should() -> None:
     promtool("test", "rules", tests)
     untested = [alert["alert"] for alert in alerts() if alert["alert"] not in tests.read_text()]
     assert untested == []
+
+
+def test_grafana_starts_with_the_savings_and_marks_incomplete_ones(tmp_path: Path) -> None:
+    panels = json.loads((FILES / "dashboards/p2pkv.json").read_text())["panels"][1:3]
+    assert [each["fieldConfig"]["defaults"]["noValue"] for each in panels] == ["unknown"] * 2
+    targets = [target["expr"] for panel in panels for target in panel["targets"]]
+    expressions = [re.sub(r'"\$\w+"', '".*"', each).replace("$__range", "10m") for each in targets]
+    tokens, seconds, untimed = (f"saved_prompt_{name}_total" for name in ("tokens", "seconds", "untimed_tokens"))
+    unconfirmed, older = "unconfirmed_tokens_total", 'ready{instance="older"}'
+    idle = dict.fromkeys(("ready", tokens, seconds, untimed, unconfirmed), 0)
+    cases = [  # increases per minute; the tokens, their lower bound, the seconds and their lower bound
+        ({}, [0, None, 0, None]),
+        ({tokens: 9, seconds: 2}, [90, None, 20, None]),
+        ({tokens: 9, untimed: 9}, [90, None, None, None]),
+        ({tokens: 9, seconds: 2, untimed: 1}, [90, None, None, 20]),
+        ({tokens: 9, seconds: 2, older: 0}, [None, 90, None, 20]),
+        ({unconfirmed: 9}, [None] * 4),
+    ]
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [{"series": f"p2pkv_{name}", "values": f"0+{n}x20"} for name, n in (idle | rates).items()],
+            "promql_expr_test": [
+                {
+                    "expr": f"round({each})",
+                    "eval_time": "20m",
+                    "exp_samples": [{"labels": "{}", "value": n}] * (n is not None),
+                }
+                for each, n in zip(expressions, shown, strict=True)
+            ],
+        }
+        for rates, shown in cases
+    ]
+    (file := tmp_path / "tests.json").write_text(json.dumps({"tests": tests}))
+    promtool("test", "rules", file)
 
 
 def test_alerts_and_dashboards_name_only_metrics_that_exist() -> None:

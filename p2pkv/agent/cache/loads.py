@@ -64,7 +64,7 @@ class RegionLoad(BlockReader):
         self._sources = bytearray(len(keys))
         self._from_disk = 0
 
-    def start(self, race: EngineDeadlines, prefill: Prefill | None, on_done: OnDone) -> None:
+    def start(self, race: EngineDeadlines, prefill: Prefill | None, on_done: OnDone, *, confirms: bool = False) -> None:
         """Start loading KV blocks into the engine's shared memory region.
 
         Args:
@@ -74,8 +74,9 @@ class RegionLoad(BlockReader):
                 the engine could recompute sooner.
             on_done: callback that receives this request and its response or exception. It is invoked once, after all
                 writes to the region have ended, possibly before this method returns.
+            confirms: whether the engine reports which of its loads it uses.
         """
-        self._prefill, self._on_done = prefill, on_done
+        self._prefill, self._on_done, self._confirms = prefill, on_done, confirms
         self._region.acquire()
         self._start_spans(Ranges.span(0, len(self._chain)))
         self._when_verified(lambda: self._start(race))
@@ -166,6 +167,7 @@ class RegionLoad(BlockReader):
                 recomputed=recomputed,
                 usable=Ranges.span(0, prefix),
                 prefill=self._prefill,
+                confirms=self._confirms,
             )
             if prefix < len(statuses):
                 self._service.on_read_failed(self._chain, statuses)

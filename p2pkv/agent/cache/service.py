@@ -33,6 +33,7 @@ from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, NodeMatch
 from p2pkv.wire.engine_types import BlockOrigin
+from p2pkv.wire.saved import SavedPrefill
 
 log = logging.getLogger(__name__)
 
@@ -133,6 +134,11 @@ class CacheService:
                 if node is not None:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
         return Matched(bytes(present), _prefix_length(local), _prefix_length(present), nodes, bytes(statuses))
+
+    def saved_prefill(self) -> SavedPrefill:
+        """Count the engines' latest reads from the arena, and return this node's savings since the agent started."""
+        self.stats.savings.direct_reads(self.store.core.direct_reads()[0], self.blocks.layouts.in_use)
+        return self.stats.savings.confirmed()
 
     def read_stamp(self, namespace: int, block_hash: bytes) -> float:
         """Return a value that changes whenever a block is read from the arena, also through the block directory."""

@@ -5,12 +5,14 @@ cache hits.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 import msgspec
 
+from p2pkv.errors import InvalidArgument
 from p2pkv.fetch.plan import Prefill
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_recipe import is_recipe
@@ -19,9 +21,12 @@ from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Matched
 from p2pkv.wire.engine_types import BlockOrigin
+from p2pkv.wire.saved import SavedPrefill
 
 SYNTHETIC_BLOCKS_MAX: Final = 1 << 15
 """Number of remembered blocks of tests' prompts: twice the longest prompt of ``p2pkv verify``."""
+REPORTED_MAX: Final = 1 << 44
+"""Limit on each figure of an engine's report: months of prefill, and far from the 64 bits of a total on the wire."""
 
 
 class Counted(enum.IntEnum):
@@ -86,6 +91,7 @@ class CacheStats:
         recomputed: int = 0,
         usable: Ranges = EMPTY,
         prefill: Prefill | None = None,
+        confirms: bool = False,
     ) -> None:
         """Update the hit and miss counters for a read request.
 
@@ -96,6 +102,7 @@ class CacheStats:
             recomputed: number of KV blocks that were not fetched because recomputing them is faster.
             usable: indices, within the request, of the hit blocks that the engine can use to skip prefill.
             prefill: the prefill rate that the engine sent with the request, if any.
+            confirms: whether the engine reports which of its loads it uses.
         """
         counts, block_bytes = self._counts, self._store.block_bytes(namespace)
         counts.hits_local += local
@@ -107,7 +114,7 @@ class CacheStats:
         counts.misses += missed
         counts.recomputed += recomputed
         if usable:
-            self.savings.record_hits(namespace, usable, prefill)
+            self.savings.record_hits(namespace, usable, prefill, confirms=confirms)
 
     def record_lookup(self, namespace: int, matched: Matched) -> None:
         """Record how many KV blocks of a prefix lookup were found on any node, and how many were missing."""
@@ -142,6 +149,9 @@ class Savings:
     estimated from the prefill rate sent with the request. If the request has no rate, the engine's most recently
     reported rate is used. No time is counted for an engine that has never reported a rate.
 
+    :attr:`tokens` and :attr:`seconds` count all loads, also repeated and unused ones. :meth:`confirmed` has only the
+    savings that engines report. The argument ``confirms`` is whether a load's engine sends such reports.
+
     Args:
         layouts: callback that returns the KV-cache layouts of the blocks on this node.
         paces: mapping from each namespace to the latest prefill rate that an engine has reported.
@@ -158,6 +168,22 @@ class Savings:
         self._prefill_rates = paces
         self._block_tokens: dict[int, float] = {}
         self._direct_blocks = 0
+        self._confirmed = SavedPrefill()
+        self._unconfirmed_tokens = 0.0
+
+    def confirm(self, saved: SavedPrefill) -> None:
+        """Add an engine's report of its savings.
+
+        Raises:
+            InvalidArgument: the figures are impossible.
+        """
+        if max(msgspec.structs.astuple(saved)) > REPORTED_MAX or saved.untimed_tokens > saved.tokens:
+            raise InvalidArgument("the savings in the engine's prefill report are out of range", limit=REPORTED_MAX)
+        self._confirmed += saved
+
+    def confirmed(self) -> SavedPrefill:
+        """Return the sum of the engines' reports, and the tokens that other clients have loaded."""
+        return self._confirmed + SavedPrefill(unconfirmed_tokens=math.ceil(self._unconfirmed_tokens))
 
     @property
     def hit_tokens(self) -> int:
@@ -168,22 +194,25 @@ class Savings:
         """Return whether a namespace is the KV-cache group that stands for its model in counts of tokens."""
         return bool(self._tokens(namespace))
 
-    def record_hits(self, namespace: int, positions: Sequence[int], prefill: Prefill | None = None) -> None:
+    def record_hits(
+        self, namespace: int, positions: Sequence[int], prefill: Prefill | None = None, *, confirms: bool = False
+    ) -> None:
         """Record the prefill work saved by the cache hits at ``positions`` of a read request.
 
         ``prefill`` is the prefill rate that the engine sent with the request, if any.
         """
         positions_sum = sum((run.start + run.stop - 1) * len(run) // 2 for run in Ranges.of(positions).runs)
-        self._add(namespace, len(positions), positions_sum, prefill)
+        self._add(namespace, len(positions), positions_sum, prefill, confirms=confirms)
 
     def record_lookup(self, namespace: int, blocks: int) -> None:
         """Record a prefix lookup. Only vLLM's count, because other clients repeat their lookups or skip them."""
         if self._tokens(namespace):
             self.lookup_tokens += blocks * self._lookup_block_tokens.get(namespace, 0)
 
-    def record_reported(self, tokens: int, prefill_s: float) -> None:
+    def record_reported(self, tokens: int, prefill_s: float, *, confirms: bool) -> None:
         """Record saved prefill work that an engine has counted itself. ``prefill_s`` is 0 if it is unknown."""
         self.tokens += tokens
+        self._unconfirmed_tokens += 0 if confirms else min(tokens, REPORTED_MAX)
         if prefill_s:
             self.seconds = (self.seconds or 0.0) + prefill_s
 
@@ -196,13 +225,16 @@ class Savings:
         new, self._direct_blocks = blocks_total - self._direct_blocks, blocks_total
         layouts = [each for each in in_use or self._layouts() if not is_recipe(each)] if new > 0 else ()
         for layout in layouts:
-            self._add(layout.namespace, new / len(layouts), 0, None)
+            self._add(layout.namespace, new / len(layouts), 0, None, confirms=False)
 
-    def _add(self, namespace: int, blocks: float, positions_sum: int, prefill: Prefill | None) -> None:
+    def _add(
+        self, namespace: int, blocks: float, positions_sum: int, prefill: Prefill | None, *, confirms: bool
+    ) -> None:
         tokens = self._tokens(namespace)
         if not blocks or not tokens:
             return
         self.tokens += blocks * tokens
+        self._unconfirmed_tokens += 0 if confirms else blocks * tokens
         if (rate := prefill or self._prefill_rates.get(namespace)) is not None:
             self.seconds = (self.seconds or 0.0) + blocks * rate.block_s + positions_sum * rate.more_s
 

@@ -70,6 +70,7 @@ class CellView:
 
     async def json(self) -> bytes:
         """Return the encoded ``/v1/cell`` response, rebuilding it if it has expired."""
+        await self._diagnostics.cluster_stats.refreshed()  # or the first response would cover only this node
         async with self._lock:
             if (began := time.monotonic()) >= self._expires_at:
                 self._response = msgspec.json.encode(await cell(self._plane, self._diagnostics, self._prefixes))

@@ -56,7 +56,7 @@ from p2pkv.wire.engine import (
     Warm,
 )
 from p2pkv.wire.fields import Delete, unpack_hashes
-from p2pkv.wire.pages import AttachPool, AttachWorker
+from p2pkv.wire.pages import AttachPool, AttachWorker, PagesChanged, UpdatePages
 from p2pkv.wire.retention import EndRetention, Retain
 from p2pkv.wire.trace import ReportRead
 
@@ -132,6 +132,7 @@ class EngineSession:
         self._unmapping: set[MappedRegion] = set()
         self._prompts = EnginePrompts(context.order, context.listeners)
         self._deadlines = EngineDeadlines()
+        self._confirms = False  # whether the engine reports which of its loads it uses
         self.loads: set[RegionLoad] = set()
         self.pages = PagesSession(context.hbm, holder, self.check_namespace, is_connected)
 
@@ -179,6 +180,10 @@ class EngineSession:
                 return self._context.retention.release(self.check_namespace(message.namespace).tenant, message.lease_id)
             case Warm():
                 return self._context.warmup.warm(message)
+            case PagesChanged() | UpdatePages():
+                response, prefill_s = self.pages.handle(message), message.hit_prefill_us / 1e6
+                self._service.stats.savings.record_reported(message.hit_tokens, prefill_s, confirms=self._confirms)
+                return response
             case _:
                 return self.pages.handle(message)
 
@@ -212,6 +217,9 @@ class EngineSession:
     def _count_prefill(self, report: ReportPrefill) -> Ok:
         misses = self._context.misses
         misses.add_reported(report.cached_tokens, report.computed)
+        if report.saved is not None:
+            self._service.stats.savings.confirm(report.saved)
+            self._confirms = True
         for missed in report.missed:
             # Only an opened cache may be queried. The engine may have changed its weights, and then reconnected.
             if (layout := self._layouts.get(missed.namespace)) is not None:
@@ -251,7 +259,7 @@ class EngineSession:
         )
         self._context.unreported.on_read(index_keys(message.namespace, message.keys[-1:]))
         self.loads.add(load)
-        load.start(self._deadlines, _prefill(message), on_done)
+        load.start(self._deadlines, _prefill(message), on_done, confirms=self._confirms)
 
     def map(self, message: RequestWithFds, fds: Sequence[int]) -> None:
         """Handle a request that carries file descriptors: map a shared memory region, or attach a GPU page pool or an

@@ -72,7 +72,6 @@ class HbmTier:
         self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
         self.lease_ttl_s = service.lease_ttl_s
         self.dropped_saves = DroppedSaves()
-        self.savings = service.stats.savings
         self.pools = pages.pools
         self.transport = pages
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
@@ -219,7 +218,6 @@ class PagesSession:
                 if self._pool is None and (message.emptied or message.keys):
                     raise InvalidArgument("the engine has not attached a KV page pool on this connection")
                 filled = {} if self._pool is None else self._tier.pools.apply(self._pool, message)
-                self._tier.savings.record_reported(message.hit_tokens, message.hit_prefill_us / 1e6)
                 if self._pool is not None and (queue := self._tier.save_queues.get(self._pool)) is not None:
                     for namespace, keys in filled.items():
                         queue.add(namespace, keys)

@@ -11,6 +11,7 @@ from prometheus_client.core import Metric
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.diagnostics.history import block_outcomes
 from p2pkv.agent.hbm.tier import HbmTier
+from p2pkv.agent.metrics.hit_rate import savings
 from p2pkv.agent.peers.corruption import CorruptionReports
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
@@ -71,12 +72,12 @@ def cache(service: CacheService) -> Iterator[Metric]:
 
 
 def _saved(service: CacheService) -> Iterator[Metric]:
+    yield from savings(service.saved_prefill())
     saved = service.stats.savings
     yield counter("p2pkv_lookup_tokens", "Prompt tokens that vLLM engines looked up.", saved.lookup_tokens)
-    saved.direct_reads(service.store.core.direct_reads()[0], service.blocks.layouts.in_use)
-    text = "Tokens that engines loaded from the cache instead of prefilling."
+    text = "Tokens that engines loaded, including repeated and unused loads."
     yield counter("p2pkv_saved_prefill_tokens", text, saved.tokens)
-    text = "Estimated prefill time saved by cache hits. Absent until an engine reports its prefill rate."
+    text = "Estimated prefill time of all loaded tokens. Absent until an engine reports its prefill rate."
     seconds: dict[tuple[()], float] = {} if saved.seconds is None else {(): saved.seconds}
     yield counter("p2pkv_saved_gpu_seconds_estimated", text, seconds)
 

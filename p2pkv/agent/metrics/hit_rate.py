@@ -1,4 +1,4 @@
-"""Metrics that explain the hit rate: computed tokens by cause, and the capacity curve."""
+"""Metrics that explain the hit rate: savings, computed tokens by cause, and the capacity curve."""
 
 from __future__ import annotations
 
@@ -11,6 +11,19 @@ from prometheus_client.utils import floatToGoString
 from p2pkv.web.prometheus import counter, gauge
 from p2pkv.wire.causes import EVICTION_AGES_S, MissTotals
 from p2pkv.wire.curve import CapacityCurve
+from p2pkv.wire.saved import SavedPrefill
+
+
+def savings(saved: SavedPrefill) -> Iterator[Metric]:
+    """Yield what p2pkv saved this node's engines."""
+    text = "Prompt tokens that p2pkv saved beyond the engines' own caches."
+    yield counter("p2pkv_saved_prompt_tokens", text, saved.tokens)
+    text = "Estimated prefill time of the saved prompt tokens, except the untimed ones."
+    yield counter("p2pkv_saved_prompt_seconds", text, saved.prefill_us / 1e6)
+    text = "Saved prompt tokens whose engine had not measured its prefill rate."
+    yield counter("p2pkv_saved_prompt_untimed_tokens", text, saved.untimed_tokens)
+    text = "Tokens loaded by clients that do not report their savings."
+    yield counter("p2pkv_unconfirmed_tokens", text, saved.unconfirmed_tokens)
 
 
 def causes(totals: MissTotals) -> Iterator[Metric]:

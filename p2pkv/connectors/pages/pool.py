@@ -146,6 +146,8 @@ class PoolPublisher:
         page_bytes = max(layout.block_bytes for layout in layouts[:groups])
         pool = AttachPool(namespaces[:groups], self._workers, len(self._generations.by_page), page_bytes, self._save)
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))
+        if PREFILL_REPORTS in connection.ready.features:  # announce that this engine reports its savings
+            connection.request(PrefillReport().message(), Ok, deadline=request_deadline())
         with self._changed:
             self._unpublished = dict(self._filled)
             self.connection = connection if layouts is self.layouts else None

@@ -10,6 +10,7 @@ from p2pkv.types import Layout
 from p2pkv.wire.causes import Cause
 from p2pkv.wire.engine import MISSED_RUNS_MAX, MissedBlocks, ReportPrefill
 from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.saved import SavedPrefill
 
 REPORT_KEYS_MAX: Final = 3 * KEYS_MAX
 """Maximum number of keys in one report, so that it fits in a frame."""
@@ -21,6 +22,7 @@ class PrefillReport:
 
     cached_tokens: int = 0
     computed: Counter[Cause] = field(default_factory=Counter)
+    saved: SavedPrefill = field(default_factory=SavedPrefill)  # a part of cached_tokens
     _missed: list[tuple[Layout, list[bytes]]] = field(default_factory=list)
     _keys: int = 0
 
@@ -40,6 +42,7 @@ class PrefillReport:
     def merge(self, other: PrefillReport) -> None:
         """Add the tokens of a later report."""
         self.cached_tokens += other.cached_tokens
+        self.saved += other.saved
         self.computed.update(other.computed)
         for layout, keys in other._missed:
             self.add_missed(layout, keys)
@@ -50,4 +53,5 @@ class PrefillReport:
             self.cached_tokens,
             {cause.value: tokens for cause, tokens in self.computed.items() if tokens},
             [MissedBlocks(layout.namespace, keys) for layout, keys in self._missed],
+            self.saved,
         )

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from p2pkv.agent.dashboard import view
 from p2pkv.agent.dashboard.prefixes import COUNTED_MAX, HALF_LIFE_S, HotPrefixes
 from p2pkv.agent.dashboard.view import FLOWS_MAX, answer
 from p2pkv.monitor import cluster_stats as vitals_module
@@ -77,6 +78,24 @@ async def test_stats_are_fresh_and_without_throughput_after_a_pause(
         known = cell.latest()[7]
         assert (known.at, known.pulls) == (now, pulls)
     await cell.stop()
+
+
+async def test_first_response_waits_for_the_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def call(*_: object) -> NodeStats:
+        return vitals(1, {})
+
+    async def known_nodes(*_: object) -> list[int]:
+        return sorted(stats.latest())
+
+    monkeypatch.setattr(vitals_module, "FIRST_BATCH_WAIT_S", None)
+    monkeypatch.setattr(view, "cell", known_nodes)
+    network: Any = SimpleNamespace(
+        card=SimpleNamespace(node=7), live_with=lambda _: [SimpleNamespace(node=8)], call=call
+    )
+    stats = ClusterStats(network, None)
+    parts: Any = SimpleNamespace(cluster_stats=stats)
+    assert await view.CellView(parts, parts, parts).json() == b"[8]"
+    await stats.stop()
 
 
 async def test_node_throughput_includes_unlisted_transfers() -> None:

@@ -29,6 +29,7 @@ from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
 from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.saved import SavedPrefill
 from p2pkv.wire.trace import ReportRead, TraceContext
 
 pytestmark = pytest.mark.deep
@@ -262,6 +263,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
             u64,
             st.dictionaries(names, u64, max_size=3),
             st.lists(st.builds(engine.MissedBlocks, u64, hashes), max_size=2),
+            st.none() | st.builds(SavedPrefill, u64, u64, u64, u64),
         ),
         st.builds(engine.Prefetch, u64, hashes, u32),
         st.builds(engine.Replicate, u64, hashes, st.lists(u64, min_size=1, max_size=3)),

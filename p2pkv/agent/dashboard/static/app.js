@@ -132,8 +132,13 @@ function show() {
   setText("cell-name", cell.cell);
   const me = cell.nodes.find((node) => node.self);
   document.title = `p2pkv ${cell.cell}`;
-  setText("status", `${cell.ready ? "Live" : "Not ready yet"}, as seen from ${nodeLabel(me.node)} · p2pkv ${cell.version}`);
+  const agents = cell.nodes.filter((node) => node.state === "alive" && !node.router);
+  const reported = agents.filter((node) => node.vitals).length;
+  const loading = reported < agents.length;
+  setText("status", `${!cell.ready ? "Not ready yet" : loading ? "Loading" : "Live"}, as seen from ${nodeLabel(me.node)} · p2pkv ${cell.version}`);
   byId("status").className = "";
+  setText("loading", `Loading: these figures cover the ${count(reported)} of ${count(agents.length)} nodes that have reported.`);
+  byId("loading").hidden = !loading;
   showSummary();
   showPool();
   showMisses(cell.misses);

@@ -199,8 +199,12 @@ class Lookups:
 
     def prefill_s(self, first: int, last: int) -> float:
         """Return the estimated time to compute the tokens between two positions, or infinity if it is not used."""
+        return self.measured_prefill_s(first, last) if self._options.cost_aware else math.inf
+
+    def measured_prefill_s(self, first: int, last: int) -> float:
+        """Return the estimated time to compute the tokens between two positions, or infinity if it is unknown."""
         size = self._pool.layouts[0].hash_block_tokens
-        return self._pace.seconds(first // size, (last - first) // size) if self._options.cost_aware else math.inf
+        return self._pace.seconds(first // size, (last - first) // size)
 
     def discard(self, name: str) -> None:
         """Discard a request's lookups, if it has any."""

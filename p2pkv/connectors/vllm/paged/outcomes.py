@@ -17,6 +17,7 @@ from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.paged.findings import Absent, Span
 from p2pkv.connectors.vllm.paged.lookup import keys_of
 from p2pkv.wire.causes import Cause
+from p2pkv.wire.saved import SavedPrefill
 
 
 @dataclass(slots=True)
@@ -26,6 +27,7 @@ class _Outcome:
     request: Any
     prefilled_remotely: bool  # then the prefill engine has counted the prompt
     spans: Sequence[Span] = ()
+    hit: range = range(0)  # the loaded tokens with which vLLM admitted the request
     failed_end: int = 0  # of the longest load that failed
     loaded_end: int = 0  # of the longest load that succeeded
     preempted_end: int = 0  # the furthest that the request got before it had to start again
@@ -34,10 +36,14 @@ class _Outcome:
 
 
 class Outcomes:
-    """Tracks the prefills of unfinished requests, and passes at most one report per step to ``send``."""
+    """Tracks the prefills of unfinished requests, and passes at most one report per step to ``send``.
 
-    def __init__(self, send: Callable[[PrefillReport], None]) -> None:
+    ``prefill_s`` estimates the time to compute the tokens between two positions, or returns infinity.
+    """
+
+    def __init__(self, send: Callable[[PrefillReport], None], prefill_s: Callable[[int, int], float]) -> None:
         self._send = send
+        self._prefill_s = prefill_s
         self._unfinished: dict[str, _Outcome] = {}
         self._prefilling: dict[str, _Outcome] = {}
         self._report = PrefillReport()
@@ -54,6 +60,11 @@ class Outcomes:
         if outcome := self._unfinished.get(name):
             self._prefilling[name] = outcome
             outcome.spans = spans or outcome.spans
+
+    def on_hit(self, name: str, hit: range) -> None:
+        """Record that a request is about to run on the tokens that it has loaded."""
+        if outcome := self._unfinished.get(name):
+            outcome.hit = hit
 
     def on_load_ended(self, name: str, end: int, *, failed: bool) -> None:
         """Record the result of a request's load of the tokens before position ``end``."""
@@ -92,6 +103,9 @@ class Outcomes:
         outcome.preempted_end = max(outcome.preempted_end, outcome.scheduled_end)
         if not outcome.prefilled_remotely:
             self._report.cached_tokens += max(0, start - outcome.preempted_end)
+        # As in vLLM's own count, a request that resumes saves nothing more: each prompt token counts once.
+        if not outcome.preempted_end and (hit := range(outcome.hit.start, min(outcome.hit.stop, start))):
+            self._report.saved += SavedPrefill.of(len(hit), self._prefill_s(hit.start, hit.stop))
         outcome.counted_end = start
 
     def _count(self, outcome: _Outcome) -> None:

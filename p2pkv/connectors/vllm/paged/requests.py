@@ -114,6 +114,7 @@ class Requests:
         is_retry = self._attempts[name].failures > 0  # whose lookup ignores peers, so the first one explains more
         self._outcomes.on_admitted(name, [] if is_retry else self._lookups.explain(name))
         if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
+            self._outcomes.on_hit(name, range(loaded.end - loaded.tokens, loaded.end))
             if not is_from_verify(request):
                 self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
             self.loaded_blocks.update(local=loaded.blocks - loaded.peer_blocks, peer=loaded.peer_blocks)

@@ -189,7 +189,7 @@ class SchedulerSide:
         hook_block_pool(pool, self.watch)
         self._pace = PrefillPace()
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
-        self._outcomes = Outcomes(self.pool.report_prefill)
+        self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
         self.requests = Requests(self.pool, options, self.lookups, self._outcomes)
 
     @property

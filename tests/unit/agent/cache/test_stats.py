@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pkv.agent.cache.stats import Savings
+from p2pkv.errors import InvalidArgument
 from p2pkv.fetch.plan import Prefill
 from p2pkv.types import Layout
+from p2pkv.wire.saved import SavedPrefill
 
 FULL = Layout(model="m", revision="r", kv_dtype="f16", block_tokens=16, block_bytes=4096, group=1)
 WINDOW = FULL.replace(group=0, window_tokens=128)
@@ -44,3 +48,19 @@ def test_direct_reads_ignore_the_layouts_of_departed_engines() -> None:
     savings = Savings(lambda: [FULL, FULL.replace(model="departed", block_tokens=256)], {})
     savings.direct_reads(3, [FULL])
     assert savings.tokens == 48
+
+
+def test_loads_are_unconfirmed_unless_their_engine_reports_savings() -> None:
+    savings = Savings(lambda: [FULL], {})
+    for confirms in True, False:
+        savings.record_hits(FULL.namespace, [0], confirms=confirms)
+        savings.record_reported(5, 0.0, confirms=confirms)
+    savings.direct_reads(2)
+    savings.confirm(SavedPrefill(7))
+    assert savings.confirmed() == SavedPrefill(7, unconfirmed_tokens=16 + 5 + 32)
+
+
+@pytest.mark.parametrize("saved", [SavedPrefill(1, 2), SavedPrefill(1, 0, 1 << 62)])
+def test_impossible_savings_are_rejected(saved: SavedPrefill) -> None:
+    with pytest.raises(InvalidArgument):
+        Savings(list, {}).confirm(saved)
