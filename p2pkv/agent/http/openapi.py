@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 import msgspec
 from fastapi import FastAPI
@@ -18,16 +18,20 @@ STRICT: Final = frozenset(
     kind.__name__ for kind in (DrainRequest, EvictRequest, RecordRequest, ReleaseRequest, RetainRequest)
 )
 """Names of the schemas of state-changing requests. These schemas reject unknown fields."""
-_COMPONENTS: Final[dict[str, Any]] = {}
-"""JSON schemas of all structs that the routes refer to, by name."""
+_REFERENCE: Final = "#/components/schemas/{name}"
+_TYPES: Final[set[Any]] = set()
+"""The types that the routes refer to. The schemas of their structs are generated on demand, to shorten startup."""
 
 
 def route_schema(response: Any, body: Any = None, *error_statuses: int, refusal: Any = Problem) -> dict[str, Any]:
     """Return the FastAPI arguments that document a route's response, request body and error statuses."""
 
     def content(kind: Any) -> dict[str, Any]:
-        [schema], components = msgspec.json.schema_components([kind], ref_template="#/components/schemas/{name}")
-        _COMPONENTS.update(components)
+        _TYPES.add(kind)
+        if get_origin(kind) is None:
+            schema = {"$ref": _REFERENCE.format(name=kind.__name__)}
+        else:
+            [schema], _ = msgspec.json.schema_components([kind], ref_template=_REFERENCE)
         return {"application/json": {"schema": schema}}
 
     route: dict[str, Any] = {"responses": {200: {"description": "Success.", "content": content(response)}}}
@@ -46,7 +50,7 @@ def add_schemas(app: FastAPI) -> None:
     def openapi() -> dict[str, Any]:
         if app.openapi_schema is None:
             schemas = described_by_fastapi().setdefault("components", {}).setdefault("schemas", {})
-            schemas.update(_COMPONENTS)
+            schemas.update(msgspec.json.schema_components(sorted(_TYPES, key=str), ref_template=_REFERENCE)[1])
             _complete(schemas)
             described_by_fastapi()["components"]["securitySchemes"] = TOKENS
         assert app.openapi_schema is not None
