@@ -39,12 +39,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         path.write_text("".join(f"{name}\n" for name in sorted(names)))
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """``TEST_SHORT=1`` skips the tests that are marked ``long``."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """``TEST_SHORT=1`` deselects the tests that are marked ``long``."""
     if os.environ.get("TEST_SHORT") == "1":
-        for item in items:
-            if item.get_closest_marker("long"):
-                item.add_marker(pytest.mark.skip(reason="LONG: .ci/run --long runs it"))
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
 
 
 @pytest.hookimpl(wrapper=True)

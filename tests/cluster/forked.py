@@ -12,9 +12,10 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import tempfile
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -23,30 +24,54 @@ _CONTEXT.set_forkserver_preload(["tests.cluster.preloaded"])
 _LOCK = threading.Lock()  # an exit status can be read only once, and start() polls the other children
 
 
-def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready: Connection | None) -> None:
+def _run(arguments: list[str], environment: Mapping[str, str], files: list[Connection]) -> None:
     from p2pkv.cli import main
 
     os.environ.clear()
     os.environ.update(environment)
-    with log.open("ab") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    if ready is not None:
-        with ready:
-            arguments = [*arguments, "--ready-fd", str(os.dup(ready.fileno()))]
+    stdout, stderr, *ready = files
+    os.dup2(stdout.fileno(), 1)
+    os.dup2(stderr.fileno(), 2)
+    arguments += [f"--ready-fd={os.dup(pipe.fileno())}" for pipe in ready]
+    for file in files:
+        file.close()
     main(arguments)
 
 
+def run_command(
+    arguments: Sequence[object], environment: Mapping[str, str], timeout_s: float = 60
+) -> subprocess.CompletedProcess[str]:
+    """Run a command to its end, and capture its output."""
+    words = list(map(str, arguments))
+    with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
+        process = Forked(words, environment, (stdout.fileno(), stderr.fileno()))
+        try:
+            code = process.wait(timeout_s)
+        finally:
+            process.kill()
+        stdout.seek(0)
+        stderr.seek(0)
+        return subprocess.CompletedProcess(words, code, stdout.read(), stderr.read())
+
+
 class Forked:
-    """The subset of :class:`subprocess.Popen` that tests use. The caller keeps ownership of ``ready_fd``."""
+    """The subset of :class:`subprocess.Popen` that tests use.
+
+    ``output`` is a log file, or the descriptors for stdout and stderr. The caller keeps ownership of all descriptors.
+    """
 
     def __init__(
-        self, arguments: list[str], environment: Mapping[str, str], log: Path, ready_fd: int | None = None
+        self,
+        arguments: list[str],
+        environment: Mapping[str, str],
+        output: Path | tuple[int, int] = (1, 2),
+        ready_fd: int | None = None,
     ) -> None:
-        log.touch()
-        pipe = contextlib.nullcontext() if ready_fd is None else Connection(os.dup(ready_fd), readable=False)
-        with _LOCK, pipe as ready:
-            self._process = _CONTEXT.Process(target=_run, args=(arguments, environment, log, ready), daemon=True)
+        with _LOCK, contextlib.ExitStack() as stack:
+            if isinstance(output, Path):
+                output = (stack.enter_context(output.open("ab")).fileno(),) * 2
+            files = [stack.enter_context(Connection(os.dup(fd))) for fd in (*output, ready_fd) if fd is not None]
+            self._process = _CONTEXT.Process(target=_run, args=(arguments, dict(environment), files), daemon=True)
             self._process.start()
         self.pid: int = self._process.pid
         self.returncode: int | None = None

@@ -20,6 +20,7 @@ UNREACHABLE_AFTER_MS = 1_500
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.long
 def test_repeatedly_paused_source_times_out_once_per_pause(cluster: Cluster, kind: str) -> None:
     """Only the first read waits for the source to be marked unreachable; later reads do not contact it."""
     owner, reader = owner_and_reader(
@@ -53,6 +54,7 @@ def test_repeatedly_paused_source_times_out_once_per_pause(cluster: Cluster, kin
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.long
 def test_repeatedly_restarted_source_is_rediscovered(cluster: Cluster, kind: str) -> None:
     """Blocks stored after each restart are readable, and blocks from earlier runs are immediate misses."""
     [owner] = cluster.start(1, **options(kind, state_dir=cluster.directory / "state"))

@@ -96,6 +96,7 @@ def page(kind: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("kind", "functions"), [("hosts", HOSTS), ("secret", SECRET)])
+@pytest.mark.long
 def test_documented_commands_rotate_key_of_running_cell(cluster: Cluster, kind: str, functions: str) -> None:
     shell = Shell(cluster.directory, functions)
     try:

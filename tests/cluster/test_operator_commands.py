@@ -7,7 +7,6 @@ import os
 import re
 import secrets
 import subprocess
-import sys
 import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.forked import run_command
 from tests.unit.gossip.certificates import Authority
 
 pytestmark = [pytest.mark.cluster]
@@ -41,10 +41,7 @@ def command(*arguments: str, agent: AgentProcess | None = None, **variables: str
     environment |= {"http_proxy": "http://127.0.0.1:9", "NO_COLOR": "1"} | variables
     if agent is not None:
         environment["P2PKV_HTTP_PORT"] = str(agent.http_port)
-    return subprocess.run(
-        [sys.executable, "-m", "p2pkv.cli", *arguments], capture_output=True, text=True, env=environment, timeout=60,
-        check=False,
-    )  # fmt: skip
+    return run_command(arguments, environment)
 
 
 def json_output(ended: subprocess.CompletedProcess[str]) -> Any:
@@ -161,6 +158,7 @@ def unpacked(path: Path) -> dict[str, str]:
         }
 
 
+@pytest.mark.long
 def test_top_shows_transfers_when_piped(cluster: Cluster) -> None:
     owner, reader = cluster.start(2)
     cluster.connected()

@@ -46,6 +46,7 @@ def test_starts_temporary_agent_and_tests_every_route():
 
 
 @pytest.mark.parametrize("transport", ["tcp", pytest.param("nixl", marks=pytest.mark.nixl)])
+@pytest.mark.long
 def test_peer_test_keeps_existing_blocks_and_removes_its_own(transport):
     with Cluster() as cluster:
         holder, reader = cluster.start(2, transport=transport, capacity="128MiB")

@@ -70,6 +70,7 @@ def test_lower_tiers_are_named_and_spans_are_flushed_at_exit(collector, cluster,
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", str(FOREVER_MS))
     disk = {"disk.path": tmp_path, "disk.capacity": "64MiB", "disk.write": "all"}
     [agent] = cluster.start(settings=disk if tier == "ssd" else {"shared.url": tmp_path, "shared.write": "through"})
+    eventually(lambda: agent.http("/readyz")[0] == 200, why="the first scan has granted a write quota")
     keys = put(agent.open(LAYOUT), 4)
     assert agent.terminate() == 0
     agent.launch()

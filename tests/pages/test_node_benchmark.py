@@ -8,6 +8,7 @@ from p2pkv.errors import InvalidArgument
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("sources", [("memory", "pages"), ("disk",)])
+@pytest.mark.long
 def test_a_hybrid_turn_comes_from_its_source(sources, tmp_path):
     model = run.SMALL._replace(ranks=2, window_tokens=128, block_bytes=64 << 10)
     cases = [turns.Case(source, "tcp", model, 48, 3, 1) for source in sources]

@@ -24,7 +24,9 @@ def _router() -> Iterator[Running]:
     with (
         Engine("a") as a,
         Engine("b") as b,
-        RouterProcess([a.address, b.address], "router.ext_proc=127.0.0.1:0", "router.body_max=6MiB") as router,
+        RouterProcess(
+            [a.address, b.address], "router.ext_proc=127.0.0.1:0", "router.body_max=6MiB", program=["-m", "p2pkv.cli"]
+        ) as router,
     ):
         yield Running(router.url, router.ext_proc, [a, b])
 

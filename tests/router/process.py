@@ -16,6 +16,7 @@ from typing import Any
 
 from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
+from tests.cluster.forked import Forked
 
 
 class RouterProcess:
@@ -24,14 +25,15 @@ class RouterProcess:
     Args:
         endpoints: engines' URLs.
         settings: ``SECTION.FIELD=VALUE``.
+        program: Python's arguments for a fresh interpreter. By default, the router is forked.
     """
 
-    def __init__(self, endpoints: Iterable[str], *settings: str, program: Iterable[str] = ("-m", "p2pkv.cli")) -> None:
+    def __init__(self, endpoints: Iterable[str], *settings: str, program: Iterable[str] = ()) -> None:
         self._program = list(program)
         self._arguments = [argument for url in endpoints for argument in ("--endpoint", url)]
         self._arguments += [argument for each in settings for argument in ("--set", each)]
         self.port = self.ext_proc = self.health = 0
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Forked | subprocess.Popen[bytes] | None = None
 
     @property
     def url(self) -> str:
@@ -47,8 +49,12 @@ class RouterProcess:
     def start(self) -> None:
         """Start the router, and wait until it listens."""
         told, fd = os.pipe()
-        command = [sys.executable, *self._program, "router", "--port", str(self.port), "--ready-fd", str(fd)]
-        self.process = subprocess.Popen([*command, *self._arguments], pass_fds=[fd])
+        arguments = ["router", "--port", str(self.port), *self._arguments]
+        if self._program:
+            command = [sys.executable, *self._program, *arguments, "--ready-fd", str(fd)]
+            self.process = subprocess.Popen(command, pass_fds=[fd])
+        else:
+            self.process = Forked(arguments, os.environ, ready_fd=fd)
         os.close(fd)
         with os.fdopen(told) as line:
             ready = json.loads(line.readline())

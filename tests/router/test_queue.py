@@ -106,6 +106,7 @@ def test_retry_waits_for_capacity_too(exits):
 
 
 @pytest.mark.parametrize("model", ["m", "m:adapter"])
+@pytest.mark.long
 def test_another_model_does_not_wait_and_a_new_engine_takes_waiting_requests(exits, model):
     other = exits.enter_context(Engine("b"))
     other.models = ["n"]

@@ -114,6 +114,7 @@ def test_a_rolling_update_fails_no_request(load: tuple[list[RouterProcess], list
 
 
 @pytest.mark.timeout(300)  # four routers start while clients keep the CPUs busy
+@pytest.mark.long
 def test_a_rolling_update_behind_envoy_fails_no_request() -> None:
     with Engine("a") as a, Engine("b") as b, contextlib.ExitStack() as running:
         engines = [a.address, b.address]

@@ -101,6 +101,7 @@ def test_reader_arena_fits_two_reads_but_not_the_ring(case: FetchCase) -> None:
     ],
     ids=lambda case: f"{case.transport}-{case.way}",
 )
+@pytest.mark.long
 def test_small_reads_over_loopback(case: FetchCase, monkeypatch: pytest.MonkeyPatch) -> None:
     if case.transport == "nixl" and not raw_nixl.installed():
         pytest.skip("NIXL is not installed")

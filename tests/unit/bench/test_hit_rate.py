@@ -10,6 +10,7 @@ from p2pkv.errors import InvalidArgument
 TRACE = [Request(n, [*range(90), *range(90 + 30 * n, 120 + 30 * n)]) for n in range(60)]
 
 
+@pytest.mark.long
 def test_report_has_the_hits_their_prediction_and_the_misses(monkeypatch):
     monkeypatch.setattr(replay, "CURVE_DELAY_S", 0)
     report = run.run(TRACE, nodes=1, share=1, routings=[Routing.RANDOM], seconds=0)

@@ -46,6 +46,7 @@ def test_workload_process_measures_the_requested_workload() -> None:
     assert found.memory_bytes > 0
 
 
+@pytest.mark.long
 def test_lookups_are_correct_with_a_concurrent_writer() -> None:
     rows = concurrent_writes.measure(500)
     assert [(row.case, row.samples, row.wrong, row.entries_per_s > 0) for row in rows] == [

@@ -38,6 +38,7 @@ def trace(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.long
 def test_router_is_fast_with_shared_prefixes(trace: Path) -> None:
     made = route.run(traces=[trace], speeds=[1.0], engines=SimulatedEngines(replicas=4))
     rows = {row.policy: row for row in made.rows if isinstance(row, RouteRow)}
@@ -54,6 +55,7 @@ def test_one_engine_leaves_no_choice(trace: Path) -> None:
     assert len({(row.mean_s, row.p99_s) for row in made.rows if isinstance(row, RouteRow)}) == 1
 
 
+@pytest.mark.long
 def test_a_seed_determines_the_run_and_runs_are_averaged(trace: Path) -> None:
     engines, state = SimulatedEngines(replicas=4, cache_blocks=150), random.getstate()
     first, again, second = (simulate(read(trace), 2.0, OURS, engines, seed=seed).ttfts for seed in (1, 1, 2))
@@ -104,6 +106,7 @@ def test_prefill_stalls_decoding_unless_a_prefiller_takes_it() -> None:
     assert (alone, stalled, spared) == pytest.approx((0.0512 + 1.0, 0.0512 + 1.0 + 5.12, 0.0512 + 1.0), abs=0.005)
 
 
+@pytest.mark.long
 def test_queue_helps_an_overloaded_fleet_and_its_urgent_requests(trace: Path) -> None:
     engines = SimulatedEngines(2, cache_blocks=150)
     made = route.run(traces=[trace], speeds=[4.0], comparison=RouteComparison.QUEUE, engines=engines)
@@ -112,6 +115,7 @@ def test_queue_helps_an_overloaded_fleet_and_its_urgent_requests(trace: Path) ->
     assert priorities.urgent_p99_s < queue.urgent_p99_s / 2 and not queue.rejected
 
 
+@pytest.mark.long
 def test_default_router_holds_requests_only_under_overload(trace: Path) -> None:
     requests, engines = read(trace), SimulatedEngines(2, cache_blocks=150)
     held, forwarded = (simulate(requests, 4.0, OURS, engines, RouterOptions(holds=each)) for each in (True, False))
@@ -121,6 +125,7 @@ def test_default_router_holds_requests_only_under_overload(trace: Path) -> None:
     assert held == forwarded
 
 
+@pytest.mark.long
 def test_prefill_rules_are_compared(trace: Path) -> None:
     command = ["route", "--trace", str(trace), "--speed", "1", "--json", "--compare", "prefill", "--prefillers", "2"]
     rows = {

@@ -51,6 +51,7 @@ def test_newest_final_release_is_found_and_unpacked_without_a_pin(run, tmp_path)
         ("0.100.0", "while loading conftest"),  # an empty package
     ],
 )
+@pytest.mark.long
 def test_version_that_cannot_be_tested_is_a_failure(run, version, cause):
     done = run(SCRIPTS / "test-vllm-version.sh", version)
     assert done.returncode != 0 and cause in done.stdout + done.stderr

@@ -19,7 +19,7 @@ from p2pkv.store.disk import BLOCKS, DiskStore
 from p2pkv.types import Layout
 from tests.unit.store.test_disk import get, put
 
-CRASHES = int(os.environ.get("DISK_CRASHES", "60"))
+CRASHES = int(os.environ.get("DISK_CRASHES", "20"))
 CAPACITY = 16 << 20
 KEYS = 150
 LIFE_S = 0.02

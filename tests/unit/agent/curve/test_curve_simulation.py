@@ -56,6 +56,7 @@ def chats(count: int) -> list[Request]:
 
 
 @pytest.mark.parametrize(("split", "one_in", "learns"), [(1, 1, True), (64, 8, True), (64, 8, False)])
+@pytest.mark.long
 def test_each_size_matches_the_real_store(split: int, one_in: int, learns: bool) -> None:
     trace, cell = chats(1500), Cell(2048 * split, learns=learns)
     keys = {block: pack_keys(range(block * split, (block + 1) * split)) for block in range(8 * 1501)}

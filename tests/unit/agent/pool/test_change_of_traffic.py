@@ -4,6 +4,8 @@ import asyncio
 import itertools
 import math
 
+import pytest
+
 from p2pkv.bench.fleet.workloads import Shape, phases
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import TimedCell
@@ -37,6 +39,7 @@ async def missed_document_blocks(seed):
     return missed["long-16"]
 
 
+@pytest.mark.long
 def test_new_documents_displace_chats_that_have_ended():
     """The pool misses 3 % of the blocks. If it kept the learned order, it would miss 6 %."""
     stored = 6 * 20 * 16

@@ -68,6 +68,7 @@ async def chat_on_full_node() -> Cell:
 
 
 @pytest.mark.parametrize(("layouts", "busy_nodes"), [(STATES, 4), (WINDOWS, 1)], ids=["states", "windows"])
+@pytest.mark.long
 def test_four_nodes_hit_almost_as_often_as_one_with_their_memory(layouts: list[Layout], busy_nodes: int) -> None:
     trace = conversations(900, 64)
     single = hit_rate(HybridCell(1, 4 * BLOCKS, layouts), trace, 1)

@@ -74,6 +74,7 @@ def hit_rate(cell: Cell, trace: Sequence[Request], busy_nodes: int) -> float:
 
 
 @pytest.mark.parametrize("busy_nodes", [4, 1])
+@pytest.mark.long
 def test_four_nodes_hit_almost_as_often_as_one_with_their_memory(busy_nodes: int) -> None:
     trace = conversations(2_000, 80)
     single = hit_rate(Cell(1, 4 * BLOCKS), trace, 1)
