@@ -63,11 +63,9 @@ $(VENV)/.stamp-venv:
 	@scripts/make_venv.sh "$(VENV)"
 	@touch $@
 
-# xds-protos overwrites the files of opentelemetry-proto with outdated copies, so the latter is installed again.
 $(VENV)/.stamp-tools: requirements/lock.txt $(VENV)/.stamp-venv
 	@echo "setup: installing the pinned tools (requirements/lock.txt)"
 	@$(PIP) install --no-deps --require-hashes --only-binary :all: -r requirements/lock.txt  # the lock is complete
-	@$(PIP) install --no-deps --require-hashes --force-reinstall -r <(sed -n '/^opentelemetry-proto==/,/[^\\]$$/p' $<)
 	@touch $@
 
 # Editable install without CMake: the backend writes only the metadata, the p2pkv command and the checkout's path. The extensions

@@ -27,7 +27,7 @@ PREFIX_TOKENS = int(os.environ.get("E2E_TOKENS", "3072"))
 ENGINES_TOO = os.environ.get("E2E_ENGINES") == "1"
 
 
-@pytest.fixture(params=["disk", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("directory", "s3", "redis"))])
+@pytest.fixture(params=["disk", "directory", "s3", "redis"])
 def kind(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -89,6 +89,7 @@ def needed(pair: Pair, prompt: list[int]) -> int:
     return min(each["compute_tokens"] for each in query_agent(pair.agent_b.http, "/v1/score", question)["candidates"])
 
 
+@pytest.mark.long
 def test_prompt_is_served_from_lower_tier_after_restart(emptied: Pair, kind: str) -> None:
     pair, prompt = emptied, emptied.prompt(PREFIX_TOKENS)
     computed = complete(pair.a.url, prompt)

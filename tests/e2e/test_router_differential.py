@@ -84,6 +84,7 @@ def test_administrative_routes_do_not_reach_the_engine(paths: Paths) -> None:
     assert [path for path in ADMIN if b"router.allow_paths" not in ask(paths.proxy + path, {})[1]] == []
 
 
+@pytest.mark.long
 def test_chat_fields_give_the_same_responses(paths: Paths) -> None:
     samples = [*PROMPT_FIELDS.values(), *({name: value} for name, value in OTHER_FIELDS.items())]
     assert [each for sample in samples for each in paths.differences(CHAT_PATH, CHAT | sample)] == []
