@@ -1,4 +1,4 @@
-"""Create and seal memfds, the anonymous files through which p2pkv's processes share memory.
+"""Create, seal and map memfds, the anonymous files through which p2pkv's processes share memory.
 
 Pythons that were built for old systems, such as conda-forge's and uv's, lack the standard library's functions and
 constants for this. The numbers here are part of Linux's ABI, and are the same on every architecture.
@@ -6,8 +6,10 @@ constants for this. The numbers here are part of Linux's ABI, and are the same o
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import fcntl
+import mmap
 from typing import Final
 
 from p2pkv import _native
@@ -18,6 +20,7 @@ _MFD_HUGETLB: Final = 4
 _MFD_HUGE_2MB: Final = 21 << 26
 _F_ADD_SEALS: Final = 1033
 _F_GET_SEALS: Final = 1034
+_MADV_DONTDUMP: Final = 16
 
 
 class Seal(enum.IntFlag):
@@ -55,3 +58,11 @@ def add_seals(fd: int, seals: Seal) -> None:
 def get_seals(fd: int) -> Seal:
     """Return a file's seals. Raise OSError unless the file is in tmpfs or hugetlbfs, as memfds are."""
     return Seal(fcntl.fcntl(fd, _F_GET_SEALS))
+
+
+def map_blocks(fd: int, length: int, *, offset: int = 0, flags: int = mmap.MAP_SHARED) -> mmap.mmap:
+    """Map writable memory for KV blocks as :class:`mmap.mmap` does, and leave it out of core dumps."""
+    memory = mmap.mmap(fd, length, flags=flags, offset=offset)
+    with contextlib.suppress(OSError):  # a sandbox may not know the advice
+        memory.madvise(_MADV_DONTDUMP)
+    return memory

@@ -5,7 +5,6 @@ buffers for put requests.
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import threading
 import time
@@ -146,7 +145,7 @@ class Staging:
         fd = memfd.create("p2pkv-staging")
         try:
             os.ftruncate(fd, length)
-            self._memory = memoryview(mmap.mmap(fd, length))
+            self._memory = memoryview(memfd.map_blocks(fd, length))
         except BaseException:
             os.close(fd)
             raise

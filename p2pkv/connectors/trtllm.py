@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import hashlib
 import itertools
-import mmap
 import os
 from array import array
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -169,7 +168,8 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
         for load in self._step.loads:
             size = self._pages[0].nbytes
             with open(load.path, "r+b") as file, torch.cuda.stream(stream):
-                blocks = torch.frombuffer(mmap.mmap(file.fileno(), 0), dtype=torch.uint8).view(-1, load.blocks, size)
+                memory = memfd.map_blocks(file.fileno(), 0)
+                blocks = torch.frombuffer(memory, dtype=torch.uint8).view(-1, load.blocks, size)
                 for page, block in zip(load.pages, blocks[self._rank], strict=False):
                     self._pages[page].copy_(block.view(self._pages.shape[1:]))
 
@@ -269,7 +269,7 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         def read(first: int, layout: Layout) -> None:
             if not (wanted := keys[first : min(first + batch, *gaps)]):
                 return
-            with mmap.mmap(fd, 0) as file, memoryview(file) as blocks:  # write() would serialize the threads
+            with memfd.map_blocks(fd, 0) as file, memoryview(file) as blocks:  # write() would serialize the threads
                 offset = (layout.rank * len(keys) + first) * size
 
                 def copy_block(at: int, block: memoryview) -> None:

@@ -56,6 +56,8 @@ Mapping::Mapping(int fd, size_t length, bool writable) : length_(length), writab
     if (begin + reserved_bytes > end) munmap(reinterpret_cast<void*>(end), begin + reserved_bytes - end);
     // Otherwise a forked child would keep the arena's memory allocated after the agent exits.
     advise(at, length, MADV_DONTFORK);
+    // The arena has every tenant's KV, and may be terabytes in size.
+    advise(at, length, MADV_DONTDUMP);
 }
 
 Mapping::~Mapping() { munmap(data_, length_); }

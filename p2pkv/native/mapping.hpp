@@ -9,7 +9,7 @@ namespace p2pkv {
 constexpr size_t kHugePageBytes = 2 << 20;
 
 // A shared mapping of a file's first `length` bytes, unmapped on destruction. It is aligned to a huge page, because the
-// kernel would otherwise map each 4 KiB of a huge page separately.
+// kernel would otherwise map each 4 KiB of a huge page separately. Forked children and core dumps do not get it.
 class Mapping {
   public:
     // Throws std::system_error.

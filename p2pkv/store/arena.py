@@ -131,7 +131,6 @@ class Arena:
             hint = "Check the limit on address space, and run the agent as the keeper's user"
             raise ConfigError(f"cannot map the kept arena: {error.strerror}", hint=hint) from error
         # No MADV_HUGEPAGE: khugepaged would replace remaining small pages, and charge the new ones to this process.
-        _advise(memory, mmap.MADV_DONTDUMP)
         if backing.pages is ArenaPages.SMALL:
             _advise(memory, mmap.MADV_NOHUGEPAGE)
         return cls(own, memory, backing, run)
@@ -280,15 +279,11 @@ class Arena:
 
 
 def _map(fd: int, length: int) -> _native.Mapping:
-    """Set the size of a new memfd, seal the size, and map the memfd. The mapping is excluded from core dumps, because
-    it holds user data and may be terabytes in size.
-    """
+    """Set the size of a new memfd, seal the size, and map the memfd."""
     os.ftruncate(fd, length)
     os.fchmod(fd, 0o400)  # a read-only descriptor cannot be reopened for writing by accident
     memfd.add_seals(fd, memfd.Seal.SHRINK | memfd.Seal.GROW)
-    memory = _native.Mapping(fd, length, True)
-    _advise(memory, mmap.MADV_DONTDUMP)
-    return memory
+    return _native.Mapping(fd, length, True)
 
 
 def _advise(memory: _native.Mapping, advice: int) -> bool:

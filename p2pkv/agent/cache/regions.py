@@ -167,7 +167,7 @@ def _map(fd: int, offset: int, length: int) -> mmap.mmap:
             "the offset into the engine's shared memory file is not a multiple of the OS page size", offset=offset
         )
     try:
-        return mmap.mmap(fd, length, offset=offset)
+        return memfd.map_blocks(fd, length, offset=offset)
     except (OSError, ValueError, OverflowError) as error:
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):  # mmap duplicates the fd
             raise Busy("the agent is out of file descriptors", hint=DESCRIPTORS_HINT) from error

@@ -6,7 +6,7 @@ import mmap
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.client import Hold
 from p2pkv.connectors.priskv.values import PRISKV_KEY_MAX_TIMEOUT, PRISKV_STATUS, Key, KeyValueClient
 from p2pkv.types import BLOCK_BYTES_MAX
@@ -38,7 +38,7 @@ class PriskvClient(KeyValueClient):
             return PRISKV_STATUS.PRISKV_STATUS_VALUE_EMPTY, MemoryRegion()
         if alloc_length > BLOCK_BYTES_MAX:
             return PRISKV_STATUS.PRISKV_STATUS_VALUE_TOO_BIG, MemoryRegion()
-        memory = mmap.mmap(-1, alloc_length)
+        memory = memfd.map_blocks(-1, alloc_length)
         return 0, MemoryRegion(_native.address_of(memory), alloc_length, _Unsealed(memory, timeout))
 
     def seal(self, key: Key, region: MemoryRegion) -> int:

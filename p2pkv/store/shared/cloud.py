@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, cast
 from obstore.exceptions import BaseError, InvalidPathError, UnknownConfigurationKeyError
 from obstore.store import S3Store, from_url
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.errors import ConfigError
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength
 
@@ -211,7 +211,7 @@ class ObjectStoreBackend:
 
 def _copy_of(body: memoryview) -> memoryview:
     """Copy a buffer without holding the GIL."""
-    copy = memoryview(mmap.mmap(-1, max(1, len(body)), flags=mmap.MAP_PRIVATE))[: len(body)]
+    copy = memoryview(memfd.map_blocks(-1, max(1, len(body)), flags=mmap.MAP_PRIVATE))[: len(body)]
     _native.copy(copy, body)
     return copy
 
