@@ -61,7 +61,7 @@ def check_possible(store: Store, status: Status) -> None:
         0 < (extent := parse_size(store.extent, key="store.extent")) <= wanted and extent % 4096 == 0
     ):
         raise ConfigError("store.extent must be a multiple of 4 KiB, and at most store.capacity", arena_bytes=wanted)
-    # Reserved huge pages do not count against the memory limit, and a discarded arena may consist of them.
+    # The free huge pages already reflect the memory limit where it covers them. A discarded arena may have more.
     if wanted - wanted % HUGE_PAGE_BYTES > max(freed.limit_bytes, freed.free_huge_bytes + freed.discarded_bytes):
         raise ConfigError(
             "the arena is larger than the keeper's memory limit",

@@ -41,7 +41,11 @@ def available_memory(root: Path = Path("/")) -> AvailableMemory:
     pressure. Missing files impose no limit; without /proc/meminfo the host counts as having 2**60 bytes.
     """
     host = _fields(root / "proc/meminfo")
-    least = AvailableMemory(host.get("MemAvailable:", CGROUP_UNLIMITED_BYTES), "MemAvailable", host.get("MemTotal:", 0))
+    free = AvailableMemory(host.get("MemAvailable:", CGROUP_UNLIMITED_BYTES), "MemAvailable", host.get("MemTotal:", 0))
+    return min([free, *_left_in_cgroups(root)], key=lambda each: each.bytes)
+
+
+def _left_in_cgroups(root: Path) -> Iterator[AvailableMemory]:
     for group, version in _cgroups(root, "memory"):
         names = ("memory.max", "memory.current") if version == 2 else ("memory.limit_in_bytes", "memory.usage_in_bytes")
         limit = _number(group / names[0])
@@ -50,10 +54,7 @@ def available_memory(root: Path = Path("/")) -> AvailableMemory:
         used = _number(group / names[1]) or 0
         stat = _fields(group / "memory.stat")
         cache = sum(stat.get(f"{prefix}{kind}", 0) for prefix in _prefixes(stat) for kind in _CACHE)
-        left = max(0, limit - max(0, used - cache))
-        if left < least.bytes:
-            least = AvailableMemory(left, f"{names[0]} of the cgroup", limit)
-    return least
+        yield AvailableMemory(max(0, limit - max(0, used - cache)), f"{names[0]} of the cgroup", limit)
 
 
 def memory_limit(root: Path = Path("/")) -> int:
@@ -81,7 +82,8 @@ def free_huge_pages(root: Path = Path("/")) -> int:
     """Return the number of free, unreserved 2 MiB hugetlb pages that this process may use under its cgroup limits.
 
     A container that did not request huge pages may have a limit of zero. If the cgroup limits only page usage and not
-    reservations, mapping huge pages still succeeds, but the first access raises SIGBUS.
+    reservations, mapping huge pages still succeeds, but the first access raises SIGBUS. From version 259 on, systemd
+    mounts cgroups so that the pages also count against the memory limit.
     """
     free = _number(root / HUGETLB_POOL / "free_hugepages") or 0
     free -= _number(root / HUGETLB_POOL / "resv_hugepages") or 0
@@ -90,6 +92,8 @@ def free_huge_pages(root: Path = Path("/")) -> int:
         limit, used = (_number(group / f"hugetlb.2MB.{name}") for name in names)
         if limit is not None:
             free = min(free, (limit - (used or 0)) // HUGE_PAGE_BYTES)
+    if "memory_hugetlb_accounting" in _read(root / "proc/self/mounts"):
+        free = min([free, *(left.bytes // HUGE_PAGE_BYTES for left in _left_in_cgroups(root))])
     return max(0, free)
 
 
@@ -126,7 +130,7 @@ def _prefixes(stat: dict[str, int]) -> tuple[str, ...]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text()
+        return path.read_text(errors="surrogateescape")
     except OSError:
         return ""
 

@@ -147,7 +147,7 @@ def test_memory_limit_follows_index_budget(budget: str | int) -> None:
 def test_huge_pages_are_requested() -> None:
     values = {"config.store.capacity": "3G", "config.store.huge_pages": "huge", "keeper.enabled": False}
     limits = container(render(values))["resources"]["limits"]
-    assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str(6 << 30)}
+    assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str((9 << 30) + (3 << 16))}
 
 
 def test_disk_tier_uses_host_path_or_disk_volume() -> None:

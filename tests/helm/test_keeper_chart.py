@@ -37,6 +37,7 @@ def test_the_arena_moves_to_the_keeper_and_the_total_stays(capacity: int) -> Non
 def test_only_the_keeper_gets_huge_pages(how: Object) -> None:
     agent, keeper = resources({"config.store.capacity": "3G"} | how)
     assert keeper["limits"]["hugepages-2Mi"] == str(3 << 30) and "hugepages-2Mi" not in agent["limits"]
+    assert int(keeper["limits"]["memory"]) > 3 << 30, "systemd 259 counts huge pages against the memory limit"
 
 
 def test_keepers_run_only_beside_agents_that_use_them() -> None:

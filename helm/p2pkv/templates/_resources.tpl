@@ -2,7 +2,8 @@
 
 A node's total request is the same with and without a keeper, so that an upgrade fits on a full node. With 4 KiB pages, page
 tables take 1/512 of the arena in each process that maps it (the agent and the NIXL process), and the kernel's page index takes
-1/448 in the container that allocates it. The prefix index grows only with the cell, so its budget is only in the limit. */}}
+1/448 in the container that allocates it. The prefix index grows only with the cell, so its budget is only in the limit.
+So are reserved huge pages, which count against it on nodes with systemd 259 or newer, and the kernel's index of them. */}}
 {{- define "p2pkv.resources" -}}
 {{- $store := .Values.config.store -}}
 {{- $capacity := include "p2pkv.bytes" $store.capacity | int64 -}}
@@ -25,6 +26,9 @@ tables take 1/512 of the arena in each process that maps it (the agent and the N
 {{- range $kind, $bytes := $amounts -}}
 {{- $resources := set (default dict (index $all $container $kind)) "memory" (toString $bytes) -}}
 {{- if and $huge (eq $container $charged) -}}
+{{- if eq $kind "limits" -}}
+{{- $_ := set $resources "memory" (add $bytes $capacity (div $capacity 16384) | toString) -}}
+{{- end -}}
 {{- $_ := set $resources "hugepages-2Mi" (mul 2097152 (div (add $capacity 2097151) 2097152) | toString) -}}
 {{- else if $huge -}}
 {{- $_ := unset $resources "hugepages-2Mi" -}}

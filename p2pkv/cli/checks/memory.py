@@ -104,7 +104,7 @@ def check_huge_pages(
         return ok(value)
     reserve = f"sysctl vm.nr_hugepages={needed}"
     if store.huge_pages == "huge":
-        return fail(value, f"As root: {reserve}; or set store.huge_pages: auto.")
+        return fail(value, f"As root: {reserve}, and let any memory limit cover them; or set store.huge_pages: auto.")
     if shared_thp_allowed(root):
         return ok(f"transparent, also for shared memory; {free} reserved")
     if collapses():

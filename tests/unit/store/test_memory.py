@@ -202,3 +202,16 @@ def test_cpu_quota_limits_cpus(host: Host, files: dict[str, str], processors: fl
 
 def test_without_cpu_quota_affinity_applies(host: Host) -> None:
     assert usable_cpus(host({"proc/self/cgroup": "0::/\n"})) == len(os.sched_getaffinity(0))
+
+
+@pytest.mark.parametrize(("option", "pages"), [("nsdelegate", 1000), ("memory_hugetlb_accounting", 32)])
+def test_the_memory_limit_bounds_huge_pages_where_it_counts_them(host: Host, option: str, pages: int) -> None:
+    files = {
+        "sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages": "1000",
+        "proc/meminfo": "MemAvailable: 1024 kB",
+        "proc/self/mounts": f"cgroup2 /sys/fs/cgroup cgroup2 rw,{option} 0 0",
+        "proc/self/cgroup": "0::/",
+        "sys/fs/cgroup/memory.max": str(96 << 20),
+        "sys/fs/cgroup/memory.current": str(32 << 20),
+    }
+    assert free_huge_pages(host(files)) == pages
