@@ -37,6 +37,7 @@ from p2pkv.connectors.identity import model_fields_from_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
+from p2pkv.connectors.registration_budget import RegistrationBudget
 from p2pkv.connectors.store import Segments, Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument
 from p2pkv.types import Layout, Status
@@ -44,7 +45,7 @@ from p2pkv.types import Layout, Status
 NAME: Final = "P2PKV"
 VARIABLES: Final = "AIBRIX_KV_CACHE_OL_P2PKV_"
 ALLOCATED_BYTES_MAX: Final = 4 << 30
-"""Maximum total size of the zero-copy write buffers that AIBrix has allocated but not yet stored or discarded."""
+"""Maximum total size of the zero-copy buffers, for writes and for copied reads, that AIBrix has not given back."""
 ONE_BATCH: Final = 1 << 30
 PREDECESSORS_MAX: Final = 1 << 15
 """Number of blocks whose predecessor is remembered until AIBrix stores them."""
@@ -76,7 +77,7 @@ class _Block(ConnectorZeroCopyMemoryRegion):  # type: ignore[misc]
     """A KV block handed to AIBrix in zero-copy mode.
 
     For a write, ``memory`` is the tensor that AIBrix fills. For a read, it is the handle that pins the block in the
-    arena.
+    arena. If that part of the arena is not registered with the GPU, AIBrix reads ``copy`` instead.
     """
 
     key: bytes
@@ -84,6 +85,7 @@ class _Block(ConnectorZeroCopyMemoryRegion):  # type: ignore[misc]
     addr: int = 0
     length: int = 0
     arena: RegisteredArena[HostRegistration] | None = None
+    copy: torch.Tensor | None = None
 
 
 def _to_aibrix_status(status: Status) -> AIBrixStatus:
@@ -110,6 +112,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         self._unreleased: list[Hold] = []  # after a timeout, AIBrix drops acquired blocks without releasing them
         # AIBrix's loop and executor threads have not selected the engine's GPU.
         self._device = torch.cuda.current_device() if zero_copy and torch.cuda.is_available() else None
+        self._budget = RegistrationBudget(self._device or 0)
         self._registrar = ArenaRegistrar(self._register, writable=False)
         self._closed = False
         self._predecessors: OrderedDict[bytes, bytes] = OrderedDict()
@@ -272,13 +275,14 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         weakref.finalize(block, self._unreleased.append, held)
         if self._device is not None and (cause := await asyncio.wrap_future(self._executor.submit(self._pin, block))):
             held.release()
-            return AIBrixStatus(StatusCodes.ERROR, f"cannot register the agent's arena with the GPU: {cause}")
+            return AIBrixStatus(StatusCodes.ERROR, f"cannot make a block readable for the GPU: {cause}")
         return AIBrixStatus.ok(block)
 
     async def release(self, mr: _Block) -> None:
         """Release an acquired block, so that the agent may evict it."""
         mr.memory.release()
-        mr.arena = None
+        mr.arena = mr.copy = None
+        self._allocated.discard(mr)
 
     def _pin(self, block: _Block) -> str:
         """Point an acquired block at memory that is registered with CUDA, because AIBrix's kernels read it directly.
@@ -291,11 +295,27 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         except (AgentUnavailable, OSError) as error:
             return str(error)
         block.addr += block.arena.mapping.address - _native.address_of(connection.arena)
-        return "" if block.arena.registration.require(block.addr, block.length) else "cudaHostRegister failed"
+        return "" if block.arena.registration.require(block.addr, block.length) else self._copy_to_pinned(block)
+
+    def _copy_to_pinned(self, block: _Block) -> str:
+        assert self._device is not None
+        if (len(self._allocated) + 1) * block.length > ALLOCATED_BYTES_MAX:
+            return "the arena is not registered, and all pinned buffers are in use"
+        enter_device(self._device)
+        try:
+            block.copy = torch.empty(block.length, dtype=torch.uint8, pin_memory=True)
+        except RuntimeError as error:
+            return str(error)
+        block.addr = block.copy.data_ptr()
+        scatter(block.memory.blocks[0], [(block.addr, block.length)])
+        self._allocated.add(block)
+        return ""
 
     def _register(self, arena: _native.Mapping) -> HostRegistration:
         assert self._device is not None
-        return HostRegistration(self._device, arena.address, len(arena), owner=arena, flags=READ_ONLY)
+        return HostRegistration(
+            self._device, arena.address, len(arena), owner=arena, flags=READ_ONLY, budget=self._budget
+        )
 
     def _segments(self, mrs: Sequence[Regions]) -> list[Segments] | AIBrixStatus:
         regions = [region for each in mrs for region in _as_regions(each)]

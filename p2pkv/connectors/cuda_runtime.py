@@ -18,6 +18,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from p2pkv.connectors.registration_budget import RegistrationBudget
+from p2pkv.connectors.registration_cost import gpu_bytes
+
 log = logging.getLogger("vllm.p2pkv")
 
 CHUNK_BYTES: Final = 16 << 20
@@ -28,6 +31,8 @@ PAUSE_FACTOR: Final = 2.0
 """Length of the pause after each ``cudaHostRegister`` call, as a multiple of the call's duration. The pause lets the
 engine acquire the CUDA driver's lock.
 """
+RETRY_S: Final = 1.0
+"""Interval at which a registration that has run out of budget tries to continue."""
 READ_ONLY: Final = 8
 """The CUDA flag ``cudaHostRegisterReadOnly``."""
 _CAPTURE_MODE_RELAXED: Final = 2
@@ -92,12 +97,25 @@ class HostRegistration:
     Args:
         owner: the object that keeps the memory mapped. A reference to it is held until the last chunk is unregistered.
         flags: the flags to pass to ``cudaHostRegister``.
+        budget: the limit that this registration shares with the worker's others. By default it has its own.
     """
 
-    def __init__(self, device: int, address: int, length: int, *, owner: object = None, flags: int = 0) -> None:
+    def __init__(
+        self,
+        device: int,
+        address: int,
+        length: int,
+        *,
+        owner: object = None,
+        flags: int = 0,
+        budget: RegistrationBudget | None = None,
+    ) -> None:
         self.address = address
         self.length = length
         self.released = False
+        self.problem = ""
+        """Why only a part of the memory is registered, or "" if registration has not had to stop."""
+        self._budget = budget or RegistrationBudget(device)
         self._device = device
         self._owner = owner
         self._flags = flags
@@ -111,7 +129,7 @@ class HostRegistration:
     def registered_bytes(self) -> int:
         """The number of bytes of host memory that are currently registered with CUDA."""
         padding = -self.length % CHUNK_BYTES if self._registered[-1] else 0
-        return int(self._registered.sum()) * CHUNK_BYTES - padding
+        return int(np.count_nonzero(self._registered)) * CHUNK_BYTES - padding
 
     def covers(self, addresses: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         """Return a boolean mask that is True for each address that is already registered with CUDA. All addresses must
@@ -130,7 +148,7 @@ class HostRegistration:
         return all(self._register(chunk) for chunk in range(first, last + 1))
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until registering the host memory with CUDA has finished or failed. Return True if all of the memory is
+        """Wait until registering the host memory with CUDA has finished or stopped. Return True if all of the memory is
         registered.
         """
         return self._finished.wait(timeout_s) and bool(self._registered.all())
@@ -147,37 +165,73 @@ class HostRegistration:
     def _run(self) -> None:
         enter_device(self._device)
         for chunk in range(len(self._registered)):
-            with _throttled():
-                if not self._register(chunk):
-                    break
+            if not self._register_when_allowed(chunk):
+                break
+        else:
+            self.problem = ""
         self._finished.set()
-        self._wakeup.get()
+        if not self.released:
+            self._wakeup.get()
+        self._unregister()
+
+    def _register_when_allowed(self, chunk: int) -> bool:
+        while not self._ended:
+            with _throttled():
+                if self._register(chunk):
+                    return True
+            if self.problem:
+                self._finished.set()
+            with contextlib.suppress(queue.Empty):
+                self._wakeup.get(timeout=RETRY_S)
+        return False
+
+    @property
+    def _ended(self) -> bool:
+        return self.released or self._failed or _exiting.is_set()
+
+    def _length_of(self, chunk: int) -> int:
+        return min(CHUNK_BYTES, self.length - chunk * CHUNK_BYTES)
+
+    def _register(self, chunk: int) -> bool:
+        with _registering:
+            if self._registered[chunk]:
+                return True
+            if self._ended:
+                return False
+            runtime, length = torch.cuda.cudart(), self._length_of(chunk)
+            if refusal := self._budget.refusal(length):
+                if not self._budget.releasing:  # or the previous arena is about to make room
+                    self._report(refusal)
+                return False
+            if (error := runtime.cudaHostRegister(self.address + chunk * CHUNK_BYTES, length, self._flags)).value:
+                self._failed = True
+                _runtime_function("GetLastError")()  # or this thread's next kernel launch would raise it
+                self._report(f"cudaHostRegister failed: {runtime.cudaGetErrorString(error)}.")
+                return False
+            self._registered[chunk] = True
+            self._budget.registered_bytes += length
+            return True
+
+    def _report(self, cause: str) -> None:
+        problem = (
+            f"GPU {self._device} has registered only {self.registered_bytes / 2**30:.1f} of the arena's "
+            f"{self.length / 2**30:.1f} GiB for DMA, so copies of the rest are slower: {cause} "
+            f"The whole arena takes {gpu_bytes(self.length) >> 20} MiB of GPU memory."
+        )
+        if not self.problem:
+            log.warning("p2pkv: %s", problem)
+        self.problem = problem
+
+    def _unregister(self) -> None:
+        with _registering:
+            self._budget.releasing += 1
         for chunk in np.flatnonzero(self._registered).tolist():
             with _throttled(), _registering:
                 if _exiting.is_set():
                     return
                 self._registered[chunk] = False
                 torch.cuda.cudart().cudaHostUnregister(self.address + chunk * CHUNK_BYTES)
-        self._owner = None
-
-    def _register(self, chunk: int) -> bool:
+                self._budget.registered_bytes -= self._length_of(chunk)
         with _registering:
-            if self._registered[chunk]:
-                return True
-            if self.released or self._failed or _exiting.is_set():
-                return False
-            runtime, offset = torch.cuda.cudart(), chunk * CHUNK_BYTES
-            error = runtime.cudaHostRegister(self.address + offset, min(CHUNK_BYTES, self.length - offset), self._flags)
-            if not error.value:
-                self._registered[chunk] = True
-                return True
-            self._failed = True
-            _runtime_function("GetLastError")()  # or this thread's next kernel launch would raise it
-        log.warning(
-            "p2pkv: GPU %d could register only %.1f of the arena's %.1f GiB for DMA, so copies are slower: %s",
-            self._device,
-            self.registered_bytes / 2**30,
-            self.length / 2**30,
-            runtime.cudaGetErrorString(error),
-        )
-        return False
+            self._budget.releasing -= 1
+        self._owner = None

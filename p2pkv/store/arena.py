@@ -310,4 +310,5 @@ def _collapse(address: int, length: int) -> bool:
 
 def _hugetlb_hint(capacity_bytes: int) -> str:
     pages = max(1, capacity_bytes // HUGE_PAGE_BYTES)
-    return f"As root: sysctl vm.nr_hugepages={pages} (more if others use them), or set the mode to auto"
+    reserve = f"sysctl vm.nr_hugepages={pages} (more if others use them)"
+    return f"As root: {reserve}, and let any memory limit cover them; or set the mode to auto"

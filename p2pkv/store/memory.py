@@ -40,9 +40,13 @@ def available_memory(root: Path = Path("/")) -> AvailableMemory:
     Both cgroup v1 and v2 are supported. A cgroup's page cache counts as available, because the kernel reclaims it under
     pressure. Missing files impose no limit; without /proc/meminfo the host counts as having 2**60 bytes.
     """
+    return min([host_memory(root), *_left_in_cgroups(root)], key=lambda each: each.bytes)
+
+
+def host_memory(root: Path = Path("/")) -> AvailableMemory:
+    """Return the kernel's MemAvailable, regardless of cgroups."""
     host = _fields(root / "proc/meminfo")
-    free = AvailableMemory(host.get("MemAvailable:", CGROUP_UNLIMITED_BYTES), "MemAvailable", host.get("MemTotal:", 0))
-    return min([free, *_left_in_cgroups(root)], key=lambda each: each.bytes)
+    return AvailableMemory(host.get("MemAvailable:", CGROUP_UNLIMITED_BYTES), "MemAvailable", host.get("MemTotal:", 0))
 
 
 def _left_in_cgroups(root: Path) -> Iterator[AvailableMemory]:

@@ -78,3 +78,11 @@ def test_pinned_buffers_are_allocated_on_the_engines_gpu(start):
         return torch.cuda.current_device()
 
     assert run(replica, device_after_allocate()) == torch.cuda.current_device()
+
+
+def test_blocks_are_copied_if_the_gpu_has_no_memory_to_register_the_arena(start, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (1 << 28, 1 << 37))
+    replica, content = start(AIBrix, "a", p2pkv_zero_copy=1), b"3" * BLOCK_BYTES
+    block = acquire(replica, content)
+    assert read_by_kernel(block) == content and not block.arena.registration.registered_bytes
+    run(replica, replica.manager._l2_cache._backend.release(block))

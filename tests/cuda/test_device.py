@@ -9,12 +9,14 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
+from triton import knobs
+from vllm.utils import jit_monitor
 
 from p2pkv import _native
 from p2pkv.connectors import cuda_runtime
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
 from p2pkv.connectors.vllm.paged.cuda import Cuda
-from p2pkv.connectors.vllm.paged.gather import gather
+from p2pkv.connectors.vllm.paged.gather import _gather_runs, gather
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 
@@ -135,3 +137,13 @@ def test_a_full_gpu_does_not_fail_the_warm_up(caplog):
     with patch.object(torch.Tensor, "cuda", side_effect=torch.OutOfMemoryError):
         Cuda(3).warm_up()
     assert "gather kernel cannot run" in caplog.text
+
+
+def test_the_gather_kernel_compiles_although_vllm_forbids_compilations_by_then(monkeypatch, caplog):
+    monkeypatch.setattr(knobs.runtime, "jit_post_compile_hook", None)
+    monkeypatch.setattr(jit_monitor, "_mode", "error")
+    jit_monitor._setup_triton_jit_hook()
+    _gather_runs.device_caches.clear()
+    Cuda(3).warm_up()
+    assert standin.counters().kernel_bytes and "gather kernel cannot run" not in caplog.text
+    assert knobs.runtime.jit_post_compile_hook is not None

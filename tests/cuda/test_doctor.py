@@ -31,7 +31,7 @@ Cuda.pin = pin
 def test_two_gpus_pass_on_every_route():
     report = self_test("--devices", "2,5")
     assert report["ok"], report
-    assert {"environment", "nixl", "registration", "contexts"} <= with_status(report, "ok").keys(), report
+    assert {"environment", "nixl", "registration", "gpu driver", "contexts"} <= with_status(report, "ok").keys(), report
     measured = report["measured"]
     assert [each["registered_bytes"] for each in measured["registrations"]] == [ARENA_BYTES] * 2
     assert [each["route"] for each in measured["transfers"]] == ["scatter", "save", "load"] * 2 + ["page to page"] * 2

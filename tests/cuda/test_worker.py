@@ -30,7 +30,7 @@ PAGES = len(KEYS)
 
 
 class Rank:
-    def __init__(self, socket, pages):
+    def __init__(self, socket, pages, size_cache=lambda: None):
         spec = kv.AttentionSpec(block_size=16, num_kv_heads=1, head_size=128, dtype=torch.bfloat16)
         names = [f"layer {n}" for n in range(LAYERS)]
         group = kv.KVCacheGroup.from_layers(dict.fromkeys(names, FullAttentionManager.layer_config(spec)))
@@ -46,8 +46,9 @@ class Rank:
             kv_transfer_config=types.SimpleNamespace(engine_id="engine"),
         )
         tensors = dict(zip(names, self.memory, strict=True))
+        self.worker = size_cache()
         self.side = WorkerSide(config, kv.KVCacheConfig(pages, [], [group]), ConnectorOptions(socket=socket), tensors)
-        self.side.attach([Shard(0, [self.side.info._replace(rank=rank) for rank in range(RANKS)])])
+        self.side.attach([Shard(0, [self.side.info._replace(rank=rank) for rank in range(RANKS)])], self.worker)
         self.pages, self._steps = self.side._pages, 0
 
     def load(self, pages):

@@ -32,7 +32,10 @@ TRTLLM = "test_trtllm.py::test_each_rank_saves_after_the_forward_pass_and_loads_
 BUSY_PAGES = "test_vllm_connector.py::test_a_load_waits_for_a_step_that_still_uses_its_pages"
 NIXL_THREADS = "test_worker.py::test_threads_that_call_nixl_have_selected_their_gpu"
 REQUIRE = "test_device.py::test_any_thread_can_have_a_block_registered_ahead_of_its_turn"
+MARGIN = "test_gpu_memory.py::test_an_engine_keeps_its_margin_beside_a_large_arena"
 GUARDS = [
+    Guard("cuda_runtime", "self._budget.refusal(length)", "''", f"{MARGIN}[None]", "margin is used"),
+    Guard("vllm.paged.worker", "self._spare_memory.before_step()", "pass", f"{MARGIN}[0.97]", "margin is used"),
     Guard("cuda_runtime", "    torch.cuda.set_device(device)", "", LOAD, "another device's"),
     Guard("cuda_runtime", "enter_device(self._device)\n        for", "for", LOAD, CONTEXT),
     Guard("cuda_runtime", "enter_device(self._device)\n        return", "return", REQUIRE, CONTEXT),

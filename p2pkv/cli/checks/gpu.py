@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.cli.checks.base import Check, Group, fail, ok, size, warn
+from p2pkv.cli.checks.memory import check_gpu_driver
 from p2pkv.selftest.run import AgentInfo, Results, Transfer
 
 STALL_S_MAX: Final = 0.1
@@ -52,6 +53,7 @@ def _setup(results: Results) -> Iterator[tuple[str, Check]]:
         yield "nixl", _nixl(results)
     if agent and results.gpus and results.registrations:
         yield "registration", _registration(results, agent)
+        yield "gpu driver", check_gpu_driver(agent.arena_bytes, allocated=not agent.temporary, gpus=len(results.gpus))
         yield "stall", _stall(results)
     if results.gpus and results.summaries:
         yield "contexts", _contexts(results)
@@ -77,7 +79,7 @@ def _registration(results: Results, agent: AgentInfo) -> Check:
     value = f"{size(least)} of the arena's {size(agent.arena_bytes)} registered for DMA in {seconds:.1f} s"
     if least < agent.arena_bytes:
         return warn(
-            value, "Copies from unregistered memory are slower. Check the host's free memory, or lower store.capacity."
+            value, "Copies from unregistered memory are slower. Free GPU or host memory, or lower store.capacity."
         )
     return ok(value)
 

@@ -1,4 +1,4 @@
-"""Doctor checks for memory: arena size, memory locking, huge pages and shared memory."""
+"""Doctor checks for memory: arena size, memory locking, huge pages, shared memory, and registration with GPUs."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from typing import Final
 from p2pkv import memfd
 from p2pkv.cli.checks.base import Check, fail, ok, size, warn
 from p2pkv.config import Store, parse_size
+from p2pkv.connectors import registration_cost
 from p2pkv.store.arena import shared_memory_collapses
-from p2pkv.store.memory import HUGE_PAGE_BYTES, THP, AvailableMemory, free_huge_pages, shared_thp_allowed
+from p2pkv.store.memory import HUGE_PAGE_BYTES, THP, AvailableMemory, free_huge_pages, host_memory, shared_thp_allowed
 
 ROOT: Final = Path("/")
 ARENA_BYTES_SMALL: Final = 256 << 20
@@ -116,6 +117,26 @@ def check_huge_pages(
         return fail(value, hint)
     hint = f"Works with 4 KiB pages, but slower. As root: echo advise > {setting}; or {reserve}."
     return warn(value, hint)
+
+
+def check_gpu_driver(arena: int, *, allocated: bool, gpus: int = 0, root: Path = ROOT) -> Check:
+    """Check that the host has memory for NVIDIA's driver to register the arena, and report what each GPU needs.
+
+    Args:
+        allocated: whether the arena is already missing from the host's available memory.
+        gpus: the number of GPUs, if the driver lists fewer.
+    """
+    if not (gpus := max(gpus, len(list(root.glob("proc/driver/nvidia/gpus/*"))))):
+        return ok("no NVIDIA GPU")
+    gpu, host = registration_cost.gpu_bytes(arena), gpus * registration_cost.host_bytes(arena)
+    value = f"registering the arena takes {size(host)} of host memory, and {size(gpu)} on each of {gpus} GPUs"
+    left = max(0, host_memory(root).bytes - (0 if allocated else arena))
+    if host > left:
+        hint = "Unless engines have registered the arena already, lower store.capacity. No cgroup counts this memory."
+        return warn(f"{value}; {size(left)} is available beside the arena", hint)
+    if gpu > registration_cost.ALLOWANCE_BYTES:
+        value += "; vLLM spares that only with a --gpu-memory-utilization such as 0.92"
+    return ok(value)
 
 
 def check_memfd(arena: int = HUGE_PAGE_BYTES) -> Check:

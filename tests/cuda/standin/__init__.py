@@ -8,6 +8,7 @@ which order. It says nothing about speed. Its rules:
 * Streams are lazy: work runs only when a thread waits for it, or queries an event for the second time. So a missing
   wait always gives wrong bytes.
 * Pinning or unpinning host memory holds the driver's lock for 0.1 s per GB. One registration is below 512 GiB.
+* A device has 128 GiB. Registered host memory takes 1/512 of its size from that.
 * A DMA copy must not cross the boundary of a registration. A kernel may access only pinned memory and its own device.
 * During a graph capture, a thread that is not in relaxed mode must not allocate, register, or wait.
 * Triton compiles and launches p2pkv's gather kernel, and the stand-in does what that kernel does. No other compiled

@@ -21,6 +21,8 @@ namespace {
 
 constexpr int kDevices = 8;
 constexpr size_t kDeviceBytes = size_t{128} << 30;
+constexpr size_t kAddressBytes = 16 * kDeviceBytes;  // of each device; addresses are never reused
+constexpr size_t kRegisteredPerTableByte = 512;
 constexpr size_t kRegistrationBytesMax = (size_t{512} << 30) - 1;
 constexpr double kRegistrationSecondsPerByte = 0.1 / 1e9;
 constexpr char kGatherKernel[] = "_gather_runs";
@@ -59,7 +61,7 @@ struct Driver {
     }
     static uintptr_t reserve(int access) {
         const int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
-        return reinterpret_cast<uintptr_t>(mmap(nullptr, kDevices * kDeviceBytes, access, flags, -1, 0));
+        return reinterpret_cast<uintptr_t>(mmap(nullptr, kDevices * kAddressBytes, access, flags, -1, 0));
     }
 
     std::mutex mutex;
@@ -120,7 +122,7 @@ uintptr_t number(const void* pointer) { return reinterpret_cast<uintptr_t>(point
 
 int device_of(uintptr_t address) {
     const uintptr_t offset = address - driver().addresses;
-    return offset < kDevices * kDeviceBytes ? static_cast<int>(offset / kDeviceBytes) : -1;
+    return offset < kDevices * kAddressBytes ? static_cast<int>(offset / kAddressBytes) : -1;
 }
 
 char* contents_of(uintptr_t address) {
@@ -194,6 +196,18 @@ cudaError_t enqueue_dma(Stream* stream, std::vector<Copy> copies) {
     }
     enqueue(stream, [copies = std::move(copies)] { std::for_each(copies.begin(), copies.end(), run_copy); });
     return cudaSuccess;
+}
+
+bool take_device_memory(size_t length) {
+    size_t& allocated = driver().allocated[current_device];
+    return length <= kDeviceBytes - allocated && (allocated += length, true);
+}
+
+// Returns 0 if the device has no addresses left.
+uintptr_t take_addresses(size_t length) {
+    size_t& next = driver().next_free[current_device];
+    if (length > kAddressBytes - next) return 0;
+    return driver().addresses + current_device * kAddressBytes + std::exchange(next, next + length);
 }
 
 void hold_lock_to_pin(size_t length) {
@@ -332,10 +346,9 @@ cudaError_t cudaMalloc(void** pointer, size_t length) {
     CALL_UNSAFE_IN_CAPTURE;
     Driver& d = driver();
     length = (length + 4095) & ~size_t{4095};
-    if (length > kDeviceBytes - d.next_free[current_device]) return fail(cudaErrorMemoryAllocation);
-    const uintptr_t address = d.addresses + current_device * kDeviceBytes + d.next_free[current_device];
-    d.next_free[current_device] += length;
-    d.allocated[current_device] += d.allocations[address] = length;
+    const uintptr_t address = take_addresses(length);
+    if (!address || !take_device_memory(length)) return fail(cudaErrorMemoryAllocation);
+    d.allocations[address] = length;
     return *pointer = reinterpret_cast<void*>(address), cudaSuccess;
 }
 
@@ -372,6 +385,7 @@ cudaError_t cudaHostRegister(void* pointer, size_t length, unsigned) {
         return fail(cudaErrorMemoryAllocation);
     if (pinned_until(number(pointer)) || crosses_registration(number(pointer), length))
         return violate("memory was registered twice", cudaErrorHostMemoryAlreadyRegistered);
+    if (!take_device_memory(length / kRegisteredPerTableByte)) return fail(cudaErrorMemoryAllocation);
     hold_lock_to_pin(length);
     counters.registered_bytes += driver().pinned[number(pointer)] = length;
     return cudaSuccess;
@@ -382,6 +396,7 @@ cudaError_t cudaHostUnregister(void* pointer) {
     auto range = driver().pinned.extract(number(pointer));
     if (!range) return violate("memory was unregistered without being registered", cudaErrorHostMemoryNotRegistered);
     hold_lock_to_pin(range.mapped());
+    driver().allocated[current_device] -= range.mapped() / kRegisteredPerTableByte;
     driver().counters.registered_bytes -= range.mapped();
     return cudaSuccess;
 }
@@ -600,6 +615,32 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
     return cudaError_t(cuGetProcAddress(name, function, static_cast<int>(version), 0, result));
 }
 
+// --- driver: virtual memory, for vLLM's extensible KV cache. An allocation's handle is its size.
+
+CUresult cuMemGetAllocationGranularity(size_t* bytes, const CUmemAllocationProp*, CUmemAllocationGranularity_flags) {
+    return *bytes = 2 << 20, CUDA_SUCCESS;
+}
+
+CUresult cuMemAddressReserve(CUdeviceptr* address, size_t length, size_t, CUdeviceptr, unsigned long long) {
+    Call call;
+    return (*address = take_addresses(length)) ? CUDA_SUCCESS : CUDA_ERROR_OUT_OF_MEMORY;
+}
+
+CUresult cuMemCreate(CUmemGenericAllocationHandle* handle, size_t length, const CUmemAllocationProp*, unsigned long long) {
+    Call call;
+    return take_device_memory(*handle = length) ? CUDA_SUCCESS : CUDA_ERROR_OUT_OF_MEMORY;
+}
+
+CUresult cuMemRelease(CUmemGenericAllocationHandle handle) {
+    Call call;
+    return driver().allocated[current_device] -= handle, CUDA_SUCCESS;
+}
+
+CUresult cuMemMap(CUdeviceptr, size_t, size_t, CUmemGenericAllocationHandle, unsigned long long) { return CUDA_SUCCESS; }
+CUresult cuMemSetAccess(CUdeviceptr, size_t, const CUmemAccessDesc*, size_t) { return CUDA_SUCCESS; }
+CUresult cuMemUnmap(CUdeviceptr, size_t) { return CUDA_SUCCESS; }
+CUresult cuMemAddressFree(CUdeviceptr, size_t) { return CUDA_SUCCESS; }
+
 // Linked against, but not used.
 #define UNSUPPORTED(name)                     \
     CUresult unsupported_##name() asm(#name); \
@@ -608,6 +649,8 @@ UNSUPPORTED(cuCtxGetLimit)
 UNSUPPORTED(cuCtxSetLimit)
 UNSUPPORTED(cuFuncSetAttribute)
 UNSUPPORTED(cuFuncSetCacheConfig)
+UNSUPPORTED(cuMemExportToShareableHandle)
+UNSUPPORTED(cuMemImportFromShareableHandle)
 UNSUPPORTED(cuTensorMapEncodeTiled)
 
 }  // extern "C"

@@ -94,6 +94,13 @@ class TestMemory:
         check = memory.check_huge_pages(Store(huge_pages="auto"), GIB, root, lambda: True)
         assert check.status is Status.OK and "MADV_COLLAPSE" in check.value
 
+    def test_both_costs_of_registration_are_reported(self, fake: Fake) -> None:
+        gpus = {f"proc/driver/nvidia/gpus/{n}/information": "" for n in range(8)}
+        root = fake(gpus | {"proc/meminfo": f"MemAvailable: {260 << 20} kB"})
+        check = memory.check_gpu_driver(256 * GIB, allocated=True, root=root)
+        assert check.status is Status.OK and "16 GiB of host memory, and 512 MiB on each of 8 GPUs" in check.value
+        assert memory.check_gpu_driver(256 * GIB, allocated=False, root=root).status is Status.WARN
+
     def test_memfd_and_dev_shm_on_this_host(self, tmp_path: Path) -> None:
         assert memory.check_memfd().status is Status.OK
         assert "free" in memory.check_dev_shm(tmp_path).value

@@ -8,7 +8,7 @@ as a host cache (``docs/hbm.md``).
   find cached prefixes, and ``requests`` and ``limits`` to decide what to load. ``checkpoints`` chooses where vLLM
   retains recurrent state. ``findings`` and ``outcomes`` give a cause to each computed token.
 * ``worker`` is the worker side. It uses ``load_queue`` to order loads, ``tensors`` to locate KV pages and ``cuda`` to
-  copy them.
+  copy them. ``spare_memory`` reads and adjusts vLLM's plan for GPU memory.
 * ``metadata`` and ``rpc`` define the messages and calls between the scheduler and the workers.
 * ``shards`` and ``relay`` serve engines with several hosts or pipeline stages.
 """

@@ -1,7 +1,7 @@
 """The CUDA implementation of :class:`~p2pkv.connectors.pages.device.Device`.
 
 Device-to-host copies and large host-to-device copies use DMA. Small host-to-device copies use a gather kernel,
-which reads host memory directly. Arena memory that is not yet registered with CUDA is copied through a pinned staging
+which reads host memory directly. Arena memory that is not registered with CUDA is copied through a pinned staging
 buffer.
 """
 
@@ -20,6 +20,7 @@ from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration, enter_d
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import copy_on_host
 from p2pkv.connectors.pages.runs import Runs, split
+from p2pkv.connectors.registration_budget import RegistrationBudget
 from p2pkv.wire.pages import Memory
 
 DMA_BYTES_MIN: Final = 28 << 10
@@ -43,6 +44,7 @@ class Cuda:
 
     def __init__(self, index: int) -> None:
         self.index = index
+        self.budget = RegistrationBudget(index)
         properties = torch.cuda.get_device_properties(index)
         self.pci_address = (
             f"{properties.pci_domain_id:04x}:{properties.pci_bus_id:02x}:{properties.pci_device_id:02x}.0"
@@ -65,7 +67,7 @@ class Cuda:
         """Start registering (page-locking) a range of host memory with CUDA in the background, and return a handle to
         the registration.
         """
-        registration = HostRegistration(self.index, address, length, owner=owner)
+        registration = HostRegistration(self.index, address, length, owner=owner, budget=self.budget)
         self._registrations = [each for each in self._registrations if not each.released] + [registration]
         return registration
 
@@ -75,7 +77,8 @@ class Cuda:
         If the test fails, all loads use DMA.
         """
         try:
-            self._test_gather()
+            with _without_jit_monitor():
+                self._test_gather()
         except torch.OutOfMemoryError as error:
             self._disable_gather(repr(error))
 
@@ -189,6 +192,21 @@ class Cuda:
     def _disable_gather(self, cause: str) -> None:
         self._can_gather = False
         log.warning("p2pkv: the gather kernel cannot run, so loads of small pages are slower: %s", cause)
+
+
+@contextlib.contextmanager
+def _without_jit_monitor() -> Iterator[None]:
+    """Suspend the hook with which vLLM reports or forbids compilations during inference.
+
+    With an extensible KV cache, vLLM installs it before it creates the connector.
+    """
+    with contextlib.ExitStack() as restore:
+        with contextlib.suppress(ImportError, AttributeError):
+            from triton import knobs
+
+            restore.callback(setattr, knobs.runtime, "jit_post_compile_hook", knobs.runtime.jit_post_compile_hook)
+            knobs.runtime.jit_post_compile_hook = None
+        yield
 
 
 def _dma(runs: Runs) -> None:

@@ -39,7 +39,7 @@ def describe(worker: Any) -> WorkerInfo:
 def attach(worker: Any, shards: Sequence[Shard]) -> tuple[int, dict[int, BlockShape]]:
     """Connect the worker to its node's agent. Return its rank, and its shard's block shapes by KV cache group."""
     side = _worker_side()
-    return side.info.rank, side.attach(shards)
+    return side.info.rank, side.attach(shards, worker)
 
 
 def mirror_pool(worker: Any, layouts: Sequence[Layout]) -> None:

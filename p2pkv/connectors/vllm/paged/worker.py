@@ -37,6 +37,7 @@ from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.relay import PoolMirror
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
+from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.connectors.vllm.paged.support import parallelism_of
 from p2pkv.connectors.vllm.paged.tensors import BlockShape, group_of
 from p2pkv.errors import ConfigError
@@ -104,6 +105,7 @@ class WorkerSide:
         self._shard: Shard | None = None
         self._pages: PageWorker | None = None
         self._mirror: PoolMirror | None = None
+        self._spare_memory: SpareMemory | None = None
         self._runner_patched = False
         self._failure: CheckFailed | None = None
         # A new thread is on GPU 0, where its first CUDA call, even a wait for an event, would create a context.
@@ -121,8 +123,9 @@ class WorkerSide:
         self._unsafe: list[int] = []
         self._late: dict[threading.Event, list[int]] = {}
 
-    def attach(self, shards: Sequence[Shard]) -> dict[int, BlockShape]:
+    def attach(self, shards: Sequence[Shard], worker: Any = None) -> dict[int, BlockShape]:
         """Register this worker's pages with its node's agent, and return its shard's block shapes by KV cache group.
+        ``worker`` is vLLM's worker object; without it, the spare GPU memory is estimated.
 
         Raises:
             CheckFailed: the pages cannot be copied correctly.
@@ -138,6 +141,8 @@ class WorkerSide:
             for number, each in self._groups.items()
         }
         self._record_event().synchronize()  # vLLM's warm-up may still be writing to the pages
+        if isinstance(device, Cuda) and worker is not None:
+            self._spare_memory = SpareMemory(worker, device.index, device.budget)
         for group in groups.values():
             self._threads.submit(check_copies, device, group).result()
         parts = [group.parts for group in groups.values()]
@@ -209,6 +214,8 @@ class WorkerSide:
         self.launched()  # with a drafter, vLLM 0.32 calls it only in the last pipeline stage
         self._step, self._needs_end_event = step, step.tracked
         self._step_start = self._record_event() if step.loads or step.timed else None
+        if self._spare_memory is not None:
+            self._spare_memory.before_step()
         if self._pages is not None and step.fills_pages:
             self._pages.resume_saves()
         if self._mirror is not None:

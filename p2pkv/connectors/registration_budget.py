@@ -1,0 +1,65 @@
+"""Decides how much host memory an engine's worker may register with its GPU.
+
+Registration takes GPU and host memory after the engine has sized its KV cache. CUDA grants it until none is left, and
+the engine would fail later, in its next large batch.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import torch
+
+from p2pkv.connectors.registration_cost import ALLOWANCE_BYTES, gpu_bytes
+from p2pkv.store.memory import available_memory
+
+FREE_BYTES_MIN: Final = 512 << 20
+"""Free memory, of the GPU and of the host, that registration leaves whatever its budget is."""
+HOST_FREE_SHARE_MIN: Final = 0.01
+HOST_CHECK_BYTES: Final = 128 << 20
+"""Number of bytes that are registered between two readings of the host's free memory."""
+MARGIN_BYTES: Final = 1 << 30
+SPARE_SHARE: Final = 0.125
+"""If an engine's needs are unknown, this share of the free GPU memory above :data:`MARGIN_BYTES` counts as spare."""
+
+
+def estimate_spare_bytes(device: int) -> int:
+    """Return the GPU memory that a started engine presumably does not need."""
+    fraction = getattr(torch.cuda, "get_per_process_memory_fraction", None)  # older versions of PyTorch lack it
+    if fraction and torch.cuda.is_initialized() and fraction(device) < 1:
+        return 0  # the engine has divided up all of the memory, as vLLM's extensible KV cache does
+    return max(0, int(SPARE_SHARE * (torch.cuda.mem_get_info(device)[0] - MARGIN_BYTES)))
+
+
+class RegistrationBudget:
+    """The limit on all registrations of one worker together. Callers serialize their access.
+
+    Attributes:
+        spare_bytes: GPU memory that may be used in addition to the allowance. Unless the connector sets it, it is
+            estimated at the first registration. It is not estimated again, because a sleeping engine's GPU looks empty.
+        registered_bytes: the host memory that is registered.
+        releasing: the number of registrations that are giving their memory back.
+    """
+
+    def __init__(self, device: int) -> None:
+        self._device = device
+        self._unchecked_bytes = 0
+        self.spare_bytes: int | None = None
+        self.registered_bytes = 0
+        self.releasing = 0
+
+    def refusal(self, length: int) -> str:
+        """Return why ``length`` more bytes must not be registered now, or "" if they may."""
+        if self.spare_bytes is None:
+            self.spare_bytes = estimate_spare_bytes(self._device)
+        if gpu_bytes(self.registered_bytes + length) > (limit := ALLOWANCE_BYTES + self.spare_bytes):
+            return f"the engine can spare only {limit >> 20} MiB of GPU memory. Lower --gpu-memory-utilization."
+        if torch.cuda.mem_get_info(self._device)[0] - gpu_bytes(length) < FREE_BYTES_MIN:
+            return "the GPU is nearly out of memory. Lower --gpu-memory-utilization."
+        if self._unchecked_bytes < length:
+            host = available_memory()  # the cgroup counts too: registering allocates pages that were not prefaulted
+            if host.bytes < max(FREE_BYTES_MIN, HOST_FREE_SHARE_MIN * host.total_bytes):
+                return f"host memory is nearly used up ({host.limited_by}). Free some, or lower store.capacity."
+            self._unchecked_bytes = HOST_CHECK_BYTES
+        self._unchecked_bytes -= length
+        return ""

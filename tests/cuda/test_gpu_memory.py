@@ -1,0 +1,124 @@
+"""Registration of a large arena beside a KV cache that vLLM's own code has sized and allocated."""
+
+import gc
+from types import SimpleNamespace
+
+import pytest
+import torch
+from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheTensor
+from vllm.v1.kv_cache_layout import KVCacheLayout
+from vllm.v1.worker import extensible_kv_cache as sizing
+
+from p2pkv.connectors import registration_budget
+from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
+from p2pkv.connectors.registration_cost import ALLOWANCE_BYTES
+from p2pkv.connectors.vllm.paged.cuda import Cuda
+from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
+from p2pkv.store.memory import AvailableMemory
+from tests.cluster.agents import eventually
+from tests.cuda import standin
+from tests.cuda.test_device import UNMAPPED
+from tests.cuda.test_worker import PAGES, RANK, Rank, store
+
+GIB, BLOCK_BYTES = 1 << 30, 2 << 20
+PEAK_BYTES = GIB
+ROUNDING_BYTES = 8 << 20
+
+
+@pytest.fixture(autouse=True)
+def nothing_else_is_registered():
+    eventually(lambda: not standin.counters().registered_bytes, 100)
+    yield
+    eventually(lambda: not standin.counters().registered_bytes, 100)
+    gc.collect()
+    torch.cuda.empty_cache()
+
+
+@pytest.fixture
+def size_cache(monkeypatch):
+    """Fill the GPU with an extensible KV cache, as vLLM does after its warm-up, and return the worker."""
+    device, (_, total) = torch.device("cuda", RANK), torch.cuda.mem_get_info()
+    tensor = KVCacheTensor(size=total, layers=["layer"], layer_stride=total, block_stride=BLOCK_BYTES, offset=0)
+    layout = next(each for each in KVCacheLayout if each.is_block_outermost)
+    cache = sizing.ExtensibleKVCache(KVCacheConfig(total // BLOCK_BYTES, [tensor], []), device, layout)
+    cache.reserved_headroom_bytes = PEAK_BYTES
+    resize = cache.buffer.resize_segments_  # zeroing would take as much of the host's memory
+    monkeypatch.setattr(cache.buffer, "resize_segments_", lambda sizes, zero_new: resize(sizes))
+
+    def size_cache(utilization=None):
+        worker = worker_with(cache, utilization)
+        memory = {"init_free_memory": total, "requested_memory": int(total * (utilization or 1))}
+        cache.commit(sizing.measure_kv_cache_blocks(cache, worker.vllm_config, device, **memory))
+        return worker
+
+    yield size_cache
+    cache.free()
+
+
+def worker_with(cache, utilization):
+    config = SimpleNamespace(
+        cache_config=SimpleNamespace(gpu_memory_utilization=utilization),
+        model_config=SimpleNamespace(multimodal_config=None),
+        parallel_config=None,
+    )
+    return SimpleNamespace(vllm_config=config, model_runner=SimpleNamespace(extensible_kv_cache=cache))
+
+
+def free_after_largest_batch(worker):
+    """Let PyTorch allocate all that vLLM allows it, and return the memory that is left for NCCL and kernels."""
+    allowed = worker.model_runner.extensible_kv_cache.torch_memory_limit - torch.cuda.memory_reserved()
+    assert allowed > PEAK_BYTES + GIB // 2 - ROUNDING_BYTES
+    batch = torch.empty(allowed - ROUNDING_BYTES, dtype=torch.uint8, device=RANK)
+    return torch.cuda.mem_get_info(batch.device)[0]
+
+
+@pytest.mark.parametrize("utilization", [None, 0.97])
+def test_an_engine_keeps_its_margin_beside_a_large_arena(cluster, size_cache, caplog, utilization):
+    (agent,) = cluster.start(capacity="256GiB", program=["-m", "tests.cuda.large_agent"])
+    store(agent)
+    rank = Rank(agent.socket, PAGES, lambda: size_cache(utilization))
+    try:
+        whole = rank.pages.wait_registered(100)
+        pages = list(range(PAGES))
+        assert rank.load(pages)
+        rank.verify(pages)
+        left = free_after_largest_batch(rank.worker)
+        assert left >= sizing.KV_CACHE_NON_TORCH_RESERVE_BYTES - (0 if whole else ALLOWANCE_BYTES), "margin is used"
+        assert whole == bool(utilization) and rank.pages.registered_bytes >= 64 * GIB
+        assert caplog.text.count("Lower --gpu-memory-utilization") == (not whole)
+    finally:
+        rank.side.close()
+
+
+def test_a_new_arena_gets_only_the_old_ones_budget_while_the_engine_sleeps(size_cache):
+    worker, device = size_cache(), Cuda(RANK)  # without SpareMemory, as in AIBrix
+    old = device.pin(UNMAPPED, 64 * GIB)
+    assert old.wait(100)
+    worker.model_runner.extensible_kv_cache.release_physical()
+    new = device.pin(2 * UNMAPPED, GIB)
+    assert not new.wait(100) and not new.registered_bytes and "can spare only 128 MiB" in new.problem
+    old.release()
+    eventually(lambda: new.registered_bytes == GIB and not new.problem, 100)
+    new.release()
+
+
+@pytest.mark.parametrize(("worker", "spare"), [(worker_with(None, 63 / 64), GIB), (worker_with(object(), 0.5), 0)])
+def test_a_fixed_cache_spares_part_of_the_unused_memory_and_an_unknown_one_none(worker, spare):
+    SpareMemory(worker, RANK, budget := registration_budget.RegistrationBudget(RANK)).before_step()
+    assert budget.spare_bytes == spare
+
+
+@pytest.mark.parametrize(
+    ("module", "function", "result", "cause"),
+    [
+        (torch.cuda, "mem_get_info", (GIB // 2, 128 * GIB), "the GPU is nearly out of memory"),
+        (registration_budget, "available_memory", AvailableMemory(GIB, "MemAvailable", 1024 * GIB), "host memory"),
+    ],
+)
+def test_registration_pauses_while_memory_is_short(monkeypatch, module, function, result, cause):
+    with monkeypatch.context() as patch:
+        patch.setattr(module, function, lambda *_: result)
+        registration = HostRegistration(RANK, UNMAPPED, CHUNK_BYTES)
+        assert not registration.wait(100) and cause in registration.problem
+    eventually(lambda: registration.registered_bytes, 100)
+    registration.release()
