@@ -12,6 +12,7 @@ import typer
 
 from p2pkv import config as configuration
 from p2pkv.cli import process
+from p2pkv.cli.checks.in_agent import answering_doctor
 from p2pkv.cli.logs import set_up_logging
 from p2pkv.cli.startup import check_startup
 from p2pkv.cli.watchdog import StopSignals
@@ -76,7 +77,7 @@ def _run(config: str | None, overrides: list[SettingValue], signals: StopSignals
         nonlocal settings
         settings = reload_config(config, overrides, settings)
 
-    with process.exit_for_restart():
+    with process.exit_for_restart(), answering_doctor(settings):
         check_startup(settings)
         process.run(settings, signals, ready_fd, reload)
 

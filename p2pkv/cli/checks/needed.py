@@ -17,7 +17,7 @@ from p2pkv.store.memory import available_memory
 from p2pkv.store.shared.urls import open_backend, without_password
 
 
-def startup_checks(config: Config, *, running: str = "", ask: bool = False) -> list[PendingCheck]:
+def startup_checks(config: Config, *, running: str = "", ask: bool = False, arena: int = 0) -> list[PendingCheck]:
     """Return the agent's startup checks, in the order in which they are reported.
 
     Args:
@@ -25,9 +25,10 @@ def startup_checks(config: Config, *, running: str = "", ask: bool = False) -> l
             memory that are in use do not fail the checks.
         ask: whether to also test access to shared storage and the keeper. An agent starts even if shared storage is
             unreachable, and waits for the keeper.
+        arena: the size of the running agent's arena, if known.
     """
     available = available_memory()
-    arena = memory.arena_bytes(config.store, available)
+    arena = arena or memory.arena_bytes(config.store, available)
     port = partial(network.check_port, running=bool(running))
     socket = partial(network.check_socket, running=bool(running), group=config.engine.socket_group)
     in_use: Callable[[], Check] | None = partial(ok, "in use by the running agent") if running else None

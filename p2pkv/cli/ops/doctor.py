@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import textwrap
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
@@ -18,14 +18,14 @@ import msgspec
 import typer
 
 import p2pkv
-from p2pkv.cli.checks import host, memory, network, transport
+from p2pkv.cli.checks import network, running
 from p2pkv.cli.checks.base import Check, Group, Status, run_checks
-from p2pkv.cli.checks.needed import startup_checks
+from p2pkv.cli.checks.local import local_checks
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import SYSTEM_FILE, AgentOption, settings
 from p2pkv.cli.ops.doctor_cluster import examine_cluster
 from p2pkv.cli.ops.status import show
-from p2pkv.config import Config, pairs
+from p2pkv.config import Config, changed, pairs
 from p2pkv.errors import InvalidArgument
 from p2pkv.paths import find_socket
 
@@ -34,6 +34,7 @@ COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}
 NAME_WIDTH: Final = 15
 LINE_MAX: Final = 140
 AGENT_VERDICTS: Final = ("An agent would start.", "An agent would not start.")
+RUNNING_VERDICTS: Final = ("The agent is running.", "The agent is running, but would not start again.")
 SIZE: Final = "256MiB"
 
 
@@ -86,7 +87,10 @@ def doctor(
         passed = "The pages were held." if hold else "Every byte was verified. Throughput is per rank."
         verdicts = (passed, "The self-test failed.")
     else:
-        checks = examine(loaded)
+        given = [*(changed(Config(), loaded) if config else ()), *(each.key for each in pairs(set_))]
+        checks = examine(loaded, given)
+        if any(check.name == running.AGENT for check in checks):
+            verdicts = RUNNING_VERDICTS
     failed = any(check.status is Status.FAIL for check in checks)
     if json:
         report = {"version": p2pkv.__version__, "ok": not failed, "checks": checks, **measured}
@@ -96,24 +100,15 @@ def doctor(
     raise typer.Exit(1 if failed else 0)
 
 
-def examine(config: Config) -> list[Check]:
-    """Run all host checks and return their results in report order."""
+def examine(config: Config, given: Collection[str] = ()) -> list[Check]:
+    """Run all host checks and return their results in report order.
+
+    If an agent runs, its own settings apply, except for the keys in ``given``.
+    """
     path = config.engine.socket or find_socket()  # a system service's socket differs from this user's default
-    running = path if network.agent_is_listening(path) else ""
-    return run_checks(
-        [
-            (Group.RUNTIME, "python", host.check_python),
-            *startup_checks(config, running=running, ask=True),
-            (Group.MEMORY, "shared memory", memory.check_dev_shm),
-            (Group.HOST, "cpu", host.check_cpu),
-            (Group.HOST, "clock", host.check_clock),
-            (Group.HOST, "open files", partial(host.check_descriptors, config)),
-            (Group.HOST, "environment", host.check_environment),
-            (Group.NETWORK, "kernel limits", host.check_kernel),
-            (Group.TRANSPORT, "nixl", partial(transport.check_nixl, config.transport)),
-            (Group.TRANSPORT, "rdma", transport.check_rdma),
-        ]
-    )
+    if network.agent_is_listening(path):
+        return running.examine_running(path, config, given)
+    return run_checks(local_checks(config))
 
 
 def table(checks: Sequence[Check], width: int, verdicts: tuple[str, str] = AGENT_VERDICTS) -> str:

@@ -306,7 +306,7 @@ class TestReport:
         monkeypatch.delenv("P2PKV_CONFIG", raising=False)
         judged = list[Config]()
 
-        def examine(config: Config) -> list[Check]:
+        def examine(config: Config, given: object) -> list[Check]:
             judged.append(config)
             return []
 
