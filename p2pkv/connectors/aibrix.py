@@ -34,6 +34,7 @@ from p2pkv.connectors.aibrix_checks import install_worker_checks
 from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.identity import model_fields_from_engine
+from p2pkv.connectors.notice import SlowCopiesNotice
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
@@ -113,7 +114,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         # AIBrix's loop and executor threads have not selected the engine's GPU.
         self._device = torch.cuda.current_device() if zero_copy and torch.cuda.is_available() else None
         self._budget = RegistrationBudget(self._device or 0)
-        self._registrar = ArenaRegistrar(self._register, writable=False)
+        self._registrar = ArenaRegistrar(self._register, SlowCopiesNotice(options.socket, "aibrix"), writable=False)
         self._closed = False
         self._predecessors: OrderedDict[bytes, bytes] = OrderedDict()
 

@@ -1,6 +1,6 @@
-"""Reports that an engine serves without sharing its KV cache, in the engine's log and to its agent.
+"""Reports that an engine serves without sharing its KV cache, or with slow copies, to its agent.
 
-The notice is an idle connection whose ATTACH message names the failed check. The agent keeps no other state, so the
+The notice is an idle connection whose ATTACH message names the problem. The agent keeps no other state, so the
 notice ends with the engine's process. Agents of 1.0.0 and 1.1.0 ignore those fields, and show only the connection's
 name.
 """
@@ -21,7 +21,50 @@ from p2pkv.wire.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 log = logging.getLogger("vllm.p2pkv")  # vLLM formats only its own loggers; elsewhere this reaches the root logger
 
 
-class SharingNotice:
+class _Notice:
+    def __init__(self, socket: str | None, engine: str, problem: str) -> None:
+        self._path, self._engine = socket, engine
+        self._attach: Attach | None = None
+        self._reconnect = ReconnectThread(f"cannot tell the agent that {engine} {problem}", self._serve)
+
+    def close(self) -> None:
+        """Withdraw the notice from the agent, and ignore later failures."""
+        self._reconnect.close(timeout_s=0)
+
+    def _serve(self) -> None:
+        """Keep a connection open while the notice stands. Unlike a ``Connection``, it does not map the arena."""
+        if (attach := self._attach) is None:
+            return
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+            sock.settimeout(POLL_INTERVAL_S)
+            sock.connect(self._path or find_socket())
+            sock.sendall(CODEC.encode(attach, 1), socket.MSG_NOSIGNAL)
+            while attach is self._attach and not self._reconnect.closed.is_set():
+                try:
+                    if not sock.recv(4096):  # a plain recv discards the arena's descriptors that come with READY
+                        return
+                except TimeoutError:  # the agent has not rejected the connection
+                    self._reconnect.ready()
+            sock.shutdown(socket.SHUT_RDWR)  # a forked worker may hold a copy of the socket
+
+
+class SlowCopiesNotice(_Notice):
+    """The reason why one worker has not registered the whole arena with its GPU."""
+
+    def __init__(self, socket: str | None, worker: str) -> None:
+        super().__init__(socket, worker, "copies slowly")
+
+    def report(self, problem: str) -> None:
+        """Replace the reason, or withdraw the notice if it is empty. Calls must not overlap."""
+        name, text = _fit(self._engine, NAME_CHARS_MAX), _fit(problem, TEXT_CHARS_MAX)
+        if not text:
+            self._attach = None
+        elif self._attach is None or self._attach.slow_copies != text:
+            self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), slow_copies=text)
+            self._reconnect.wake()
+
+
+class SharingNotice(_Notice):
     """The reason why one engine does not share. Thread-safe, and no method waits for the agent.
 
     Args:
@@ -30,10 +73,8 @@ class SharingNotice:
     """
 
     def __init__(self, socket: str | None, engine: str) -> None:
-        self._path, self._engine = socket, engine
+        super().__init__(socket, engine, "does not share")
         self._lock = threading.Lock()
-        self._attach: Attach | None = None
-        self._reconnect = ReconnectThread(f"cannot tell the agent that {engine} does not share", self._serve)
         self.check = ""
         """The name of the failed check, or "" while the engine shares."""
 
@@ -55,26 +96,6 @@ class SharingNotice:
         """Withdraw the notice, because the engine shares again."""
         with self._lock:
             self.check, self._attach = "", None
-
-    def close(self) -> None:
-        """Withdraw the notice from the agent, and ignore later failures."""
-        self._reconnect.close(timeout_s=0)
-
-    def _serve(self) -> None:
-        """Keep a connection open while the notice stands. Unlike a ``Connection``, it does not map the arena."""
-        if (attach := self._attach) is None:
-            return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-            sock.settimeout(POLL_INTERVAL_S)
-            sock.connect(self._path or find_socket())
-            sock.sendall(CODEC.encode(attach, 1), socket.MSG_NOSIGNAL)
-            while attach is self._attach and not self._reconnect.closed.is_set():
-                try:
-                    if not sock.recv(4096):  # a plain recv discards the arena's descriptors that come with READY
-                        return
-                except TimeoutError:  # the agent has not rejected the connection
-                    self._reconnect.ready()
-            sock.shutdown(socket.SHUT_RDWR)  # a forked worker may hold a copy of the socket
 
 
 def _fit(text: str, chars_max: int) -> str:

@@ -44,6 +44,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
     name: Name
     pid: U32
     failed_check: FailedCheck | None = None  # the agent reports it for as long as the connection lasts
+    slow_copies: Text = ""  # likewise: why a worker has not registered the whole arena
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True):

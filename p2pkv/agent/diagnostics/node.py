@@ -120,6 +120,9 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
         engines = abbreviate([each.engine for each in failed if (each.check, each.detail) == (check, detail)])
         text = f"sharing is disabled in {engines}, because the check {check} failed: {detail}"
         yield Finding("sharing-disabled", ERROR, text, "Search the engine's log for p2pkv.")
+    if slow := [f"{each.name}: {each.slow_copies}" for each in plane.engines.connections if each.slow_copies]:
+        text = f"{len(slow)} engine workers use only a part of the arena directly; {min(slow)}"
+        yield Finding("arena-unregistered", WARNING, text, "See GPU and driver memory in docs/guide/planning.md.")
     if last_hour["refused caches"]:
         refused = plane.engines.context.open_errors
         text = f"{refused.problem} (refusals in the last hour: {last_hour['refused caches']})"

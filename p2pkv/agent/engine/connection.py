@@ -128,6 +128,11 @@ class EngineConnection:
         return self._attached.failed_check if self._attached else None
 
     @property
+    def slow_copies(self) -> str:
+        """The reason why a worker has not registered the whole arena, if its handshake gave one."""
+        return self._attached.slow_copies if self._attached else ""
+
+    @property
     def client(self) -> EngineClient | None:
         """This connection's part in an engine, or None if it has no cache, worker or failed check."""
         rank = self._session.rank

@@ -21,6 +21,10 @@ class Registration(Protocol):
     def registered_bytes(self) -> int:
         """The number of bytes of host memory that are currently registered for DMA."""
 
+    @property
+    def problem(self) -> str:
+        """Why registration has stopped before the end of the memory, or ""."""
+
     def wait(self, timeout_s: float) -> bool:
         """Wait until registering the host memory for DMA has finished or failed. Return True if all of the memory is
         registered.
@@ -66,6 +70,7 @@ class Device(Protocol):
 
 class _NoRegistration(NamedTuple):
     registered_bytes: int
+    problem: str = ""
 
     def wait(self, timeout_s: float) -> bool:
         return True

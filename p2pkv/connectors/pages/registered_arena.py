@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from p2pkv import _native, fence
 from p2pkv.client.connection import Connection, file_id
+from p2pkv.connectors.notice import SlowCopiesNotice
 from p2pkv.connectors.pages.device import Registration
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable
@@ -35,10 +36,12 @@ class ArenaRegistrar(Generic[R]):
 
     Args:
         register: starts the registration of a mapping, and holds a reference to it until it is unregistered.
+        notice: tells the agent if a registration has stopped early. This object closes it.
     """
 
-    def __init__(self, register: Callable[[_native.Mapping], R], *, writable: bool) -> None:
+    def __init__(self, register: Callable[[_native.Mapping], R], notice: SlowCopiesNotice, *, writable: bool) -> None:
         self._register = register
+        self._notice = notice
         self._writable = writable
         self._lock = threading.Lock()
         self._arena: RegisteredArena[R] | None = None
@@ -67,6 +70,7 @@ class ArenaRegistrar(Generic[R]):
         """Drop the arena. Idempotent."""
         with self._lock:
             self._closed = True
+            self._notice.close()
             self._drop()
 
     def _replace(self, connection: Connection, fd: int) -> RegisteredArena[R]:
@@ -90,12 +94,15 @@ class ArenaRegistrar(Generic[R]):
             with self._lock:
                 if not (dropped.is_set() or self._is_connected() or fence.is_kept(self._fd)):
                     self._drop()
+                elif self._arena is not None:
+                    self._notice.report(self._arena.registration.problem)
 
     def _is_connected(self) -> bool:
         return (connection := self._connection()) is not None and connection.broken is None
 
     def _drop(self) -> None:
         self._dropped.set()
+        self._notice.report("")
         fd, self._fd, self._arena = self._fd, -1, None
         if fd >= 0:
             os.close(fd)

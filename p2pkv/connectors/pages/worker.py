@@ -24,6 +24,7 @@ from p2pkv.client.connection import Connection
 from p2pkv.client.descriptors import receive_descriptors
 from p2pkv.client.gets import PinnedPart, get_through_agent
 from p2pkv.client.tracing import report_read
+from p2pkv.connectors.notice import SlowCopiesNotice
 from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
 from p2pkv.connectors.pages.device import Device, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
@@ -119,7 +120,9 @@ class PageWorker:
         self._direct: DirectReader | None = None
         self._agent: _Agent | None = None
         self._registrar = ArenaRegistrar(
-            lambda arena: device.pin(arena.address, len(arena), owner=arena), writable=True
+            lambda arena: device.pin(arena.address, len(arena), owner=arena),
+            SlowCopiesNotice(socket_path, name),
+            writable=True,
         )
         self._reconnect = keep_attached(socket_path, name, self._serve, hang_timeout_s)
         self._reconnect.start()
