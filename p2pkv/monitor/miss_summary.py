@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
 from p2pkv.monitor.miss_advice import describe, duration, older_agents, worth_advice
+from p2pkv.monitor.saved_summary import SavedSummary, summarize_saved
 from p2pkv.wire.causes import EVICTION_AGES_S, Cause
 from p2pkv.wire.peer import OBSERVER, NodeMetadata, RecentMisses
 
@@ -26,6 +27,13 @@ class CauseRow(msgspec.Struct):
     tokens: int
     share: Annotated[float, Meta(description="Of all prompt tokens. The shares and hit_rate add up to 1.")]
     todo: Annotated[str, Meta(description="The remedy. Empty for minor causes.")]
+
+
+class HitRow(msgspec.Struct):
+    """The share of all prompt tokens that one kind of cache supplied."""
+
+    title: str
+    share: float
 
 
 class AgeRow(msgspec.Struct):
@@ -44,6 +52,8 @@ class MissSummary(msgspec.Struct, kw_only=True):
     window_s: int
     prompt_tokens: int
     hit_rate: Annotated[float | None, Meta(description="Includes the engines' own caches. Null without prompts.")]
+    hits: Annotated[list[HitRow], Meta(description="The parts of hit_rate.")]
+    saved: SavedSummary
     causes: Annotated[list[CauseRow], Meta(description="Those that occurred, largest first.")]
     evicted_by_age: list[AgeRow]
     notes: Annotated[list[str], Meta(description="What limits the accuracy of these figures.")]
@@ -71,12 +81,24 @@ def summarize_misses(live: Iterable[NodeMetadata], samples: Mapping[int, StatsSa
         window_s=max((each.window_s for each in reports), default=0),
         prompt_tokens=total,
         hit_rate=1 - computed.total() / total if total else None,
+        hits=list(_hits(reports, total - computed.total(), total)) if total else [],
+        saved=summarize_saved(reports, len(agents)),
         causes=[
             CauseRow(cause, advice.title, computed[cause], share, advice.todo if cause in advised else "")
             for (cause, share), advice in zip(shares.items(), map(describe, shares), strict=True)
         ],
         evicted_by_age=ages,
         notes=list(_notes(reports, len(nodes), len(agents))),
+    )
+
+
+def _hits(reports: Sequence[RecentMisses], cached: int, total: int) -> Iterator[HitRow]:
+    saved = summarize_saved(reports, len(reports))  # the shares are of the reporting nodes' tokens
+    supplied = min(saved.tokens or 0, cached)  # a hit's lookup may have been counted before the window
+    if saved.tokens is not None:
+        yield HitRow("saved by p2pkv", supplied / total)
+    yield HitRow(
+        "in the engines' own caches" if saved.tokens_complete else "cached, source unknown", (cached - supplied) / total
     )
 
 

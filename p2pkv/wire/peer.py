@@ -25,6 +25,7 @@ from p2pkv.wire import checkpoints, curve, deletions, eviction, hand_over, pages
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
+from p2pkv.wire.saved import SavedPrefill
 
 LAYOUTS_MAX: Final = 1_024
 
@@ -412,6 +413,7 @@ class RecentMisses(msgspec.Struct, frozen=True, array_like=True):
     computed: Annotated[dict[Name, U64], Meta(max_length=64)]  # by cause; a newer agent may have more causes
     evicted_by_age: Annotated[list[U64], Meta(max_length=64)]
     history_s: U32
+    saved: SavedPrefill | None = None  # in the same window; None from agents of 1.2.0
 
 
 class NodeStats(msgspec.Struct, frozen=True, array_like=True):

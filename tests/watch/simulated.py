@@ -31,6 +31,7 @@ from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import Layout, NodeId
 from p2pkv.wire.curve import SCALES, CapacityCurve, CurvePoint
 from p2pkv.wire.peer import Address, NodeMetadata, NodeStats, PoolUsage, RecentMisses
+from p2pkv.wire.saved import SavedPrefill
 
 GIB = 1 << 30
 MODELS = ["meta-llama/Llama-3.1-70B-Instruct", "Qwen/Qwen3-235B-A22B"]
@@ -41,6 +42,7 @@ RECENT = RecentMisses(
     computed={"new": 700_000, "evicted": 1_400_000, "slow_fetch": 180_000, "uncacheable": 60_000, "gap": 30_000},
     evicted_by_age=[0, 0, 100_000, 300_000, 800_000, 200_000, 0, 0, 0],
     history_s=14_400,
+    saved=SavedPrefill.of(4_200_000, 140.0),
 )
 
 

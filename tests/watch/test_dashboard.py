@@ -18,6 +18,7 @@ SIZE = 65_536
 TENANT = "blue"
 HOSTILE = "<img src=x onerror=console.log(1)><b>model"
 NODES = "document.querySelectorAll('#ring .node').length"
+FIRST_FIGURES = "[...document.querySelectorAll('.figures strong')].slice(0, 2).map((each) => each.textContent)"
 OVERLAPS = """(() => {
   const texts = [...document.querySelectorAll("#ring text, #history text, #curve text, .legend li:not([hidden])")];
   const boxes = texts.map((each) => [each.textContent, each.getBoundingClientRect()]);
@@ -79,7 +80,10 @@ def test_dashboard_and_status_explain_the_misses_of_another_node(browser: Browse
     cache, keys = busy.open(), new_keys(4)
     assert all(cache.put(keys[:3], blocks_of(keys[:3], SIZE), deadline_ms=30_000))
     cache.match(keys, deadline_ms=30_000)
-    browser.until("document.querySelector('#causes .bars')?.textContent === 'cached75.0 %never seen25.0 %'")
+    assert all(cache.get_into(keys[:3], [bytearray(SIZE) for _ in range(3)], deadline_ms=30_000))
+    bars = "cached, source unknown75.0 %never seen25.0 %"
+    browser.until(f"document.querySelector('#causes .bars')?.textContent === '{bars}'")
+    assert browser.ask(FIRST_FIGURES) == ["unknown", "unknown"]
     assert browser.ask("document.getElementById('found').textContent") == "75 %"
     browser.until("document.querySelectorAll('#curve circle').length === 5")
     assert browser.ask("document.getElementById('curve-advice').textContent").startswith("Warming up")
@@ -88,6 +92,7 @@ def test_dashboard_and_status_explain_the_misses_of_another_node(browser: Browse
     command = [sys.executable, "-m", "p2pkv.cli", "status", "--agent", f"127.0.0.1:{idle.http_port}"]
     screen = subprocess.run(command, capture_output=True, text=True, timeout=120).stdout
     assert "[#####...............]  25.0 %  never seen" in screen
+    assert screen.startswith("saved      Prompt tokens: unknown;")
     assert "Warming up" in screen
     tokens = make_layout().block_tokens
     assert json.loads(busy.http("/v1/misses")[1])["computed"]["new"] == tokens
@@ -133,6 +138,7 @@ def test_dashboard_says_that_it_is_loading_until_all_nodes_have_reported(browser
         browser.until("document.body.innerText.includes('Loading: these figures cover the 2 of 3 nodes')")
         cell.nodes[2].vitals = vitals
         browser.until("!document.body.innerText.includes('Loading')")
+        assert browser.ask(FIRST_FIGURES) == ["12,600,000", "7 min"]
         browser.open("about:blank")
 
 

@@ -10,11 +10,12 @@ from msgspec.structs import replace
 
 from p2pkv.agent.dashboard.view import answer
 from p2pkv.agent.diagnostics.miss_window import WINDOW_S, MissWindow
-from p2pkv.cli.ops.status_hit_rate import curve_lines, miss_lines
+from p2pkv.cli.ops.status_hit_rate import curve_lines, miss_lines, saved_lines
 from p2pkv.monitor.miss_advice import ADVICE, curve_advice
 from p2pkv.monitor.miss_summary import FEATURE, summarize_misses
 from p2pkv.wire.causes import Cause, MissTotals
 from p2pkv.wire.peer import OBSERVER
+from p2pkv.wire.saved import SavedPrefill
 from tests.watch.simulated import RECENT, gathered, simulated_curve
 
 
@@ -33,7 +34,11 @@ def summary(*reports, others=(), age_s=0.0):
 
 def test_the_window_forgets_old_misses():
     now, evicted = 0.0, 0
-    window = MissWindow(lambda: MissTotals(2 * evicted, {"evicted": evicted}, [evicted], 0.0, now, 1), lambda: now)
+    window = MissWindow(
+        lambda: MissTotals(2 * evicted, {"evicted": evicted}, [evicted], 0.0, now, 1),
+        lambda: SavedPrefill(evicted),
+        lambda: now,
+    )
     evicted = 100
     while (now := now + 1) <= WINDOW_S:
         window.tick()
@@ -41,6 +46,7 @@ def test_the_window_forgets_old_misses():
     now, evicted = WINDOW_S + 10, 107
     window.tick()
     assert msgspec.structs.astuple(window.recent())[:4] == (WINDOW_S, 14, {"evicted": 7}, [7])
+    assert window.recent().saved == SavedPrefill(7)
 
 
 def test_the_sum_says_which_nodes_it_leaves_out():
@@ -92,3 +98,30 @@ def test_status_of_an_idle_cell_or_an_older_agent_has_no_bars():
 
 def test_the_curve_says_that_it_ignores_lower_tiers():
     assert "counts only memory" in curve_advice(simulated_curve(1, (0.5,) * 5), has_lower_tier=True)[1]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "tokens", "time"),
+    [
+        ([SavedPrefill()], "0", "0 s"),
+        ([SavedPrefill.of(600, 1.2)] * 2, "1,200", "2.4 s"),
+        ([SavedPrefill(600, 600)], "600", "unknown"),
+        ([SavedPrefill(600, 600), SavedPrefill.of(100, 30)], "700", "at least 30 s"),
+        ([SavedPrefill.of(100, 30), None], "at least 100", "at least 30 s"),
+        ([SavedPrefill(), None], "unknown", "unknown"),
+        ([SavedPrefill(unconfirmed_tokens=5)], "unknown", "unknown"),
+    ],
+)
+def test_status_shows_only_the_savings_that_are_known(nodes, tokens, time):
+    cell = summary(*(replace(RECENT, saved=each) for each in nodes))
+    first, _, *notes = saved_lines({"misses": msgspec.to_builtins(cell)}, 100)
+    assert first == f"Prompt tokens: {tokens}; estimated prefill time: {time}"
+    assert bool(notes) != time[0].isdigit()
+    assert sum(each.share for each in cell.hits) == pytest.approx(cell.hit_rate)
+    assert ("own caches" in cell.hits[-1].title) == tokens[0].isdigit()
+
+
+def test_savings_name_restarted_silent_and_older_agents():
+    assert "since the agent started" in summary(RECENT, replace(RECENT, window_s=5)).saved.notes[0]
+    assert summary(RECENT, others=[[FEATURE], [], [OBSERVER]]).saved.notes[0].startswith("Unknown for 2 of 3")
+    assert next(saved_lines({}, 80)).startswith("Unknown")

@@ -35,7 +35,7 @@ class Diagnostics:
         self.layouts = LayoutFindings(network, plane.tiers.blocks.layouts)
         self.routers = RouterFindings(network)
         self.pool = PoolMeter(plane)
-        self._misses = MissWindow(plane.misses.totals, time.monotonic)
+        self._misses = MissWindow(plane.misses.totals, plane.service.saved_prefill, time.monotonic)
         own = LocalNodeStats(
             plane.service,
             transfers.pull_stats,

@@ -13,7 +13,7 @@ import typer
 
 from p2pkv.cli.checks.base import size
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, node_text, plain
-from p2pkv.cli.ops.status_hit_rate import bar, curve_lines, miss_lines
+from p2pkv.cli.ops.status_hit_rate import bar, curve_lines, miss_lines, saved_lines
 from p2pkv.cli.ops.top import pool_lines
 
 COLOURS: Final = {"error": "red", "warning": "yellow", "note": "blue"}
@@ -49,6 +49,7 @@ def show(lines: Iterable[str]) -> None:
 def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
     uptime = format_duration(report["uptime_s"])
     rows = [
+        *_titled("saved", saved_lines(report, _width() - MARGIN)),
         ("node", f"{node_text(report)} at {report['address']}, cell {report['cell']}, p2pkv {report['version']}"),
         (
             "state",

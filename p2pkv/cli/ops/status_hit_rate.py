@@ -1,4 +1,4 @@
-"""The bar charts of ``p2pkv status``: the cell's computed tokens by cause, and its capacity curve."""
+"""The cell's figures in ``p2pkv status``: its savings, its computed tokens by cause, and its capacity curve."""
 
 from __future__ import annotations
 
@@ -19,6 +19,24 @@ def bar(share: float) -> str:
     return f"[{'#' * round(BAR * min(1.0, share)):.<{BAR}}]"
 
 
+def saved_lines(report: dict[str, Any], width: int) -> Iterator[str]:
+    """Yield the prompt tokens and the prefill time that p2pkv saved, and what these figures leave out."""
+    misses = report.get("misses") or {}
+    if not (saved := misses.get("saved")):
+        yield "Unknown: the agent is of version 1.2.0 or earlier"
+        return
+    tokens = time = "unknown"
+    if saved["tokens"] is not None:
+        tokens = "at least " * (not saved["tokens_complete"]) + f"{saved['tokens']:,}"
+    if (seconds := saved["prefill_s"]) is not None:
+        time = "at least " * (not saved["prefill_complete"]) + (
+            f"{seconds:.2g} s" if seconds < 10 else duration(seconds)
+        )
+    scope = f"Beyond the engines' own caches, in the cell in the last {duration(misses['window_s'])}"
+    for text in f"Prompt tokens: {tokens}; estimated prefill time: {time}", scope, *saved["notes"]:
+        yield from _wrap(text, width)
+
+
 def miss_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     """Yield a bar for each cause, followed by the remedies. Agents of 1.1.0 and earlier report no causes."""
     if not (misses := report.get("misses")):
@@ -28,7 +46,8 @@ def miss_lines(report: dict[str, Any], width: int) -> Iterator[str]:
         yield f"No prompts {window}"
     else:
         yield f"{misses['prompt_tokens']:,} tokens {window}"
-        yield _row(misses["hit_rate"], "cached, in the engines or in p2pkv")
+        for each in misses.get("hits", [{"share": misses["hit_rate"], "title": "cached, source unknown"}]):
+            yield _row(each["share"], each["title"])
     for each in misses["causes"]:
         age = _median_age(misses["evicted_by_age"]) if each["cause"] == Cause.EVICTED else ""
         yield _row(each["share"], each["title"] + age)

@@ -1,4 +1,4 @@
-// Plots that explain the cell's hit rate: computed tokens by cause, the age of evictions, and the capacity curve.
+// Plots that explain the cell's hit rate: the savings, computed tokens by cause, the age of evictions, and the capacity curve.
 
 import { byId, bytes, count, html, svg, time } from "./dom.js";
 
@@ -20,11 +20,19 @@ function bars(rows) {
   ]));
 }
 
+function showSaved(saved, period) {
+  const figure = (value, complete, format) => (value === null ? "unknown" : `${complete ? "" : "at least "}${format(value)}`);
+  byId("saved-tokens").textContent = figure(saved.tokens, saved.tokens_complete, count);
+  byId("saved-time").textContent = figure(saved.prefill_s, saved.prefill_complete, (s) => (s ? time(s * 1000) : "0 s"));
+  byId("saved-notes").textContent = [`Beyond the engines' own caches, in the cell ${period}.`, ...saved.notes].join(" ");
+}
+
 export function showMisses(misses) {
   const period = `in the last ${time(Math.max(1, misses.window_s) * 1000)}`;
+  showSaved(misses.saved, period);
   const plot = misses.hit_rate === null ? [hint(`No prompts ${period}.`)] : [
-    hint(`The cell's ${count(misses.prompt_tokens)} prompt tokens ${period}. Cached tokens include hits in the engines' own caches.`),
-    bars([["cached", misses.hit_rate, "live"], ...misses.causes.map((each) => [each.title, each.share, "flow"])]),
+    hint(`The cell's ${count(misses.prompt_tokens)} prompt tokens ${period}.`),
+    bars([...misses.hits.map((each) => [each.title, each.share, "live"]), ...misses.causes.map((each) => [each.title, each.share, "flow"])]),
   ];
   const remedies = misses.causes.filter((each) => each.todo).map((each) => html("p", {}, html("b", {}, `${each.title}: `), ...withCode(each.todo)));
   byId("causes").replaceChildren(...plot, ...remedies, ...misses.notes.map(hint));

@@ -1,0 +1,49 @@
+"""Adds up the nodes' reports into what p2pkv recently saved in the cell. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pkv.wire.peer import RecentMisses
+from p2pkv.wire.saved import SavedPrefill
+
+WINDOW_SPREAD_S: Final = 60
+"""A node whose window is shorter than the longest by more than this has started later."""
+
+
+class SavedSummary(msgspec.Struct, kw_only=True):
+    """The prompt tokens and the prefill time that p2pkv saved beyond the engines' own caches."""
+
+    tokens: Annotated[int | None, Meta(description="Null if unknown.")]
+    tokens_complete: Annotated[bool, Meta(description="If false, tokens is a lower bound.")]
+    prefill_s: Annotated[float | None, Meta(description="Estimated by the engines. Null if unknown.")]
+    prefill_complete: Annotated[bool, Meta(description="If false, prefill_s covers only a part of the savings.")]
+    notes: Annotated[list[str], Meta(description="What these figures leave out.")]
+
+
+def summarize_saved(reports: Sequence[RecentMisses], agents: int) -> SavedSummary:
+    """Return the savings of a cell with ``agents`` live agents, given the reports that have arrived."""
+    known = [each.saved for each in reports if each.saved is not None]
+    total, notes = sum(known, SavedPrefill()), []
+    if silent := agents - len(known):
+        notes.append(f"Unknown for {silent} of {agents} agents: no report yet, or version 1.2.0 or earlier.")
+    if total.unconfirmed_tokens:
+        notes.append(f"Clients that do not report savings loaded about {total.unconfirmed_tokens:,} tokens.")
+    if total.untimed_tokens:
+        notes.append(f"The time omits {total.untimed_tokens:,} tokens of engines without a measured prefill rate.")
+    longest_s = max((each.window_s for each in reports), default=0)
+    if recent := sum(each.window_s < longest_s - WINDOW_SPREAD_S for each in reports):
+        notes.append(f"For {recent} of {agents} agents, this covers only the time since the agent started.")
+    complete = not silent and not total.unconfirmed_tokens
+    timed = complete and not total.untimed_tokens
+    return SavedSummary(
+        tokens=total.tokens if total.tokens or complete else None,
+        tokens_complete=complete,
+        prefill_s=total.prefill_us / 1e6 if total.prefill_us or timed else None,
+        prefill_complete=timed,
+        notes=notes,
+    )
