@@ -140,7 +140,7 @@ def complete_and_count(replica: Replica, prompt: list[int], *agents: LocalAgent)
     """Run a prompt that the replica has not cached itself, and check that its agents count what vLLM counts."""
 
     def saved_tokens() -> int:
-        return sum(agent_metric(agent, "p2pkv_saved_prefill_tokens_total") for agent in agents)
+        return sum(agent_metric(agent, "p2pkv_saved_prompt_tokens_total") for agent in agents)
 
     before = saved_tokens()
     answer = complete(replica.url, prompt)

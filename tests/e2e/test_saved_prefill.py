@@ -19,7 +19,7 @@ FACTOR = 5.0
 def test_saved_prefill_metrics_match_measurement(pair: Pair) -> None:
     def saved() -> tuple[float, float]:
         metrics = scrape(pair.agent_b.http)
-        names = ("p2pkv_saved_prefill_tokens_total", "p2pkv_saved_gpu_seconds_estimated_total")
+        names = ("p2pkv_saved_prompt_tokens_total", "p2pkv_saved_prompt_seconds_total")
         return total(metrics, names[0]), total(metrics, names[1])
 
     computed_s = statistics.median(complete(pair.b.url, pair.prompt()).ttft_s for _ in range(4))

@@ -100,6 +100,22 @@ def test_store_takes_the_room_of_a_waiting_prefix_which_is_counted_and_reloaded(
     engine.run()
     assert (engine.cached[name], engine.counters[STORE_BLOCKS,]) == (320, 5)
     assert (loads(engine), engine.counters[LOAD_FAILURES, "evicted"]) == (21, 1)
+    cell.expect_saved(320)
+
+
+def test_loads_of_aborted_and_preempted_requests_save_nothing(cell):
+    options = {"lookup_wait_ms": PATIENCE_MS, "new_weights_on_reset": False, "cost_aware": False}
+    engine = cell.start(DENSE, options=options, slots=40, pages=24)
+    running = engine.add(at_peer(cell, engine, prompt(2, 70)), max_tokens=30)
+    engine.run_until(lambda: running in engine.cached)
+    waiting = engine.add(at_peer(cell, engine, prompt(1, 325)))
+    settle(engine)
+    abort(engine, waiting)
+    assert loads(engine) == 24
+    assert engine.scheduler.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
+    engine.run()
+    assert loads(engine) >= 28
+    cell.expect_saved(64)
 
 
 def test_hit_in_the_gpu_cache_does_not_take_the_room_of_a_waiting_prefix(cell):

@@ -45,6 +45,7 @@ class Cell:
     def __init__(self, agents, model, stack):
         self.holder, self.reader = agents
         self._model, self._stack, self._saved = model, stack, self.reader.metric(SAVED)
+        self._confirmed = self._reported()
 
     def start(self, kinds=HYBRID, **arguments):
         engine = OffloadingEngine(self._model, self.reader.socket, kinds, **arguments)
@@ -62,6 +63,14 @@ class Cell:
         """Return the end positions of the prompt's chunks that the reader's agent holds."""
         cache, ends = self.reader.open(engine.tier._layouts[group]), chunks(len(PROMPT))
         return [end for end, key in zip(ends, engine.hashes(PROMPT, ends), strict=True) if cache.match([key]).local]
+
+    def _reported(self):
+        page = parse(self.reader.http("/metrics")[1].decode())
+        return total(page, "p2pkv_saved_prompt_tokens_total"), total(page, "p2pkv_unconfirmed_tokens_total")
+
+    def expect_saved(self, tokens):
+        """Wait until the engines have reported these savings, with no unconfirmed load."""
+        eventually(lambda: self._reported() == (self._confirmed[0] + tokens, self._confirmed[1]))
 
     @property
     def saved_tokens(self):
@@ -110,6 +119,7 @@ def test_only_the_usable_prefix_is_loaded_and_counted(cell, plain, kinds, held, 
     cell.hold(engine, *held)
     assert engine.cached_tokens(PROMPT) == tokens
     assert (loaded(engine), cell.saved_tokens) == (loads, tokens)
+    cell.expect_saved(tokens)
     assert engine.counters[LOOKUP_BLOCKS, "unused"]
 
 
@@ -130,6 +140,7 @@ def test_requests_of_verify_count_in_no_hit_rate(cell, monkeypatch):
     cell.hold(engine := cell.start(), chunks(160), [160])
     before = cell.reader.metric("p2pkv_prompt_tokens_total")
     assert (engine.cached_tokens(PROMPT), cell.saved_tokens) == (160, 0)
+    cell.expect_saved(0)
     assert cell.reader.metric("p2pkv_prompt_tokens_total") == before
 
 
@@ -158,6 +169,7 @@ def test_a_hit_continues_the_gpu_cache(cell):
     cell.hold(engine, chunks(160, 80), [80])  # the first half of the window is only on the GPU
     assert engine.cached_tokens(PROMPT) == 80
     assert (loaded(engine), cell.saved_tokens) == (2, 16)
+    cell.expect_saved(16)
 
 
 @both_connectors
@@ -182,6 +194,7 @@ def test_the_attention_chunks_may_be_in_the_cpu_tier(cell):
     cell.hold(engine, chunks(160, 80), [96])
     assert engine.cached_tokens(PROMPT) == 96
     assert (loaded(engine), cell.saved_tokens) == (3, 32)
+    cell.expect_saved(32)
 
 
 @both_connectors
@@ -197,6 +210,7 @@ def test_a_state_counts_the_tokens_that_it_makes_usable(cell, plain, earlier_hit
     before = looked_up()
     assert engine.cached_tokens(PROMPT[:100], max_offload_tokens=0) == 96
     eventually(lambda: (cell.saved_tokens, looked_up()) == (160 + saved, before + saved))
+    cell.expect_saved(160 + saved)
 
 
 def test_kv_events_are_prepared_only_for_loaded_chunks(cell):
@@ -233,6 +247,7 @@ def test_a_state_that_fails_to_load_falls_back_to_an_earlier_one(cell):
     with patch.object(engine.tier, "submit_load", evict_then_submit):
         assert engine.cached_tokens(PROMPT) == 64
     assert (engine.counters[LOAD_BLOCKS, "peer"], engine.counters[LOAD_FAILURES, "missing"]) == (9, 1)
+    cell.expect_saved(64)
 
 
 def test_vllm_still_saves_a_checkpoint_where_a_prompt_branches(cell):

@@ -67,6 +67,7 @@ from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
 from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
 from p2pkv.connectors.vllm.tier.region import region_files
 from p2pkv.connectors.vllm.tier.restore import LostChunks, PooledChunks
+from p2pkv.connectors.vllm.tier.saved_reports import SavedReports
 from p2pkv.connectors.vllm.tier.self_test import run_self_test
 from p2pkv.connectors.vllm.tier.session import SessionOpener, TierSession
 from p2pkv.connectors.vllm.tier.transfers import Transfers
@@ -160,6 +161,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._retention = RetentionHints(self._agent_session)
         self._notice = SharingNotice(self._options.socket, f"vllm {self._spec.config.engine_id}")
         self._client = client or AgentClient(self._options.socket, name=f"vllm {self._spec.config.engine_id}")
+        self._saved = SavedReports(self._client)
         self._planner: LoadPlanner | None = None
         self._disabled, cache = False, ""
         try:
@@ -360,6 +362,13 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         except P2PKVError as error:
             logger.debug("p2pkv: cannot report %d saved tokens to the agent: %s", tokens, error)
 
+    def record_saved(self, start: int, end: int, req_context: ReqContext) -> None:
+        """Count the tokens from ``start`` to ``end`` as saved, unless ``p2pkv verify`` has sent the request."""
+        if req_context.req_id not in self.synthetic_requests:
+            size, tokens = self._layouts[self._rate_group].block_tokens, end - start
+            chunks = -(-tokens // size)
+            self._saved.add(tokens, self._prefill_rate.seconds(start // size, chunks) * tokens / (chunks * size))
+
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         """End a scheduler step, and drop the lookup results of requests that were scheduled or preempted."""
         now = time.monotonic()
@@ -371,6 +380,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._current_session()  # clears the notice after a reset, also if no prompt is long enough for a lookup
         if self._planner is not None:
             self._planner.end_step(context.new_req_ids, context.preempted_req_ids)
+            self._saved.send()
         for request_id in context.new_req_ids:
             self._lookups.scheduled(request_id)
             self._prefill_rate.scheduled(request_id, now)
@@ -536,6 +546,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._transfers.finished.append(TierJobResult(job_metadata.job_id, success=True))  # as vLLM requires
             return
         self._lookups.loading(req_context.req_id)
+        if self._planner is not None:
+            self._saved.send()
         session = self._current_session()
         trace = self._traces.get(req_context.req_id)
         self._transfers.submit(job_metadata, session, lambda key: self._rate_from(key, req_context), trace=trace)

@@ -72,6 +72,9 @@ class PlannedTier:
     def record_hit(self, start: int, end: int, req_context: ReqContext) -> None:
         """Record that the tier's chunks save the prefill of the tokens from ``start`` to ``end``."""
 
+    def record_saved(self, start: int, end: int, req_context: ReqContext) -> None:
+        """Record that a request now runs on the tokens from ``start`` to ``end``, which the engine's caches lacked."""
+
     def record_no_room(self, chunks: int) -> None:
         """Record that cached chunks are recomputed because the CPU pool had no room for them."""
 
@@ -89,6 +92,7 @@ class _Progress:
     hit_recorded: bool = False  # vLLM repeats the lookup while the request waits for GPU pages
     slot_wait_s: float | None = None  # set while the request waits for room in the CPU tier
     hit_end: int = 0  # in tokens, including the GPU cache's hit
+    saved_from: int | None = None  # where the hit would end without p2pkv, if p2pkv has loaded chunks for it
 
 
 class _DryRun:
@@ -218,6 +222,7 @@ class LoadPlanner:
         """End a scheduler step, given the requests that it scheduled for the first time and those that it preempted."""
         for request_id in scheduled:
             if (progress := self._requests.get(request_id)) is not None:
+                self._record_saved(progress)
                 self._restore(progress)
                 self._space.forget(request_id)
                 self._requests[request_id] = _Progress(progress.status, self._slots, False, hit_end=progress.hit_end)
@@ -361,7 +366,18 @@ class LoadPlanner:
                 status.partial_tail_boundary = tail
                 tier.record_hit(start + (without or 0), start + tokens, context)
                 progress.hit_recorded = True
+                # A request that resumes, or that another engine has prefilled, has already been counted.
+                if not (status.req.num_preemptions or (status.req.kv_transfer_params or {}).get("do_remote_prefill")):
+                    progress.saved_from = start + (without or 0)
                 return
+
+    def _record_saved(self, progress: _Progress) -> None:
+        """Report a scheduled request's savings. Its hit, and that of the GPU cache, may have changed as it waited."""
+        if (
+            progress.saved_from is not None
+            and (start := max(progress.saved_from, progress.gpu_tokens)) < progress.hit_end
+        ):
+            self._own_tiers[0].record_saved(start, progress.hit_end, context_of(progress.status))
 
     def _search(self, status: Any, search: Callable[[], int | None], run: _DryRun) -> tuple[int | None, int]:
         """Run vLLM's search without side effects. Return the hit in tokens, or None if a lookup is pending, and the
