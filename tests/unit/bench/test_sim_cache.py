@@ -152,6 +152,9 @@ def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureF
         "sim-cache --trace TRACE --sizes 5% --policy reuse --json",
         "sim-cache --trace TRACE --policy unknown",
         "sim-cache --help",
+        "agent --show-config",
+        "agent --show-config --set store.eviction=ours",
+        "agent --show-config --set store.eviction=unknown",
     ],
 )
 def test_output_has_no_internal_names(tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str) -> None:
