@@ -55,11 +55,9 @@ RUN apt-get update \
   && rm -rf /var/lib/apt/lists/*
 COPY --from=inputs /requirements /opt/requirements
 # nixl_ep (expert-parallel kernels) is unused and a third of NIXL's size.
-# xds-protos overwrites the files of opentelemetry-proto with outdated copies, so the latter is installed again.
 RUN export PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_CONSTRAINT=/opt/requirements/constraints.txt \
   && python3 -m venv --without-pip /opt/p2pkv \
   && pip --python /opt/p2pkv install --requirement /opt/requirements/runtime.txt \
-  && pip --python /opt/p2pkv install --no-deps --force-reinstall opentelemetry-proto \
   && pip --python /opt/p2pkv install --no-deps --requirement /opt/requirements/nixl.txt \
   && rm -r /opt/p2pkv/lib/python3*/site-packages/nixl_ep_cu12
 COPY --from=build /opt/p2pkv /opt/p2pkv

@@ -13,8 +13,12 @@ from typer.core import TyperGroup
 import p2pkv
 from p2pkv.cli import shorten
 from p2pkv.cli.commands import COMMANDS, IN_OPS
+from p2pkv.errors import ConfigError
+from p2pkv.extras import Extra, install_hint
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
+EXTRA_OF: dict[str, Extra] = {"aiohttp": "router", "numpy": "bench"}
+"""The optional packages that whole commands need. Those that a setting needs are reported with that setting."""
 
 
 @contextlib.contextmanager
@@ -26,6 +30,27 @@ def _short_usage_errors() -> Iterator[None]:
         if hasattr(error, "format_message") and hasattr(error, "message"):
             error.message = shorten(error.message)
         raise
+
+
+@contextlib.contextmanager
+def _missing_extras() -> Iterator[None]:
+    """Turn the failed import of an optional package into an error that says how to install it."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if (package := (error.name or "").partition(".")[0]) not in EXTRA_OF:
+            raise
+        raise ConfigError(f"this command needs {package}", hint=install_hint(EXTRA_OF[package])) from error
+
+
+@contextlib.contextmanager
+def _unencodable_text() -> Iterator[None]:
+    """Report input that fails only where it is encoded: bytes that are not UTF-8, or a malformed hostname."""
+    try:
+        yield
+    except UnicodeError as error:
+        hint = "Check the arguments and settings for malformed hostnames, and for text that is not UTF-8."
+        raise ConfigError("a name has an invalid encoding", reason=error, hint=hint) from error
 
 
 class LazyGroup(TyperGroup):
@@ -43,7 +68,7 @@ class LazyGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Parse the subcommand's options, and run it."""
-        with _short_usage_errors():
+        with _short_usage_errors(), _missing_extras(), _unencodable_text():
             return super().invoke(ctx)
 
     def list_commands(self, ctx: Any) -> list[str]:

@@ -73,11 +73,8 @@ def router(
 
 
 async def _run(settings: Config, ready_fd: int | None) -> None:
-    try:
-        from p2pkv.scheduler.engines.client import EngineClient
-    except ImportError as error:
-        raise ConfigError("p2pkv router needs aiohttp", hint=install_hint("router")) from error
     from p2pkv.query.tokenizers import Tokenizers
+    from p2pkv.scheduler.engines.client import EngineClient
     from p2pkv.scheduler.engines.fleet import Fleet
     from p2pkv.scheduler.policy.pipeline import RoutingPolicy
     from p2pkv.scheduler.requests.tokens import RequestTokenizer

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pkv.connectors.pages.device import Device, HostDevice
-from p2pkv.selftest.messages import Environment, SelfTestFailed
+from p2pkv.selftest.messages import ENVIRONMENT_HINT, Environment, SelfTestFailed
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 
@@ -27,7 +27,6 @@ context, and the rest is left for an engine that may be running on the GPU.
 """
 COPY_ROUNDS: Final = 5
 NVIDIA_SMI_S: Final = 30.0
-ENVIRONMENT_HINT: Final = "Run this in the engine's Python environment, or set P2PKV_VLLM_PYTHON to its interpreter."
 
 
 class Memory(Protocol):

@@ -9,6 +9,8 @@ import msgspec
 from p2pkv.errors import P2PKVError
 from p2pkv.types import Layout
 
+ENVIRONMENT_HINT: Final = "Run this in the engine's Python environment, or set P2PKV_VLLM_PYTHON to its interpreter."
+
 
 class SelfTestFailed(P2PKVError):
     """A step of the self-test could not run, or delivered wrong bytes."""

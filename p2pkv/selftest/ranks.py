@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable
 from multiprocessing import Pipe
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from p2pkv.launch.child import Child, ProcessFailed
-from p2pkv.selftest.messages import Failure, Message, SelfTestFailed
+from p2pkv.selftest.messages import ENVIRONMENT_HINT, Failure, Message, SelfTestFailed
 
 REPLY_S: Final = 300.0
 """Timeout in seconds for a reply from a self-test rank process. The timeout is long because eight processes can take
@@ -93,7 +94,10 @@ def _reply(process: _Process, kind: type[Reply], deadline: float) -> Reply:
             raise SelfTestFailed(f"{child.name} did not reply within {REPLY_S:.0f} s", hint=_log_of(child))
         reply: Reply | Failure = msgspec.msgpack.decode(connection.recv_bytes(), type=kind | Failure)
     except (EOFError, OSError):
-        raise SelfTestFailed(f"{child.name} exited with code {child.wait(EXIT_S)}", hint=_log_of(child)) from None
+        code = child.wait(EXIT_S)
+        if missing := re.search(r"No module named '[\w.]+'(?=\W*\Z)", child.tail()):
+            raise SelfTestFailed(f"{child.name} cannot start: {missing[0]}", hint=ENVIRONMENT_HINT) from None
+        raise SelfTestFailed(f"{child.name} exited with code {code}", hint=_log_of(child)) from None
     if isinstance(reply, Failure):
         raise SelfTestFailed(f"{child.name}: {reply.problem}", hint=reply.hint)
     return reply

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from p2pkv.extras import install_hint, reinstall_hint
+from p2pkv.extras import install_hint
 from p2pkv.tracing.health import ExportHealth
 from p2pkv.tracing.variables import exporter_names, prepare_environment, read_settings
 
@@ -59,9 +59,6 @@ class Tracer:
             self._pipeline = Pipeline(service, exporters, settings, self.health)
         except ImportError as error:
             cause = f"the OpenTelemetry SDK is not installed ({error}). Run: {install_hint('tracing')}"
-            if (error.name or "").startswith("opentelemetry.proto."):
-                repair = reinstall_hint("opentelemetry-proto")
-                cause = f"another package, such as xds-protos, has overwritten OpenTelemetry's protobufs. Run: {repair}"
         except Exception as error:  # the SDK has no common type for invalid settings
             cause = f"one of them is invalid: {self.health.redact(str(error))}"
         else:

@@ -114,14 +114,6 @@ def test_missing_sdk_is_reported_with_the_command_to_install_it(collector, trace
     assert caplog.messages == [tracer.problem] and "pip install 'opentelemetry-sdk" in tracer.problem
 
 
-def test_overwritten_protobufs_are_reported_with_their_repair(collector, tracer, monkeypatch):
-    for name in [each for each in sys.modules if each.startswith("opentelemetry.exporter")]:
-        monkeypatch.delitem(sys.modules, name)
-    monkeypatch.delattr("opentelemetry.proto.common.v1.common_pb2.InstrumentationScope")  # as in xds-protos
-    tracer.configure("test")
-    assert "--force-reinstall opentelemetry-proto==" in tracer.problem
-
-
 @pytest.mark.parametrize(("peers", "last"), [(2, "concurrent_load"), (100, "other")])
 def test_sources_are_bounded_and_add_up(collector, tracer, monkeypatch, peers, last):
     monkeypatch.setenv("OTEL_SERVICE_NAME", "renamed")

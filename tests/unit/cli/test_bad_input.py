@@ -119,6 +119,10 @@ def test_large_or_malformed_argument(error_of, command, value, named):
     assert named in error_of(command, value)
 
 
+def test_argument_that_is_not_utf_8(error_of, tmp_path):
+    assert "UTF-8" in error_of("token --file", tmp_path / "\udcff")
+
+
 def test_model_with_a_malformed_size(tmp_path):
     (tmp_path / "config.json").write_text('{"hidden_size": "large"}')
     with pytest.raises(ConfigError, match="hidden_size"):
