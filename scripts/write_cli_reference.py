@@ -37,7 +37,7 @@ A `TIME` is a duration such as `500ms`, `90s`, `5m`, `1.5h`, `1h30m` or `1d`, or
 | Exit code | Meaning |
 |---|---|
 | 0 | Success. |
-| 1 | The command ran and found a problem, such as a failed check. |
+| 1 | The command ran and found a problem, such as a failed check. For a service: the host is not ready. |
 | 2 | An option or a setting is invalid, or the agent is unreachable or rejected the request. |
 | 130 | Interrupted with Ctrl-C. |
 """

@@ -18,7 +18,7 @@ import typer
 
 from p2pkv import config as configuration
 from p2pkv.cli.logs import set_up_logging
-from p2pkv.cli.process import check_descriptor
+from p2pkv.cli.process import check_descriptor, exit_for_restart
 from p2pkv.cli.watchdog import THREADS_S, exit_after
 from p2pkv.config import Config, SettingValue
 from p2pkv.config import Router as Settings
@@ -68,7 +68,8 @@ def router(
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each request uses two; the default is 1,024
     import uvloop
 
-    uvloop.run(_run(settings, ready_fd))
+    with exit_for_restart():
+        uvloop.run(_run(settings, ready_fd))
     exit_after(THREADS_S)
 
 
@@ -185,7 +186,7 @@ def _listen(host: str, port: int) -> socket.socket:
         listener.bind((host, port))
     except OSError as error:
         listener.close()
-        hint = "Set router.port to a free port (0 = any)."
+        hint = "Set router.host to an address of this host, and router.port to a free port (0 = any)."
         raise ConfigError(
             "cannot bind the router's port", host=host, port=port, reason=error.strerror, hint=hint
         ) from error

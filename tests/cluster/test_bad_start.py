@@ -110,3 +110,23 @@ def test_non_loopback_bind_requires_opt_in(tmp_path: Path) -> None:
 
 def test_unavailable_huge_pages_are_rejected(tmp_path: Path) -> None:
     assert_rejected(start(tmp_path, "--capacity", "4096GiB", "--set", "store.huge_pages=huge"))
+
+
+def test_router_with_a_busy_port_may_be_restarted() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        at = f"127.0.0.1:{port}"
+        command = [
+            sys.executable,
+            "-m",
+            "p2pkv.cli",
+            "router",
+            "--port",
+            port,
+            "--endpoint",
+            f"http://{at}",
+            "--seed",
+            at,
+        ]
+        done = subprocess.run(command, timeout=START_S, capture_output=True, text=True, check=False)
+    assert_rejected(done, "router.port", status=1)

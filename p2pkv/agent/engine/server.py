@@ -15,7 +15,7 @@ from typing import Final
 from p2pkv.agent.engine.census import engine_names
 from p2pkv.agent.engine.connection import EngineConnection
 from p2pkv.agent.engine.session import EngineContext
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, HostNotReady
 from p2pkv.file_threads import FileThreads
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.wire.engine import CODEC, EngineError, FailedCheck
@@ -39,7 +39,7 @@ def group_id(name: str) -> int:
         return grp.getgrnam(name).gr_gid
     except KeyError as error:
         hint = f"groupadd --system {name}, or give the group's number."
-        raise ConfigError("engine.socket_group is not a group on this host", group=name, hint=hint) from error
+        raise HostNotReady("engine.socket_group is not a group on this host", group=name, hint=hint) from error
 
 
 def set_permissions(path: str | Path, group: int, mode: int) -> None:

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable
 from typing import Final
 
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.errors import HostNotReady, InvalidArgument
 from p2pkv.types import DEFAULT_TENANT, Layout
 
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -42,7 +42,7 @@ class Tenants:
                 user = int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
             except KeyError as error:
                 hint = "Use the numeric user id if the name exists only inside a container."
-                raise ConfigError("engine.tenants names an unknown user", user=name, hint=hint) from error
+                raise HostNotReady("engine.tenants names an unknown user", user=name, hint=hint) from error
             self._tenants_by_user.setdefault(user, set()).add("" if tenant == DEFAULT_TENANT else tenant)
 
     @property

@@ -7,9 +7,8 @@ from collections.abc import Callable
 from functools import partial
 
 from p2pkv.cli.checks import keeper, memory, network
-from p2pkv.cli.checks.base import Check, Group, PendingCheck, Status, ok, run_checks, warn
+from p2pkv.cli.checks.base import Check, Group, PendingCheck, ok, warn
 from p2pkv.config import Config, Disk, Shared, parse_size
-from p2pkv.errors import ConfigError
 from p2pkv.gossip.identity import Identity
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.store.disk import DiskStore
@@ -59,20 +58,6 @@ def startup_checks(config: Config, *, running: str = "", ask: bool = False, aren
         found.append((Group.NETWORK, "http access", partial(network.check_http, http)))
         found.append((Group.NETWORK, "tokenizers", partial(check_tokenizers, http.tokenizers)))
     return found
-
-
-def check_startup(config: Config) -> None:
-    """Run all startup checks.
-
-    Raises:
-        ConfigError: at least one check failed; the error lists every failure.
-    """
-    failed = [check for check in run_checks(startup_checks(config)) if check.status is Status.FAIL]
-    if failed:
-        raise ConfigError(
-            "\n".join(f"{check.name}: {check.value}" for check in failed),
-            hint="\n".join(check.hint for check in failed if check.hint),
-        )
 
 
 def check_state(state_dir: str, *, running: bool = False) -> Check:

@@ -115,9 +115,8 @@ def left_behind(drain: dict[str, Any]) -> list[str]:
     """
     counts = drain.get("left_behind", {})  # agents of 1.0.0 do not count them
     lines = [f"{counts[tier]} blocks {fate}" for tier, fate in LEFT_BEHIND.items() if counts.get(tier)]
-    if lines:
-        remedy = "when a peer has room" if drain.get("refused") else "with a larger --within or emptier peers"
-        lines.append(f"To hand over more: p2pkv drain --undo, then drain {remedy}.")
+    if lines:  # agents up to 1.2.0 give no advice
+        lines += map(plain, drain.get("advice", ["The agent's log says why. Run p2pkv drain --undo before a retry."]))
     if leases := drain.get("leases_left"):
         lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its data.")
     return lines

@@ -22,7 +22,7 @@ from urllib.parse import unquote
 
 import grpc
 
-from p2pkv.errors import ConfigError
+from p2pkv.errors import HostNotReady
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
@@ -95,7 +95,7 @@ class EndpointPicker:
                 self.port = server.add_insecure_port(address)
         except RuntimeError as error:
             hint = "Set router.ext_proc to a free port of this host."
-            raise ConfigError("cannot listen for Envoy", address=address, hint=hint) from error
+            raise HostNotReady("cannot listen for Envoy", address=address, hint=hint) from error
         await server.start()
         self._server = server
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from p2pkv.errors import ConfigError
+from p2pkv.errors import HostNotReady
 from p2pkv.scheduler.server.envoy_messages import SERVICE
 
 LIVENESS: Final = "liveness"
@@ -58,6 +58,6 @@ async def serve_health(address: str, ready: Callable[[], bool]) -> tuple[grpc.ai
         port = server.add_insecure_port(address)
     except RuntimeError as error:
         hint = "Set router.health to a free port of this host, as host:port."
-        raise ConfigError("cannot listen for health checks", address=address, hint=hint) from error
+        raise HostNotReady("cannot listen for health checks", address=address, hint=hint) from error
     await server.start()
     return server, port

@@ -20,6 +20,7 @@ from p2pkv.store import mounts
         ("disk.path=late/tier disk.capacity=8MiB", True),
         ("disk.path=tier disk.capacity=900TiB", True),
         ("peer.keys=late/keys", True),
+        ("engine.socket_mode=0660 engine.socket_group=not-yet-known engine.tenants=not-yet-known=a", True),
         ("peer.keys=fstab", False),
         ("peer.keys=late/keys store.capacity=900TiB", False),
     ],

@@ -158,7 +158,7 @@ async def test_summary_counts_the_blocks_that_no_peer_accepts(start: Start) -> N
     await node.put(40)
     state = msgspec.to_builtins(await node.drain())
     assert "handed over 0 of 40 blocks" in drain_progress(state) and "--within" not in str(left_behind(state))
-    assert state["advice"][0] == Obstacle.NO_PEER
+    assert Obstacle.NO_PEER in left_behind(state) and "room" not in str(left_behind(state))
 
 
 @pytest.mark.parametrize(
