@@ -7,23 +7,31 @@ packages. The agent listens on an abstract Unix socket, answers only root and it
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
+import mmap
 import os
+import re
+import resource
 import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from p2pkv.agent.engine.tenants import credentials_of
-from p2pkv.cli.checks.base import Check, run_checks
+from p2pkv.cli.checks.base import Check, read_text, run_checks
 from p2pkv.cli.checks.local import local_checks
+from p2pkv.cli.checks.memory import may_lock
 from p2pkv.config import Config
 from p2pkv.errors import P2PKVError
+from p2pkv.paths import default_state_dir
+from p2pkv.store.memory import HUGE_PAGE_BYTES, available_memory, free_huge_pages
 from p2pkv.store.shared.urls import without_password
 
 log = logging.getLogger("p2pkv.agent")
@@ -34,17 +42,40 @@ ACCEPT_PAUSE_S: Final = 1.0
 REPORT_BYTES_MAX: Final = 1 << 20
 
 
+class Room(msgspec.Struct, frozen=True):
+    """The memory that the agent would find after a restart. ``lockable_bytes`` is None if unlimited."""
+
+    available_bytes: int
+    huge_pages: int
+    lockable_bytes: int | None
+
+
 class Report(msgspec.Struct, frozen=True):
     """The agent's settings, without passwords, and the results of its checks."""
 
     settings: Config
     checks: list[Check]
+    room: Room
+    state_dir: str
+    ports: tuple[int, ...] = ()
 
 
 def masked(config: Config) -> Config:
     """Return the settings without the password of the shared storage."""
     shared = msgspec.structs.replace(config.shared, url=without_password(config.shared.url))
     return msgspec.structs.replace(config, shared=shared)
+
+
+def find_process(path: str) -> int:
+    """Return the process ID of the agent with this engine socket, even if it does not listen there yet, or 0."""
+    users = {0, os.geteuid()}  # any process may bind an abstract address
+    with contextlib.suppress(OSError):
+        users.add(Path(path).parent.stat().st_uid)
+    for pid in re.findall(rf"@{_label(path)}(\d+)$", read_text(Path("/proc/net/unix")), re.MULTILINE):
+        user = re.search(r"^Uid:\s+\d+\s+(\d+)", read_text(Path(f"/proc/{pid}/status")), re.MULTILINE)
+        if user and int(user[1]) in users:
+            return int(pid)
+    return 0
 
 
 def ask(pid: int) -> Report:
@@ -55,7 +86,7 @@ def ask(pid: int) -> Report:
         msgspec.DecodeError: the agent could not run the checks.
     """
     with socket.socket(socket.AF_UNIX) as sock:
-        sock.settimeout(CHECKS_S + CONNECT_S)
+        sock.settimeout(CHECKS_S)
         sock.connect(_address(pid))
         listener, user = credentials_of(sock)
         if listener != pid or os.geteuid() not in (0, user):  # any process may bind an abstract address
@@ -71,6 +102,7 @@ def answering_doctor(config: Config) -> Iterator[None]:
         try:
             listener.bind(_address(os.getpid()))
             listener.listen(4)
+            stop.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0{_label(config.socket_path)}{os.getpid()}")
         except OSError as error:
             log.warning("cannot listen for `p2pkv doctor`, so it will check only the host: %s", error)
         else:
@@ -81,6 +113,11 @@ def answering_doctor(config: Config) -> Iterator[None]:
 
 def _address(pid: int) -> str:
     return f"\0p2pkv-doctor-{os.stat('/proc/self/ns/pid').st_ino}-{pid}"
+
+
+def _label(path: str) -> str:
+    digest = hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
+    return f"p2pkv-agent-{os.stat('/proc/self/ns/pid').st_ino}-{digest}-"
 
 
 def _serve(listener: socket.socket, config: Config) -> None:
@@ -95,21 +132,43 @@ def _serve(listener: socket.socket, config: Config) -> None:
 
 def _answer(sock: socket.socket, config: Config) -> None:
     command = [sys.executable, "-P", "-m", __name__]
+    limit_s = CHECKS_S + CONNECT_S  # doctor times out first, which tells a hang from a crash
     try:
-        subprocess.run(command, input=msgspec.json.encode(config), stdout=sock.fileno(), timeout=CHECKS_S, check=True)
+        subprocess.run(command, input=msgspec.json.encode(config), stdout=sock.fileno(), timeout=limit_s, check=True)
     except (OSError, subprocess.SubprocessError) as error:
         log.warning("cannot run the checks of `p2pkv doctor`: %s", error)
 
 
-def _arena_bytes(path: str) -> int:
-    """Return the size of the agent's arena, or 0 if unknown. A percentage would give another size by now."""
+def arena_bytes(path: str) -> int:
+    """Return the size of the agent's arena, or 0 if unknown. Raise TimeoutError if the agent does not respond."""
     from p2pkv.client.connection import Connection
 
+    deadline = time.monotonic() + CONNECT_S
     try:
-        with contextlib.closing(Connection(path, name="p2pkv doctor", deadline=time.monotonic() + CONNECT_S)) as agent:
+        with contextlib.closing(Connection(path, name="p2pkv doctor", deadline=deadline)) as agent:
             return agent.ready.arena_bytes
-    except P2PKVError:
+    except P2PKVError as error:
+        if time.monotonic() >= deadline:
+            raise TimeoutError from error
         return 0
+
+
+def _room(arena: int) -> Room:
+    mapped = re.search(r"HugetlbPages:\s+(\d+)", read_text(Path(f"/proc/{os.getppid()}/status")))
+    huge = arena if mapped and int(mapped[1]) else 0
+    limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    lockable = None if limit == resource.RLIM_INFINITY or may_lock(limit + mmap.PAGESIZE) else limit
+    return Room(available_memory().bytes + arena - huge, free_huge_pages() + huge // HUGE_PAGE_BYTES, lockable)
+
+
+def _ports() -> tuple[int, ...]:
+    """Return the agent's local TCP ports, which a setting of 0 does not reveal."""
+    files = set()
+    for descriptor in Path(f"/proc/{os.getppid()}/fd").glob("*"):
+        with contextlib.suppress(OSError):
+            files.add(os.readlink(descriptor))
+    rows = [line.split() for kind in ("tcp", "tcp6") for line in read_text(Path("/proc/net", kind)).splitlines()[1:]]
+    return tuple({int(row[1].rpartition(":")[2], 16) for row in rows if f"socket:[{row[9]}]" in files})
 
 
 def _main() -> None:
@@ -118,8 +177,10 @@ def _main() -> None:
     config = msgspec.json.decode(sys.stdin.buffer.read(), type=Config)
     with contextlib.suppress(ConnectionError), open(os.dup(1), "wb") as doctor:
         os.dup2(2, 1)  # libraries may print
-        checks = local_checks(config, running=config.socket_path, arena=_arena_bytes(config.socket_path))
-        doctor.write(msgspec.json.encode(Report(masked(config), run_checks(checks))))
+        arena = arena_bytes(config.socket_path)  # a percentage would give another size by now
+        checks = run_checks(local_checks(config, running=config.socket_path, arena=arena))
+        state_dir = os.path.abspath(config.state_dir or default_state_dir())
+        doctor.write(msgspec.json.encode(Report(masked(config), checks, _room(arena), state_dir, _ports())))
 
 
 if __name__ == "__main__":

@@ -27,6 +27,7 @@ MLOCK_ONFAULT: Final = 1
 memory-lock limit allocates no memory.
 """
 SHM_FREE_BYTES_MIN: Final = 1 << 30
+LOCK_HINT: Final = "ulimit -l unlimited; LimitMEMLOCK=infinity for systemd; CAP_IPC_LOCK in a container."
 
 
 def arena_bytes(store: Store, available: AvailableMemory) -> int:
@@ -34,13 +35,14 @@ def arena_bytes(store: Store, available: AvailableMemory) -> int:
     return parse_size(store.capacity, key="store.capacity", percent_of=available.bytes)
 
 
-def check_arena(store: Store, available: AvailableMemory, root: Path = ROOT) -> Check:
-    """Check that the arena fits in available memory and is large enough to be useful."""
+def check_arena(store: Store, available: AvailableMemory, root: Path = ROOT, free: int | None = None) -> Check:
+    """Check that the arena fits in available memory and is large enough to be useful. ``free`` counts huge pages."""
+    free = free_huge_pages(root) if free is None else free
     wanted = arena_bytes(store, available)
     value = f"{size(wanted)} ({store.capacity}) of {size(available.bytes)} available ({available.limited_by})"
     if wanted < mmap.PAGESIZE:
         return fail(f"{value}: smaller than one page", 'Set store.capacity, e.g. "25%".')
-    reserved = store.huge_pages in ("auto", "huge") and free_huge_pages(root) >= _huge_pages(wanted)
+    reserved = store.huge_pages in ("auto", "huge") and free >= _huge_pages(wanted)
     if wanted > available.bytes and not reserved:  # reserved pages do not count as available
         return fail(value, 'Set store.capacity lower, e.g. "25%".')
     return check_useful(wanted, value)
@@ -60,10 +62,9 @@ def check_memory_lock(store: Store, arena: int, lockable: Callable[[int], bool] 
     if (lockable or may_lock)(arena):
         return ok(limit)
     value = f"{limit}, arena {size(arena)}"
-    hint = "ulimit -l unlimited; LimitMEMLOCK=infinity for systemd; CAP_IPC_LOCK in a container."
     if store.lock_memory:
-        return fail(value, hint + " Or set store.lock_memory: false.")
-    return warn(value, "Matters for RDMA and store.lock_memory only: " + hint)
+        return fail(value, LOCK_HINT + " Or set store.lock_memory: false.")
+    return warn(value, "Matters for RDMA and store.lock_memory only: " + LOCK_HINT)
 
 
 def may_lock(length: int) -> bool:

@@ -26,13 +26,13 @@ SOCKET_PATH_BYTES_MAX: Final = 107
 
 def agent_is_listening(path: str) -> bool:
     """Return whether a process is listening on the agent's Unix socket. Also returns True if connecting fails with a
-    permission error.
+    permission error or a full backlog.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(0.5)
         try:
             probe.connect(path)
-        except PermissionError:
+        except (PermissionError, BlockingIOError):
             return True
         except OSError:
             return False

@@ -1,11 +1,13 @@
 """``p2pkv doctor``: check this host for problems and suggest fixes.
 
 By default, the command does not start an agent. It exits with 0 if an agent with the given configuration would start,
-even if there are warnings, and with 1 otherwise. With ``--cluster`` or ``--gpu``, it exits with 1 if any check fails.
+even if there are warnings, and with 1 otherwise or if the running agent hangs.
+With ``--cluster`` or ``--gpu``, it exits with 1 if any check fails.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import textwrap
 from collections import Counter
@@ -18,7 +20,7 @@ import msgspec
 import typer
 
 import p2pkv
-from p2pkv.cli.checks import network, running
+from p2pkv.cli.checks import in_agent, running
 from p2pkv.cli.checks.base import Check, Group, Status, run_checks
 from p2pkv.cli.checks.local import local_checks
 from p2pkv.cli.durations import duration_option
@@ -26,8 +28,9 @@ from p2pkv.cli.endpoint import SYSTEM_FILE, AgentOption, settings
 from p2pkv.cli.ops.doctor_cluster import examine_cluster
 from p2pkv.cli.ops.status import show
 from p2pkv.config import Config, changed, pairs
+from p2pkv.config.files import read
 from p2pkv.errors import InvalidArgument
-from p2pkv.paths import find_socket
+from p2pkv.paths import SYSTEM, find_socket
 
 MARKS: Final = {Status.OK: "ok", Status.WARN: "warn", Status.FAIL: "FAIL"}
 COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}
@@ -35,6 +38,8 @@ NAME_WIDTH: Final = 15
 LINE_MAX: Final = 140
 AGENT_VERDICTS: Final = ("An agent would start.", "An agent would not start.")
 RUNNING_VERDICTS: Final = ("The agent is running.", "The agent is running, but would not start again.")
+STARTING_VERDICTS: Final = ("The agent is starting or stopping.", "The agent is starting or stopping; a check failed.")
+HUNG_VERDICTS: Final = ("", "The agent does not respond.")
 SIZE: Final = "256MiB"
 
 
@@ -75,6 +80,9 @@ def doctor(
         raise InvalidArgument("--gpu and --cluster are mutually exclusive", hint="To test two nodes, use --gpu --peer.")
     if not gpu and (devices or host_ranks or size != SIZE or hold or peer):
         raise InvalidArgument("--devices, --host-ranks, --size, --hold and --peer require --gpu")
+    if agent and not (cluster or gpu):
+        hint = "To check one agent, run this on its host, with its --config."
+        raise InvalidArgument("--agent requires --cluster or --gpu", hint=hint)
     if cluster:
         raise typer.Exit(0 if examine_cluster(agent, settings(config, pairs(set_)), as_json=json) else 1)
     loaded, measured, verdicts = settings(config, pairs(set_)), {}, AGENT_VERDICTS
@@ -87,10 +95,9 @@ def doctor(
         passed = "The pages were held." if hold else "Every byte was verified. Throughput is per rank."
         verdicts = (passed, "The self-test failed.")
     else:
-        given = [*(changed(Config(), loaded) if config else ()), *(each.key for each in pairs(set_))]
+        given = [*changed(Config(), loaded), *_keys_in_file(config), *(each.key for each in pairs(set_))]
         checks = examine(loaded, given)
-        if any(check.name == running.AGENT for check in checks):
-            verdicts = RUNNING_VERDICTS
+        verdicts = _verdicts(checks)
     failed = any(check.status is Status.FAIL for check in checks)
     if json:
         report = {"version": p2pkv.__version__, "ok": not failed, "checks": checks, **measured}
@@ -106,9 +113,25 @@ def examine(config: Config, given: Collection[str] = ()) -> list[Check]:
     If an agent runs, its own settings apply, except for the keys in ``given``.
     """
     path = config.engine.socket or find_socket()  # a system service's socket differs from this user's default
-    if network.agent_is_listening(path):
-        return running.examine_running(path, config, given)
-    return run_checks(local_checks(config))
+    chosen = config.engine.socket or os.environ.get("P2PKV_SOCKET") or os.path.exists(path)
+    if not chosen and in_agent.find_process(system := f"{SYSTEM}/agent.sock"):
+        path = system  # the service has not created its socket yet
+    return running.examine_running(path, config, given) or run_checks(local_checks(config))
+
+
+def _keys_in_file(config: Path | None) -> list[str]:
+    """Return the keys that the configuration file sets, including those that it sets to their defaults."""
+    file = os.path.expanduser(config or os.environ.get("P2PKV_CONFIG") or SYSTEM_FILE)
+    return [each.key for each in read(file)] if os.path.isfile(file) and os.access(file, os.R_OK) else []
+
+
+def _verdicts(checks: Sequence[Check]) -> tuple[str, str]:
+    agent = next((check for check in checks if check.name == running.AGENT), None)
+    if agent is None:
+        return AGENT_VERDICTS
+    if agent.status is Status.FAIL:
+        return HUNG_VERDICTS
+    return STARTING_VERDICTS if running.STARTING in agent.value else RUNNING_VERDICTS
 
 
 def table(checks: Sequence[Check], width: int, verdicts: tuple[str, str] = AGENT_VERDICTS) -> str:
