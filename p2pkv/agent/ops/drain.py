@@ -35,6 +35,7 @@ from p2pkv.errors import Busy
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.wire.engine import Warm
+from p2pkv.wire.peer import OBSERVER
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ COUNT_S: Final = 5.0
 for a few million blocks.
 """
 COMPLETE: Final = "peers have all hot blocks"
+OUTDATED: Final = "a peer has stopped responding or restarted since; drain again"
 
 
 @dataclass
@@ -74,6 +76,9 @@ class _DrainProgress:
     left_behind: Counter[str] = field(default_factory=Counter)
     obstacles: list[Obstacle] = field(default_factory=list)
     """The reasons for leaving blocks behind, other than peers' refusals."""
+    peers: set[tuple[int, int]] = field(default_factory=set)
+    """The node and epoch of the agents that were alive at the end."""
+    reported: bool = False
 
 
 class Drain:
@@ -117,7 +122,8 @@ class Drain:
     def apply(self, request: DrainRequest) -> DrainState:
         """Start draining this node, or cancel the drain if ``request.undo`` is true. Return the drain's state.
 
-        If a drain has already started, a repeated request does not change its options.
+        A repeated request joins a running drain without changing its options. It starts a new drain if the last
+        result is outdated or has been reported, so a client that polls with this request still sees the end.
 
         Raises:
             Busy: the agent is shutting down.
@@ -126,7 +132,9 @@ class Drain:
             raise Busy("the agent is shutting down", hint="Retry after it has restarted.")
         if request.undo:
             self._undo()
-        elif self._run is None:
+        elif self._run is None or self._run.reported or self._is_outdated(self._run):
+            if self._run is not None:
+                self._retention.undo_hand_over()
             top_bytes = sys.maxsize if request.top_bytes is None else request.top_bytes
             copies = OtherCopies(self._service, self._network)
             offers = Offers(self._service, self._network, self._prefetcher, copies)
@@ -137,10 +145,14 @@ class Drain:
         return self.progress()
 
     async def hand_over(self, within_s: float) -> None:
-        """Start draining this node unless a drain has already started, and wait up to ``within_s`` seconds for the
-        drain to finish.
+        """Start draining this node unless a drain is running or its result still holds, and wait up to ``within_s``
+        seconds for the drain to finish.
         """
-        self.apply(DrainRequest(within_s=within_s - min(RECONFIRM_S, CLOSING_SHARE * within_s)))
+        if self._run is None or self._is_outdated(self._run):
+            top_bytes = self._run.top_bytes if self._run else None
+            self.apply(
+                DrainRequest(top_bytes=top_bytes, within_s=within_s - min(RECONFIRM_S, CLOSING_SHARE * within_s))
+            )
         assert self._task is not None and self._run is not None
         self._run.awaits_peers = False  # the whole cell may be stopping
         await asyncio.wait([self._task], timeout=within_s + GRACE_S)  # the task has its own timeout
@@ -152,11 +164,11 @@ class Drain:
         run = self._run
         if run is None:
             return DrainState(state="no", can_go=False, why="this node is not being drained", took_s=0.0)
-        done = run.ended_at is not None
+        done = run.reported = run.ended_at is not None
         return DrainState(
             state="done" if done else "handing over",
             can_go=done,
-            why=run.why,
+            why=OUTDATED if self._is_outdated(run) else run.why,
             took_s=round((run.ended_at or time.monotonic()) - run.began_at, 3),
             asked=run.offers.asked,
             came=run.offers.came,
@@ -168,6 +180,13 @@ class Drain:
             advice=self._advice(run) if done else [],
         )
 
+    def _live_agents(self) -> set[tuple[int, int]]:
+        peers = self._network.peers()
+        return {(peer.node, peer.epoch) for peer in peers if peer.alive and OBSERVER not in peer.card.features}
+
+    def _is_outdated(self, run: _DrainProgress) -> bool:
+        return not run.peers <= self._live_agents()
+
     def _advice(self, run: _DrainProgress) -> list[str]:
         left, disk, lines = +run.left_behind, self._service.blocks.disk, []
         if left.keys() - {"hbm"}:
@@ -176,7 +195,7 @@ class Drain:
                 lines.append(Obstacle.TOP.value)
             if disk and any(each.paused for each in disk.store.all):
                 lines.append(Obstacle.DISK.value)
-            lines.append("To hand over more: p2pkv drain --undo, then drain again.")
+            lines.append("To hand over more, run p2pkv drain again.")
         return [Obstacle.HBM.value] * ("hbm" in left) + lines
 
     def _undo(self) -> None:
@@ -209,7 +228,7 @@ class Drain:
                     await run.copies.count_left_behind(run.left_behind)
                     await self._recount(run)
         finally:
-            run.ended_at = time.monotonic()
+            run.ended_at, run.peers = time.monotonic(), self._live_agents()
         left = ", ".join(f"{blocks} in {tier}" for tier, blocks in (+run.left_behind).items()) or "none"
         log.info(
             "drained: peers took %d of %d blocks: %s; blocks left without another copy: %s; retention leases left: %d",

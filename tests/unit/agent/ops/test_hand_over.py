@@ -186,4 +186,16 @@ async def test_advice_names_only_the_real_obstacle(start: Start, monkeypatch: py
         case "TOP":
             leaving.ops.drain.apply(DrainRequest(top_bytes=BLOCK))
     reason, again = (await leaving.drain()).advice
-    assert reason.startswith(Obstacle[name]) and "--undo" in again
+    assert reason.startswith(Obstacle[name]) and "drain again" in again
+
+
+async def test_repeated_drain_follows_the_peers(start: Start) -> None:
+    leaving, keys = await leaving_with(start)
+    assert (await leaving.drain()).left_behind == {"dram": 32}
+    await leaving.sees(peer := await start(tenants=["blue"]))
+    await peer.sees(leaving, keys)
+    assert (await leaving.drain()).came == 32
+    await peer.stop()
+    await until(lambda: leaving.ops.drain.progress().why == drain.OUTDATED)
+    await until(lambda: leaving.ops.drain.apply(DrainRequest(within_s=1)).can_go)
+    assert leaving.ops.drain.progress().left_behind == {"dram": 32}
