@@ -59,8 +59,14 @@ class MissSummary(msgspec.Struct, kw_only=True):
     notes: Annotated[list[str], Meta(description="What limits the accuracy of these figures.")]
 
 
-def summarize_misses(live: Iterable[NodeMetadata], samples: Mapping[int, StatsSample], now: float) -> MissSummary:
-    """Return the totals of the live nodes, which include this one, given the latest statistics by node ID."""
+def summarize_misses(
+    live: Iterable[NodeMetadata], samples: Mapping[int, StatsSample], now: float, others: Iterable[NodeMetadata] = ()
+) -> MissSummary:
+    """Return the totals of the live nodes, which include this one, given the latest statistics by node ID.
+
+    ``others`` are the known nodes that are unreachable or have left.
+    """
+    absent = sum(OBSERVER not in card.features for card in others)
     agents = [card for card in live if OBSERVER not in card.features]
     nodes = [card.node for card in agents if FEATURE in card.features]
     recent = (sample for node in nodes if (sample := samples.get(node)) and now - sample.at < STATS_MAX_AGE_S)
@@ -82,13 +88,13 @@ def summarize_misses(live: Iterable[NodeMetadata], samples: Mapping[int, StatsSa
         prompt_tokens=total,
         hit_rate=1 - computed.total() / total if total else None,
         hits=list(_hits(reports, total - computed.total(), total)) if total else [],
-        saved=summarize_saved(reports, len(agents)),
+        saved=summarize_saved(reports, len(agents), absent),
         causes=[
             CauseRow(cause, advice.title, computed[cause], share, advice.todo if cause in advised else "")
             for (cause, share), advice in zip(shares.items(), map(describe, shares), strict=True)
         ],
         evicted_by_age=ages,
-        notes=list(_notes(reports, len(nodes), len(agents))),
+        notes=list(_notes(reports, len(nodes), len(agents), absent)),
     )
 
 
@@ -102,7 +108,9 @@ def _hits(reports: Sequence[RecentMisses], cached: int, total: int) -> Iterator[
     )
 
 
-def _notes(reports: Sequence[RecentMisses], nodes: int, agents: int) -> Iterator[str]:
+def _notes(reports: Sequence[RecentMisses], nodes: int, agents: int, absent: int) -> Iterator[str]:
+    if absent:
+        yield f"Omits {absent} of {agents + absent} agents: unreachable or stopped."
     if len(reports) < nodes:
         yield f"Covers the {len(reports)} of {nodes} nodes that have reported."
     if nodes < agents:

@@ -25,12 +25,14 @@ class SavedSummary(msgspec.Struct, kw_only=True):
     notes: Annotated[list[str], Meta(description="What these figures leave out.")]
 
 
-def summarize_saved(reports: Sequence[RecentMisses], agents: int) -> SavedSummary:
-    """Return the savings of a cell with ``agents`` live agents, given the reports that have arrived."""
+def summarize_saved(reports: Sequence[RecentMisses], agents: int, absent: int = 0) -> SavedSummary:
+    """Return the savings of a cell with ``agents`` live agents and ``absent`` others, given the reports so far."""
     known = [each.saved for each in reports if each.saved is not None]
     total, notes = sum(known, SavedPrefill()), []
     if silent := agents - len(known):
         notes.append(f"Unknown for {silent} of {agents} agents: no report yet, or version 1.2.0 or earlier.")
+    if absent:
+        notes.append(f"Unknown for {absent} of {agents + absent} agents: unreachable or stopped.")
     if total.unconfirmed_tokens:
         notes.append(f"Clients that do not report savings loaded about {total.unconfirmed_tokens:,} tokens.")
     if total.untimed_tokens:
@@ -38,7 +40,7 @@ def summarize_saved(reports: Sequence[RecentMisses], agents: int) -> SavedSummar
     longest_s = max((each.window_s for each in reports), default=0)
     if recent := sum(each.window_s < longest_s - WINDOW_SPREAD_S for each in reports):
         notes.append(f"For {recent} of {agents} agents, this covers only the time since the agent started.")
-    complete = not silent and not total.unconfirmed_tokens
+    complete = not silent and not absent and not total.unconfirmed_tokens
     timed = complete and not total.untimed_tokens
     return SavedSummary(
         tokens=total.tokens if total.tokens or complete else None,

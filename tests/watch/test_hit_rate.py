@@ -125,3 +125,12 @@ def test_savings_name_restarted_silent_and_older_agents():
     assert "since the agent started" in summary(RECENT, replace(RECENT, window_s=5)).saved.notes[0]
     assert summary(RECENT, others=[[FEATURE], [], [OBSERVER]]).saved.notes[0].startswith("Unknown for 2 of 3")
     assert next(saved_lines({}, 80)).startswith("Unknown")
+
+
+@pytest.mark.parametrize("router", [False, True])
+def test_savings_are_incomplete_without_an_unreachable_agent(router):
+    cell = gathered(1)
+    lost = replace(cell.me.card, features=[OBSERVER if router else FEATURE])
+    misses = summarize_misses([cell.me.card], cell.known, cell.now, [lost])
+    assert misses.saved.tokens_complete == router
+    assert ("unreachable" in str(misses.notes)) != router

@@ -159,6 +159,7 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
             )
         )
     live = [peer.card for peer in [snapshot.me, *snapshot.peers] if peer.alive]
+    others = [peer.card for peer in snapshot.peers if not peer.alive]
     return CellResponse(
         cell=snapshot.cell,
         version=p2pkv.__version__,
@@ -173,7 +174,7 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
         prefixes=snapshot.prefixes,
         models=sorted(models)[:MODELS_MAX],
         pool=summarize_pool(live, snapshot.known, snapshot.now),
-        misses=summarize_misses(live, snapshot.known, snapshot.now),
+        misses=summarize_misses(live, snapshot.known, snapshot.now, others),
         curve=snapshot.curve,
         curve_advice=curve_advice(snapshot.curve, has_lower_tier=not LOWER_TIERS.isdisjoint(snapshot.me.card.features)),
     )

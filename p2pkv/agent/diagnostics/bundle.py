@@ -56,8 +56,9 @@ class Diagnostics:
         """Return the cell's pool usage and computed tokens. This may wait briefly for peers' statistics."""
         samples, network = await self.cluster_stats.refreshed(), self._plane.network
         live = [network.card, *(peer.card for peer in network.peers() if peer.alive)]
+        others = [peer.card for peer in network.peers() if not peer.alive]
         now = time.monotonic()
-        return summarize_pool(live, samples, now), summarize_misses(live, samples, now)
+        return summarize_pool(live, samples, now), summarize_misses(live, samples, now, others)
 
     def node_findings(self) -> list[Finding]:
         """Return the diagnostic findings derived from this node's counters, most severe first."""
