@@ -30,9 +30,12 @@ shells do not have the agent service's environment variables.
 """
 PORT: Final = 7840
 TIMEOUT_S: Final = 90.0
-"""Timeout in seconds for HTTP requests to an agent. The timeout is long because a cluster-wide query takes about a
+"""Timeout in seconds for requests that may wait for peers or storage. A cluster-wide query takes about a
 minute when half of 1,000 nodes are dead.
 """
+LOCAL_TIMEOUT_S: Final = 10.0
+LOCAL_ROUTES: Final = ("/v1/status", "/v1/drain", "/v1/nodes", "/v1/cell", "/v1/blocks", "/metrics")
+"""The routes that an agent answers from its own state."""
 ANSWER_BYTES_MAX: Final = 64 << 20
 REASON_BYTES_MAX: Final = 2_000
 TOKEN: Final = "P2PKV_TOKEN"
@@ -154,8 +157,9 @@ class Endpoint:
             Busy: the agent returned HTTP 503.
             AgentUnavailable: the agent is unreachable, or its response is malformed.
         """
+        timeout_s = LOCAL_TIMEOUT_S if urlsplit(request.full_url).path.endswith(LOCAL_ROUTES) else TIMEOUT_S
         try:
-            with self._opener.open(request, timeout=TIMEOUT_S) as response:
+            with self._opener.open(request, timeout=timeout_s) as response:
                 if len(body := response.read(ANSWER_BYTES_MAX + 1)) > ANSWER_BYTES_MAX:
                     raise AgentUnavailable(
                         "the response is too large", url=self.url, limit=f"{ANSWER_BYTES_MAX >> 20} MiB"
@@ -173,6 +177,13 @@ class Endpoint:
                 "the agent rejected the request", status=error.code, reason=reason, hint=hint
             ) from error
         except (OSError, ValueError, HTTPException, RecursionError) as error:
+            if isinstance(getattr(error, "reason", error), TimeoutError):
+                hint = (
+                    "The agent is frozen or overloaded, or the network drops its packets. Read its log, and restart it"
+                    " if this persists: `systemctl restart p2pkv`, or delete its pod."
+                )
+                message = f"the agent did not respond within {timeout_s:g} s"
+                raise AgentUnavailable(message, url=self.url, hint=hint) from error
             hint = "Check the agent with `systemctl status p2pkv` and `p2pkv doctor`, or select one with --agent."
             raise AgentUnavailable("the agent is unreachable", url=self.url, reason=error, hint=hint) from error
 

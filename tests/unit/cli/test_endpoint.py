@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -109,3 +110,10 @@ def test_json_of_another_type_is_rejected(agent: Scripted, path: str, body: byte
     agent.answer = b"HTTP/1.1 200 OK\r\n\r\n" + body
     with pytest.raises(AgentUnavailable, match="wrong JSON type"):
         Endpoint("").ask(path, {})
+
+
+def test_frozen_agent_is_reported_after_the_short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoint, "LOCAL_TIMEOUT_S", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(AgentUnavailable, match=r"0\.01 s") as error:
+        Endpoint(f"127.0.0.1:{frozen.getsockname()[1]}").get("/v1/status")
+    assert "restart" in error.value.hint and "doctor" not in error.value.hint
