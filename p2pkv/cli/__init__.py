@@ -12,15 +12,21 @@ the user can fix. :func:`main` prints such an error to standard error and exits 
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
+from p2pkv.cli import hangup
 from p2pkv.errors import InvalidArgument, P2PKVError
 
 EXIT_ERROR: Final = 2
 EXIT_INTERRUPTED: Final = 130
+SERVICES: Final = ("agent", "keeper", "router")
+STORAGE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS, errno.ESTALE)
+"""Errors of an open file, which carry no file name."""
 SHARED_MEMORY: Final = "/dev/shm"
 """The temporary directory of a container with a read-only root file system."""
 LINE_CHARS_MAX: Final = 600
@@ -31,16 +37,21 @@ TEXT_CHARS_MAX: Final = 4_000
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run the CLI and exit. ``argv`` excludes the program name and defaults to the process's arguments."""
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if arguments and arguments[0] in SERVICES:
+        hangup.survive()
     if not os.environ.get("TMPDIR") and not os.access("/tmp", os.W_OK) and os.access(SHARED_MEMORY, os.W_OK):
         os.environ["TMPDIR"] = SHARED_MEMORY
     from p2pkv.cli.app import command
 
     try:
-        command().main(args=arguments, prog_name="p2pkv")
+        try:
+            command().main(args=arguments, prog_name="p2pkv")
+        finally:
+            _flush_output()
     except P2PKVError as error:
         failure = error
     except OSError as error:
-        if error.filename is None:
+        if error.filename is None and error.errno not in STORAGE_ERRORS:
             raise
         failure = file_error(error)
     except MemoryError:
@@ -53,8 +64,24 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     raise SystemExit(EXIT_ERROR)
 
 
+def _flush_output() -> None:
+    """Flush standard output while a failure can still be reported."""
+    try:
+        if sys.stdout is not None:
+            sys.stdout.flush()
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            sys.stdout.close()  # or the interpreter would try again at exit
+        if isinstance(error, BrokenPipeError):
+            raise SystemExit(1) from None
+        raise OSError(error.errno, error.strerror, "standard output") from error
+
+
 def file_error(error: OSError) -> P2PKVError:
     """Return the error to report for a failed operation on a file."""
+    if error.filename is None:
+        hint = "Check the disk that holds the command's files or its redirected output."
+        return InvalidArgument("cannot access a file", reason=error.strerror, hint=hint)
     return InvalidArgument("cannot access a file", path=error.filename, reason=error.strerror)
 
 

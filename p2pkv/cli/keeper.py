@@ -41,8 +41,6 @@ def keeper(
         server = Keeper(socket)
         for number in STOP_SIGNALS:
             signal.signal(number, lambda *_: server.stop())
-        if not process.has_terminal():
-            signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload meant for the agent
         server.run(on_ready=lambda: process.notify_systemd("READY=1"))
 
 

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from p2pkv.cli import file_error, report
+from p2pkv.cli import file_error, hangup, report
 from p2pkv.cli.watchdog import STOP_SIGNALS, THREADS_S, StopSignals, exit_after
 from p2pkv.config import Config
 from p2pkv.errors import ConfigError, HostNotReady, P2PKVError, Unavailable
@@ -65,7 +65,7 @@ def run(settings: Config, signals: StopSignals, ready_fd: int | None, reload: Ca
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
         nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-        ends_with_terminal = has_terminal() and not nohup
+        ends_with_terminal = hangup.has_terminal() and not nohup
         reload_thread, reloads = FileThreads("config"), Tasks(limit=2)  # one runs, and one waits for it
         starting = loop.create_task(daemon.start())
 
@@ -86,7 +86,7 @@ def run(settings: Config, signals: StopSignals, ready_fd: int | None, reload: Ca
                 reloads.start(reload_thread.run(reload), "p2pkv-reload")
 
         def on_signal(number: int, frame: object) -> None:
-            if number == signal.SIGHUP and not (ends_with_terminal and not has_terminal()):
+            if number == signal.SIGHUP and not (ends_with_terminal and not hangup.has_terminal()):
                 loop.call_soon_threadsafe(on_reload)
             else:
                 request_stop()
@@ -96,6 +96,8 @@ def run(settings: Config, signals: StopSignals, ready_fd: int | None, reload: Ca
         for number in (*STOP_SIGNALS, signal.SIGHUP):
             signal.signal(number, on_signal)
         signals.on_stop(request_stop)
+        if hangup.received:  # the file may have changed since it was read
+            on_reload()
         try:
             await starting
         except asyncio.CancelledError:
@@ -134,15 +136,6 @@ def exit_for_restart(*, as_json: bool = False) -> Iterator[None]:
             raise
         report(file_error(error) if isinstance(error, OSError) else error, as_json=as_json)
         raise SystemExit(1) from None
-
-
-def has_terminal() -> bool:
-    """Return whether this process still has a controlling terminal."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
-    except OSError:
-        return False
-    return True
 
 
 def check_descriptor(descriptor: int) -> None:

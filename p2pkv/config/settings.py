@@ -12,6 +12,8 @@ import msgspec
 from p2pkv.config.values import (
     ENDPOINT,
     ENGINE_EVENTS,
+    GROUP,
+    GRPC_ADDRESS,
     HEADER_NAME,
     PATH,
     PATH_OR_URL,
@@ -49,7 +51,7 @@ class Engine(Section, frozen=True):
     `socket_group`, and `0666` allows every user. Any process that connects can read and write the cache, and can
     therefore learn about prompts and alter model output.
     """
-    socket_group: str = ""
+    socket_group: Annotated[str, GROUP] = ""
     """Group of the engine socket (name or GID), for engines that run as another user. Empty: the agent's group."""
     tenants: Annotated[tuple[str, ...], pair("user", "tenant")] = ()
     """Maps the user that an engine runs as (name or UID) to the tenants whose caches it may read and write. `default`
@@ -347,7 +349,7 @@ class Http(Section, frozen=True):
 
     enabled: bool = True
     """Serve the HTTP endpoint."""
-    host: Annotated[str, own_host("an address of this host, 0.0.0.0 for all")] = "127.0.0.1"
+    host: Annotated[str, own_host("an address of this host (0.0.0.0 for all)")] = "127.0.0.1"
     """Address on which the HTTP endpoint listens. Responses reveal the cluster's nodes and cached blocks, so expose the
     endpoint only to trusted clients.
     """
@@ -439,7 +441,7 @@ class Router(Section, frozen=True):
     """Path of an `EndpointPickerConfig` file that defines the routing policy. If empty, the router picks the engine
     with the lowest predicted TTFT.
     """
-    ext_proc: Annotated[str, text("host:port")] = ""
+    ext_proc: Annotated[str, GRPC_ADDRESS] = ""
     """Address on which to serve [Envoy's external processing API](router.md#behind-envoy). Empty: disabled."""
     ext_proc_tls: bool = False
     """Serve Envoy's external processing API (`ext_proc`) over TLS with a self-signed certificate. Gateways that use an
@@ -450,7 +452,7 @@ class Router(Section, frozen=True):
     Envoy's `override_host` policy retries on the fallbacks. Use 0 with an `ORIGINAL_DST` cluster, which fails any
     request that lists more than one address.
     """
-    health: Annotated[str, text("host:port")] = ""
+    health: Annotated[str, GRPC_ADDRESS] = ""
     """Address on which the router serves a plaintext gRPC health service, for gateways that send health checks to a
     separate port. GKE uses port 9003. If empty, the service is disabled.
     """

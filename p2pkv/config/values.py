@@ -9,6 +9,7 @@ import difflib
 import ipaddress
 import os
 import re
+import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
@@ -134,20 +135,25 @@ def own_host(what: str) -> Kind:
     given = text(what, empty=False)
 
     def read(text: str) -> Any:
-        if not _is_encodable(host := text.removeprefix("[").removesuffix("]")):
+        if not _is_host(host := text.removeprefix("[").removesuffix("]")):
             raise ValueError
         return given.read(host)
 
-    return Kind(what, read, given.schema)
+    return Kind(f"{what}, without a port", read, given.schema)
 
 
-def _is_encodable(host: str) -> bool:
-    """Return whether socket calls accept a host. For a name such as ``a..b``, their error is not an OSError."""
+def _is_host(host: str) -> bool:
+    """Return whether text has the form of an IP address or a hostname. No name is resolved."""
     try:
         host.encode("idna")
-    except UnicodeError:
+        if ":" in host:
+            ipaddress.IPv6Address(host)
+            return True
+        if re.fullmatch(r"[\d.]+", host):
+            socket.inet_aton(host)
+    except (ValueError, OSError):
         return False
-    return True
+    return bool(re.fullmatch(r"[\w.-]+", host))
 
 
 def expand(path: str) -> str:
@@ -241,9 +247,36 @@ def address(*, or_host: bool = False, or_srv: bool = False) -> Kind:
     return Kind("host:port" + " or host" * or_host + " or _service._proto.name" * or_srv, read, schema)
 
 
+def _check_socket_address(text: str) -> None:
+    """Raise ValueError unless text is ``host:port``, where the host may be ``*`` and the port 0."""
+    host, _, port = text.rpartition(":")
+    if not 0 <= int(port) < 65_536 or not (host == "*" or _is_host(host.removeprefix("[").removesuffix("]"))):
+        raise ValueError
+
+
+def _grpc_address(text: str) -> str:
+    if text and not text.startswith(("unix:", "unix-abstract:")):
+        _check_socket_address(text)
+    return text
+
+
+GRPC_ADDRESS: Final = Kind("host:port", _grpc_address)
+
+
+def _group(text: str) -> str:
+    if ":" in text or (text.removeprefix("-").isdigit() and not 0 <= int(text) < (1 << 32) - 1):
+        raise ValueError
+    return text
+
+
+GROUP: Final = Kind("a group's name, or a GID below 4,294,967,295", _group)
+
+
 def _endpoint(text: str) -> str:
     if text and not re.match(r"^(tcp://.+:\d+|ipc://.+)$", text):
         raise ValueError
+    if text.startswith("tcp://"):
+        _check_socket_address(text.removeprefix("tcp://").rpartition(";")[2])  # a source address may come first
     return text
 
 
@@ -369,9 +402,7 @@ def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
     host, separator, port = text.strip().rpartition(":")
     if (
         not separator
-        or not host
-        or "/" in host
-        or not _is_encodable(host)
+        or not _is_host(host.removeprefix("[").removesuffix("]"))
         or not port.isascii()
         or not port.isdigit()
         or len(port) > 20

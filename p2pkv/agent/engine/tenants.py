@@ -39,7 +39,7 @@ class Tenants:
         for setting in settings:
             name, _, tenant = setting.partition("=")
             try:
-                user = int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
+                user = int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid
             except KeyError as error:
                 hint = "Use the numeric user id if the name exists only inside a container."
                 raise HostNotReady("engine.tenants names an unknown user", user=name, hint=hint) from error

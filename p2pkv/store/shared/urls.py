@@ -45,7 +45,11 @@ def _check_credentials(url: str) -> None:
 
 def _check_common_mistakes(url: str) -> None:
     """Reject common mistakes in ``shared.url`` that would select the wrong storage, and suggest a correction."""
-    scheme, host, path, *_ = urlsplit(url)
+    try:
+        scheme, host, path, *_ = urlsplit(url)
+    except ValueError:  # its text may quote the password
+        hint = "Check the host. Brackets enclose only an IPv6 address: redis://[::1]:6379."
+        raise ConfigError("shared.url is not a valid storage URL", url=without_password(url), hint=hint) from None
     host, suggestion = host.rpartition("@")[2], ""
     if _SERVER.fullmatch(url.rsplit("/", 1)[-1]) and "://" not in url:  # a bare host:port, made an absolute path
         suggestion = f"redis://{url.rsplit('/', 1)[-1]}"

@@ -1,5 +1,6 @@
 """Oversized or malformed input gets a short error that names the limit."""
 
+import contextlib
 import gzip
 import io
 import json
@@ -17,6 +18,7 @@ from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.launch.model import token_bytes
 from p2pkv.scheduler.engines.client import EngineClient
 from p2pkv.scheduler.policy.config_file import read_policy
+from p2pkv.store.shared.urls import open_backend
 
 DEEP = "[" * 100_000 + "]" * 100_000
 LONG = "9" * 100_000
@@ -150,3 +152,28 @@ def test_files_in_the_directories_of_benchmarks(tmp_path):
 def test_trace_may_have_any_finite_timestamp(tmp_path):
     (path := tmp_path / "trace").write_text('{"timestamp": 1.8e18, "hash_ids": [1]}')
     assert read_trace(path)[0].at_s == 1.8e15
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "http.host=127.0.0.1:1000", "peer.host=10.0.0.999", "router.host=[::1]:80", "peer.host=10.0.0.0/8",
+        "peer.seeds=10.0.0.999:1", "peer.advertise=a:1:2", "events.publish=tcp://127.0.0.1:99999",
+        "router.ext_proc=127.0.0.1:99999", "router.health=9003", "engine.socket_group=99999999999999",
+    ],
+)  # fmt: skip
+def test_malformed_setting(error_of, setting):
+    assert f"{setting.partition('=')[0]} cannot be" in error_of("agent --show-config --set", setting)
+
+
+def test_malformed_storage_url():
+    with pytest.raises(ConfigError, match="not a valid storage URL") as error:
+        open_backend("redis://:secret@[x")
+    assert "secret" not in str(error.value)
+
+
+def test_full_disk(error_of, tmp_path):
+    with open("/dev/full", "w") as full, contextlib.redirect_stdout(full):
+        assert "standard output" in error_of("", "--version")
+    (tmp_path / "trace").write_text(request() * 2)
+    assert "No space left" in error_of("sim-cache --plot /dev/full --trace", tmp_path / "trace")
