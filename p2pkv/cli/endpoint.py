@@ -226,6 +226,8 @@ def _context(http: Http, *, own: bool) -> ssl.SSLContext:
     """
     try:
         context = ssl.create_default_context()
+        # Accept the same CAs as agents do. From Python 3.13 on, the default rejects those that lack keyUsage.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if own:  # trust the local agent's certificate directly; other agents must pass hostname verification
             context.load_verify_locations(http.tls_certificate)
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -13,6 +13,7 @@ import pytest
 
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
+from tests.cluster.forked import run_command
 from tests.unit.gossip.certificates import Authority
 
 pytestmark = [pytest.mark.cluster]
@@ -183,14 +184,16 @@ def test_https_requires_client_certificate_except_for_probes(cluster: Cluster, t
     )
 
     def status(path: str, trusted: Authority, *shown: str) -> int:
-        context = ssl.create_default_context(cafile=str(trusted.path))
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(trusted.path)
         context.check_hostname = False
         if shown:
             context.load_cert_chain(*shown)
         try:
             return int(urllib.request.urlopen(f"https://127.0.0.1:{agent.http_port}{path}", context=context).status)
         except urllib.error.HTTPError as error:
-            return error.code
+            with error:
+                return error.code
         except OSError:
             return 0
 
@@ -198,6 +201,9 @@ def test_https_requires_client_certificate_except_for_probes(cluster: Cluster, t
     assert status("/v1/nodes", authority, *known) == 200
     assert status("/v1/nodes", authority) == 403 and status("/healthz", authority) == 200
     assert status("/v1/nodes", authority, *unknown) == 0, "the handshake fails"
+    own = {"PORT": agent.http_port, "TLS_CERTIFICATE": certificate, "TLS_KEY": key, "TLS_AUTHORITY": authority.path}
+    shown = run_command(["status"], {f"P2PKV_HTTP_{name}": str(value) for name, value in own.items()})
+    assert shown.returncode == 0, shown.stderr
     # Replace the certificate, key and CA while the agent runs.
     new = Authority(tmp_path, "new")
     for old, made in zip((certificate, key), new.issue("renewed"), strict=True):
