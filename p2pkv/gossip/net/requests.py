@@ -51,7 +51,9 @@ class Requests:
                 answer = self._failed(error)
             if inspect.isawaitable(answer):
                 link.answering += 1
-                self._tasks.start(self._answer_later(link, request_id, answer), "p2pkv-peer-request")
+                task = self._tasks.start(self._answer_later(link, request_id, answer), "p2pkv-peer-request")
+                if inspect.iscoroutine(answer):
+                    task.add_done_callback(lambda _: answer.close())  # the task may be canceled before it starts
             else:
                 self._answer(link, request_id, answer)
 
