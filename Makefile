@@ -59,7 +59,11 @@ export PYTHONDONTWRITEBYTECODE :=
 .PHONY: setup
 setup: $(VENV)/.stamp-package $(VENV)/.stamp-native ## create .venv with the package (editable), its C++ extensions and all tools
 
-$(VENV)/.stamp-venv:
+.PHONY: prerequisites
+prerequisites:
+	@PYTHON=$${PYTHON:-$(wildcard $(BIN)/python)} scripts/prerequisites.sh >/dev/null
+
+$(VENV)/.stamp-venv: | prerequisites
 	@scripts/make_venv.sh "$(VENV)"
 	@touch $@
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Cluster
+from tests.cluster.forked import run_command
 
 pytestmark = [pytest.mark.cluster]
 
@@ -24,20 +25,14 @@ def start(
     tmp_path: Path, *arguments: str, environment: dict[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run an agent that is expected to end by itself."""
-    import p2pkv
-
     env = {key: value for key, value in os.environ.items() if not key.startswith("P2PKV_")}
-    env["PYTHONPATH"] = str(Path(p2pkv.__file__).parents[1])
     env |= environment or {}
     defaults = ["--set", "state_dir=:memory:", "--set", "http.enabled=false", "--peer-port", "0", "--transport", "tcp"]
     if "--capacity" not in arguments:
         defaults += ["--capacity", "16MiB"]
     if "--socket" not in arguments:
         defaults += ["--socket", os.path.relpath(tmp_path / "agent.sock")]
-    return subprocess.run(
-        [sys.executable, "-m", "p2pkv.cli", "agent", *defaults, *arguments],
-        env=env, timeout=START_S, capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
-    )  # fmt: skip
+    return run_command(["agent", *defaults, *arguments], env, START_S)
 
 
 def assert_rejected(done: subprocess.CompletedProcess[str], *words: str, status: int = 2) -> None:

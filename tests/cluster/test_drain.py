@@ -17,7 +17,7 @@ from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.raw import engine_connection
 from tests.cluster.test_peer_faults import Read
-from tests.cluster.transports import NIXL, TCP, options
+from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -31,7 +31,7 @@ LONG_DRAIN = [
 """A ``program`` value for an agent that waits up to ten minutes for leases during shutdown."""
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_idle_agent_exits_and_cleans_up(cluster: Cluster, kind: str, number: signal.Signals) -> None:
     [agent] = cluster.start(1, program=COMMAND, **options(kind))
@@ -98,7 +98,7 @@ def test_unreleased_lease_does_not_block_shutdown(cluster: Cluster) -> None:
         assert agent.terminate() == 0
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_pull_from_stopped_peer_does_not_block_shutdown(cluster: Cluster, kind: str) -> None:
     """Shutdown must not wait for the read's long deadline."""
     owner, reader = cluster.start(2, **options(kind, **{"transport.stall_ms": 60_000}))

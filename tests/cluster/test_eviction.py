@@ -30,6 +30,7 @@ def request_prompt(cache: Cache, keys: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("policy", ["ours", "lru"])
+@pytest.mark.long
 def test_reused_prompts_outlive_one_off_prompts(cluster: Cluster, policy: str) -> None:
     """The arena holds 256 blocks."""
     [agent] = cluster.start(settings={"store.capacity": "64MiB", "store.eviction": policy})

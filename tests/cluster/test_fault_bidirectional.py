@@ -11,7 +11,7 @@ from p2pkv.client.cache import Cache
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible
 from tests.cluster.blocks import block_of
 from tests.cluster.test_peer_faults import MIB, put
-from tests.cluster.transports import NIXL, NIXL_TCP, TCP, options
+from tests.cluster.transports import NIXL, NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -55,7 +55,7 @@ def read_from_each_other(pair: list[AgentProcess]) -> list[int]:
     return hits
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL, NIXL_TCP)])
 def test_bidirectional_fetches_complete(cluster: Cluster, kind: str) -> None:
     """The in-flight budget is a quarter of the data, so holding slots while waiting for the peer would deadlock."""
     pair = cluster.start(2, capacity="128MiB", **options(kind, **{"transport.in_flight": "8MiB"}))
@@ -65,7 +65,7 @@ def test_bidirectional_fetches_complete(cluster: Cluster, kind: str) -> None:
         agent.wait_for_counter("p2pkv_pulled_blocks_total", COUNT)
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_bidirectional_fetches_make_progress_under_eviction(cluster: Cluster, kind: str) -> None:
     """Neither arena fits all blocks, so some are evicted before the peer reads them and become misses."""
     pair = cluster.start(2, capacity="56MiB", **options(kind, **{"transport.in_flight": "8MiB"}))

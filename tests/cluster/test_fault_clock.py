@@ -14,7 +14,7 @@ import pytest
 
 from tests.cluster.agents import AgentProcess, Cluster, alive_peers, eventually, visible
 from tests.cluster.test_peer_faults import MIB, SMALL, Read, put
-from tests.cluster.transports import NIXL_TCP, TCP, options
+from tests.cluster.transports import NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -78,7 +78,7 @@ class Pair:
         cluster.connected()
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL_TCP)])
 def test_wall_clock_jump_has_no_effect(
     cluster: Cluster, kind: str, preload: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,7 +102,7 @@ def test_wall_clock_jump_has_no_effect(
     assert "stopped using the index of peer" not in owner.log() + reader.log()
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL_TCP)])
 @pytest.mark.parametrize("whose", ["owner", "reader"])
 def test_monotonic_clock_jump_fails_only_reads_in_flight(
     cluster: Cluster, kind: str, whose: str, preload: Path, monkeypatch: pytest.MonkeyPatch

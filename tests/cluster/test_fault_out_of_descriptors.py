@@ -14,7 +14,7 @@ from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.test_peer_faults import SMALL, Read, owner_and_reader, put
-from tests.cluster.transports import NIXL, TCP
+from tests.cluster.transports import NIXL, TCP, long
 
 pytestmark = [pytest.mark.cluster]
 
@@ -45,7 +45,7 @@ def out_of_descriptors(agent: AgentProcess, left: int = 0) -> Iterator[None]:
             resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_reads_recover_after_descriptor_exhaustion(cluster: Cluster, kind: str) -> None:
     """Exhaust the reader's descriptors, then the owner's. No data connection exists yet, so each read needs one."""
     owner, reader = owner_and_reader(cluster, kind)

@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, alive_peers, eventually, visible
 from tests.cluster.proxy import Proxy
 from tests.cluster.test_peer_faults import MIB, SMALL, Read, put
-from tests.cluster.transports import NIXL, TCP, options
+from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -33,7 +33,7 @@ def through_a_proxy(cluster: Cluster, kind: str) -> Iterator[tuple[AgentProcess,
         proxy.heal()
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_unreachable_source_times_out_once(cluster: Cluster, kind: str) -> None:
     """Later reads skip the unreachable source until the partition heals."""
     with through_a_proxy(cluster, kind) as (owner, reader, proxy):

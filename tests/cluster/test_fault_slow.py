@@ -18,7 +18,7 @@ from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, 
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.test_peer_faults import MIB, Read
-from tests.cluster.transports import NIXL_TCP, TCP, options
+from tests.cluster.transports import NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -93,7 +93,7 @@ class Scenario:
         return keys
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL_TCP)])
 def test_fast_source_takes_over_from_slow_source(cluster: Cluster, kind: str) -> None:
     """The idle source takes over from the late one. Over TCP a single block from the slow one would take minutes."""
     with Proxy() as proxy:

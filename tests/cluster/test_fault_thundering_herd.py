@@ -14,7 +14,7 @@ from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible, wait_for_holders
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.test_peer_faults import SMALL, put
-from tests.cluster.transports import NIXL, TCP, options
+from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -52,7 +52,7 @@ def get_concurrently(caches: list[Cache], keys: list[bytes]) -> list[tuple[list[
         return [future.result(DEADLINE_S / 2) for future in running]
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_concurrent_gets_of_one_prefix_fetch_it_once(cluster: Cluster, clients: list[AgentClient], kind: str) -> None:
     """Without single-flight deduplication, the holders would send up to 64 times as much data."""
     reader, *holders = cluster.start(3, **options(kind))

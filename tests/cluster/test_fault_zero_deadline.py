@@ -15,7 +15,7 @@ from p2pkv.types import Status
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.test_peer_faults import SMALL, Read, owner_and_reader, put
-from tests.cluster.transports import NIXL, NIXL_TCP, TCP
+from tests.cluster.transports import NIXL, NIXL_TCP, TCP, long
 
 pytestmark = [pytest.mark.cluster]
 
@@ -36,7 +36,7 @@ def get(cache: Cache, keys: list[bytes], deadline_ms: int) -> list[Status]:
     return statuses
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL, NIXL_TCP)])
 def test_zero_deadline_gets_return_local_hits_without_penalizing_peer(cluster: Cluster, kind: str) -> None:
     """A caller's short deadline must not count as a peer failure, or the peer's circuit breaker would open."""
     owner, reader = owner_and_reader(cluster, kind, **NO_TIMEOUTS)
@@ -63,7 +63,7 @@ def test_zero_deadline_gets_return_local_hits_without_penalizing_peer(cluster: C
         eventually(lambda g=gauge: reader.metric(g) == 0, why=f"{gauge} falls to 0")  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_other_zero_deadline_calls_return_immediately(cluster: Cluster, kind: str) -> None:
     owner, reader = owner_and_reader(cluster, kind)
     keys, own = put(owner, SMALL, 4), put(reader, SMALL, 4)

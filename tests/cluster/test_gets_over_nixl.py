@@ -403,6 +403,7 @@ def test_gets_survive_nixl_process_crash(cluster: Cluster, whose: str) -> None:
 
 
 @pytest.mark.parametrize("whose", ["reader", "owner"])
+@pytest.mark.long
 def test_gets_go_over_nixl_again_once_a_nixl_process_is_replaced(cluster: Cluster, whose: str) -> None:
     """Three engines issue small gets, some of them before the restarted side advertises NIXL again."""
     pair = start(cluster, reader="8MiB")

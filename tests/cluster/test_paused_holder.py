@@ -16,7 +16,7 @@ from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holders
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
-from tests.cluster.transports import NIXL_TCP, TCP, options
+from tests.cluster.transports import NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -85,7 +85,7 @@ def slow_link(cluster: Cluster, kind: str, rate: int) -> Iterator[tuple[AgentPro
         proxy.rate = None
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL_TCP)])
 def test_load_survives_short_holder_pauses(cluster: Cluster, kind: str) -> None:
     """Pause for 0.2 s at a time, as happens on a busy host or in a CPU-throttled container."""
     with slow_link(cluster, kind, 60 << 20) as (holder, reader):
@@ -103,7 +103,7 @@ def test_load_survives_short_holder_pauses(cluster: Cluster, kind: str) -> None:
         assert pauses > (kind == "tcp"), "the load finished too early to test anything"
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL_TCP)])
 def test_load_waits_for_only_holder_during_long_pause(cluster: Cluster, kind: str) -> None:
     """The pause is longer than ``transport.stall_ms``, but too short to mark the holder unreachable."""
     with slow_link(cluster, kind, 1 << 30) as (holder, reader):
@@ -136,7 +136,7 @@ def test_load_resumes_after_only_holder_pauses(cluster: Cluster) -> None:
         assert load.end() == [Status.OK] * COUNT
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL_TCP)])
 def test_load_switches_holder_during_long_pause(cluster: Cluster, kind: str) -> None:
     """All blocks arrive even though one of the two holders stays stopped."""
     first, second, reader = cluster.start(3, capacity="160MiB", **options(kind, **{"transport.stall_ms": STALL_MS}))

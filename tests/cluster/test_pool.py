@@ -82,6 +82,7 @@ def test_reader_borrows_a_prompt_and_hands_over_its_new_blocks(cluster: Cluster)
 
 
 @pytest.mark.parametrize("setting", [{"pool.enabled": "false"}, {"peer.rack": "other"}, {"store.eviction": "lru"}])
+@pytest.mark.long
 def test_only_members_in_the_same_rack_receive_blocks(cluster: Cluster, setting: dict[str, str]) -> None:
     busy, _ = cluster.start(2)
     [outsider] = cluster.start(1, seeds=(busy.address,), settings=setting)

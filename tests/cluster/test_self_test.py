@@ -81,6 +81,7 @@ def test_one_wrong_bit_fails_the_test_and_its_blocks_are_deleted(condition, step
         assert agent.metric("p2pkv_blocks") == 0
 
 
+@pytest.mark.long
 def test_sigterm_stops_the_ranks_and_the_temporary_agent():
     with SelfTest(*HOST) as test:
         test.wait_for("allocating pages")
@@ -98,6 +99,7 @@ def test_sigterm_stops_the_ranks_and_the_temporary_agent():
         ((*HOST, "--hold", "5"), {}, "agent", "no agent listens"),
     ],
 )
+@pytest.mark.long
 def test_missing_prerequisite_is_reported(arguments, options, step, text):
     assert text in with_status(self_test(*arguments, **options), "fail")[step]
 

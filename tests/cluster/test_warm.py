@@ -13,7 +13,7 @@ from p2pkv.types import Status
 from p2pkv.wire.engine import Warming
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
-from tests.cluster.transports import NIXL, TCP, options
+from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -45,7 +45,7 @@ def here(agent: AgentProcess, keys: list[bytes]) -> list[bytes]:
     return [key for key, where in zip(keys, present, strict=True) if where == "local"]
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_cold_node_warms_up_with_recent_blocks_without_an_engine(cluster: Cluster, kind: str) -> None:
     first, second, cold = cluster.start(3, **options(kind))
     cluster.connected()

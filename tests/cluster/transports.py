@@ -22,6 +22,11 @@ By default, processes on one host may copy directly from each other's memory.
 """
 
 
+def long(*kinds: Any) -> list[Any]:
+    """Mark transports as ``long``, for a test of behavior that is the same over TCP."""
+    return [pytest.param(*kind.values, marks=[*kind.marks, pytest.mark.long]) for kind in kinds]
+
+
 def options(kind: str, **settings: object) -> dict[str, Any]:
     """Return the :meth:`Cluster.start` options for a transport."""
     if kind == "nixl-tcp":

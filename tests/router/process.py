@@ -103,7 +103,8 @@ def ask(
         with urllib.request.urlopen(request, timeout=240) as answer:  # vLLM compiles some samplers on first use
             return answer.status, answer.read(), answer.headers
     except urllib.error.HTTPError as error:
-        return error.code, error.read(), error.headers
+        with error:
+            return error.code, error.read(), error.headers
 
 
 def by(answer: tuple[int, bytes, object]) -> str:

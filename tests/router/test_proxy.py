@@ -43,7 +43,7 @@ def test_failing_engine_loses_no_request(router: Running) -> None:
         (b"{", 400),
         (b"[1]", 400),
         (b"\xff\xfe", 400),
-        (b'{"prompt": ' + 5_000 * b"[" + 5_000 * b"]" + b"}", 400),
+        (b'{"prompt": ' + 500_000 * b"[" + 500_000 * b"]" + b"}", 400),
         (gzip.compress(json.dumps(PROMPT).encode()), 400),
         ({"model": "other", "prompt": "x"}, 404),
     ],

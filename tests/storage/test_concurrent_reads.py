@@ -22,6 +22,7 @@ PATIENT_MS = 30_000
 
 
 @pytest.mark.parametrize("source", ["disk", "shared", "peer's disk"])
+@pytest.mark.long
 def test_concurrent_reads_after_a_restart_miss_nothing(tmp_path: Path, source: str) -> None:
     tier = "shared" if source == "shared" else "disk"
     place = {"shared.url": tmp_path} if tier == "shared" else {"disk.path": tmp_path, "disk.capacity": "128MiB"}

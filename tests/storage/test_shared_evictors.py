@@ -46,6 +46,7 @@ print(hits, wrong)
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_storage_stays_within_capacity_with_many_writers_and_evictors(tmp_path: Path) -> None:
     def begin(role: str, seed: int) -> subprocess.Popen[str]:
         arguments = [role, str(tmp_path / "kv"), str(SIZE), str(CAPACITY), str(TIMES), str(seed)]

@@ -113,6 +113,7 @@ def test_small_reads_over_loopback(case: FetchCase, monkeypatch: pytest.MonkeyPa
     assert p2pkv_us.cpu_s_gb.keys() == raw.cpu_s_gb.keys() == {"owner", "reader"}
 
 
+@pytest.mark.long
 def test_reads_stay_remote_when_the_reader_keeps_every_block() -> None:
     with fleet() as agents:
         ring = fetch.BlockRing(AgentPair(agents, FetchCase("tcp", "load", 4, 4 * KIB, "cpu", 1.0), Hosts()), 2)

@@ -50,6 +50,7 @@ def test_router_is_fast_with_shared_prefixes(trace: Path) -> None:
     assert [target.id for target in made.claims] == ["route.pick", "route.talks.1x.mean", "route.talks.1x.p99"]
 
 
+@pytest.mark.long
 def test_one_engine_leaves_no_choice(trace: Path) -> None:
     made = route.run(traces=[trace], speeds=[1.0], engines=SimulatedEngines(replicas=1))
     assert len({(row.mean_s, row.p99_s) for row in made.rows if isinstance(row, RouteRow)}) == 1

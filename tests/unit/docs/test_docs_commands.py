@@ -77,6 +77,8 @@ def test_the_commands_of_a_page_work_in_order(page: Path, place: Path) -> None:
             (place / block.options["file"]).write_text(text)
         elif block.language in SHELL:
             script += f"# {_name(page)}:{block.line}\n{text}"
+    if "curl " in script and not shutil.which("curl"):
+        pytest.skip("curl is not installed")
     ended = _run(script, place)
     assert ended.returncode == 0, f"{script}\n--- printed:\n{ended.stdout}"
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 
 import msgspec
+import pytest
 
 from p2pkv.index.budget import EXACT, SHARE_MAX
 from p2pkv.index.hashing import pack_keys
@@ -31,6 +32,7 @@ def store(node: Node, keys: range) -> None:
     node.index.apply(0, pack_keys(keys), Tier.SSD)
 
 
+@pytest.mark.long
 async def test_node_above_the_entry_limit_stays_visible() -> None:
     blocks = SHARE_MAX + 100_000
     async with running(7) as owner:

@@ -200,7 +200,7 @@ async def start_and_stall(owning: Node, reading: Node, runs: list[ReadRange]) ->
 
 
 @needs_nixl
-@pytest.mark.parametrize("ucx", [{}, TCP], ids=["default", "tcp"])
+@pytest.mark.parametrize("ucx", [{}, pytest.param(TCP, marks=pytest.mark.long)], ids=["default", "tcp"])
 async def test_read_copies_exactly_the_requested_bytes(ucx: dict[str, str]) -> None:
     async with nodes(owner={"ucx": ucx}, reader={"ucx": ucx}) as (owning, reading):
         for runs in (
