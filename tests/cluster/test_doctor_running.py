@@ -95,9 +95,9 @@ def test_a_starting_agent_is_not_taken_for_a_second_one(tmp_path: Path) -> None:
     assert "is starting" in checks["agent"].value and "state" in checks and not failed(checks)
 
 
-def test_the_agent_option_is_not_ignored(shell: Config) -> None:
+def test_an_unused_agent_option_is_reported(shell: Config) -> None:
     done = run_command(["doctor", "--agent", "127.0.0.1"], {"P2PKV_SOCKET": shell.socket_path})
-    assert done.returncode == 2 and "requires --cluster" in done.stderr
+    assert done.stdout and "requires --cluster" in done.stderr
 
 
 def test_the_agent_tells_other_users_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

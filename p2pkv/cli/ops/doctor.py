@@ -81,8 +81,7 @@ def doctor(
     if not gpu and (devices or host_ranks or size != SIZE or hold or peer):
         raise InvalidArgument("--devices, --host-ranks, --size, --hold and --peer require --gpu")
     if agent and not (cluster or gpu):
-        hint = "To check one agent, run this on its host, with its --config."
-        raise InvalidArgument("--agent requires --cluster or --gpu", hint=hint)
+        typer.echo("warning: --agent requires --cluster or --gpu; checking this host instead", err=True)
     if cluster:
         raise typer.Exit(0 if examine_cluster(agent, settings(config, pairs(set_)), as_json=json) else 1)
     loaded, measured, verdicts = settings(config, pairs(set_)), {}, AGENT_VERDICTS
