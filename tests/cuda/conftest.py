@@ -32,3 +32,9 @@ def pytorch_kernels():
 
     with kernels.installed():
         yield
+
+
+@pytest.fixture
+def no_budget(monkeypatch):
+    """Skip the query of free GPU memory, which selects the device as a side effect."""
+    monkeypatch.setattr("p2pkv.connectors.registration_budget.RegistrationBudget.refusal", lambda self, length: "")

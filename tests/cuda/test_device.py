@@ -90,6 +90,7 @@ def test_runs_of_any_size_and_alignment_arrive_in_both_directions(host, pin, lim
     assert standin.counters().pageable_bytes == standin.counters().kernel_bytes == 0
 
 
+@pytest.mark.usefixtures("no_budget")
 def test_any_thread_can_have_a_block_registered_ahead_of_its_turn():
     standin.configure(time_scale=1)
     registration, block = HostRegistration(3, UNMAPPED, 512 << 30), UNMAPPED + (511 << 30) - 4096

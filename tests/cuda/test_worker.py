@@ -80,6 +80,7 @@ def store(agent):
     assert all(agent.open(LAYOUT).put(KEYS, [block.tobytes() for block in BLOCKS]))
 
 
+@pytest.mark.usefixtures("no_budget")
 def test_a_load_creates_no_context_on_another_gpu(cluster, start):
     (agent,) = cluster.start(capacity="1GiB")
     store(agent)
