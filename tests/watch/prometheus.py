@@ -86,9 +86,10 @@ class Prometheus:
             with urllib.request.urlopen(url, timeout=10) as answer:
                 return json.load(answer)["data"]
         except urllib.error.HTTPError as error:
-            if error.code == 503:  # it is starting
-                return {}
-            raise AssertionError(f"{parameters}: {error.read().decode()}") from error
+            with error:
+                if error.code == 503:  # it is starting
+                    return {}
+                raise AssertionError(f"{parameters}: {error.read().decode()}") from error
 
     def query(self, expression: str) -> list[dict[str, Any]]:
         """Evaluate an instant query."""

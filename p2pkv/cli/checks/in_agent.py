@@ -102,6 +102,7 @@ def answering_doctor(config: Config) -> Iterator[None]:
         try:
             listener.bind(_address(os.getpid()))
             listener.listen(4)
+            listener.settimeout(CHECKS_S)  # a blocking accept() would occupy a descriptor while it waits
             stop.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0{_label(config.socket_path)}{os.getpid()}")
         except OSError as error:
             log.warning("cannot listen for `p2pkv doctor`, so it will check only the host: %s", error)
@@ -126,7 +127,7 @@ def _serve(listener: socket.socket, config: Config) -> None:
             with listener.accept()[0] as sock:
                 if credentials_of(sock)[1] in (0, os.geteuid()):
                     _answer(sock, config)
-        except OSError:  # out of descriptors, or stopping
+        except OSError:  # idle, out of descriptors, or stopping
             time.sleep(ACCEPT_PAUSE_S)
 
 

@@ -54,7 +54,7 @@ def test_endless_file(error_of, command):
 @pytest.mark.parametrize(
     ("command", "content", "named"),
     [
-        ("sim-cache --trace", '{"extra":' + DEEP + "}", "100 levels"),
+        ("sim-cache --trace", '{"extra":' + "[" * 900_000, "100 levels"),
         ("sim-cache --trace", request(hash_ids=[LONG] * 2), "<= 256"),
         ("bench route --trace", request() + request(timestamp=1e300), "timestamps span"),
         ("sim-cache --trace", '{"timestamp": 1e999, "hash_ids": [1]}', "timestamp"),
