@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import grp
 import os
-import pwd
 import stat
 from pathlib import Path
 from typing import Final
@@ -95,6 +94,8 @@ def _group_hint(path: Path, gid: int) -> str:
 
 
 def _user_name(uid: int) -> str:
+    import pwd  # only errors need it, and the client limits its imports
+
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
