@@ -241,7 +241,9 @@ def test_a_router_sends_each_prompt_to_the_engine_that_stored_it(start, cell, ki
             for prompt in prompts[url]:
                 replica.prefill(prompt)
         cell.wait_for_gossip()
-        router = stack.enter_context(RouterProcess(prompts, f"peer.seeds=127.0.0.1:{cell.a.peer_port}"))
+        # Not forked: a process has only one fork server, and here it must preload SGLang's ranks.
+        seeds = f"peer.seeds=127.0.0.1:{cell.a.peer_port}"
+        router = stack.enter_context(RouterProcess(prompts, seeds, program=["-m", "p2pkv.cli"]))
         for url, stored in prompts.items():
             for prompt in stored:
                 body = {"model": "m", "prompt": prompt.tokens}
