@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import warnings
+import weakref
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -14,14 +16,18 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+    from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1
     from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 
     from p2pkv.connectors.vllm import P2PKVOffloadingConnector
     from p2pkv.connectors.vllm.common.metrics import LOAD_BLOCKS, LOAD_FAILURES, LOOKUP_BLOCKS
+    from p2pkv.connectors.vllm.tier.saved_reports import SavedReports
     from tests.vllm import offloading_engine
     from tests.vllm.engine import BLOCK_TOKENS, make_model
     from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, OffloadingEngine
 
+from p2pkv.client.connection import Connection
+from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.verify_reports import SALT_PREFIX
 from p2pkv.launch.metrics import parse, total
 from tests.cluster.agents import COMMAND, Cluster, eventually, visible
@@ -142,6 +148,31 @@ def test_requests_of_verify_count_in_no_hit_rate(cell, monkeypatch):
     assert (engine.cached_tokens(PROMPT), cell.saved_tokens) == (160, 0)
     cell.expect_saved(0)
     assert cell.reader.metric("p2pkv_prompt_tokens_total") == before
+
+
+@both_connectors
+def test_a_hit_that_another_connector_loads_is_not_saved(cell, plain):
+    cell.hold(engine := cell.start(("full",), plain=plain), chunks(160))
+    connector = engine.scheduler.connector
+    match, update = connector.get_num_new_matched_tokens, connector.update_state_after_alloc
+    # As a MultiConnector does whose first child loads the same prefix synchronously.
+    connector.get_num_new_matched_tokens = lambda *arguments: (match(*arguments)[0], False)
+    connector.update_state_after_alloc = lambda request, blocks, _: update(request, blocks, 0)
+    connector.get_external_cache_hit_sources = partial(
+        getattr(KVConnectorBase_V1, "get_external_cache_hit_sources", dict), connector
+    )
+    with patch.object(engine.tier, "record_saved") as record_saved:
+        assert engine.cached_tokens(PROMPT) == 160
+    assert loaded(engine) == 10 and not record_saved.called
+
+
+def test_reports_do_not_keep_a_lost_agents_arena_mapped(cell):
+    connection = Connection(str(cell.reader.socket), name="test", deadline=request_deadline())
+    reports = SavedReports(client := SimpleNamespace(live=connection))
+    reports.send()
+    connection.close()
+    client.live, connection = None, weakref.ref(connection)
+    eventually(lambda: gc.collect() >= 0 and connection() is None)
 
 
 def test_a_windowed_drafter_limits_the_hit(cell):

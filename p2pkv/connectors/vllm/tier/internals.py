@@ -311,17 +311,28 @@ class SchedulerHooks:
 
     Args:
         lookup: the replacement. It receives vLLM's ``RequestOffloadState`` and a function that runs vLLM's own search.
+        on_copy: receives a request's ID and the number of tokens that vLLM starts to copy to the GPU for it.
     """
 
-    def __init__(self, scheduler: Any, lookup: Callable[[Any, Callable[[], int | None]], int | None]) -> None:
-        self._scheduler, search = scheduler, scheduler._lookup
+    def __init__(
+        self,
+        scheduler: Any,
+        lookup: Callable[[Any, Callable[[], int | None]], int | None],
+        on_copy: Callable[[str, int], None],
+    ) -> None:
+        self._scheduler, search, update = scheduler, scheduler._lookup, scheduler.update_state_after_alloc
         self._scans = ScanLimiter(scheduler._maximal_prefix_lookup, scheduler._sliding_window_lookup)
 
         def replacement(status: Any, *arguments: Any, **named: Any) -> int | None:
             scheduler.manager._maybe_process_finished_jobs()
             return lookup(status, lambda: search(status, *arguments, **named))
 
-        scheduler._lookup = replacement
+        def after_alloc(request: Any, blocks: Any, num_external_tokens: int, *arguments: Any, **named: Any) -> Any:
+            if num_external_tokens:
+                on_copy(request.request_id, num_external_tokens)
+            return update(request, blocks, num_external_tokens, *arguments, **named)
+
+        scheduler._lookup, scheduler.update_state_after_alloc = replacement, after_alloc
         scheduler._maximal_prefix_lookup, scheduler._sliding_window_lookup = self._scans.prefix, self._scans.window
 
     @property

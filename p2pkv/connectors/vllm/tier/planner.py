@@ -93,6 +93,7 @@ class _Progress:
     slot_wait_s: float | None = None  # set while the request waits for room in the CPU tier
     hit_end: int = 0  # in tokens, including the GPU cache's hit
     saved_from: int | None = None  # where the hit would end without p2pkv, if p2pkv has loaded chunks for it
+    copied_end: int = 0  # of the copy to the GPU; 0 if another child of a MultiConnector loads the prefix
 
 
 class _DryRun:
@@ -198,7 +199,7 @@ class LoadPlanner:
     """
 
     def __init__(self, scheduler: Any, slots: int) -> None:
-        self._vllm = SchedulerHooks(scheduler, self._lookup)
+        self._vllm = SchedulerHooks(scheduler, self._lookup, self._on_copy)
         self._slots = slots
         self._requests: dict[str, _Progress] = {}
 
@@ -277,7 +278,7 @@ class LoadPlanner:
                 return None
             progress.wants_prefetch = False
         if (tokens := self._plan(status, search, progress)) is not None:
-            progress.hit_end = progress.gpu_tokens + tokens
+            progress.hit_end, progress.copied_end = progress.gpu_tokens + tokens, 0
         if tokens == 0:
             self._space.release(context.req_id)
         return tokens
@@ -371,13 +372,17 @@ class LoadPlanner:
                     progress.saved_from = start + (without or 0)
                 return
 
+    def _on_copy(self, request_id: str, tokens: int) -> None:
+        if (progress := self._requests.get(request_id)) is not None:
+            progress.copied_end = progress.gpu_tokens + tokens
+
     def _record_saved(self, progress: _Progress) -> None:
         """Report a scheduled request's savings. Its hit, and that of the GPU cache, may have changed as it waited."""
         if (
             progress.saved_from is not None
-            and (start := max(progress.saved_from, progress.gpu_tokens)) < progress.hit_end
+            and (start := max(progress.saved_from, progress.gpu_tokens)) < progress.copied_end
         ):
-            self._own_tiers[0].record_saved(start, progress.hit_end, context_of(progress.status))
+            self._own_tiers[0].record_saved(start, progress.copied_end, context_of(progress.status))
 
     def _search(self, status: Any, search: Callable[[], int | None], run: _DryRun) -> tuple[int | None, int]:
         """Run vLLM's search without side effects. Return the hit in tokens, or None if a lookup is pending, and the

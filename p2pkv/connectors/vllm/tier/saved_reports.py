@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 
 from p2pkv.client import AgentClient
 from p2pkv.client.connection import Connection
@@ -17,7 +18,7 @@ class SavedReports:
     def __init__(self, client: AgentClient) -> None:
         self._client = client
         self._unsent = SavedPrefill()
-        self._reported_on: Connection | None = None
+        self._reported_on: weakref.WeakSet[Connection] = weakref.WeakSet()  # a connection keeps its arena mapped
 
     def add(self, tokens: int, prefill_s: float) -> None:
         """Add a hit, whose ``prefill_s`` is infinite if it is unknown."""
@@ -26,9 +27,10 @@ class SavedReports:
     def send(self) -> None:
         """Send the savings. Call this also before a load, which the agent otherwise may count as unconfirmed."""
         connection = self._client.live
-        if connection is None or (connection is self._reported_on and not self._unsent.tokens):
+        if connection is None or (connection in self._reported_on and not self._unsent.tokens):
             return
         with contextlib.suppress(P2PKVError):  # the next call tries again
             if PREFILL_REPORTS in connection.ready.features:
                 connection.submit(ReportPrefill(0, {}, [], self._unsent), lambda response: None)
-            self._unsent, self._reported_on = SavedPrefill(), connection
+            self._unsent = SavedPrefill()
+            self._reported_on.add(connection)
