@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.bench.hit_rate import Model, Routing
@@ -324,7 +325,9 @@ def route(
         RouteComparison,
         typer.Option(help="Compare routing policies, the router with and without its queue, or rules for prefillers."),
     ] = RouteComparison.POLICIES,
-    policy: Annotated[str, typer.Option(metavar="NAME,...", help="Policies to run, such as round-robin,ours.")] = "all",
+    policy: Annotated[
+        str, typer.Option(metavar="NAME,...", help="Policies to run, such as round-robin,p2pkv.")
+    ] = "all",
     runs: Annotated[int, typer.Option(min=1, help="Number of runs to average, with the random seeds 1, 2, ...")] = 1,
     plot: Annotated[typer.FileTextWrite | None, typer.Option(lazy=False, help="Write an SVG plot of TTFT.")] = None,
     engines: Annotated[
@@ -343,11 +346,8 @@ def route(
         given = [config.SettingValue("peer.port", 0, "this command")]
         if seed:
             given.append(config.SettingValue("peer.seeds", seed, "--seed"))
-        finish(
-            real_engines.run(urls=engines.split(","), settings=config.load(None, overrides=given)),
-            json=json,
-            check=check,
-        )
+        report = real_engines.run(urls=engines.split(","), settings=config.load(None, overrides=given))
+        finish(_with_json_names(report) if json else report, json=json, check=check)
     from p2pkv.bench.route import run as bench
     from p2pkv.bench.route.engine_model import SimulatedEngines
     from p2pkv.bench.route.plot import svg
@@ -365,7 +365,17 @@ def route(
     )
     if plot is not None:
         plot.write(svg([row for row in report.rows if isinstance(row, bench.RouteRow)]))
-    finish(report, json=json, check=check)
+    finish(_with_json_names(report) if json else report, json=json, check=check)
+
+
+def _with_json_names(report: Report) -> Report:
+    from p2pkv.bench.route.policies import JSON_NAMES
+
+    rows = [
+        replace(row, policy=name) if (name := JSON_NAMES.get(getattr(row, "policy", ""))) else row
+        for row in report.rows
+    ]
+    return replace(report, rows=rows)
 
 
 @app.command()

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.route.engine_model import SimulatedEngines
-from p2pkv.bench.route.policies import OURS
+from p2pkv.bench.route.policies import ROUTER
 from p2pkv.bench.route.simulation import DEFAULT_OPTIONS, RouterOptions, SimulationResult, simulate
 
 
@@ -23,7 +23,7 @@ class Experiment(NamedTuple):
     runs: int
     progress: Progress
 
-    def run(self, label: str, policy: str = OURS, options: RouterOptions = DEFAULT_OPTIONS) -> list[SimulationResult]:
+    def run(self, label: str, policy: str = ROUTER, options: RouterOptions = DEFAULT_OPTIONS) -> list[SimulationResult]:
         """Simulate one router, and return a result for each seed."""
         return [
             simulate(

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 from xml.sax.saxutils import escape
 
-from p2pkv.bench.route.policies import OURS
+from p2pkv.bench.route.policies import ROUTER
 from p2pkv.bench.route.run import RouteRow
 
 LEFT: Final = 150
@@ -33,7 +33,7 @@ def svg(rows: Sequence[RouteRow]) -> str:
         parts.append(f'<text x="10" y="{y}" font-weight="bold">{escape(trace)}, {speed:g} x</text>')
         for row in these:
             y += LINE
-            (mean, p99), colour = map(x, powers[row]), "#d95f02" if row.policy == OURS else "#0b62a4"
+            (mean, p99), colour = map(x, powers[row]), "#d95f02" if row.policy == ROUTER else "#0b62a4"
             parts.append(
                 f'<text x="20" y="{y + 4}">{row.policy}</text><circle cx="{mean}" cy="{y}" r="4" fill="{colour}"/>'
                 f'<line x1="{mean}" x2="{p99}" y1="{y}" y2="{y}" stroke="{colour}" stroke-width="2"/>'

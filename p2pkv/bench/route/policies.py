@@ -11,8 +11,10 @@ from p2pkv.scheduler.plugins import Candidate, Request, Scorer
 from p2pkv.scheduler.policy.config_file import PickerConfig, Plugin, Profile, Reference
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 
-OURS: Final = "ours"
-OURS_NO_PULLS: Final = "ours, no pulls"
+ROUTER: Final = "p2pkv"
+ROUTER_NO_PULLS: Final = "p2pkv, no pulls"
+JSON_NAMES: Final = {ROUTER: "ours", ROUTER_NO_PULLS: "ours, no pulls"}
+"""The released names of these policies, which JSON keeps and ``--policy`` accepts."""
 WEIGHTS: Final = "prefix and queue"
 
 
@@ -71,6 +73,6 @@ CHOOSERS: Final[dict[str, Callable[[], RoutingPolicy]]] = {
     "affinity": lambda: _scored_by(_Affinity()),
     WEIGHTS: weights,
     "tokens x batch": lambda: _scored_by(_TokensByBatch()),
-    OURS_NO_PULLS: RoutingPolicy,
-    OURS: RoutingPolicy,
+    ROUTER_NO_PULLS: RoutingPolicy,
+    ROUTER: RoutingPolicy,
 }

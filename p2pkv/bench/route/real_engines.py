@@ -22,7 +22,7 @@ from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.route.engine_model import SimulatedEngines
-from p2pkv.bench.route.policies import OURS, WEIGHTS, weights
+from p2pkv.bench.route.policies import ROUTER, WEIGHTS, weights
 from p2pkv.bench.route.simulation import simulate
 from p2pkv.config import Config, Router
 from p2pkv.errors import Unavailable
@@ -42,7 +42,7 @@ from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Traffic
 
 ROUND_ROBIN: Final = "round robin"
-POLICIES: Final = (ROUND_ROBIN, WEIGHTS, OURS)
+POLICIES: Final = (ROUND_ROBIN, WEIGHTS, ROUTER)
 LOAD: Final = 0.6
 """Engine utilization to aim for when replaying the request trace. The request rate is derived from this value, assuming
 that each distinct KV block is computed only once.

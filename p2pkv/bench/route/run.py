@@ -20,7 +20,7 @@ from p2pkv.bench.harness.trace import read
 from p2pkv.bench.route import RouteComparison, overload, pick_cost, prefill
 from p2pkv.bench.route.engine_model import SimulatedEngines
 from p2pkv.bench.route.experiment import Experiment
-from p2pkv.bench.route.policies import CHOOSERS, OURS
+from p2pkv.bench.route.policies import CHOOSERS, JSON_NAMES, ROUTER
 from p2pkv.bench.route.simulation import SimulationResult
 from p2pkv.errors import InvalidArgument
 
@@ -101,21 +101,21 @@ def _compare_policies(names: Sequence[str], experiment: Experiment) -> tuple[lis
 
 
 def _resolve_policy(policy: str) -> str:
-    """Resolve a policy's command-line spelling, such as ``round-robin`` or ``ours-no-pulls``, to its name."""
+    """Resolve a policy's command-line spelling, such as ``round-robin`` or ``p2pkv-no-pulls``, to its name."""
     typed = {re.sub(r"[\W_]+", "-", name): name for name in CHOOSERS}
-    found = typed.get(re.sub(r"[\W_]+", "-", policy.strip().lower()))
+    found = typed.get(re.sub(r"[\W_]+", "-", policy.strip().lower().replace(JSON_NAMES[ROUTER], ROUTER)))
     if found is None:
         raise InvalidArgument("unknown routing policy", policy=policy, hint=f"Choose from {', '.join(typed)}.")
     return found
 
 
 def _check_targets(experiment: Experiment, rows: dict[str, RouteRow]) -> list[Target]:
-    others = [row for name, row in rows.items() if name != OURS]
-    if OURS not in rows or not others:
+    others = [row for name, row in rows.items() if name != ROUTER]
+    if ROUTER not in rows or not others:
         return []
     targets = []
     for what in "mean", "p99":
-        times = [float(getattr(row, f"{what}_s") or 0.0) for row in (rows[OURS], *others)]
+        times = [float(getattr(row, f"{what}_s") or 0.0) for row in (rows[ROUTER], *others)]
         text = f"{what} TTFT vs. the best other policy"
         found = report.ratio(times[0], min(times[1:]))
         targets.append(at_most(experiment.target_id(what), found, 1.0, "x", text))

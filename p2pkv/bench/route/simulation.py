@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.trace import Request, session_of
 from p2pkv.bench.route.engine_model import EngineModel, Job, SimulatedEngines
-from p2pkv.bench.route.policies import CHOOSERS, OURS, OURS_NO_PULLS
+from p2pkv.bench.route.policies import CHOOSERS, ROUTER, ROUTER_NO_PULLS
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import TimedCell, block_hashes
 from p2pkv.config import Config, parse_size
@@ -85,10 +85,10 @@ class _Fleet:
         self.queue: RequestQueue | None = None
         if options.queue_size:
             self.queue = RequestQueue(options.queue_size, TIMEOUT_S)
-        elif options.holds and name in (OURS, OURS_NO_PULLS):
+        elif options.holds and name in (ROUTER, ROUTER_NO_PULLS):
             self.queue = RequestQueue(Config().router.requests_max, HOLD_S, rejects=False)
         self.in_flight = InFlightPrompts()
-        self._pulls = name != OURS_NO_PULLS
+        self._pulls = name != ROUTER_NO_PULLS
         self.cell = TimedCell(
             engines.replicas,
             engines.cache_blocks,

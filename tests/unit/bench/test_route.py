@@ -14,7 +14,7 @@ from p2pkv.bench.harness.trace import Request, read
 from p2pkv.bench.route import RouteComparison
 from p2pkv.bench.route import run as route
 from p2pkv.bench.route.engine_model import SimulatedEngines
-from p2pkv.bench.route.policies import CHOOSERS, OURS, OURS_NO_PULLS
+from p2pkv.bench.route.policies import CHOOSERS, ROUTER, ROUTER_NO_PULLS
 from p2pkv.bench.route.run import RouteRow
 from p2pkv.bench.route.simulation import RouterOptions, simulate
 from p2pkv.cli.bench import app
@@ -43,10 +43,10 @@ def test_router_is_fast_with_shared_prefixes(trace: Path) -> None:
     made = route.run(traces=[trace], speeds=[1.0], engines=SimulatedEngines(replicas=4))
     rows = {row.policy: row for row in made.rows if isinstance(row, RouteRow)}
     assert list(rows) == list(CHOOSERS) and all(row.requests == 400 for row in rows.values())
-    best = min(row.mean_s or 0.0 for name, row in rows.items() if name not in (OURS, OURS_NO_PULLS))
-    assert (rows[OURS].mean_s or 9.0) < 1.2 * best, "such talks suit a fixed engine each best"
-    assert (rows[OURS].mean_s or 9.0) < (rows["least loaded"].mean_s or 0.0)
-    assert (rows[OURS].computed_percent or 99) < 30 and (rows["round robin"].computed_percent or 99) < 30, "it pulls"
+    best = min(row.mean_s or 0.0 for name, row in rows.items() if name not in (ROUTER, ROUTER_NO_PULLS))
+    assert (rows[ROUTER].mean_s or 9.0) < 1.2 * best, "such talks suit a fixed engine each best"
+    assert (rows[ROUTER].mean_s or 9.0) < (rows["least loaded"].mean_s or 0.0)
+    assert (rows[ROUTER].computed_percent or 99) < 30 and (rows["round robin"].computed_percent or 99) < 30, "it pulls"
     assert [target.id for target in made.claims] == ["route.pick", "route.talks.1x.mean", "route.talks.1x.p99"]
 
 
@@ -59,9 +59,9 @@ def test_one_engine_leaves_no_choice(trace: Path) -> None:
 @pytest.mark.long
 def test_a_seed_determines_the_run_and_runs_are_averaged(trace: Path) -> None:
     engines, state = SimulatedEngines(replicas=4, cache_blocks=150), random.getstate()
-    first, again, second = (simulate(read(trace), 2.0, OURS, engines, seed=seed).ttfts for seed in (1, 1, 2))
+    first, again, second = (simulate(read(trace), 2.0, ROUTER, engines, seed=seed).ttfts for seed in (1, 1, 2))
     assert first == again != second and random.getstate() == state
-    [row] = route.run(traces=[trace], speeds=[2.0], policies=[OURS], engines=engines, runs=2).rows
+    [row] = route.run(traces=[trace], speeds=[2.0], policies=[ROUTER], engines=engines, runs=2).rows
     assert isinstance(row, RouteRow) and (row.runs, row.requests) == (2, 400) and row.mean_stdev_s
     assert row.mean_s == pytest.approx(sum(first + second) / 800, rel=1e-3)
 
@@ -97,7 +97,7 @@ def test_speed_must_be_positive(trace: Path, speed: float) -> None:
 def test_prefill_stalls_decoding_unless_a_prefiller_takes_it() -> None:
     requests = [Request(0, [0], output_tokens=101), Request(0.5, list(range(1, 101)))]
     alone, stalled, spared = (
-        simulate(trace, 1.0, OURS, engines).latencies[0]
+        simulate(trace, 1.0, ROUTER, engines).latencies[0]
         for trace, engines in (
             (requests[:1], SimulatedEngines(1)),
             (requests, SimulatedEngines(1)),
@@ -119,10 +119,12 @@ def test_queue_helps_an_overloaded_fleet_and_its_urgent_requests(trace: Path) ->
 @pytest.mark.long
 def test_default_router_holds_requests_only_under_overload(trace: Path) -> None:
     requests, engines = read(trace), SimulatedEngines(2, cache_blocks=150)
-    held, forwarded = (simulate(requests, 4.0, OURS, engines, RouterOptions(holds=each)) for each in (True, False))
+    held, forwarded = (simulate(requests, 4.0, ROUTER, engines, RouterOptions(holds=each)) for each in (True, False))
     assert held != forwarded and not held.rejected
     assert max(held.ttfts) < max(forwarded.ttfts) + HOLD_S
-    held, forwarded = (simulate(requests[:50], 4.0, OURS, engines, RouterOptions(holds=each)) for each in (True, False))
+    held, forwarded = (
+        simulate(requests[:50], 4.0, ROUTER, engines, RouterOptions(holds=each)) for each in (True, False)
+    )
     assert held == forwarded
 
 
@@ -147,8 +149,11 @@ def test_policies_are_selected_by_name_and_plotted(trace: Path, tmp_path: Path) 
     plot = tmp_path / "times.svg"
     command = ["route", "--trace", str(trace), "--speed", "1", "--json", "--plot", str(plot), "--policy"]
     done = CliRunner().invoke(app, [*command, "round-robin, Ours_no_pulls"])
-    assert [row["policy"] for row in json.loads(done.stdout)["rows"]] == ["round robin", OURS_NO_PULLS]
+    assert [row["policy"] for row in json.loads(done.stdout)["rows"]] == ["round robin", "ours, no pulls"]
     assert len(ElementTree.parse(plot).findall("{*}circle")) == 2
+    command.remove("--json")
+    table = CliRunner().invoke(app, [*command, "p2pkv-no-pulls"]).output
+    assert "p2pkv, no pulls" in table and "ours" not in table + plot.read_text()
     with pytest.raises(InvalidArgument) as refused:
         route.run(traces=[trace], policies=["fastest"])
     assert "least-loaded" in refused.value.hint
