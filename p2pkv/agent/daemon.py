@@ -66,6 +66,7 @@ from p2pkv.gossip.catch_up import awaits_log, wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
 from p2pkv.gossip.roster import Roster
+from p2pkv.gossip.tasks import log_failure
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
@@ -415,7 +416,9 @@ class Agent:
         watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
         links = transfers.transports.watch(self._on_links_changed)
         for work in (_run_ticks(ticks), self._become_ready(joining), links, *watches):
-            exits.callback(asyncio.get_running_loop().create_task(work).cancel)
+            task = asyncio.get_running_loop().create_task(work, name="p2pkv-agent")
+            task.add_done_callback(log_failure)
+            exits.callback(task.cancel)
 
     async def _start_http(self) -> None:
         from p2pkv.agent.http.app import HttpServer, build_app

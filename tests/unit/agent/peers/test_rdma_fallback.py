@@ -155,3 +155,12 @@ def test_only_new_ports_and_addresses_are_changes(tmp_path: Path, monkeypatch: p
     assert links.updated(write(f"{port}/gids/2", "::ffff:a00:1")).ports == {"a:1", "a:1 with IPv4"}
     assert not link_watch.read_links("127.0.0.1", {"UCX_NET_DEVICES": "b:1"}, tmp_path).ports
     assert links.updated(write(f"{port}/state", "1: DOWN")) == links
+
+
+async def test_a_failure_of_the_link_watch_is_logged(
+    script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(transports, "read_links", lambda *_: link_watch.Links("no port is active", 0, 0))
+    monkeypatch.setattr(transports, "watch_links", lambda *_: 1 / 0)
+    async with running(script, tmp_path):
+        await until(lambda: "the background task p2pkv-agent failed" in caplog.text)
