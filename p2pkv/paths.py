@@ -13,6 +13,8 @@ import stat
 
 SYSTEM = "/run/p2pkv"
 """Socket directory of a system-wide agent, run as root or as a service with ``RuntimeDirectory=p2pkv``."""
+SOCKET_PATH_BYTES_MAX = 107
+"""Maximum length of a Unix socket path: ``sun_path`` holds 108 bytes, including the terminating NUL."""
 
 
 def default_socket_path() -> str:

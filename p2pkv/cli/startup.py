@@ -10,10 +10,10 @@ from functools import partial
 from p2pkv.cli.checks.base import Check, Status, run_checks
 from p2pkv.cli.checks.memory import arena_bytes
 from p2pkv.cli.checks.needed import startup_checks
-from p2pkv.cli.checks.network import SOCKET_PATH_BYTES_MAX
 from p2pkv.cli.process import is_transient
 from p2pkv.config import Config
 from p2pkv.errors import ConfigError, HostNotReady
+from p2pkv.paths import SOCKET_PATH_BYTES_MAX
 from p2pkv.store.memory import available_memory
 
 

@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.errors import AgentUnavailable
-from p2pkv.paths import SYSTEM
+from p2pkv.paths import SOCKET_PATH_BYTES_MAX, SYSTEM
 
-PATH_BYTES_MAX: Final = 107
 LOG_HINT: Final = "The agent may be stopping or may have crashed. Check its log."
 PATH_HINT: Final = "Set P2PKV_SOCKET, or the client's socket option, to the agent's engine.socket."
 VERSION_HINT: Final = "Install the same p2pkv version for the engine and the agent."
@@ -31,8 +30,8 @@ def explain(path: str, error: OSError) -> AgentUnavailable:
         message, hint = "the agent does not accept its waiting connections", STUCK_HINT
     elif isinstance(error, ConnectionResetError):
         message, hint = "the agent closed the connection during the handshake", LOG_HINT
-    elif len(os.fsencode(path)) > PATH_BYTES_MAX:
-        hint = f"A socket's path has at most {PATH_BYTES_MAX} bytes. Use a shorter one, such as a symbolic link."
+    elif len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
+        hint = f"A socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes. Use a shorter one, such as a symbolic link."
     elif isinstance(error, FileNotFoundError):
         hint = "Start one with `p2pkv agent` or `systemctl start p2pkv`, or set P2PKV_SOCKET."
         if not os.path.isdir(os.path.dirname(path) or "."):

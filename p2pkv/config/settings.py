@@ -349,7 +349,7 @@ class Http(Section, frozen=True):
 
     enabled: bool = True
     """Serve the HTTP endpoint."""
-    host: Annotated[str, own_host("an address of this host (0.0.0.0 for all)")] = "127.0.0.1"
+    host: Annotated[str, own_host("an address of this host or 0.0.0.0")] = "127.0.0.1"
     """Address on which the HTTP endpoint listens. Responses reveal the cluster's nodes and cached blocks, so expose the
     endpoint only to trusted clients.
     """

@@ -6,7 +6,7 @@ from typing import Final
 
 ALLOWANCE_BYTES: Final = 128 << 20
 """GPU memory that registration may take from an engine that has none to spare. vLLM sets 512 MiB aside for allocations
-outside PyTorch, and has measured that its own use at most a third of that.
+outside PyTorch, and by its own measurements uses at most a third of that.
 """
 
 

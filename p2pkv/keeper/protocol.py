@@ -15,11 +15,11 @@ from typing import Annotated, Final
 import msgspec
 
 from p2pkv.errors import ConfigError, Unavailable
+from p2pkv.paths import SOCKET_PATH_BYTES_MAX
 from p2pkv.store.arena import ArenaBacking, HugeMode
 
 VERSION: Final = 1
 PACKET_BYTES_MAX: Final = 16_384
-PATH_BYTES_MAX: Final = 107
 FILES_MAX: Final = 64
 NAME_PATTERN: Final = r"\A[a-z0-9._-]{1,64}\Z"
 QUERY_S: Final = 5.0
@@ -114,8 +114,10 @@ _REPLIES: Final[msgspec.json.Decoder[Status | Refusal]] = msgspec.json.Decoder(S
 
 def check_path(path: str) -> None:
     """Raise ConfigError unless ``path`` can name a socket file."""
-    if not 0 < len(os.fsencode(path)) <= PATH_BYTES_MAX or "\0" in path or path.endswith("/"):
-        raise ConfigError(f"the keeper's socket must be a file path of at most {PATH_BYTES_MAX} bytes", socket=path)
+    if not 0 < len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX or "\0" in path or path.endswith("/"):
+        raise ConfigError(
+            f"the keeper's socket must be a file path of at most {SOCKET_PATH_BYTES_MAX} bytes", socket=path
+        )
 
 
 def peer_uid(sock: socket.socket) -> int:

@@ -172,19 +172,18 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
         todo = CLUSTER if has_discovery else "List other agents in peer.seeds or peer.dns (docs/runbook.md)."
         yield Finding("alone", WARNING if has_discovery else NOTE, "no other agent is known: nothing is shared", todo)
     rdma_peers = sum(peer.alive and "rdma" in peer.card.transports for peer in peers)
-    if plane.transfers.transports.rdma_unused:
-        nixl = plane.transfers.transports.nixl
+    transports = plane.transfers.transports
+    why = transports.why_no_nixl
+    if transports.rdma_unused:
+        nixl = transports.nixl
         starting = nixl is not None and not nixl.process.failure
-        text = f"this node has RDMA, but pulls use TCP: {plane.transfers.transports.why_no_nixl}"
+        text = f"this node has RDMA, but pulls use TCP: {why}"
         yield Finding("rdma-unused", NOTE if starting else WARNING, text, "Wait." if starting else "p2pkv doctor")
-    elif rdma_peers and "rdma" not in plane.transfers.transports.names():
-        why = plane.transfers.transports.why_no_nixl or "it has no usable RDMA device"
+    elif rdma_peers and "rdma" not in transports.names():
+        why = why or "it has no usable RDMA device"
         text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
         yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")
-    elif plane.config.transport.kind == "auto" and (why := plane.transfers.transports.why_no_nixl) not in (
-        "",
-        NO_DEVICE,
-    ):
+    elif plane.config.transport.kind == "auto" and why not in ("", NO_DEVICE):
         todo = "Check the port with `rdma link`, and access to /dev/infiniband. No restart is needed."
         yield Finding("rdma-unused", NOTE, f"this node has RDMA, but pulls use TCP: {why}", todo)
 

@@ -7,7 +7,6 @@ import os
 import socket
 import stat
 from pathlib import Path
-from typing import Final
 
 from p2pkv.agent.engine.server import group_id, set_permissions
 from p2pkv.agent.engine.tenants import Tenants
@@ -17,11 +16,9 @@ from p2pkv.config import Engine, Http, Peer, is_loopback
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.tls import Tls
+from p2pkv.paths import SOCKET_PATH_BYTES_MAX
 from p2pkv.web.tls import HttpTls
 from p2pkv.wire.peer import Address
-
-SOCKET_PATH_BYTES_MAX: Final = 107
-"""Maximum length of a Unix socket path: ``sun_path`` holds 108 bytes, including the terminating NUL."""
 
 
 def agent_is_listening(path: str) -> bool:

@@ -26,7 +26,7 @@ class Registration(Protocol):
         """Why registration has stopped before the end of the memory, or ""."""
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until registering the host memory for DMA has finished or failed. Return True if all of the memory is
+        """Wait until registering the host memory for DMA has finished or stopped. Return True if all of the memory is
         registered.
         """
 
