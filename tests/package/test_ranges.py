@@ -65,5 +65,6 @@ def test_quick_tests_pass_with_all_extras(versions: str, tmp_path: Path) -> None
     assert not overwriting_packages(tmp_path)
     options = ["-q", "--tb=short", "-p", "no:cacheprovider", "-m", "not e2e and not long and not deep"]
     options += ["-W", "ignore::DeprecationWarning"]  # unpinned packages warn about each other
+    options += ["-W", "ignore::ResourceWarning"]  # older versions of pytest-asyncio leave an event loop open
     command = [python, "-m", "pytest", *options, *(f"tests/{each}" for each in QUICK_TESTS)]
     subprocess.run(command, cwd=ROOT, env=os.environ | {"TEST_SHORT": "1"}, check=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,7 +31,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
     if request.param == "s3":
         for name, value in request.getfixturevalue("s3").items():
             monkeypatch.setenv(name, value)
-        return f"s3://{BUCKET}/{tmp_path.name}"
+        return f"s3://{BUCKET}/{uuid.uuid4().hex}"
     server: RedisServer = request.getfixturevalue("redis_server")
     import redis
 
