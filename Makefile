@@ -14,7 +14,7 @@ VENV_S3 ?= .venv-s3
 VENV_ENVOY ?= .venv-envoy
 ENGINES ?= .venv-engines
 VENV_SGLANG ?= .venv-sglang
-VENV_AIPERF ?= .venv-aiperf
+VENV_ROUTERS ?= .venv-routers
 VENV_MOONCAKE ?= .venv-mooncake
 VENV_CUDA ?= .venv-cuda
 VLLM_PYTHON ?= .venv-vllm/bin/python
@@ -403,18 +403,18 @@ bench-rivals: rivals environments $(ENGINES)/.stamp ## compare reads with five o
 	@$(BIN)/python scripts/write_benchmarks.py
 	@sed -n '/^<!-- generated/,/^<!-- .generated/p' docs/comparison.md | grep -v '^<!--'
 
+.PHONY: bench-setup
+bench-setup: ## install what the benchmarks on paced engines need: the newest vLLM, and other caches and routers
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) vllm-newest $(addsuffix /.stamp,$(ENGINES) $(VENV_MOONCAKE) $(VENV_ROUTERS)) >&2
+
 .PHONY: bench-fleet
-bench-fleet: ## a fleet's throughput and TTFT beside other caches (needs root); BENCH_ARGS="--json"
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) environments aiperf $(ENGINES)/.stamp $(VENV_MOONCAKE)/.stamp >&2
+bench-fleet: bench-setup ## a fleet's TTFT and throughput beside other caches (needs root); BENCH_ARGS="--json"
 	@$(BIN)/p2pkv bench fleet $(BENCH_ARGS)
 
-.PHONY: aiperf
-aiperf: $(VENV_AIPERF)/.stamp ## install AIPerf, the client of `p2pkv bench fleet`
-
-$(VENV_AIPERF)/.stamp: requirements/aiperf.txt
-	@echo "setup: installing AIPerf (requirements/aiperf.txt)"
-	@scripts/make_venv.sh $(VENV_AIPERF)
-	@$(VENV_AIPERF)/bin/python -m pip install --quiet --no-deps -r $<
+$(VENV_ROUTERS)/.stamp: requirements/routers.txt
+	@echo "setup: installing vllm-router and SMG (requirements/routers.txt)"
+	@scripts/make_venv.sh $(VENV_ROUTERS)
+	@$(VENV_ROUTERS)/bin/python -m pip install --quiet --no-deps -r $<
 	@touch $@
 
 $(VENV_MOONCAKE)/.stamp: requirements/rivals.txt | environments
@@ -459,7 +459,7 @@ lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/b
 
 .PHONY: clean
 clean: ## remove build outputs and environments
-	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_AIPERF) $(VENV_MOONCAKE) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
+	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_ROUTERS) $(VENV_MOONCAKE) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
 	  .hypothesis .import_linter_cache p2pkv/*.so p2pkv/index/*.so p2pkv/gossip/*.so
 	@find p2pkv tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -14,9 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pkv.bench.fleet.changes import PERIODS
-from p2pkv.bench.fleet.plot import LABELS
-from p2pkv.bench.fleet.results import NOT_APPLICABLE
 from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.ttft_plot import svg
 
@@ -176,45 +173,6 @@ def baselines_table(report: Report) -> str:
     return table(["Transport", "Blocks", "System", "Its p50 (p90), ms", "p2pkv's p50 (p90), ms", "Time ratio"], rows)
 
 
-def fleet_table(report: Report) -> str:
-    """Return each system's results on each workload, and its hit rate while the fleet changes."""
-    head = ["Workload", "System", "Tokens computed, %", "Requests/s", "Mean TTFT, ms", "p50", "p99", "CPU, s"]
-    columns = ("requests_per_s", "ttft_mean_ms", "ttft_p50_ms", "ttft_p99_ms", "cpu_s")
-    steady = [row for row in report["rows"] if "workload" in row]
-    rows = [
-        [row["workload"], _label(row["system"]), 100 * row["computed_share"], *(row[name] for name in columns)]
-        for row in steady
-    ]
-    failed, equal = sum(row["failed"] for row in steady), 100 * min(row["equal_share"] for row in steady)
-    outputs = "All outputs" if equal == 100 else f"In each row, at least {equal:.4g} % of the outputs"
-    return (
-        f"{table(head, rows)}\n\n{failed} of {sum(row['requests'] for row in steady):,} requests failed. "
-        f"{outputs} equal those of vLLM alone."
-    )
-
-
-def changes_table(report: Report) -> str:
-    """Return each system's hit rate and throughput in the period after each change of the fleet."""
-    head = ["System", *map(str.capitalize, PERIODS), "Failed requests"]
-    periods: dict[str, list[Report]] = {}
-    for row in report["rows"]:
-        if "period" in row:
-            periods.setdefault(row["system"], []).append(row)
-    rows = []
-    for system, own in periods.items():
-        rows.append([_label(system), *map(_period_cell, own), sum(row["failed"] for row in own)])
-    return table(head, rows)
-
-
-def _period_cell(row: Report) -> str:
-    cell = f"{100 * (row['hit_rate'] or 0):.0f} % ({(row['requests'] - row['failed']) / row['seconds']:.1f})"
-    return f"{cell}, {row['period']}" if row["period"] in NOT_APPLICABLE.values() else cell
-
-
-def _label(system: str) -> str:
-    return LABELS.get(system, system)
-
-
 def hit_table(report: Report) -> str:
     """Return the TTFT of a hit by where its KV is, beside the raw transfer time."""
     head = ["Connector", "Recomputed", "Own cache", "From a peer", "Raw TCP", "Extra TTFT in raw transfers"]
@@ -262,8 +220,6 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "restart": restart_table,
     "rivals": baselines_table,
     "hit": hit_table,
-    "fleet": fleet_table,
-    "fleet_changes": changes_table,
 }
 """The generated sections by name. A name starts with that of its report."""
 

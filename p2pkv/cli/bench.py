@@ -19,7 +19,7 @@ from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
+from p2pkv.launch.engine import Connector
 
 app = application(
     help="Run benchmarks and compare them with baselines measured in the same run.",
@@ -73,10 +73,13 @@ def fleet(
         str,
         typer.Option(
             metavar="NAME,...",
-            help="Systems to start here: vllm, offload, mooncake, lmcache, p2pkv, p2pkv-router; default: all.",
+            help="Systems to start here, as CACHE or CACHE+ROUTER, such as offload, mooncake+sticky or p2pkv-router.",
         ),
     ] = "",
-    replicas: Annotated[int, typer.Option(min=2, max=16, help="Replicas to start here for each system.")] = 2,
+    scenario: Annotated[
+        str, typer.Option(metavar="NAME,...", help="Scenarios to run; default: all, or with --quick one.")
+    ] = "",
+    replicas: Annotated[int, typer.Option(min=2, max=16, help="Replicas to start here for each system.")] = 4,
     connector: Annotated[
         Connector, typer.Option(help="The connector of the p2pkv replicas that start here.")
     ] = Connector.PAGES,
@@ -84,20 +87,23 @@ def fleet(
         bool, typer.Option(help="Also add, restart and kill parts of the systems that start here.")
     ] = True,
     cache_tokens: Annotated[
-        int | None, typer.Option(help="Tokens that all nodes' host memory caches hold together; default: 65,536.")
+        int | None, typer.Option(help="Tokens that all nodes' host memory holds together; default: 50 longest prompts.")
     ] = None,
-    prompt_tokens: Annotated[int, typer.Option(help="Tokens of the longest prompt.")] = 3_072,
-    output_tokens: Annotated[int, typer.Option(min=4, help="Tokens of each response.")] = 8,
-    concurrency: Annotated[int, typer.Option(min=1, max=4_096, help="Requests in flight during a trace.")] = 4,
+    prompt_tokens: Annotated[
+        int | None, typer.Option(help="Tokens of the longest prompt; default: 40,000, or 3,072 with --engines.")
+    ] = None,
+    output_tokens: Annotated[int, typer.Option(min=4, help="Tokens of each response.")] = 40,
+    concurrency: Annotated[
+        int | None, typer.Option(min=1, max=4_096, help="Sessions at a time; default: 6 times --replicas.")
+    ] = None,
     trace: Annotated[
-        list[Path] | None,
-        typer.Option(help="A trace to scale down and replay instead of the generated ones; repeatable."),
+        list[Path] | None, typer.Option(help="A trace to scale down and replay as another scenario; repeatable.")
     ] = None,
     working_set: Annotated[
-        float, typer.Option(help="Each trace's distinct tokens, as a multiple of --cache-tokens.")
+        float, typer.Option(help="Under tight memory: all sessions' longest prompts, as a multiple of that memory.")
     ] = 1.5,
     runs: Annotated[
-        int | None, typer.Option(min=1, help="Runs of each workload; default: 3, or 1 with --quick.")
+        int | None, typer.Option(min=1, help="Runs of each scenario; default: 3, or 1 with --quick.")
     ] = None,
     seed: Annotated[int, typer.Option(help="The seed of the workloads.")] = 1,
     out: Annotated[Path, typer.Option(help="The directory for plots, measurements and logs.")] = Path("results/fleet"),
@@ -106,39 +112,32 @@ def fleet(
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Compare a fleet's throughput, TTFT and computed prompt tokens with different KV caches, using AIPerf. Without
-    --engines, it needs root and `make bench-fleet`'s environments.
+    """Compare a fleet's TTFT and throughput with different KV caches and routers. Without --engines, it starts vLLM
+    with simulated GPUs, and needs root and `make bench-setup`.
     """
+    from p2pkv.bench.fleet import results, scenarios, systems
     from p2pkv.bench.fleet import run as bench
-    from p2pkv.bench.fleet.aiperf import find_aiperf
-    from p2pkv.bench.fleet.results import FleetRow, ResultDirectory
-    from p2pkv.bench.fleet.workloads import Shape, phases
-    from p2pkv.bench.harness.progress import Progress
-    from p2pkv.cli import bench_fleet
+    from p2pkv.bench.fleet.records import ResultDirectory
+    from p2pkv.bench.fleet.workloads import Shape, sizes
 
     if (engines and system) or (model and not engines):
         raise InvalidArgument("--model requires --engines, and --system cannot be combined with it")
-    if cache_tokens is None:
-        cache_tokens = Shape.cache_tokens // 2 if quick else Shape.cache_tokens
-    traces = tuple(str(path.absolute()) for path in trace or ())
-    runs = runs or (1 if quick else 3)
-    shape = Shape(cache_tokens, prompt_tokens, output_tokens, concurrency, runs, seed, traces, working_set)
-    overrides = {} if engines else {"agents": {"store.keeper": "SOCKET"}, "engines": IN_PROCESS_WORKER}
-    find_aiperf()
-    workloads, directory = phases(shape), ResultDirectory(out, shape, add=add)
+    tokens = sizes(cache_tokens, prompt_tokens, paced=not engines)
+    traces, runs = tuple(str(path.absolute()) for path in trace or ()), runs or (1 if quick else 3)
+    shape = Shape(*tokens, output_tokens, concurrency or 6 * replicas, runs, seed, traces, working_set)
+    known = scenarios.available(shape)
+    possible = [each for each in known if not (each.needs_deployment if engines else each.change and not changes)]
+    chosen = scenarios.choose(possible, _names(scenario) or [known[0].name if traces else "steady"] * quick)
+    started = list(dict.fromkeys(map(systems.parse, _names(system.lower()))))
+    directory = ResultDirectory(out, shape, add=add)
     with interruptible():
         if engines:
-            systems, note = bench_fleet.users_systems(engines, model), ""
+            bench.on_endpoints(engines, model, chosen, shape, directory)
         else:
-            names, note = _names(system.lower()), bench.ON_CPUS
-            systems = bench_fleet.local_systems(
-                names, shape, out, replicas=replicas, connector=connector, changes=changes
-            )
-        measured = bench.run(
-            systems, shape, workloads, directory, note=note, overrides=overrides, quick=quick, progress=Progress()
-        )
-    unmeasured = any(isinstance(row, FleetRow) and row.requests_per_s is None for row in measured.rows)
-    finish(measured, json=json, check=check or unmeasured)
+            bench.on_paced_engines(bench.plan(started, chosen, shape, replicas, connector), directory)
+    measured = bench.report(directory, [each.name for each in known], quick=quick)
+    unmeasured = any(isinstance(row, results.FleetRow) and row.requests_per_s is None for row in measured.rows)
+    finish(measured, json=json, check=check or unmeasured or not all(map(results.is_valid, directory.samples)))
 
 
 @app.command()

@@ -63,6 +63,14 @@ def guard(group: int) -> subprocess.Popen[bytes]:
     )
 
 
+def log_tail(log: Path) -> str:
+    """Return the last lines of a log, preceded by the most recent error lines from earlier in it."""
+    lines = log.read_text(errors="replace").splitlines()
+    before, last = lines[:-LOG_LINES], lines[-LOG_LINES:]
+    causes = [line for line in before if "Error: " in line or line.rstrip().endswith("Error")][-LOG_CAUSES:]
+    return "\n".join([*causes, *(["..."] if causes else []), *last])
+
+
 class LineReader:
     """Reads lines from a pipe, with a timeout. The caller keeps ownership of the descriptor."""
 
@@ -252,15 +260,8 @@ class Child:
         return shared_memory({pid for pid in running() if group_of(pid) == self.process.pid})
 
     def tail(self) -> str:
-        """Return the last lines of the child process's log. The most recent error lines from earlier in the log are
-        prepended.
-        """
-        if self.log is None:
-            return "see its messages on standard error"
-        lines = self.log.read_text(errors="replace").splitlines()
-        before, last = lines[:-LOG_LINES], lines[-LOG_LINES:]
-        causes = [line for line in before if "Error: " in line or line.rstrip().endswith("Error")][-LOG_CAUSES:]
-        return "\n".join([*causes, *(["..."] if causes else []), *last])
+        """Return the end of the child's log."""
+        return log_tail(self.log) if self.log else "see its messages on standard error"
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float, tick: Callable[[], None] = lambda: None) -> None:
         """Poll ``ready`` until it returns True, as long as the child is running.

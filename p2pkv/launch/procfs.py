@@ -78,3 +78,21 @@ def cpu_seconds(pid: int, proc: Path = Path("/proc")) -> float:
 def process_seconds(pid: int) -> float:
     """Return the CPU seconds used by all threads of a process, including threads that have exited."""
     return time.clock_gettime(~pid << 3 | CPUCLOCK_SCHED)  # the clock ID of clock_getcpuclockid(3)
+
+
+class BusyMeter:
+    """Measures how busy the CPUs have been on which this process may run. Time that a hypervisor took counts too."""
+
+    def __init__(self) -> None:
+        self._idle_s, self._started_at = _mean_idle_seconds(), time.monotonic()
+
+    def share(self) -> float:
+        """Return the busy share since the meter's creation."""
+        return max(0.0, 1 - (_mean_idle_seconds() - self._idle_s) / (time.monotonic() - self._started_at))
+
+
+def _mean_idle_seconds() -> float:
+    # The kernel measures idle time exactly. Busy time is sampled, and misses processes that run briefly.
+    own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    rows = [row for row in map(str.split, Path("/proc/stat").read_text().splitlines()) if row[0] in own]
+    return sum(int(row[4]) + int(row[5]) for row in rows) / len(rows) / os.sysconf("SC_CLK_TCK")

@@ -1,5 +1,6 @@
-"""``p2pkv bench fleet``: the throughput and TTFT of a fleet of vLLM replicas with different KV caches.
+"""``p2pkv bench fleet``: the TTFT and throughput of a fleet of replicas with different KV caches and routers.
 
-``workloads`` generates requests, ``aiperf`` sends them, and ``measure`` does that for one system. ``results`` and
-``plot`` compare the systems. ``systems`` configures them, and ``deployment`` starts them on this machine.
+``workloads`` generates sessions, ``scenarios`` cuts them into scripts, and ``replay`` sends those to one fleet: either
+the user's ``endpoints``, or a ``deployment`` of one of the ``systems``. ``run`` does that for all fleets. ``records``
+stores the measurements, and ``results`` and ``plot`` compare them.
 """

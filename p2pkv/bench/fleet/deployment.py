@@ -1,312 +1,170 @@
-"""Starts one system's engines, caches, coordinator and router, and changes them while they serve requests."""
+"""Runs one system on paced engines, and changes it while it serves a scenario."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import functools
 import json
-import os
-import shutil
-import socket
-import subprocess
-import sys
-import tempfile
+import threading
 import time
+import urllib.request
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.bench.fleet import systems
-from p2pkv.bench.fleet.aiperf import Frontend
-from p2pkv.bench.fleet.systems import BLOCK_TOKENS, COORDINATOR_PORT, SYSTEMS, Node, Setup
+from p2pkv.bench.fleet.records import Record, Sample
+from p2pkv.bench.fleet.replay import Replay, fingerprint
+from p2pkv.bench.fleet.scenarios import Change, Hardware, Scenario, Script, scripts
+from p2pkv.bench.fleet.systems import EVENTS_PORT, P2PKV, REPLAY_PORT, System
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
-from p2pkv.errors import Unavailable
-from p2pkv.launch.agent import AGENT_S, cell_arguments
-from p2pkv.launch.child import Child, ProcessFailed
-from p2pkv.launch.cluster import REPLICA_S, SHM
-from p2pkv.launch.engine import API_SERVER, IN_PROCESS_WORKER, Connector, engine_environment
-from p2pkv.launch.model import token_bytes
-from p2pkv.launch.procfs import cpu_seconds
-from p2pkv.launch.queries import query_agent, responds_ok
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.paced.client import Frontend
+from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes, Launcher
+from p2pkv.bench.paced.nodes import Nodes, NodeSpec
+from p2pkv.launch.child import REPLY_S, ProcessFailed
+from p2pkv.launch.engine import Connector
+from p2pkv.launch.procfs import BusyMeter
+from p2pkv.launch.queries import responds_ok
 
-ENGINE_PORT: Final = 8000
-ROUTER_PORT: Final = 8080
-MODEL_NAME: Final = "bench"
-MODEL_ARGUMENTS: Final = ("--layers=3", "--hidden=384", "--intermediate=1024", "--heads=6", "--kv-heads=2")
-"""The generated model: 5 million parameters, and 3 KiB of KV per token."""
-STEP_TOKENS: Final = 1_024
-HOST_OVER_ENGINE: Final = 4
+ROUTER_PORTS: Final = {"router": 8080, "router2": 8090}
+REQUEST_S: Final = 120.0
+HOST_OVER_GPU: Final = 2
 """The size of a node's host memory cache, as a multiple of its engine's own KV cache."""
-CACHE_BLIND_POLICY: Final = {
-    "apiVersion": "llm-d.ai/v1",
-    "kind": "EndpointPickerConfig",
-    "plugins": [{"type": "running-requests"}, {"type": "max-score"}],
-}
+TIGHT_SHARE: Final = 0.25
+DEATH_AT: Final = 0.2
+"""The share of its scenario after which a node dies."""
 
 
-class Hardware(NamedTuple):
-    """What all systems run on. ``python`` is the interpreter of vLLM's environment."""
+class Job(NamedTuple):
+    """One run of some scenarios, which have the same hardware, on one system."""
 
-    python: Path
-    model: Path
+    system: System
+    scenarios: Sequence[Scenario]
+    run: int
+    shape: Shape
     replicas: int
     connector: Connector
 
-
-def require_installed(system: str, python: Path) -> None:
-    """Check that a system can run here.
-
-    Raises:
-        Unavailable: network namespaces cannot be used, or the system's package is missing.
-    """
-    if why := netns.unavailable_reason():
-        hint = "Some of the systems listen on every interface. To measure engines that you run, pass --engines."
-        raise Unavailable(f"cannot isolate the nodes in network namespaces: {why}", hint=hint)
-    if module := SYSTEMS[system].module:
-        variables = os.environ | _package_path(system) | {"DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false"}
-        command = ["unshare", "--net", str(python), "-c", f"import {module}"]
-        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=REPLICA_S)
-        if done.returncode:
-            hint = "`make bench-fleet` installs it. Mooncake also needs the packages libibverbs1 and librdmacm1."
-            raise Unavailable(f"cannot load {system}", reason=done.stderr.strip().rpartition("\n")[2], hint=hint)
+    def node(self) -> NodeSpec:
+        """Return what each node runs."""
+        shape, hardware = self.shape, self.scenarios[0].hardware
+        context, host = shape.prompt_tokens + shape.output_tokens, shape.cache_tokens // self.replicas
+        host = int(host * TIGHT_SHARE) if hardware is Hardware.TIGHT_MEMORY else host
+        engine = EngineSizes(context, max(host // HOST_OVER_GPU, 2 * context + 1_024))
+        if hardware is Hardware.LARGE_BLOCKS:
+            engine = engine._replace(block_tokens=256, token_bytes=1_024)
+        events = {"endpoint": f"tcp://*:{EVENTS_PORT}", "replay_endpoint": f"tcp://*:{REPLAY_PORT}"}
+        publish = ["--kv-events-config", json.dumps({"enable_kv_cache_events": True, **events})]
+        return NodeSpec(self.system.cache, engine, host, self.connector, publish * self.system.router.reads_events)
 
 
-def _package_path(system: str) -> dict[str, str]:
-    found = [str(Path(each).absolute()) for each in SYSTEMS[system].packages if Path(each).is_dir()]
-    return {"PYTHONPATH": os.pathsep.join(found)} if found else {}
-
-
-@contextlib.contextmanager
-def deployed(system: str, hardware: Hardware, shape: Shape, logs: Path) -> Iterator[Deployment]:
-    """Yield a running fleet. The calling thread is on the client's host meanwhile. ``logs`` receives the logs."""
-    shutil.rmtree(logs, ignore_errors=True)
-    logs.mkdir(parents=True)
+def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
+    """Start a fleet, and yield a sample of each scenario. Each replica has a host, and so has one that joins."""
+    spec, logs = job.node(), out / "logs" / f"{job.system.name}-{job.scenarios[0].hardware.value}-{job.run}"
     with (
-        Network(hardware.replicas + 2) as network,
-        tempfile.TemporaryDirectory(prefix="p2pkv-fleet-") as scratch,
+        Network(job.replicas + 2) as network,
         netns.inside(network.names[-1]),
-        contextlib.closing(Deployment(system, hardware, shape, network, Path(scratch), logs)) as deployment,
+        contextlib.closing(Nodes(launcher, spec, network, range(job.replicas), logs)) as nodes,
     ):
         network.use_cubic()
-        deployment.start()
-        yield deployment
+        nodes.start()
+        fleet = _Fleet(job, nodes)
+        fleet.start_router("router")
+        for script in scripts(job.scenarios, job.shape, job.run, spec.host_tokens * job.replicas):
+            yield fleet.serve(script)
 
 
-class Deployment:
-    """One system's fleet. It implements :class:`p2pkv.bench.fleet.changes.Changes`.
+class _Fleet:
+    def __init__(self, job: Job, nodes: Nodes) -> None:
+        self._job, self._nodes, self._program = job, nodes, job.system.router.program
+        self._hosts, self._joiner = list(range(job.replicas)), job.replicas
 
-    The network has a host for each replica, one for the replica that joins later, and a last one for the client, the
-    router and the coordinator.
-    """
+    def start_router(self, role: str) -> None:
+        job, nodes, port = self._job, self._nodes, ROUTER_PORTS[role]
+        command = job.system.router_command(nodes, range(job.replicas + 1), port, job.node().engine.block_tokens)
+        nodes.run(role, nodes.front, command, {} if self._program == P2PKV else {"PYTHONPATH": ""})
+        ready = f"http://127.0.0.1:{port}/{'readyz' if self._program == P2PKV else 'readiness'}"
+        nodes.wait_until(lambda: responds_ok(ready), "the router's start")
+        self._discover("remove", self._joiner, role)
 
-    def __init__(
-        self, system: str, hardware: Hardware, shape: Shape, network: Network, scratch: Path, logs: Path
-    ) -> None:
-        self._system, self._hardware, self._shape = system, hardware, shape
-        self._network, self._scratch, self._logs = network, scratch, logs
-        self._joiner, self._client = hardware.replicas, hardware.replicas + 1
-        self._seeds = [network.address(host) for host in range(hardware.replicas)]
-        self._context_tokens = shape.prompt_tokens + shape.output_tokens
-        self._token_bytes = token_bytes(hardware.model)
-        self._children: dict[tuple[str, int], Child] = {}
-        self._joined_by = 0.0
-        self._setups = [self._setup(host) for host in range(self._client)]
+    def serve(self, script: Script) -> Sample:
+        job, nodes, scenario = self._job, self._nodes, script.scenario
+        self._resize(job.replicas + (scenario.change is Change.DEATH))
+        warm_up = self._replay()
+        asyncio.run(warm_up.warm_up(script))
+        if warm_up.first_error:
+            nodes.cpu_seconds()  # raises the better error if a process has exited
+            raise ProcessFailed("a request of the warm-up failed", reason=warm_up.first_error)
+        if scenario.change is Change.SECOND_ROUTER:
+            self.start_router("router2")
+        causes = {host: nodes.computed_tokens(host) for host in self._hosts}
+        cpu_s, busy, replay = nodes.cpu_seconds(), BusyMeter(), self._replay()
+        playing = _in_background(replay, script)
+        self._change(scenario.change)  # on this thread, because a child process ends with the thread that started it
+        records = playing.result()
+        used = {role: round(seconds - cpu_s[role], 2) for role, seconds in nodes.cpu_seconds().items()}
+        counted = sum((nodes.computed_tokens(h) - causes.get(h, Counter()) for h in self._hosts), Counter[str]())
+        nodes.stop("router2", nodes.front)
+        if replay.first_error and scenario.change is not Change.DEATH:
+            Progress().say(f"warning: {job.system.name}, {scenario.name}: a request failed: {replay.first_error}")
+        names = job.system.name, scenario.name, job.run, fingerprint(script)
+        return Sample(*names, records, MODEL_NAME, busy.share(), used, dict(counted))
 
-    def _setup(self, host: int) -> Setup:
-        (directory := self._scratch / str(host)).mkdir()
-        node = Node(
-            python=str(self._hardware.python),
-            directory=directory,
-            address=self._network.address(host),
-            seeds=self._seeds,
-            coordinator=self._network.address(self._client),
-            memory_bytes=self._node_tokens * self._token_bytes,
-            staging_bytes=systems.staging_bytes(self._token_bytes, self._context_tokens, STEP_TOKENS),
-            connector=self._hardware.connector,
-        )
-        return SYSTEMS[self._system].setup(node)
+    def _replay(self) -> Replay:
+        running = (port for role, port in ROUTER_PORTS.items() if (role, self._nodes.front) in self._nodes.processes)
+        urls, session_end = [f"http://127.0.0.1:{port}" for port in running], self._job.system.router.session_end
+        frontend = Frontend(urls, MODEL_NAME, "", self._program == "smg", REQUEST_S, session_end)
+        return Replay(frontend, self._job.shape, paced=True)
 
-    @property
-    def _node_tokens(self) -> int:
-        return self._shape.cache_tokens // self._hardware.replicas
+    def _change(self, change: Change | None) -> None:
+        nodes, seconds, started_at = self._nodes, self._job.shape.scenario_s, time.monotonic()
+        if change is Change.JOIN:
+            self._resize(len(self._hosts) + 1)
+        elif change is Change.DEATH:
+            time.sleep(DEATH_AT * seconds)
+            self._resize(len(self._hosts) - 1)
+        elif change is Change.RESTARTS:
+            for number, host in enumerate(self._hosts):
+                time.sleep(max(0.0, started_at + seconds * number / len(self._hosts) - time.monotonic()))
+                self._discover("remove", host)
+                nodes.stop("engine", host, gracefully=True)
+                nodes.start_engine(host)
+                self._discover("add", host)
 
-    def start(self) -> None:
-        """Start the first nodes, and wait until they serve requests."""
-        hosts = range(self._hardware.replicas)
-        self._start_coordinator(wait=True)
-        for host in hosts:
-            self._start_daemon(host)
-        for host in hosts:
-            if daemon := self._children.get(("cache", host)):
-                daemon.wait_until(functools.partial(self._daemon_ready, host), REPLICA_S)
-            self._start_engine(host)
-        for host in hosts:
-            self._children["engine", host].wait_until(functools.partial(self._engine_ready, host), REPLICA_S)
+    def _resize(self, replicas: int) -> None:
+        """Start the node that joins, or kill the first node, unless the fleet has that many replicas."""
+        if replicas > len(self._hosts):
+            self._hosts.append(self._joiner)
+            self._nodes.start_cache(self._joiner)
+            self._nodes.start_engine(self._joiner)
+            self._discover("add", self._joiner)
+        elif replicas < len(self._hosts):
+            self._nodes.stop("engine", dead := self._hosts.pop(0))
+            self._nodes.stop("cache", dead)
 
-    def close(self) -> None:
-        """Kill all processes, and remove their shared memory."""
-        for child in self._children.values():
-            child.kill()
-        for left in SHM.glob(f"*{self._scratch.name}-*"):
-            left.unlink(missing_ok=True)
-
-    def cpu_seconds(self) -> float:
-        """Return the CPU time that the fleet's processes have used.
-
-        Raises:
-            ProcessFailed: one of them has exited.
-        """
-        for child in self._children.values():
-            if not child.alive:
-                raise ProcessFailed(f"{child.name} of {self._system} has exited:\n{child.tail()}")
-        return sum(cpu_seconds(child.pid) for child in self._children.values())
-
-    def computed_tokens(self) -> Counter[str]:
-        """Return the prompt tokens that the first replicas have computed, by cause. Only p2pkv counts them.
-
-        Raises:
-            ProcessFailed: an agent does not respond.
-        """
-        total = Counter[str]()
-        for host in range(self._hardware.replicas):
-            if url := self._setups[host].misses:
-                try:
-                    with netns.inside(self._network.names[host]):
-                        total.update(query_agent(url, "")["computed"])
-                except OSError as error:
-                    raise ProcessFailed(f"cannot read the misses of agent {host}", reason=error) from error
-        return total
-
-    def engines(self) -> Frontend:
-        """Return the first replicas, which take turns."""
-        return Frontend([self._url(host) for host in range(self._hardware.replicas)], MODEL_NAME)
-
-    def frontend(self) -> Frontend:
-        """Return where the system's requests go: to its router, or else to the replicas in turn."""
-        return self.balanced() if SYSTEMS[self._system].routed else self.engines()
-
-    def balanced(self) -> Frontend:
-        """Return the system's router, or one that picks the least loaded replica whatever it has cached."""
-        url = f"http://127.0.0.1:{ROUTER_PORT}"
-        if ("router", self._client) not in self._children:
-            command = [sys.executable, "-m", "p2pkv.cli", "router", "--port", str(ROUTER_PORT)]
-            command += [argument for host in range(self._client) for argument in ("--endpoint", self._url(host))]
-            if SYSTEMS[self._system].routed:
-                address = self._network.address(self._client)
-                command += cell_arguments(address, systems.seeds_of(address, self._seeds))
-            else:
-                (policy := self._scratch / "policy.json").write_text(json.dumps(CACHE_BLIND_POLICY))
-                command += ["--set", f"router.policy={policy}"]
-            router = self._start("router", self._client, command, {})
-            router.wait_until(lambda: responds_ok(f"{url}/readyz"), AGENT_S)
-        return Frontend([url], MODEL_NAME)
-
-    def start_replica(self) -> None:
-        """Start the cache server of the node that joins. :meth:`replica_ready` starts its engine afterwards."""
-        self._joined_by = time.monotonic() + 2 * REPLICA_S
-        self._start_daemon(self._joiner)
-
-    def replica_ready(self) -> bool:
-        """Return whether the replica that joins serves requests.
-
-        Raises:
-            ProcessFailed: one of the fleet's processes has exited, or the replica did not start in time.
-        """
-        self.cpu_seconds()
-        if time.monotonic() > self._joined_by:
-            raise ProcessFailed("the new replica did not start in time", logs=self._logs)
-        if ("engine", self._joiner) in self._children:
-            return self._engine_ready(self._joiner)
-        if self._daemon_ready(self._joiner):
-            self._start_engine(self._joiner)
-        return False
-
-    def restart_coordinator(self) -> bool:
-        """Kill the coordinator, and start it again at once. Return False if the system has none."""
-        if coordinator := self._children.get(("coordinator", self._client)):
-            coordinator.kill()
-            self._start_coordinator(wait=False)
-        return coordinator is not None
-
-    def restart_daemons(self) -> bool:
-        """Send SIGTERM to each cache daemon in turn, start it again, and wait until it is ready. Return False if the
-        system has none.
-        """
-        hosts = [host for role, host in self._children if role == "cache"]
-        for host in hosts:
-            self._children["cache", host].stop()
-            self._start_daemon(host)
-            self._children["cache", host].wait_until(functools.partial(self._daemon_ready, host), REPLICA_S)
-        return bool(hosts)
-
-    def kill_node(self) -> None:
-        """Kill every process of the first node."""
-        for key in ("engine", 0), ("cache", 0), ("keeper", 0):
-            if child := self._children.pop(key, None):
-                child.kill()
-
-    def _url(self, host: int) -> str:
-        return f"http://{self._network.address(host)}:{ENGINE_PORT}"
-
-    def _engine_ready(self, host: int) -> bool:
-        return responds_ok(f"{self._url(host)}/health")
-
-    def _daemon_ready(self, host: int) -> bool:
-        with netns.inside(self._network.names[host]):
-            return not self._setups[host].daemon or responds_ok(self._setups[host].daemon_ready)
-
-    def _start_coordinator(self, *, wait: bool) -> None:
-        if (setup := self._setups[0]).coordinator:
-            child = self._start("coordinator", self._client, setup.coordinator, setup.variables)
-            if wait:
-                child.wait_until(lambda: _accepts(self._network.address(self._client), COORDINATOR_PORT), REPLICA_S)
-
-    def _start_daemon(self, host: int) -> None:
-        if (setup := self._setups[host]).keeper and ("keeper", host) not in self._children:
-            self._start("keeper", host, setup.keeper, setup.variables)
-        if setup.daemon:
-            self._start("cache", host, setup.daemon, setup.variables)
-
-    def _start_engine(self, host: int) -> None:
-        hardware, setup = self._hardware, self._setups[host]
-        tokens = max(self._node_tokens // HOST_OVER_ENGINE, self._context_tokens + 2 * BLOCK_TOKENS)
-        command = [
-            str(hardware.python), "-m", API_SERVER, "--model", str(hardware.model),
-            "--served-model-name", MODEL_NAME, "--host", self._network.address(host), "--port", str(ENGINE_PORT),
-            "--dtype", "float32", "--enforce-eager", "--max-model-len", str(self._context_tokens),
-            "--block-size", str(BLOCK_TOKENS), "--kv-cache-memory-bytes", str(tokens * self._token_bytes),
-            "--max-num-batched-tokens", str(STEP_TOKENS), "--max-num-seqs", "16", "--enable-prompt-tokens-details",
-            "--disable-uvicorn-access-log",
-        ]  # fmt: skip
-        if setup.transfer_config:
-            command += ["--kv-transfer-config", json.dumps(setup.transfer_config)]
-        self._start("engine", host, command, setup.variables)
-
-    def _start(self, role: str, host: int, command: Sequence[str], variables: Mapping[str, str]) -> Child:
-        (directory := self._scratch / str(host)).mkdir(exist_ok=True)
-        common = engine_environment() | {
-            **IN_PROCESS_WORKER,
-            "TMPDIR": str(directory),
-            "VLLM_HOST_IP": self._network.address(host),
-            "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-            "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // self._hardware.replicas)),
-            "GLOO_SOCKET_IFNAME": "lo",
-            "UCX_TLS": "tcp,self",  # otherwise UCX detects that the nodes are one machine, and copies in memory
-            "UCX_NET_DEVICES": "eth0",
-        }
-        self._children[role, host] = child = Child(
-            f"{role} {host}",
-            [*self._network.prefix(host), *command],
-            self._logs / f"{role}-{host}.log",
-            common | _package_path(self._system) | dict(variables),
-        )
-        return child
+    def _discover(self, action: str, host: int, role: str = "router") -> None:
+        """Add or remove an engine at vllm-router, as its service discovery would. Other routers rely on probes."""
+        if self._program == "vllm-router":
+            url = f"http://127.0.0.1:{ROUTER_PORTS[role]}/{action}_worker?url={self._nodes.url(host)}"
+            try:
+                urllib.request.urlopen(url, b"", REPLY_S).close()
+            except OSError as error:
+                raise ProcessFailed(f"vllm-router cannot {action} engine {host}", reason=error) from error
 
 
-def _accepts(address: str, port: int) -> bool:
-    with contextlib.suppress(OSError), socket.create_connection((address, port), timeout=1.0):
-        return True
-    return False
+def _in_background(replay: Replay, script: Script) -> Future[list[Record]]:
+    """Play a script on a thread that does not delay the exit of an interrupted process."""
+    played = Future[list[Record]]()
+
+    def play() -> None:
+        try:
+            played.set_result(asyncio.run(replay.play(script)))
+        except Exception as error:
+            played.set_exception(error)
+
+    threading.Thread(target=play, daemon=True).start()
+    return played

@@ -1,39 +1,37 @@
-"""Turns the measurements of several systems into a report, and keeps them in a directory with their plots."""
+"""Summarizes the samples of several systems, and compares p2pkv with the others."""
 
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
-from statistics import fmean, median
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from statistics import fmean, stdev
 from typing import Final
 
-import msgspec
-
-from p2pkv.bench.fleet.aiperf import Record
-from p2pkv.bench.fleet.changes import PERIODS, RESTART, ROLL, Timeline
-from p2pkv.bench.fleet.measure import Measurement, Sample
-from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.bench.fleet.records import Record, Sample
+from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
-from p2pkv.config.files import read_limited
-from p2pkv.errors import InvalidArgument
+from p2pkv.bench.paced import pace
 
-FILE_BYTES_MAX: Final = 256 << 20
-ALONE: Final = "vllm"
-P2PKV: Final = "p2pkv"
-ROUTED: Final = "p2pkv-router"
-NOT_APPLICABLE: Final = {RESTART: "no coordinator", ROLL: "no daemon"}
-NAME: Final = re.compile(r"\w[\w.+-]{0,39}", re.ASCII)
+CPU_BUSY_MAX: Final = 0.75
+"""Busy share of the CPUs above which a sample shows this machine's speed rather than the system's."""
+STUDENT_T: Final = (6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833)
+"""Half the width of a 90 % confidence interval in standard errors, for 2 to 10 runs. More runs use the last."""
+TTFT_GOALS: Final = {"steady": 0.6, "busy": 0.6, "fan-out": 0.6, "restarts": 0.6}
+THROUGHPUT: Final = "requests_per_s"
+
+Runs = Sequence[Sample]
+Table = Mapping[str, Mapping[str, Runs]]
+"""Samples by scenario and system."""
 
 
 class FleetRow(Row, frozen=True, kw_only=True):
-    """One system on one workload. ``requests`` and ``failed`` are totals, and the other figures medians of the runs.
+    """One system in one scenario. ``requests`` and ``failed`` are totals, and the other figures means of the runs.
 
     Attributes:
         computed_share: the share of prompt tokens that the engines did not report as cached.
-        cpu_s: the CPU time of the engines, caches, coordinator and router, without the client.
+        cpu_s: the CPU time of the engines, caches, coordinator and routers, without the client.
+        cpu_busy: the busy share of the machine's CPUs in the busiest run.
         equal_share: the share of all outputs that equal those of the first system.
     """
 
@@ -45,198 +43,187 @@ class FleetRow(Row, frozen=True, kw_only=True):
     requests_per_s: float | None
     ttft_mean_ms: float | None
     ttft_p50_ms: float | None
+    ttft_p95_ms: float | None
     ttft_p99_ms: float | None
     computed_share: float | None
     cpu_s: float | None
+    cpu_busy: float | None
     equal_share: float | None
 
 
-class RunRow(Row, frozen=True, kw_only=True):
-    """One run of one system on one workload. All systems get the same prompts in a run.
+class RatioRow(Row, frozen=True, kw_only=True):
+    """A figure of one system over that of another, on the same requests, with its 90 % confidence interval.
 
-    Attributes:
-        computed_tokens: the prompt tokens that the engines did not report as cached.
-        by_cause: the same tokens as p2pkv's agents count them, and those that were computed again after a preemption.
+    ``verdict`` is ``better``, ``worse``, ``level`` if the interval includes 1, or else says why there is none.
     """
 
-    run_of: str
-    run: int
+    scenario: str
     system: str
-    prompt_tokens: int
-    computed_tokens: int
+    over: str
+    figure: str
+    ratio: float | None
+    low: float | None
+    high: float | None
+    verdict: str
+
+
+class SlowRow(Row, frozen=True, kw_only=True):
+    """The mean TTFT of the slowest tenth of the requests on paced engines, by what they waited for.
+
+    Attributes:
+        new_ms: the GPU time for their new tokens, which no cache saves.
+        recomputed_ms: the GPU time for tokens that had been computed before.
+        waiting_ms: the rest: other requests, loads and the router.
+        by_cause: the computed tokens of all requests, as p2pkv's agents count them.
+    """
+
+    slowest_of: str
+    system: str
+    new_ms: int
+    recomputed_ms: int
+    waiting_ms: int
     by_cause: dict[str, int]
 
 
-class ChangeRow(Row, frozen=True, kw_only=True):
-    """The requests of all runs that ended in the period after an event, or in the period before the first event."""
-
-    system: str
-    period: str
-    runs: int
-    seconds: float
-    requests: int
-    failed: int
-    hit_rate: float | None
-    ttft_max_ms: float | None
-
-
-def served(records: Sequence[Record]) -> list[Record]:
-    """Return the records of the requests that did not fail."""
+def _served(records: Iterable[Record]) -> list[Record]:
     return [each for each in records if each.ttft_s is not None]
 
 
-def hit_rate(records: Sequence[Record]) -> float:
-    """Return the share of prompt tokens that were cached, or NaN if there were none."""
-    return ratio(sum(each.cached_tokens for each in records), sum(each.prompt_tokens for each in records))
+def _ttfts_ms(sample: Sample) -> list[float]:
+    return [each.ttft_s * 1e3 for each in sample.records if each.ttft_s is not None] or [math.nan]
 
 
-def fleet_rows(measurements: Sequence[Measurement]) -> list[FleetRow]:
-    """Return a row for each workload and system."""
-    first = measurements[0].samples
-    expected = {each.number: each.output for sample in first for each in served(sample.records)}
-    return [
-        _fleet_row(measurement.system, [each for each in measurement.samples if each.workload == workload], expected)
-        for workload in dict.fromkeys(sample.workload for sample in first)
-        for measurement in measurements
-    ]
+def _requests_per_s(sample: Sample) -> float:
+    """Return the served requests over the mean time that a user needed, so that one late user counts only once."""
+    ends = {each.user: each.ended_at for each in sorted(sample.records, key=lambda each: each.ended_at)}
+    return ratio(len(_served(sample.records)) or None, fmean(ends.values()))
 
 
-def _fleet_row(system: str, runs: Sequence[Sample], expected: dict[int, str]) -> FleetRow:
-    def typical(figure: Callable[[Sample], float]) -> float | None:
-        values = [figure(run) if served(run.records) else math.nan for run in runs]
-        return None if any(map(math.isnan, values)) else rounded(median(values))
+def _computed_share(sample: Sample) -> float:
+    return 1 - ratio(sum(r.cached_tokens for r in sample.records), sum(r.prompt_tokens for r in sample.records))
 
-    def seconds(run: Sample) -> float:
-        return max(each.ended_at for each in run.records) - min(each.sent_at for each in run.records)
+
+FIGURES: Final[Mapping[str, Callable[[Sample], float]]] = {
+    "ttft_mean": lambda sample: fmean(_ttfts_ms(sample)),
+    "ttft_p95": lambda sample: percentile(_ttfts_ms(sample), 95),
+    THROUGHPUT: _requests_per_s,
+}
+
+
+def is_valid(sample: Sample) -> bool:
+    """Return whether the machine had enough idle CPU time during a sample."""
+    return (sample.cpu_busy or 0.0) <= CPU_BUSY_MAX
+
+
+def tabulate(samples: Sequence[Sample], order: Sequence[str]) -> Table:
+    """Group samples. Scenarios and systems are sorted as in ``order``, after those that it does not name."""
+    place, table = {name: number for number, name in enumerate(order)}, dict[str, dict[str, list[Sample]]]()
+    for each in sorted(samples, key=lambda s: (place.get(s.scenario, -1), place.get(s.system, -1), s.run)):
+        table.setdefault(each.scenario, {}).setdefault(each.system, []).append(each)
+    return table
+
+
+def fleet_rows(table: Table) -> list[FleetRow]:
+    """Return a row for each scenario and system."""
+    return [_fleet_row(runs, next(iter(systems.values()))) for systems in table.values() for runs in systems.values()]
+
+
+def _fleet_row(runs: Runs, first_system: Runs) -> FleetRow:
+    def mean(figure: Callable[[Sample], float]) -> float | None:
+        return rounded(fmean(map(figure, runs)))
 
     records = [each for run in runs for each in run.records]
-    equal = [each.output == expected[each.number] for each in served(records) if each.number in expected]
+    twins = (pair for a, b in _pairs(runs, first_system) for pair in zip(a.records, b.records, strict=True))
+    equal = [a.output == b.output for a, b in twins if len(_served((a, b))) == 2]
     return FleetRow(
-        workload=runs[0].workload,
-        system=system,
+        workload=runs[0].scenario,
+        system=runs[0].system,
         runs=len(runs),
         requests=len(records),
-        failed=len(records) - len(served(records)),
-        requests_per_s=typical(lambda run: len(served(run.records)) / seconds(run)),
-        ttft_mean_ms=typical(lambda run: fmean(_ttfts_ms(run.records))),
-        ttft_p50_ms=typical(lambda run: percentile(_ttfts_ms(run.records), 50)),
-        ttft_p99_ms=typical(lambda run: percentile(_ttfts_ms(run.records), 99)),
-        computed_share=typical(lambda run: 1 - hit_rate(run.records)),
-        cpu_s=typical(lambda run: math.nan if run.cpu_s is None else run.cpu_s),
+        failed=len(records) - len(_served(records)),
+        requests_per_s=mean(_requests_per_s),
+        ttft_mean_ms=mean(FIGURES["ttft_mean"]),
+        ttft_p50_ms=mean(lambda run: percentile(_ttfts_ms(run), 50)),
+        ttft_p95_ms=mean(FIGURES["ttft_p95"]),
+        ttft_p99_ms=mean(lambda run: percentile(_ttfts_ms(run), 99)),
+        computed_share=mean(_computed_share),
+        cpu_s=mean(lambda run: sum(run.cpu_s.values()) or math.nan),
+        cpu_busy=rounded(max(run.cpu_busy or math.nan for run in runs)),
         equal_share=rounded(ratio(sum(equal), len(equal))),
     )
 
 
-def _ttfts_ms(records: Sequence[Record]) -> list[float]:
-    return [each.ttft_s * 1e3 for each in records if each.ttft_s is not None]
-
-
-def run_rows(measurements: Sequence[Measurement]) -> Iterator[RunRow]:
-    """Yield a row for each run and system."""
-    runs = Counter[str]()
-    for samples in zip(*(each.samples for each in measurements), strict=True):
-        runs[samples[0].workload] += 1
-        for measurement, sample in zip(measurements, samples, strict=True):
-            yield RunRow(
-                run_of=sample.workload,
-                run=runs[sample.workload],
-                system=measurement.system,
-                prompt_tokens=sum(each.prompt_tokens for each in sample.records),
-                computed_tokens=sum(each.prompt_tokens - each.cached_tokens for each in sample.records),
-                by_cause=sample.causes,
+def slow_rows(table: Table) -> Iterator[SlowRow]:
+    """Yield a row for each scenario and system that ran on paced engines."""
+    for runs in (runs for systems in table.values() for runs in systems.values() if runs[0].cpu_busy is not None):
+        records = sorted(_served(each for run in runs for each in run.records), key=lambda each: each.ttft_s or 0.0)
+        if slow := records[len(records) * 9 // 10 :]:
+            computed_s = fmean(_prefill_s(each, each.cached_tokens) for each in slow)
+            new_s = fmean(_prefill_s(r, max(r.cached_tokens, r.prompt_tokens - r.new_tokens)) for r in slow)
+            yield SlowRow(
+                slowest_of=runs[0].scenario,
+                system=runs[0].system,
+                new_ms=round(new_s * 1e3),
+                recomputed_ms=round((computed_s - new_s) * 1e3),
+                waiting_ms=round((fmean(each.ttft_s or 0.0 for each in slow) - computed_s) * 1e3),
+                by_cause=dict(sum((Counter(run.causes) for run in runs), Counter[str]()).most_common()),
             )
 
 
-def run_targets(rows: Sequence[RunRow]) -> Iterator[Target]:
-    """Yield a target for p2pkv's worst run of each repeated workload, which a median hides."""
-    ratios: dict[str, list[float]] = {}
-    others = [row for row in rows if row.system not in (P2PKV, ROUTED) and row.computed_tokens]
-    for own in (row for row in rows if row.system == P2PKV):
-        if same := [row.computed_tokens for row in others if (row.run_of, row.run) == (own.run_of, own.run)]:
-            ratios.setdefault(own.run_of, []).append(own.computed_tokens / min(same))
-    for workload, each in ratios.items():
-        if len(each) > 1:
-            what = f"{workload}: prompt tokens that p2pkv computes in its worst run vs. the best other system"
-            yield at_most(f"fleet.{workload}.worst_run_over_best", max(each), 1.0, "x", what)
+def _prefill_s(record: Record, cached_tokens: int) -> float:
+    return pace.step_s([(cached_tokens, record.prompt_tokens - cached_tokens)])
 
 
-def change_rows(system: str, runs: Sequence[Timeline]) -> Iterator[ChangeRow]:
-    """Yield a row for each period, including those in which the system had nothing to restart."""
-    for period in filter(runs[0].seconds, PERIODS):
-        records = [each for run in runs for each in run.ended_in(period)]
-        yield ChangeRow(
-            system=system,
-            period=period if period in runs[0].events else NOT_APPLICABLE.get(period, period),
-            runs=len(runs),
-            seconds=round(sum(run.seconds(period) for run in runs), 1),
-            requests=len(records),
-            failed=len(records) - len(served(records)),
-            hit_rate=rounded(hit_rate(records)),
-            ttft_max_ms=rounded(percentile(_ttfts_ms(records), 100)),
-        )
-
-
-def targets(rows: Sequence[FleetRow]) -> Iterator[Target]:
-    """Yield the project's targets that can be checked with the systems that were measured."""
-    yield at_most("fleet.failed", sum(row.failed for row in rows), 0, "requests", "failed requests of all systems")
-    for workload in dict.fromkeys(row.workload for row in rows):
-        by_system = {row.system: row for row in rows if row.workload == workload}
-        own, routed, alone = (by_system.get(name) for name in (P2PKV, ROUTED, ALONE))
-        others = [row for name, row in by_system.items() if name not in (P2PKV, ROUTED)]
-        name = f"fleet.{workload}"
-        if own and others:
-            best = min(row.computed_share or math.inf for row in others)
-            what = f"{workload}: prompt tokens that p2pkv computes vs. the best other system"
-            yield at_most(f"{name}.computed_over_best", ratio(own.computed_share, best), 1.0, "x", what)
-        if routed and others and workload.startswith("agentic"):
-            best = min(row.ttft_mean_ms or math.inf for row in others)
-            what = f"{workload}: mean TTFT of p2pkv with its router vs. the best other system"
-            yield at_most(f"{name}.ttft_over_best", ratio(routed.ttft_mean_ms, best), 0.8, "x", what)
-        if own and alone and workload.startswith("long-"):
-            throughput, ttft = (
-                ratio(own.requests_per_s, alone.requests_per_s),
-                ratio(own.ttft_mean_ms, alone.ttft_mean_ms),
-            )
-            yield at_least(
-                f"{name}.throughput_over_vllm", throughput, 6.4, "x", f"{workload}: throughput of p2pkv vs. vLLM alone"
-            )
-            yield at_most(f"{name}.ttft_over_vllm", ttft, 0.1, "x", f"{workload}: mean TTFT of p2pkv vs. vLLM alone")
-
-
-class ResultDirectory:
-    """The output directory. Each system's measurement is saved at once, so that a later failure does not lose it.
-
-    Args:
-        add: whether to keep the measurements that the directory has. Otherwise the first new one replaces them, and
-            they are kept as ``measurements.previous.json``.
-
-    Raises:
-        InvalidArgument: the directory cannot be used, or its measurements are of other workloads.
+def ratio_rows(table: Table) -> Iterator[RatioRow]:
+    """Compare each system that has a part of p2pkv with the best rival for each figure. p2pkv behind another router
+    is compared with offloading, and a repeated system with its first measurement.
     """
+    for systems in table.values():
+        rivals = [runs for name, runs in systems.items() if is_rival(name)]
+        for name, own in systems.items():
+            others = [] if is_rival(name) else rivals
+            if name.endswith(AGAIN):
+                others = [runs for other, runs in systems.items() if other + AGAIN == name]
+            elif name.partition("+")[0] == P2PKV:
+                others = [runs for runs in rivals if runs[0].system.startswith("offload")] or rivals
+            for figure in FIGURES if others else ():
+                rows, sign = [compare(own, other, figure) for other in others], -1 if figure == THROUGHPUT else 1
+                yield max(rows, key=lambda row: -math.inf if row.ratio is None else sign * row.ratio)
 
-    def __init__(self, path: Path, shape: Shape, *, add: bool) -> None:
-        self.path, self._file = path, path / "measurements.json"
-        self.measurements: list[Measurement] = []
-        try:
-            path.mkdir(parents=True, exist_ok=True)
-            if add and self._file.exists():
-                text = read_limited(self._file, "the measurements file", FILE_BYTES_MAX)
-                self.measurements = msgspec.json.decode(text, type=list[Measurement])
-        except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as error:
-            raise InvalidArgument("cannot use the output directory", path=path, reason=error) from error
-        if add and not self.measurements:
-            raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")
-        if other := next((each.shape for each in self.measurements if each.shape != shape), None):
-            saved = {name: value for name, value in vars(other).items() if value != getattr(shape, name)}
-            hint = "Pass these values as before, or omit --add."
-            raise InvalidArgument("the saved measurements are of other workloads", **saved, hint=hint)
 
-    def save(self, measurement: Measurement) -> None:
-        """Add a measurement, or replace that of the same system."""
-        if not self.measurements and self._file.exists():
-            self._file.replace(self._file.with_suffix(".previous.json"))
-        by_system = {each.system: each for each in (*self.measurements, measurement)}
-        self.measurements = list(by_system.values())
-        partial = self._file.with_suffix(".part")
-        partial.write_bytes(msgspec.json.encode(self.measurements))
-        partial.replace(self._file)
+def compare(own: Runs, other: Runs, figure: str) -> RatioRow:
+    """Return the geometric mean of a figure's ratios in the runs in which two systems had the same requests."""
+    pairs = _pairs(own, other)
+    logs = [math.log(FIGURES[figure](a) / FIGURES[figure](b)) for a, b in pairs]
+    mean, margin = fmean(logs or [math.nan]), math.nan
+    if math.isnan(mean):
+        verdict = "no request served" if pairs else "different requests"
+    elif not all(is_valid(each) for pair in pairs for each in pair):
+        verdict = "invalid"
+    elif len(logs) == 1:
+        verdict = "one run"
+    else:
+        margin = STUDENT_T[: len(logs) - 1][-1] * stdev(logs) / math.sqrt(len(logs))
+        verdict = "level" if abs(mean) <= margin else "better" if (mean > 0) == (figure == THROUGHPUT) else "worse"
+    middle, low, high = (rounded(math.exp(mean + each)) for each in (0.0, -margin, margin))
+    names = {"scenario": own[0].scenario, "system": own[0].system, "over": other[0].system}
+    return RatioRow(**names, figure=figure, ratio=middle, low=low, high=high, verdict=verdict)
+
+
+def _pairs(own: Runs, other: Runs) -> list[tuple[Sample, Sample]]:
+    return [(a, b) for a in own for b in other if a.requests == b.requests]
+
+
+def targets(rows: Sequence[FleetRow], ratios: Sequence[RatioRow]) -> Iterator[Target]:
+    """Yield the project's targets that can be checked with the systems that were measured."""
+    failed = sum(row.failed for row in rows if row.workload != "death")
+    yield at_most("fleet.failed", failed, 0, "requests", "failed requests of all systems, unless a node dies")
+    if busy := [row.cpu_busy for row in rows if row.cpu_busy is not None]:
+        yield at_most("fleet.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs in the busiest run")
+    for row in (row for row in ratios if row.system in (P2PKV, ROUTED)):
+        name, value = f"fleet.{row.scenario}.{row.system}.{row.figure}", ratio(row.ratio, 1.0)
+        what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over}"
+        if row.figure == THROUGHPUT:
+            yield at_least(name, value, 1.0, "x", what)
+        else:
+            yield at_most(name, value, TTFT_GOALS.get(row.scenario, 1.0) if row.system == ROUTED else 1.0, "x", what)

@@ -1,173 +1,119 @@
-"""The configuration of each KV cache system in the fleet benchmark. Every system gets the same host memory per node,
-including its staging buffers. Each node has a network namespace of its own, so ports can be fixed.
-"""
+"""The systems that the fleet benchmark can start. Each is a cache behind a router, and is named ``CACHE+ROUTER``."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Mapping, Sequence
+import os
+import shutil
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.bench.fleet.results import ALONE, P2PKV, ROUTED
-from p2pkv.connectors.vllm.common import sizes
-from p2pkv.launch.agent import agent_arguments, agent_command
-from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
-from p2pkv.launch.keeper import keeper_command
+from p2pkv.bench.paced.caches import CACHES, seeds_of
+from p2pkv.bench.paced.engines import MODEL_NAME
+from p2pkv.bench.paced.nodes import Nodes
+from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.launch.agent import cell_arguments
 
-COORDINATOR_PORT: Final = 7000
-PEER_PORT: Final = 7001
-CACHE_PORT: Final = 7002
-CACHE_HTTP_PORT: Final = 7003
-BLOCK_TOKENS: Final = 128
-MOONCAKE_BUFFER_BYTES: Final = 1 << 20
-"""Mooncake's staging buffer. vLLM's connector transfers from the KV cache itself, and hardly uses it."""
-MOONCAKE_LEASE_MS: Final = 1_000
-"""Time for which Mooncake cannot evict a block after a read. With the default, most of a small cache is leased."""
+EVENTS_PORT: Final = 5557
+REPLAY_PORT: Final = 5558
+FAST_FAILOVER: Final = (
+    "--worker-startup-check-interval 1 --health-check-interval-secs 1 --health-failure-threshold 1 "
+    "--health-success-threshold 1 --cb-failure-threshold 2 --cb-timeout-duration-secs 2"
+)
+"""With their defaults, vllm-router and SMG need minutes to notice that an engine has died or returned."""
 
 
-class Node(NamedTuple):
-    """What a system needs to know about one node.
+class Router(NamedTuple):
+    """A router's program and policy. ``session_end`` is its route for the end of a session."""
 
-    Attributes:
-        python: the interpreter of vLLM's environment.
-        directory: a directory for this node's sockets and files.
-        seeds: the addresses of the nodes that start first.
-        coordinator: the address of the host that runs the coordinator.
-        memory_bytes: the host memory that the cache may use.
-        staging_bytes: the part of it that ``P2PKVOffloadingConnector`` needs for vLLM's pool.
-    """
+    program: str
+    flags: str = ""
+    session_end: str = ""
 
-    python: str
-    directory: Path
-    address: str
-    seeds: Sequence[str]
-    coordinator: str
-    memory_bytes: int
-    staging_bytes: int
-    connector: Connector
+    @property
+    def reads_events(self) -> bool:
+        """Whether the engines must publish KV events."""
+        return "kv_aware" in self.flags
 
 
-class Setup(NamedTuple):
-    """How one node runs a system.
-
-    Attributes:
-        transfer_config: vLLM's ``--kv-transfer-config``.
-        daemon: the command of the node's cache server.
-        daemon_ready: a URL that returns 200 once that server is ready.
-        coordinator: the command of the fleet's central service.
-        variables: the environment of all those processes.
-        misses: a URL that returns the node's computed tokens by cause.
-        keeper: the command of a process that holds the cache server's memory across its restarts.
-    """
-
-    transfer_config: Mapping[str, object] | None = None
-    daemon: Sequence[str] = ()
-    daemon_ready: str = ""
-    coordinator: Sequence[str] = ()
-    variables: Mapping[str, str] = {}
-    misses: str = ""
-    keeper: Sequence[str] = ()
+ROUTERS: Final = {
+    "cache-aware": Router("vllm-router", "--policy cache_aware --cache-threshold 0.5"),
+    "kv-aware": Router("vllm-router", "--policy kv_aware --kv-penalty-host 1.0"),
+    "sticky": Router("vllm-router", "--policy sticky_least_loaded", "/finish_session?session_id="),
+    "hash": Router("vllm-router", "--policy consistent_hash"),
+    "balanced": Router("vllm-router", "--policy cache_aware --cache-threshold 0.5 --balance-abs-threshold 3"),
+    "smg": Router("smg", "--policy cache_aware --cache-threshold 0.5"),
+    "smg-balanced": Router(
+        "smg", "--policy cache_aware --cache-threshold 0.5 --balance-abs-threshold 1 --balance-rel-threshold 1.2"
+    ),
+    "router": Router("p2pkv"),
+}
+BEST_ROUTER: Final = {
+    "vllm": "kv-aware",
+    "offload": "kv-aware",
+    "mooncake": "balanced",
+    "lmcache": "balanced",
+    "p2pkv": "balanced",
+}
+"""The router of a system that is named by its cache alone: vllm-router with the policy that measured best for it."""
+P2PKV: Final = "p2pkv"
+ROUTED: Final = "p2pkv-router"
+AGAIN: Final = ".again"
+"""The suffix of a system's second measurement, which shows the benchmark's noise."""
+DEFAULT: Final = ("offload", "offload+sticky", "mooncake", "offload+router", P2PKV, ROUTED, ROUTED + AGAIN)
 
 
 class System(NamedTuple):
-    """A KV cache system. ``module`` must be importable by vLLM, with ``packages`` on its path."""
+    """A cache behind a router."""
 
-    setup: Callable[[Node], Setup]
-    module: str = ""
-    packages: Sequence[str] = ()
-    routed: bool = False
+    name: str
+    cache: str
+    router: Router
 
-
-def staging_bytes(token_bytes: int, context_tokens: int, step_tokens: int) -> int:
-    """Return the size of the pool that ``P2PKVOffloadingConnector`` derives for an engine."""
-    groups, blocks = [sizes.GroupSize(BLOCK_TOKENS, 0)], CHUNK_TOKENS // BLOCK_TOKENS
-    chunks = sizes.pool_chunks(groups, blocks, prompt_tokens=context_tokens, step_tokens=step_tokens)
-    return chunks * CHUNK_TOKENS * token_bytes
-
-
-def _connector(name: str, options: Mapping[str, object]) -> dict[str, object]:
-    common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
-    return {"kv_connector": name, **common, "kv_connector_extra_config": options}
-
-
-def _offload(node: Node) -> Setup:
-    # vLLM's own copy worker needs a GPU. p2pkv's spec replaces only that worker.
-    spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
-    config = _connector("OffloadingConnector", {**spec, "cpu_bytes_to_use": node.memory_bytes})
-    return Setup(config | {"engine_id": _engine_id(node)})
+    def router_command(self, nodes: Nodes, hosts: Sequence[int], port: int, block_tokens: int) -> list[str]:
+        """Return the command of a router for the engines on ``hosts``, which need not all run."""
+        urls, router = list(map(nodes.url, hosts)), self.router
+        if router.program == P2PKV:
+            address = nodes.address(nodes.front)
+            cell = cell_arguments(address, seeds_of(address, nodes.seeds)) if self.cache == P2PKV else []
+            command = [sys.executable, "-m", "p2pkv.cli", "router", "--port", str(port), "--set", "peer.port=0"]
+            return [*command, *cell, *(f"--endpoint={url}" for url in urls)]
+        flags = f"{router.flags} {FAST_FAILOVER} --host 127.0.0.1 --port {port} --prometheus-port {port + 1}"
+        if router.program == "smg":
+            flags = f"launch --backend vllm --disable-tokenizer-autoload --load-monitor-interval 1 {flags}"
+        if router.reads_events:
+            flags += f" --kv-event-model {MODEL_NAME} --kv-event-block-size {block_tokens}"
+            for host in hosts:
+                source = f"{nodes.url(host)}=tcp://{nodes.address(host)}"
+                flags += f" --kv-event-source {source}:{EVENTS_PORT} --kv-event-replay-source {source}:{REPLAY_PORT}"
+        return [find_program(router.program), *flags.split(), "--log-level", "error", "--worker-urls", *urls]
 
 
-def _mooncake(node: Node) -> Setup:
-    settings = {
-        "metadata_server": "P2PHANDSHAKE",
-        "master_server_address": f"{node.coordinator}:{COORDINATOR_PORT}",
-        "protocol": "tcp",
-        "global_segment_size": node.memory_bytes - MOONCAKE_BUFFER_BYTES,
-        "local_buffer_size": MOONCAKE_BUFFER_BYTES,
-    }
-    (path := node.directory / "mooncake.json").write_text(json.dumps(settings))
-    master = [node.python, "-m", "mooncake.cli", f"-rpc_port={COORDINATOR_PORT}", "-metrics_host=127.0.0.1"]
-    return Setup(
-        _connector("MooncakeStoreConnector", {}),
-        coordinator=[*master, f"-default_kv_lease_ttl={MOONCAKE_LEASE_MS}"],
-        variables={"MOONCAKE_CONFIG_PATH": str(path), "MC_STORE_MEMCPY": "1", "MC_TCP_ENABLE_CONNECTION_POOL": "1"},
-    )
+def parse(name: str) -> System:
+    """Return the system of a name.
+
+    Raises:
+        InvalidArgument: there is no such system.
+    """
+    cache, _, router = name.removesuffix(AGAIN).replace(ROUTED, "p2pkv+router").partition("+")
+    if cache not in CACHES or (router := router or BEST_ROUTER[cache]) not in ROUTERS:
+        hint = f"Write CACHE or CACHE+ROUTER. Caches: {', '.join(CACHES)}. Routers: {', '.join(ROUTERS)}."
+        raise InvalidArgument("unknown system", name=name, hint=hint)
+    return System(name.replace("p2pkv+router", ROUTED), cache, ROUTERS[router])
 
 
-def _lmcache(node: Node) -> Setup:
-    server = [
-        node.python, "-m", "lmcache.v1.multiprocess.http_server", "--host", node.address, "--port", str(CACHE_PORT),
-        "--http-host", node.address, "--http-port", str(CACHE_HTTP_PORT), "--supported-transfer-mode", "auto",
-        "--l1-size-gb", str(node.memory_bytes / 2**30), "--eviction-policy", "LRU",
-        "--eviction-trigger-watermark", "0.85", "--eviction-ratio", "0.1",
-        "--coordinator-url", f"http://{node.coordinator}:{COORDINATOR_PORT}",
-        "--coordinator-advertise-ip", node.address, "--p2p-advertise-url", f"{node.address}:{PEER_PORT}",
-        "--shm-name", _engine_id(node), "--no-l1-use-lazy",
-        "--p2p-transfer-engine", "mooncake_te",  # the default, NIXL, is slower over TCP and busy-waits on a core
-    ]  # fmt: skip
-    address = ["--host", node.coordinator, "--port", str(COORDINATOR_PORT)]
-    return Setup(
-        _connector("LMCacheMPConnector", {"lmcache.mp.host": f"tcp://{node.address}", "lmcache.mp.port": CACHE_PORT}),
-        server,
-        f"http://{node.address}:{CACHE_HTTP_PORT}/healthcheck",
-        [node.python, "-m", "lmcache.cli.main", "coordinator", *address],
-        {"LMCACHE_TRACK_USAGE": "false", "LMCACHE_LOG_LEVEL": "WARNING", "MC_TCP_ENABLE_CONNECTION_POOL": "1"},
-    )
+def is_rival(name: str) -> bool:
+    """Return whether a system has no part of p2pkv. The name may also be one that the user gave to engines."""
+    return P2PKV not in name and not name.endswith(("+router", AGAIN))
 
 
-def _p2pkv(node: Node) -> Setup:
-    socket, keeper = str(node.directory / "agent.sock"), str(node.directory / "keeper.sock")
-    capacity = node.memory_bytes - (node.staging_bytes if node.connector is Connector.TIER else 0)
-    seeds = seeds_of(node.address, node.seeds)
-    arguments = agent_arguments(
-        capacity=capacity,
-        host=node.address,
-        peer_port=PEER_PORT,
-        http_port=CACHE_HTTP_PORT,
-        seeds=seeds,
-        settings={"store.keeper": keeper, "state_dir": node.directory / "state"},  # as in the chart and under systemd
-    )
-    config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
-    url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
-    agent = agent_command(socket, arguments)
-    return Setup(config, agent, f"{url}/readyz", misses=f"{url}/v1/misses", keeper=keeper_command(keeper))
+def find_program(name: str) -> str:
+    """Return the path of another project's router.
 
-
-def seeds_of(address: str, hosts: Sequence[str]) -> list[str]:
-    """Return the seeds of an agent or router at ``address``: the agents on the other ``hosts``."""
-    return [f"{host}:{PEER_PORT}" for host in hosts if host != address]
-
-
-def _engine_id(node: Node) -> str:
-    return f"{node.directory.parent.name}-{node.directory.name}"
-
-
-SYSTEMS: Final = {
-    ALONE: System(lambda node: Setup()),
-    "offload": System(_offload),
-    "mooncake": System(_mooncake, "mooncake.store", [".venv-mooncake"]),
-    "lmcache": System(_lmcache, "lmcache, mooncake.engine", [".venv-engines", ".venv-mooncake"]),
-    P2PKV: System(_p2pkv),
-    ROUTED: System(_p2pkv, routed=True),
-}
+    Raises:
+        ConfigError: it is not installed.
+    """
+    if found := shutil.which(name, path=os.pathsep.join([".venv-routers/bin", *os.get_exec_path()])):
+        return str(Path(found).absolute())
+    raise ConfigError(f"{name} is not installed", hint="Run `make bench-setup`.")

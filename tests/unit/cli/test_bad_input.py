@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from p2pkv.bench.fleet.results import ResultDirectory
+from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import trace
 from p2pkv.bench.harness.trace import read as read_trace

@@ -1,0 +1,99 @@
+"""The fleet benchmark's measurements, and the directory that keeps them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.config.files import read_limited
+from p2pkv.errors import InvalidArgument
+
+FILE_BYTES_MAX: Final = 256 << 20
+
+
+class Record(msgspec.Struct, frozen=True, array_like=True):
+    """One request's result. Times are seconds since the scenario's start.
+
+    Attributes:
+        ttft_s: None if the request failed.
+        new_tokens: the prompt tokens that no earlier request of the session had.
+        output: a hash of the generated text.
+    """
+
+    user: int
+    sent_at: float
+    ended_at: float
+    ttft_s: float | None
+    prompt_tokens: int
+    cached_tokens: int
+    new_tokens: int
+    output: str = ""
+
+
+class Sample(msgspec.Struct, frozen=True):
+    """One run of one scenario on one system. Records are in the script's order.
+
+    Attributes:
+        requests: a hash of all prompts.
+        cpu_busy: the busy share of this machine's CPUs, if the system ran here.
+        cpu_s: the CPU time of the system's processes, by role.
+        causes: the computed tokens by cause, if the system counts them.
+    """
+
+    system: str
+    scenario: str
+    run: int
+    requests: str
+    records: list[Record]
+    model: str = ""
+    cpu_busy: float | None = None
+    cpu_s: dict[str, float] = {}
+    causes: dict[str, int] = {}
+
+
+class _Saved(msgspec.Struct):
+    shape: Shape
+    samples: list[Sample]
+
+
+class ResultDirectory:
+    """The output directory. Measurements are saved as they arrive, so that a later failure does not lose them.
+
+    Args:
+        add: whether to keep the measurements that the directory has. Otherwise the first new one replaces them, and
+            they are kept as ``measurements.previous.json``.
+
+    Raises:
+        InvalidArgument: the directory cannot be used, or its measurements are of other workloads.
+    """
+
+    def __init__(self, path: Path, shape: Shape, *, add: bool) -> None:
+        self.path, self._file, self._shape = path, path / "measurements.json", shape
+        saved = _Saved(shape, [])
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+            if add and self._file.exists():
+                text = read_limited(self._file, "the measurements file", FILE_BYTES_MAX)
+                saved = msgspec.json.decode(text, type=_Saved)
+        except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            hint = "--add needs measurements by this version of p2pkv." if add else ""
+            raise InvalidArgument("cannot use the output directory", path=path, reason=error, hint=hint) from error
+        if add and not saved.samples:
+            raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")
+        if other := {name: value for name, value in vars(saved.shape).items() if value != getattr(shape, name)}:
+            hint = "Pass these values as before, or omit --add."
+            raise InvalidArgument("the saved measurements are of other workloads", **other, hint=hint)
+        self.samples = saved.samples
+
+    def save(self, samples: Sequence[Sample]) -> None:
+        """Add samples, or replace those of the same system, scenario and run."""
+        if not self.samples and self._file.exists():
+            self._file.replace(self._file.with_suffix(".previous.json"))
+        self.samples = list({(s.system, s.scenario, s.run): s for s in (*self.samples, *samples)}.values())
+        partial = self._file.with_suffix(".part")
+        partial.write_bytes(msgspec.json.encode(_Saved(self._shape, self.samples)))
+        partial.replace(self._file)

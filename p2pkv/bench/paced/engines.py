@@ -1,0 +1,172 @@
+"""Starts paced engines, each in a network namespace."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import signal
+import socket
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from p2pkv.bench.paced.kv import FIRST_ID, WORDS
+from p2pkv.errors import ConfigError
+from p2pkv.launch.child import REPLY_S, Child, LineReader, log_tail
+from p2pkv.launch.cluster import REPLICA_S
+from p2pkv.launch.engine import IN_PROCESS_WORKER, engine_environment
+from p2pkv.launch.procfs import group_of
+
+MODEL_NAME: Final = "bench"
+PYTHON: Final = Path(".venv-vllm-newest/bin/python")
+VARIABLES: Final = {
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "OMP_NUM_THREADS": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "PROMETHEUS_DISABLE_CREATED_SERIES": "true",
+}
+DRAIN_S: Final = 30
+STREAM_TOKENS: Final = 64
+"""Output tokens per event of a stream, after the first. Single tokens would keep the machine's CPUs busy."""
+
+
+class Launch(msgspec.Struct, frozen=True):
+    """A request to the fork server. ``namespace`` names the engine's network namespace."""
+
+    arguments: Sequence[str]
+    variables: Mapping[str, str]
+    namespace: str
+    log: str
+
+
+class EngineSizes(NamedTuple):
+    """The sizes of a paced engine.
+
+    Attributes:
+        gpu_tokens: the capacity of the engine's own KV cache.
+        step_tokens: the most tokens that one step computes.
+        token_bytes: the KV of one token: 256, 512, 1,024 or 2,048 bytes.
+    """
+
+    context_tokens: int
+    gpu_tokens: int
+    step_tokens: int = 2_048
+    block_tokens: int = 64
+    token_bytes: int = 256
+
+
+class PacedEngine:
+    """A starting or running engine, with the methods of a :class:`Child` that benchmarks need."""
+
+    def __init__(self, name: str, server: Path, launch: Launch) -> None:
+        self.name, self._log = name, Path(launch.log)
+        self._log.touch()
+        self._connection = socket.socket(socket.AF_UNIX)
+        self._connection.settimeout(REPLY_S)
+        self._connection.connect(str(server))
+        self._connection.sendall(msgspec.json.encode(launch) + b"\n")
+        self.pid = int(LineReader(self._connection.fileno()).read(REPLY_S, name, self.tail))
+
+    @property
+    def alive(self) -> bool:
+        """Whether the API server is running."""
+        return group_of(self.pid) == self.pid
+
+    def terminate(self) -> None:
+        """Make the engine finish its requests and exit, without waiting for it."""
+        os.kill(self.pid, signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Kill all of the engine's processes."""
+        with self._connection, contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+
+    def tail(self) -> str:
+        """Return the end of the engine's log."""
+        return log_tail(self._log)
+
+
+class Launcher(NamedTuple):
+    """The fork server's interpreter, its socket, and the environment in which it finds other systems' packages."""
+
+    python: Path
+    server: Path
+    variables: Mapping[str, str]
+
+    def start(self, name: str, model: Path, sizes: EngineSizes, launch: Launch) -> PacedEngine:
+        """Start an engine without waiting for it. ``launch`` needs only the arguments for its address and connector."""
+        arguments = [
+            "--model", model, "--served-model-name", MODEL_NAME, "--dtype", "float32", "--enforce-eager",
+            "--worker-cls", "p2pkv.bench.paced.worker.PacedWorker", "--kernel-config", '{"enable_jit_warmup": false}',
+            "--max-model-len", sizes.context_tokens, "--kv-cache-memory-bytes", sizes.gpu_tokens * sizes.token_bytes,
+            "--block-size", sizes.block_tokens, "--max-num-batched-tokens", sizes.step_tokens,
+            "--stream-interval", STREAM_TOKENS, "--shutdown-timeout", DRAIN_S, "--enable-prompt-tokens-details",
+            "--enable-scale-out", "--disable-uvicorn-access-log", *launch.arguments,
+        ]  # fmt: skip
+        return PacedEngine(name, self.server, msgspec.structs.replace(launch, arguments=list(map(str, arguments))))
+
+
+def find_python() -> Path:
+    """Return the interpreter of the newest supported vLLM.
+
+    Raises:
+        ConfigError: it is not installed.
+    """
+    if not PYTHON.exists():
+        hint = "Run `make vllm-newest` in a source checkout, and run the benchmark there."
+        raise ConfigError("paced engines need the newest supported vLLM", missing=PYTHON, hint=hint)
+    return PYTHON.absolute()
+
+
+@contextlib.contextmanager
+def launcher(log: Path, variables: Mapping[str, str]) -> Iterator[Launcher]:
+    """Run a fork server with additional environment variables."""
+    python = find_python()
+    variables = {**engine_environment(), **IN_PROCESS_WORKER, **VARIABLES, **variables}
+    log.unlink(missing_ok=True)
+    with tempfile.TemporaryDirectory(prefix="p2pkv-paced-") as private:
+        server = Path(private, "fork.sock")
+        command = [str(python), "-m", "p2pkv.bench.paced.fork_server", str(server)]
+        with Child("the engines' fork server", command, log, variables) as child:
+            child.wait_until(server.exists, REPLICA_S)
+            yield Launcher(python, server, variables)
+
+
+def write_model(directory: Path, sizes: EngineSizes) -> Path:
+    """Write a one-layer Llama whose weights are zero and whose tokens are ``WORDS``, and return ``directory``."""
+    width, vocabulary = sizes.token_bytes // 8, [*(f"<{number}>" for number in range(FIRST_ID)), *WORDS]
+    files = {
+        "config.json": {
+            "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 1,
+            "hidden_size": width, "intermediate_size": width, "num_attention_heads": 1, "tie_word_embeddings": True,
+            "vocab_size": len(vocabulary), "max_position_embeddings": sizes.context_tokens,
+        },
+        "tokenizer.json": {
+            "version": "1.0", "added_tokens": [], "pre_tokenizer": {"type": "WhitespaceSplit"},
+            "model": {"type": "WordLevel", "vocab": {word: n for n, word in enumerate(vocabulary)}, "unk_token": "<0>"},
+        },
+        "tokenizer_config.json": {"tokenizer_class": "PreTrainedTokenizerFast"},
+    }  # fmt: skip
+    directory.mkdir()
+    for name, content in files.items():
+        (directory / name).write_text(json.dumps(content))
+    matrices = [*(f"self_attn.{each}" for each in "qkvo"), "mlp.gate", "mlp.up", "mlp.down"]
+    shapes = {f"layers.0.{name}_proj": [width, width] for name in matrices} | {"embed_tokens": [len(vocabulary), width]}
+    shapes |= {name: [width] for name in ("norm", "layers.0.input_layernorm", "layers.0.post_attention_layernorm")}
+    (directory / "model.safetensors").write_bytes(_zero_weights(shapes))
+    return directory
+
+
+def _zero_weights(shapes: Mapping[str, list[int]]) -> bytes:
+    tensors, end = {}, 0
+    for name, shape in shapes.items():
+        start, end = end, end + 4 * math.prod(shape)
+        tensors[f"model.{name}.weight"] = {"dtype": "F32", "shape": shape, "data_offsets": [start, end]}
+    header = json.dumps(tensors).encode()
+    header += b" " * (-len(header) % 8)
+    return len(header).to_bytes(8, "little") + header + bytes(end)

@@ -1,0 +1,116 @@
+"""Starts vLLM servers by forking a process that has imported vLLM. Runs in vLLM's environment.
+
+    python -m p2pkv.bench.paced.fork_server SOCKET
+
+Imports are most of an engine's startup. Repeating them for a restart would take the CPUs from the engines that are
+being measured. A client sends a :class:`Launch` as one line, and receives the ID of the engine's process group. The
+engine is killed when the client closes the connection.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import signal
+import socketserver
+import sys
+import threading
+import time
+from typing import Any, Final
+
+import msgspec
+
+from p2pkv.bench.harness import netns
+from p2pkv.bench.paced.engines import Launch
+from p2pkv.launch.engine import API_SERVER
+
+HOLD_S: Final = 0.25
+PRELOADED: Final = (
+    "p2pkv.bench.paced.worker",
+    API_SERVER,
+    "vllm.v1.engine.async_llm",
+    "vllm.model_executor.layers.quantization.online.base",
+    "vllm.model_executor.models.llama",
+    "vllm.model_executor.models.transformers",
+    "vllm.entrypoints.anthropic.api_router",
+    "vllm.entrypoints.generate.structured_decisions.api_router",
+    "vllm.entrypoints.openai.chat_completion.api_router",
+    "vllm.entrypoints.openai.responses.api_router",
+    "vllm.entrypoints.scale_out.render.api_router",
+)
+
+
+class _Handler(socketserver.StreamRequestHandler):
+    def handle(self) -> None:
+        launch = msgspec.json.decode(self.rfile.readline(), type=Launch)
+        os.setsid()
+        with open(launch.log, "ab") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        os.environ.update(launch.variables)
+        sys.argv[1:] = launch.arguments
+        self.wfile.write(b"%d\n" % os.getpid())
+        threading.Thread(target=self._die_with_client, daemon=True).start()
+        with netns.inside(launch.namespace):
+            importlib.import_module(API_SERVER).main()
+
+    def _die_with_client(self) -> None:
+        try:
+            self.connection.recv(1)
+        finally:
+            os.killpg(0, signal.SIGKILL)
+
+
+class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
+    max_children = request_queue_size = 1_024
+
+
+def configure_as_on_gpus() -> None:
+    """Undo two choices of vLLM's CPU platform: synchronous scheduling, and a spawned engine core."""
+    from vllm.platforms.cpu import CpuPlatform
+
+    for_cpus = CpuPlatform.check_and_update_config
+
+    def check_and_update_config(config: Any) -> None:
+        for_cpus(config)
+        config.scheduler_config.async_scheduling = True
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+    CpuPlatform.check_and_update_config = staticmethod(check_and_update_config)
+
+
+def batch_decode_outputs() -> None:
+    """Make the engine core hand over the outputs of decode steps in bursts. Waking the API server for each step would
+    take a quarter of the benchmark's CPU time. A request's first and last token are never delayed.
+    """
+    from vllm.v1.engine.core import EngineCoreProc
+
+    step, held, sent_at = EngineCoreProc.step_with_batch_queue, list[Any](), 0.0
+
+    def step_with_batch_queue(core: Any) -> tuple[None, bool]:
+        nonlocal sent_at
+        by_client, executed = step(core)
+        held.extend(new := (by_client or {}).items())
+        urgent = any(each.prefill_stats or each.finished for _, outputs in new for each in outputs.outputs)
+        if urgent or not executed or time.monotonic() - sent_at > HOLD_S:
+            sent_at = time.monotonic()
+            while held:
+                core.output_queue.put_nowait(held.pop(0))
+        return None, executed
+
+    EngineCoreProc.step_with_batch_queue = step_with_batch_queue
+
+
+def main() -> None:
+    """Import vLLM, and serve until the process is killed."""
+    for name in PRELOADED:
+        importlib.import_module(name)
+    configure_as_on_gpus()
+    batch_decode_outputs()
+    gc.freeze()  # a collection in an engine would otherwise copy every shared page
+    _Server(sys.argv[1], _Handler).serve_forever()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,193 @@
+"""Runs paced engines beside one kind of KV cache, each pair on an emulated host."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from p2pkv.bench.harness import netns
+from p2pkv.bench.harness.netns import Network
+from p2pkv.bench.paced import pace
+from p2pkv.bench.paced.caches import CACHES, COORDINATOR_PORT, Node, Setup
+from p2pkv.bench.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model
+from p2pkv.launch.child import Child, ProcessFailed
+from p2pkv.launch.cluster import REPLICA_S, SHM
+from p2pkv.launch.engine import Connector
+from p2pkv.launch.procfs import cpu_seconds
+from p2pkv.launch.queries import query_agent, responds_ok
+
+ENGINE_PORT: Final = 8000
+POLL_S: Final = 0.1
+
+
+class NodeSpec(NamedTuple):
+    """What each node runs.
+
+    Attributes:
+        host_tokens: the capacity of the cache in the node's host memory.
+        arguments: additional arguments of the engine.
+        settings: additional settings of p2pkv's agent.
+    """
+
+    cache: str
+    engine: EngineSizes
+    host_tokens: int
+    connector: Connector = Connector.PAGES
+    arguments: Sequence[str] = ()
+    settings: Mapping[str, object] = {}
+
+
+class Nodes:
+    """The processes on some hosts of a network. The network's last host runs the cache's coordinator, and the calling
+    thread must be on it. The directory ``logs`` is emptied, and receives a log for each process.
+    """
+
+    def __init__(self, launcher: Launcher, spec: NodeSpec, network: Network, hosts: Sequence[int], logs: Path) -> None:
+        self._launcher, self._spec, self._network, self._logs = launcher, spec, network, logs.absolute()
+        self._first_hosts, self.front = hosts, len(network.names) - 1
+        self.seeds = [network.address(host) for host in hosts]
+        self.processes: dict[tuple[str, int], Child | PacedEngine] = {}
+        self._setups: dict[int, Setup] = {}
+        self._ended_cpu_s = defaultdict[str, float](float)
+        shutil.rmtree(logs, ignore_errors=True)
+        logs.mkdir(parents=True)
+        self._scratch = Path(tempfile.mkdtemp(prefix="p2pkv-nodes-"))
+        self._model = write_model(self._scratch / "model", spec.engine)
+
+    def start(self) -> None:
+        """Start the coordinator and the first nodes, and wait until they serve requests."""
+        if (setup := self._setup(self._first_hosts[0])).coordinator:
+            self.run("coordinator", self.front, setup.coordinator, setup.variables)
+            self.wait_until(lambda: _accepts(self.address(self.front), COORDINATOR_PORT), "the coordinator's start")
+        for host in self._first_hosts:
+            self.start_cache(host)
+        for host in self._first_hosts:  # in turn, to leave the CPUs to other measurements
+            self.start_engine(host)
+
+    def close(self) -> None:
+        """Kill all processes, and remove their files and shared memory."""
+        for process in self.processes.values():
+            process.kill()
+        for left in SHM.glob(f"*{self._scratch.name}-*"):
+            left.unlink(missing_ok=True)
+        shutil.rmtree(self._scratch, ignore_errors=True)
+
+    def address(self, host: int) -> str:
+        """Return a host's IP address."""
+        return self._network.address(host)
+
+    def url(self, host: int) -> str:
+        """Return the URL of a host's engine."""
+        return f"http://{self.address(host)}:{ENGINE_PORT}"
+
+    def start_cache(self, host: int) -> None:
+        """Limit a node's link speed, and start its cache server without waiting for it."""
+        self._network.rate(host, pace.link_bits_per_s(self._spec.engine.token_bytes))
+        if (setup := self._setup(host)).daemon:
+            self.run("cache", host, setup.daemon, setup.variables)
+
+    def start_engine(self, host: int) -> None:
+        """Start a node's engine once its cache server is ready, and wait until it serves requests."""
+        setup, namespace, log = self._setup(host), self._network.names[host], self._logs / f"engine-{host}.log"
+        with netns.inside(namespace):
+            self.wait_until(lambda: not setup.daemon or responds_ok(setup.daemon_ready), f"the start of cache {host}")
+        arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *self._spec.arguments]
+        if setup.transfer_config:
+            arguments += ["--kv-transfer-config", json.dumps(setup.transfer_config)]
+        own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self._scratch / str(host))}
+        launch = Launch(arguments, {**own, **setup.variables}, namespace, str(log))
+        self.processes["engine", host] = self._launcher.start(f"engine {host}", self._model, self._spec.engine, launch)
+        self.wait_until(lambda: responds_ok(f"{self.url(host)}/health"), f"the start of engine {host}")
+
+    def run(self, role: str, host: int, command: Sequence[str], variables: Mapping[str, str]) -> None:
+        """Start a program on a host."""
+        command, log = [*self._network.prefix(host), *command], self._logs / f"{role}-{host}.log"
+        self.processes[role, host] = Child(f"{role} {host}", command, log, {**self._launcher.variables, **variables})
+
+    def stop(self, role: str, host: int, *, gracefully: bool = False) -> None:
+        """Kill a process if it runs, or first send it SIGTERM and wait for its exit."""
+        if process := self.processes.pop((role, host), None):
+            self._ended_cpu_s[role] += cpu_seconds(process.pid)
+            try:
+                if gracefully:
+                    process.terminate()
+                    self.wait_until(lambda: not process.alive, f"the exit of {process.name}")
+            finally:
+                process.kill()
+
+    def wait_until(self, done: Callable[[], bool], what: str) -> None:
+        """Poll a condition.
+
+        Raises:
+            ProcessFailed: a process has exited, or the wait timed out.
+        """
+        deadline = time.monotonic() + REPLICA_S
+        while not done():
+            self._require_alive()
+            if time.monotonic() > deadline:
+                raise ProcessFailed(f"{what} took more than {REPLICA_S:g} s", logs=self._logs)
+            time.sleep(POLL_S)
+
+    def cpu_seconds(self) -> defaultdict[str, float]:
+        """Return the CPU time used so far, by role.
+
+        Raises:
+            ProcessFailed: a process has exited.
+        """
+        self._require_alive()
+        used = self._ended_cpu_s.copy()
+        for (role, _), process in self.processes.items():
+            used[role] += cpu_seconds(process.pid)
+        return used
+
+    def computed_tokens(self, host: int) -> Counter[str]:
+        """Return the prompt tokens that a node's engine has computed, by cause. Only p2pkv counts them.
+
+        Raises:
+            ProcessFailed: the agent does not respond.
+        """
+        if not (url := self._setup(host).misses):
+            return Counter()
+        try:
+            with netns.inside(self._network.names[host]):
+                return Counter(query_agent(url, "")["computed"])
+        except OSError as error:
+            raise ProcessFailed(f"cannot read the misses of agent {host}", reason=error) from error
+
+    def _require_alive(self) -> None:
+        for process in self.processes.values():
+            if not process.alive:
+                raise ProcessFailed(f"{process.name} has exited:\n{process.tail()}", logs=self._logs)
+
+    def _setup(self, host: int) -> Setup:
+        if host not in self._setups:
+            spec, directory = self._spec, self._scratch / str(host)
+            directory.mkdir()
+            node = Node(
+                python=str(self._launcher.python),
+                directory=directory,
+                address=self.address(host),
+                seeds=self.seeds,
+                coordinator=self.address(self.front),
+                memory_bytes=spec.host_tokens * spec.engine.token_bytes,
+                engine=spec.engine,
+                connector=spec.connector,
+                settings=spec.settings,
+            )
+            self._setups[host] = CACHES[spec.cache].setup(node)
+        return self._setups[host]
+
+
+def _accepts(address: str, port: int) -> bool:
+    try:
+        socket.create_connection((address, port), timeout=1.0).close()
+    except OSError:
+        return False
+    return True

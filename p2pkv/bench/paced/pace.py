@@ -1,0 +1,28 @@
+"""The speed and sizes of the simulated GPU. ``docs/fleet-benchmark.md`` has the measurements behind them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+GPU: Final = "Qwen3-32B on one H200"
+TOKEN_BYTES: Final = 256 << 10
+LINK_BITS_PER_S: Final = 400e9
+STEP_S: Final = 0.017
+"""Time to read the weights, once per step."""
+TOKEN_S: Final = 9.71e-5
+"""Time to compute one token, apart from its attention."""
+PAIR_S: Final = 3.6e-9
+"""Time for one token to attend to one earlier token."""
+CONTEXT_S: Final = 6e-8
+"""Time to read the KV of one earlier token, once per request and step."""
+
+
+def step_s(batch: Iterable[tuple[int, int]]) -> float:
+    """Return the duration of a step, given each request's (tokens computed earlier, tokens computed in this step)."""
+    return STEP_S + sum(new * (TOKEN_S + PAIR_S * (earlier + new / 2)) + CONTEXT_S * earlier for earlier, new in batch)
+
+
+def link_bits_per_s(token_bytes: int) -> float:
+    """Return the link speed at which tokens of this size move as fast as the real model's over the real link."""
+    return LINK_BITS_PER_S * token_bytes / TOKEN_BYTES
