@@ -33,7 +33,7 @@ SCHEDULE_MINUTES ?= 10
 SCHEDULE_ARGS ?=
 SOAK_ARGS ?= --minutes 60
 LOCK_ARGS ?= --upgrade
-BENCHES ?= fetch store node restart failover stress idle index gossip faults ttft
+BENCHES ?= fetch store node restart failover stress idle index gossip faults hit
 BENCH_ARGS ?=
 # Outside the checkout, because the nodes' unprivileged users must be able to reach it.
 KUBERNETES_CACHE ?= /var/cache/p2pkv-kubernetes
@@ -381,10 +381,10 @@ bench: setup nixl-if-there ## run every benchmark that this machine supports; BE
 	@into=results; case " $(BENCH_ARGS) " in *" --quick "*) into=results/quick;; esac; mkdir -p $$into; left=""; \
 	for name in $(BENCHES); do \
 	  why=""; \
-	  case $$name in faults|ttft) \
+	  case $$name in faults|hit|ttft|busy) \
 	    why=$$($(BIN)/python -c "from p2pkv.bench.harness import netns; print(netns.unavailable_reason(rates=True))");; esac; \
-	  case $$name in ttft|busy) \
-	    [ -x "$${P2PKV_VLLM_PYTHON:-$(VLLM_PYTHON)}" ] || why="$${why:+$$why, }no vLLM here (make vllm)";; esac; \
+	  case $$name in hit|ttft|busy) \
+	    [ -x .venv-vllm-newest/bin/python ] || why="$${why:+$$why, }no vLLM here (make bench-setup)";; esac; \
 	  if [ -n "$$why" ]; then \
 	    left="$${left}warning: SKIPPED: $$name: $$why\n"; printf '%b' "$$left" >&2; continue; \
 	  fi; \

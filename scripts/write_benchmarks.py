@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pkv.bench.harness.report import describe_overrides
-from p2pkv.bench.ttft_plot import svg
+from p2pkv.bench.single.plans import BASELINE, RAW_TCP, Source
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
@@ -46,27 +46,6 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
     """Return a Markdown table."""
     lines = ["| " + " | ".join(map(figure, row)) + " |" for row in (head, *rows)]
     return "\n".join([lines[0], "|" + "---|" * len(head), *lines[1:]])
-
-
-def ttft_table(report: Report) -> str:
-    """Return TTFT with p2pkv by prompt length and link speed, beside TTFT without it."""
-    points = {(row["tokens"], row["mbit_s"]): row for row in report["rows"] if row["mbit_s"]}
-    rates = sorted({rate for _, rate in points}, reverse=True)
-    rows = []
-    for tokens in sorted({tokens for tokens, _ in points}):
-        line = [points[tokens, rate] for rate in rates]
-        times = [f"{figure(float(each['with_ms']))} ({each['ratio']:.2f})" for each in line]
-        rows.append([tokens, float(line[0]["without_ms"]), *times])
-    [cold] = [row for row in report["rows"] if not row["mbit_s"]]
-    worst = max(points.values(), key=lambda row: row["worst"])
-    head = ["Prompt tokens", "Without p2pkv", *(f"{rate:,g} Mb/s" for rate in rates)]
-    return (
-        "![TTFT with p2pkv relative to TTFT without it, by prompt length and link speed](results/ttft.svg)\n\n"
-        "Median TTFT in milliseconds, and in parentheses its ratio to the TTFT without p2pkv:\n\n"
-        f"{table(head, rows)}\n\nOn a complete miss ({cold['tokens']} tokens) the ratio is {cold['ratio']:.2f}. "
-        f"The worst single request had a ratio of {worst['worst']:.2f} "
-        f"({worst['tokens']} tokens at {worst['mbit_s']:,g} Mb/s)."
-    )
 
 
 def fetch_table(report: Report) -> str:
@@ -174,11 +153,30 @@ def baselines_table(report: Report) -> str:
 
 
 def hit_table(report: Report) -> str:
-    """Return the TTFT of a hit by where its KV is, beside the raw transfer time."""
-    head = ["Connector", "Recomputed", "Own cache", "From a peer", "Raw TCP", "Extra TTFT in raw transfers"]
-    names = {"tier": "`P2PKVOffloadingConnector`", "pages": "`P2PKVConnector`"}
-    columns = ("computed_ms", "own_ms", "peer_ms", "raw_ms", "transfers")
-    return table(head, ([names[row["connector"]], *(row[name] for name in columns)] for row in report["rows"]))
+    """Return what each cache adds to vLLM's TTFT, by length and source, and the time of a decode step."""
+    steps = {row["system"]: row for row in report["rows"] if "requests" in row}
+    names = {"p2pkv": "p2pkv", "p2pkv-tier": "p2pkv's tier", "mooncake": "Mooncake", "offload": "Offloading"}
+    names = {system: name for system, name in names.items() if system in steps}
+    by_case = {(r["tokens"], r["source"], r["mbit_s"], r["system"]): r for r in report["rows"] if "source" in r}
+
+    def added(row: Report | None) -> str:
+        beyond = "" if not row or row["beyond_raw_ms"] is None else f" ({round(row['beyond_raw_ms']):+,})"
+        return f"{round(row['added_ms']):+,}{beyond}" if row else ""
+
+    rows = []
+    for tokens, source, mbit_s in dict.fromkeys(case[:3] for case in by_case):
+        alone = by_case[tokens, source if source == Source.MISS else Source.GPU, None, BASELINE]["p50_ms"]
+        raw = by_case[tokens, Source.PEER_HOST, mbit_s, RAW_TCP]["p50_ms"] if mbit_s else ""
+        cells = (added(by_case.get((tokens, source, mbit_s, system))) for system in names)
+        rows.append([f"{tokens:,}", f"{source}, {mbit_s:,.0f} Mb/s" if mbit_s else source, alone, *cells, raw])
+    step = next(iter(steps.values()))
+    decode = [
+        [name, step[f"alone_{clock}_ms"], *(f"{steps[system][f'added_{clock}_ms']:+z.1f}" for system in names)]
+        for name, clock in (("Wall time", "wall"), ("Engine core's CPU time", "cpu"))
+    ]
+    head = ["vLLM alone", *names.values()]
+    requests = table(["Tokens", "Source of the KV", *head, "Raw TCP"], rows)
+    return requests + "\n\n" + table([f"Decode step of {step['requests']} requests", *head], decode)
 
 
 def targets_table(reports: dict[str, Report]) -> str:
@@ -210,7 +208,6 @@ def overrides_table(reports: dict[str, Report]) -> str:
 
 
 TABLES: dict[str, Callable[[Report], str]] = {
-    "ttft": ttft_table,
     "fetch": fetch_table,
     "faults": faults_table,
     "index": index_table,
@@ -256,12 +253,14 @@ def main() -> int:
         print("hint: measure without --quick, or remove the file to keep the published result.", file=sys.stderr)
         return 1
     for name, report in new.items():
+        if name != "fleet" and any(each["id"].endswith(".cpu_busy") and not each["ok"] for each in report["claims"]):
+            print(f"error: invalid runs are not published: {name}.json was measured on busy CPUs", file=sys.stderr)
+            return 1
+    for name, report in new.items():
         (PUBLISHED / f"{name}.json").write_text(json.dumps(report, indent=1) + "\n")
     reports = load(PUBLISHED)
     for name in PAGES:
         (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
-    if "ttft" in reports:
-        (PUBLISHED / "ttft.svg").write_text(svg(reports["ttft"]["rows"]))
     if "fleet" in new:
         for plot in (RESULTS / "fleet").glob("*.svg"):
             shutil.copy(plot, DOCS)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.bench.hit_rate import Model, Routing
 from p2pkv.bench.route import RouteComparison
+from p2pkv.bench.single import plans
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
 from p2pkv.errors import InvalidArgument
@@ -412,82 +413,77 @@ def faults(quick: Quick = False, json: Json = False, check: Check = False) -> No
     finish(measured, json=json, check=check)
 
 
+UnusedModel = Annotated[Path | None, typer.Option("--model", help="Has no effect: the model is simulated.")]
+PROMPT_TOKENS_MAX = 262_144
+
+
 @app.command()
 def ttft(
-    model: Annotated[Path, typer.Option(help="Directory in which the small test model is cached.")] = Path(
-        ".cache/demo-model"
-    ),
+    model: UnusedModel = None,
     tokens: Annotated[
         list[int] | None,
-        typer.Option(min=256, max=8192, help="Prompt length, a multiple of 256. Repeatable. Default: 256 to 8192."),
+        typer.Option(
+            min=256, max=PROMPT_TOKENS_MAX, help="Prompt length, a multiple of 256. Repeatable. Default: 256 to 8192."
+        ),
     ] = None,
     mbit: Annotated[
-        list[float] | None, typer.Option(min=1, help="Link speed in Mb/s. Repeatable. Default: 10 to 10000.")
+        list[float] | None,
+        typer.Option(min=1, help="Link speed in Mb/s, for KV of 1/1024 the real size. Repeatable. Default: 10 to 400."),
     ] = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Measure vLLM's TTFT with and without p2pkv, by prompt length and link speed. Needs `make vllm` and root."""
-    from p2pkv.bench import ttft as bench
-    from p2pkv.bench.harness.progress import Progress
-
+    """Measure TTFT with and without p2pkv, by prompt length and link speed. Needs root and `make bench-setup`."""
     if any(length % 256 for length in tokens or ()):
-        raise typer.BadParameter("must be a multiple of 256, the block size", param_hint="--tokens")
-    progress, rates = Progress(), [rate * 1e6 for rate in mbit or ()]
-    if not all(map(math.isfinite, rates)):
+        raise typer.BadParameter("must be a multiple of 256", param_hint="--tokens")
+    if not all(math.isfinite(rate * 1e6) for rate in mbit or ()):
         raise typer.BadParameter("must be a finite number", param_hint="--mbit")
-    with interruptible(), bench.throttled(model_dir=model, progress=progress.say) as scene:
-        measured = bench.run(scene, lengths=tokens or (), rates=rates, quick=quick, progress=progress)
-    finish(measured, json=json, check=check)
+    _single_requests(plans.ttft(tokens or (), mbit or (), quick=quick), model, quick=quick, json=json, check=check)
 
 
 @app.command()
 def hit(
-    model: Annotated[
-        Path, typer.Option(help="A model's directory. If it does not exist, a small model is generated there.")
-    ] = Path(".cache/demo-model"),
-    tokens: Annotated[int, typer.Option(help="Tokens of the cached prefix.")] = 2_048,
-    connector: Annotated[list[Connector] | None, typer.Option(help="Repeatable; default: both.")] = None,
+    model: UnusedModel = None,
+    tokens: Annotated[
+        int | None,
+        typer.Option(min=256, max=PROMPT_TOKENS_MAX, help="Tokens of the cached prefix; default: 4,096 and 100,096."),
+    ] = None,
+    connector: Annotated[list[Connector] | None, typer.Option(help="Repeatable; default: pages.")] = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Compare the TTFT of hits from a peer and from the engine's own cache. Needs root and `make vllm`."""
-    from p2pkv.bench import hit as bench
-    from p2pkv.bench.harness.progress import Progress
-    from p2pkv.launch.engine import find_vllm_python
-    from p2pkv.launch.model import make_model
-
-    progress, python = Progress(), find_vllm_python()
-    with interruptible():
-        workload = bench.workload_of(make_model(python, model, progress.say), tokens)
-        engines = {
-            each.value: bench.engine_pair(python, model, workload, each, progress.say)
-            for each in connector or Connector
-        }
-        measured = bench.run(engines, workload, quick=quick, progress=progress)
-    finish(measured, json=json, check=check)
+    """Measure what p2pkv and other caches add to a miss, a hit from each tier, and a decode step. Needs root and
+    `make bench-setup`.
+    """
+    plan = plans.hit(tokens, connector or [Connector.PAGES], quick=quick)
+    _single_requests(plan, model, quick=quick, json=json, check=check)
 
 
 @app.command()
 def busy(
     transport: Annotated[str, typer.Option(help="auto, tcp or nixl.")] = "auto",
-    model: Annotated[Path, typer.Option(help="Directory in which the small test model is cached.")] = Path(
-        ".cache/demo-model"
-    ),
+    model: UnusedModel = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Measure fetches from a node whose vLLM engine is idle, prefilling, stopped or dead. Needs `make vllm`."""
-    from p2pkv.bench import busy as bench
-    from p2pkv.bench.harness.progress import Progress
+    """Measure hits while the engine is busy, or its peer's is busy, stopped or dead. Needs root and
+    `make bench-setup`.
+    """
+    if transport not in ("auto", "tcp", "nixl"):
+        raise typer.BadParameter("must be auto, tcp or nixl", param_hint="--transport")
+    _single_requests(plans.busy(transport, quick=quick), model, quick=quick, json=json, check=check)
 
-    progress = Progress()
-    with (
-        interruptible(),
-        bench.busy_source(transport=transport, model_dir=model, progress=progress.say) as scene,
-    ):
-        measured = bench.run(scene, quick=quick, progress=progress)
-    finish(measured, json=json, check=check)
+
+def _single_requests(plan: plans.Plan, model: Path | None, *, quick: bool, json: bool, check: bool) -> None:
+    from p2pkv.bench.single import results, run
+
+    if model is not None:
+        print("warning: --model has no effect, because the engines simulate their model", file=sys.stderr)
+    with interruptible():
+        measured = run.measure(plan, Path("results", plan.name))
+    if not measured.valid:
+        print(f"error: this run is invalid: the CPUs were {measured.cpu_busy:.0%} busy", file=sys.stderr)
+    finish(results.report(plan, measured, quick=quick), json=json, check=check or not measured.valid)

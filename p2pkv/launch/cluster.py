@@ -75,7 +75,6 @@ class Cluster:
         gpu: whether the engines run on GPUs. If None, GPUs are detected automatically.
         disk: capacity of each agent's disk tier, as a size string. An empty string disables the disk tier.
         cost_aware: whether CPU engines fetch blocks only if that is faster than recomputing them.
-        timer_slack_s: the engines' timer slack. It also delays their polling for loads, and so a hit's first token.
     """
 
     python: Path
@@ -89,7 +88,6 @@ class Cluster:
     progress: Progress = lambda _: None
     connector: Connector = Connector.TIER
     cost_aware: bool = True
-    timer_slack_s: float = ENGINE_TIMER_SLACK_S
     agents: list[LocalAgent] = field(default_factory=list)
     replicas: list[Replica] = field(default_factory=list)
 
@@ -146,20 +144,18 @@ class Cluster:
             cores: CPU list in ``taskset`` format, such as "1". An empty string means all CPUs.
         """
         ports = free_ports(2 * count)  # an agent keeps its ports when it restarts
-        seed = f"{self._host(0)}:{self.agents[0].peer_port if self.agents else ports[0]}"
+        seed = f"{LOOPBACK}:{self.agents[0].peer_port if self.agents else ports[0]}"
         for peer_port, http_port in zip(ports[::2], ports[1::2], strict=True):
             i = len(self.agents)
             arguments = agent_arguments(
                 capacity=self.capacity,
                 transport=self.transport,
-                host=self._host(i),
                 peer_port=peer_port,
                 http_port=http_port,
                 seeds=[seed] if i else [],
                 settings=self._settings(i),
             )
-            prefix = [*self._prefix(i), *pinned(cores)]
-            self.agents.append(LocalAgent(f"agent {i}", self.directory, arguments, prefix, self.log_directory))
+            self.agents.append(LocalAgent(f"agent {i}", self.directory, arguments, pinned(cores), self.log_directory))
         for agent in self.agents:
             self.wait_for_agent(agent)
 
@@ -180,16 +176,6 @@ class Cluster:
     def _settings(self, i: int) -> Mapping[str, object]:
         """Return the settings in which agent ``i`` differs from the default."""
         return {"disk.path": self.directory / f"disk{i}", "disk.capacity": self.disk} if self.disk else {}
-
-    def _host(self, i: int) -> str:
-        """Return the address on which agent ``i`` listens for peers."""
-        return LOOPBACK
-
-    def _prefix(self, i: int) -> list[str]:
-        """Return the wrapper command to prepend to the command line of agent ``i``. Subclasses override this, for
-        example to run the agent in a network namespace.
-        """
-        return []
 
     # --- replicas ---
 
@@ -237,7 +223,7 @@ class Cluster:
             env |= cpu_environment(self.threads or min(THREADS_MAX, len(os.sched_getaffinity(0))))
         self._started += 1
         child = self._start(
-            name, [*command, *flags], env | dict(variables or {}), self.timer_slack_s, self.engines_may_be_stopped
+            name, [*command, *flags], env | dict(variables or {}), ENGINE_TIMER_SLACK_S, self.engines_may_be_stopped
         )
         replica = Replica(child, f"http://127.0.0.1:{port}", agent is not None)
         self.replicas.append(replica)

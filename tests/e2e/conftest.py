@@ -1,7 +1,7 @@
 """Two agents and two real vLLM replicas, shared by all end-to-end tests because startup takes a minute or more.
 
-Every test must leave the ``pair`` fixture working, except the last one, which kills an engine. Tests that start their
-own replicas run first, before the pair exists, to limit memory use.
+Every test must leave the ``pair`` fixture working. Tests that start their own replicas run first, before the pair
+exists, to limit memory use.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.busy import pinning
 from p2pkv.demo.run import transport_used
 from p2pkv.errors import ConfigError
 from p2pkv.launch.cluster import Cluster, warm
@@ -22,7 +21,7 @@ from p2pkv.launch.engine import find_vllm_python
 from p2pkv.launch.model import make_model
 from tests.cluster.collector import Collector
 from tests.e2e.newest import LINES, start_fleet
-from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files, voice
+from tests.e2e.pair import Pair, has_nixl, pinning, say, shm_files, unused_shm_files, voice
 
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = ROOT / ".cache" / "demo-model"
@@ -39,7 +38,7 @@ ORDER = {
     "test_newest_vllm.py": -1,
     "test_tracing.py": -1,
     "test_verify_causes.py": 0,
-    "test_busy_source.py": 2,
+    "test_bench_single.py": 0,
 }
 """The position of test files in a run. All others have position 1."""
 
@@ -134,7 +133,7 @@ def _pair(vllm_python: Path, model: Path) -> Iterator[Pair]:
         warm(a, b, progress=say)
         assert transport_used(cluster.agents[1]) == transport
         yield Pair(cluster, transport)
-    assert unused_shm_files() - before == set()  # although an engine was killed
+    assert unused_shm_files() - before == set()
 
 
 @pytest.fixture

@@ -6,13 +6,14 @@ import contextlib
 import importlib.util
 import itertools
 import json
+import os
 import sys
 import threading
 import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pkv.client import AgentClient
 from p2pkv.launch.agent import LocalAgent
@@ -55,9 +56,22 @@ def say(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
 
+class Pinning(NamedTuple):
+    """CPU lists in ``taskset`` format, for the engine that computes prompts and for all other processes."""
+
+    source: str = ""
+    others: str = ""
+
+
+def pinning() -> Pinning:
+    """Give the source engine the first core, and other processes the rest. With one core, pin nothing."""
+    first, *others = sorted(os.sched_getaffinity(0))
+    return Pinning(str(first), ",".join(map(str, others))) if others else Pinning()
+
+
 @dataclass
 class Pair:
-    """Agents and replicas A and B, pinned as :func:`p2pkv.bench.busy.pinning` says, one thread each."""
+    """Agents and replicas A and B, pinned as :func:`pinning` says, one thread each."""
 
     cluster: Cluster
     transport: str

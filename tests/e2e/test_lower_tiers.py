@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.busy import pinning
 from p2pkv.launch.cluster import warm
 from p2pkv.launch.completions import Completion, complete
 from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.queries import query_agent
-from tests.e2e.pair import Pair, agent_metric, say
+from tests.e2e.pair import Pair, agent_metric, pinning, say
 from tests.e2e.test_engine_outlives_agent import engine_is_back, wait
 from tests.storage.servers import BUCKET, RedisServer, s3_server
 

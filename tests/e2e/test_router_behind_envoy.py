@@ -10,13 +10,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from p2pkv.bench.busy import pinning
 from p2pkv.launch.cluster import Replica, warm
 from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import wait_visible
 from tests.cluster.agents import eventually
-from tests.e2e.pair import Pair, agent_metric, engine_metric, say
+from tests.e2e.pair import Pair, agent_metric, engine_metric, pinning, say
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask
 

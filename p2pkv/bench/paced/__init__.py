@@ -2,5 +2,5 @@
 
 ``pace`` is the GPU's speed, and ``kv`` what the model computes instead. ``worker`` runs both inside vLLM. ``engines``
 starts such engines, which ``fork_server`` makes cheap. ``nodes`` runs each beside one of the ``caches``, and ``client``
-sends them requests.
+sends them requests. ``step_log`` times their steps.
 """

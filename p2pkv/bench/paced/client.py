@@ -13,6 +13,7 @@ import numpy as np
 from aiohttp.http_exceptions import HttpProcessingError
 
 from p2pkv.bench.paced.kv import FIRST_ID, WORDS
+from p2pkv.bench.paced.pace import UNPACED
 
 TIMED_OUT: Final = "the request timed out"
 RESPONSE_BYTES_MAX: Final = 16 << 20
@@ -79,11 +80,12 @@ def random_prompt(name: str, tokens: int) -> bytes:
     return hashlib.shake_128(name.encode(errors="replace")).digest(tokens).translate(_TO_INDEX)
 
 
-def request_body(frontend: Frontend, prompt: bytes, output_tokens: int, *, stream: bool) -> bytes:
+def request_body(frontend: Frontend, prompt: bytes, output_tokens: int, *, stream: bool, paced: bool = True) -> bytes:
     """Return the body of a completion request whose output is deterministic and of a fixed length."""
     indexes = np.frombuffer(prompt, np.uint8)
     encoded = b'"%s"' % _AS_TEXT[indexes].tobytes() if frontend.as_text else b"[%s]" % _AS_ID[indexes].tobytes()[:-1]
     fields = {"model": frontend.model, "max_tokens": output_tokens, "temperature": 0, "ignore_eos": True}
+    fields |= {} if paced else {"request_id": f"{UNPACED}-{time.monotonic_ns()}"}
     streamed = {"stream": True, "stream_options": {"include_usage": True}} if stream else {}
     return msgspec.json.encode({**fields, **streamed, "prompt": msgspec.Raw(encoded)})
 

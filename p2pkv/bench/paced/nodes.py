@@ -10,7 +10,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
@@ -34,6 +34,7 @@ class NodeSpec(NamedTuple):
         host_tokens: the capacity of the cache in the node's host memory.
         arguments: additional arguments of the engine.
         settings: additional settings of p2pkv's agent.
+        options: additional options of the connector.
     """
 
     cache: str
@@ -42,6 +43,7 @@ class NodeSpec(NamedTuple):
     connector: Connector = Connector.PAGES
     arguments: Sequence[str] = ()
     settings: Mapping[str, object] = {}
+    options: Mapping[str, object] = {}
 
 
 class Nodes:
@@ -100,7 +102,9 @@ class Nodes:
             self.wait_until(lambda: not setup.daemon or responds_ok(setup.daemon_ready), f"the start of cache {host}")
         arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *self._spec.arguments]
         if setup.transfer_config:
-            arguments += ["--kv-transfer-config", json.dumps(setup.transfer_config)]
+            config = dict[str, Any](setup.transfer_config)
+            config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **self._spec.options}
+            arguments += ["--kv-transfer-config", json.dumps(config)]
         own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self._scratch / str(host))}
         launch = Launch(arguments, {**own, **setup.variables}, namespace, str(log))
         self.processes["engine", host] = self._launcher.start(f"engine {host}", self._model, self._spec.engine, launch)

@@ -16,6 +16,8 @@ PAIR_S: Final = 3.6e-9
 """Time for one token to attend to one earlier token."""
 CONTEXT_S: Final = 6e-8
 """Time to read the KV of one earlier token, once per request and step."""
+UNPACED: Final = "unpaced"
+"""Marks the ID of a request whose steps take no GPU time. Such requests fill a cache quickly."""
 
 
 def step_s(batch: Iterable[tuple[int, int]]) -> float:

@@ -21,7 +21,7 @@ from vllm.v1.worker.cpu import standalone_model_runner
 from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu.kv_connector import get_kv_connector
 
-from p2pkv.bench.paced import pace
+from p2pkv.bench.paced import pace, step_log
 from p2pkv.bench.paced.kv import Context, Pages
 from p2pkv.connectors.vllm.paged import worker as connector_worker
 
@@ -105,7 +105,9 @@ class PacedRunner(standalone_model_runner.StandaloneCPUModelRunner):  # type: ig
             return connector.no_forward(step)
         connector.pre_forward(step)
         batch = [(self._requests[name], new) for name, new in step.num_scheduled_tokens.items()]
-        self._idle_at = self.record_event().at + pace.step_s((request.computed, new) for request, new in batch)
+        step_log.append(len(batch), step.total_num_scheduled_tokens)
+        if not all(pace.UNPACED in name for name in step.num_scheduled_tokens):
+            self._idle_at = self.record_event().at + pace.step_s((request.computed, new) for request, new in batch)
         sampled = [self._compute(request, new) for request, new in batch]
         connector.finish_forward()
         output = ModelRunnerOutput(req_ids=list(step.num_scheduled_tokens), sampled_token_ids=sampled)

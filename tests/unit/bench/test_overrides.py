@@ -7,15 +7,16 @@ from pathlib import Path
 
 import msgspec
 
-from p2pkv.bench import faults, fetch, hit, stress
+from p2pkv.bench import faults, fetch, stress
 from p2pkv.bench.harness.agents import fleet
-from p2pkv.bench.harness.hosted import engine_overrides
 from p2pkv.bench.harness.report import make_report, write_tables
 from p2pkv.bench.hit_rate import run as hit_rate
 from p2pkv.bench.node import run as node
 from p2pkv.bench.pool import run as pool
+from p2pkv.bench.single import plans, results
 from p2pkv.config import Config
 from p2pkv.launch.child import clean_environment
+from p2pkv.launch.engine import Connector
 
 
 def differences(actual, default, path=()):
@@ -41,7 +42,8 @@ def test_overrides_are_in_both_outputs():
 
 def test_overrides_are_documented():
     page = (Path(__file__).parents[3] / "benchmarks/README.md").read_text()
-    groups = [each for bench in (faults, hit, hit_rate, node, pool, stress) for each in bench.OVERRIDES.values()]
-    for settings in *groups, fetch.NIXL_SETTINGS, engine_overrides():
+    groups = [each for bench in (faults, hit_rate, node, pool, stress) for each in bench.OVERRIDES.values()]
+    groups += results.overrides(plans.hit(None, list(Connector), quick=False)).values()
+    for settings in *groups, fetch.NIXL_SETTINGS:
         for name, value in settings.items():
             assert f"`{name}={value}`" in page

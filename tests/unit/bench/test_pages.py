@@ -7,13 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench import ttft
-from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
 from p2pkv.bench.node import turns
 from p2pkv.errors import P2PKVError
-from tests.unit.bench.test_ttft import Scene
+from tests.unit.bench.test_single import hit_report
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
 
@@ -109,11 +107,16 @@ def test_quick_runs_are_rejected(script, capsys):
     assert list(script.PUBLISHED.iterdir()) == []
 
 
-def test_ttft_section_names_the_worst_request(script):
-    page = publish(script, "ttft", ttft=ttft.run(Scene(first=3.0), progress=Progress()))
-    assert "The worst single request had a ratio of 3.00" in page
+def test_hit_section_has_the_added_times(script):
+    page = publish(script, "hit", hit=hit_report())
+    assert "| 4,096 | peer's host memory, 391 Mb/s | 30 | +25 (+5) | +40 (+20) | 20 |" in page
     assert page.startswith("before") and page.endswith("after\n")
-    assert (script.PUBLISHED / "ttft.svg").read_text().startswith("<svg")
+
+
+def test_run_on_busy_cpus_is_rejected(script, capsys):
+    (script.RESULTS / "hit.json").write_text(hit_report(cpu_busy=0.8).to_json())
+    assert script.main() == 1
+    assert "invalid runs are not published: hit.json" in capsys.readouterr().err
 
 
 def test_overrides_are_listed_until_the_run_is_replaced(script):

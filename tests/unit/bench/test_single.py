@@ -1,0 +1,109 @@
+"""The checks, comparisons and flags of ``p2pkv bench hit``, ``ttft`` and ``busy``."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from click.testing import CliRunner
+
+from p2pkv.bench.paced import client
+from p2pkv.bench.single import plans, results, run
+from p2pkv.bench.single.deployment import Deployment, loaded_tokens
+from p2pkv.bench.single.plans import FAST_MBIT_S, RAW_TCP, SCALED_MBIT_S, Source, State
+from p2pkv.bench.single.results import Case, Measurements, Sample, StepTime
+from p2pkv.cli.app import command
+from p2pkv.errors import Unavailable
+from p2pkv.launch.child import ProcessFailed
+from p2pkv.launch.engine import Connector
+
+HIT = plans.hit(None, [Connector.PAGES], quick=False)
+
+
+def measurements(cpu_busy=0.5):
+    measured = Measurements()
+    for (source, mbit_s), by_system in {
+        (Source.MISS, None): {"vllm": 500, "p2pkv": 510},
+        (Source.GPU, None): {"vllm": 30},
+        (Source.PEER_HOST, SCALED_MBIT_S): {"p2pkv": 55, "mooncake": 70, RAW_TCP: 20},
+        (Source.PEER_HOST, FAST_MBIT_S): {"p2pkv": 42, "mooncake": 50, RAW_TCP: 1},
+    }.items():
+        for system, ms in by_system.items():
+            measured.requests[Case(system, 4096, source, mbit_s=mbit_s)] = [Sample(s) for s in (0, ms / 1e3, 9)]
+    pairs = [(StepTime(30, cpu_ms + 0.9), StepTime(30, cpu_ms)) for cpu_ms in (3, 5, 9)]
+    measured.steps.update(p2pkv=pairs, mooncake=pairs)
+    measured.cpu_busy = cpu_busy
+    return measured
+
+
+def hit_report(cpu_busy=0.5):
+    return results.report(HIT, measurements(cpu_busy), quick=False)
+
+
+def verdicts(report):
+    return {each.id: (each.value, each.ok) for each in report.claims}
+
+
+def test_hit_targets_compare_with_vllm_and_mooncake():
+    assert verdicts(hit_report()) == {
+        "hit.p2pkv.decode.wall": (0, True),
+        "hit.p2pkv.decode.cpu": (3, False),
+        "hit.p2pkv.4096.miss": (2, False),
+        "hit.p2pkv.4096.peer.beyond_raw": (0.25, True),
+        "hit.p2pkv.4096.peer.fast_link": (0.6, False),
+        "hit.other_source": (0, True),
+        "hit.cpu_busy": (0.5, True),
+    }
+
+
+def test_ttft_targets_take_the_worst_and_the_fastest_link():
+    found = verdicts(results.report(plans.ttft((), (), quick=True), measurements(), quick=True))
+    assert [found[f"ttft.{name}"][0] for name in ("never_slower", "fast_end", "cold_miss")] == [0.11, 0.084, 1.02]
+
+
+def test_slow_and_partial_hit_from_a_dead_holder_misses_its_targets():
+    measured = measurements()
+    measured.requests[Case("p2pkv", 4096, Source.PEER_HOST, State.HOLDER_DEAD, SCALED_MBIT_S)] = [Sample(0.11, 0.9)]
+    found = verdicts(results.report(plans.busy("auto", quick=True), measured, quick=True))
+    assert (found["busy.peer_host.holder_dead"], found["busy.other_source"]) == ((2, False), (1, False))
+
+
+@pytest.mark.parametrize(
+    ("system", "counted", "expected"),
+    [
+        (plans.P2PKV, {"p2pkv_disk_read_blocks_total": 1}, {Source.SSD: 64, Source.HOST: 192}),
+        (plans.P2PKV, {'p2pkv_peer_blocks_total{tier="hbm"}': 4}, {Source.PEER_GPU: 256}),
+        (plans.MOONCAKE, {"holder_bytes": 500}, {Source.HOST: 256}),
+        (plans.MOONCAKE, {"holder_bytes": 90_000}, {Source.PEER_HOST: 256}),
+    ],
+)
+def test_counters_attribute_tokens_to_sources(system, counted, expected):
+    external = {'vllm:prompt_tokens_by_source_total{source="external_kv_transfer"}': 256}
+    assert loaded_tokens(system, counted | external) == expected
+
+
+def test_wrong_output_ends_the_run(monkeypatch):
+    monkeypatch.setattr(client, "complete", AsyncMock(return_value=client.Response(0.1, output="aaaa")))
+    with pytest.raises(ProcessFailed, match="output is wrong"):
+        asyncio.run(Deployment(plans.P2PKV, Mock(), Mock(), [0]).ask(0, b"\1\2"))
+
+
+def test_others_are_measured_without_mooncake(monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(run.engines, "find_python", Mock())
+    monkeypatch.setattr(run.netns, "unavailable_reason", Mock(return_value=""))
+    monkeypatch.setattr(run.caches, "environment_for", Mock(side_effect=Unavailable("cannot load mooncake")))
+    monkeypatch.setattr(run, "_Run", started := Mock())
+    run.measure(HIT, tmp_path)
+    assert {each.name for each in started.call_args.args[0].systems} == {"vllm", "offload", "p2pkv"}
+    assert "without Mooncake" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "line", ["hit --tokens 4100 --connector tier", "ttft --tokens 4096 --mbit 30", "busy --transport tcp"]
+)
+@pytest.mark.parametrize(("cpu_busy", "exit_code"), [(0.7, 0), (0.8, 1)])
+def test_commands_report_unused_flags_and_busy_cpus(monkeypatch, line, cpu_busy, exit_code):
+    monkeypatch.setattr(run, "measure", measure := Mock(return_value=measurements(cpu_busy)))
+    result = CliRunner().invoke(command(), ["bench", *line.split(), "--model", "any"])
+    assert measure.call_args.args[0].lengths == [4096]
+    assert result.output.count("--model has no effect") == 1
+    assert result.exit_code == result.output.count("this run is invalid") == exit_code
