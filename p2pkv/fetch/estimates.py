@@ -281,6 +281,10 @@ class Estimates:
         known.since, known.since_begin, known.received = now, False, 0
         pace = max(SECONDS_MIN, seconds) / size
         weight = 1.0 - math.exp(-max(size / WEIGHT_BYTES, seconds / WEIGHT_S))
+        if seconds < WEIGHT_S and (source.tier is Tier.HBM or not known.unmeasured):
+            # A brief delay, such as a busy holder's, does not grow with the size. Extrapolated from one block, it would
+            # make a long prefix seem slower to fetch than to recompute.
+            pace = min(pace, known.pace * (1.0 + seconds / SHORT_S))
         if known.unmeasured:  # any measurement is better than the default
             known.unmeasured = False
             weight = max(weight, 0.5)

@@ -116,6 +116,16 @@ def test_one_small_transfer_changes_little() -> None:
     assert known.of(A, 0.0).bytes_per_s == pytest.approx(1e8, rel=0.2)
 
 
+@pytest.mark.parametrize("earlier_pulls", [0, 3])
+def test_a_brief_delay_of_one_block_does_not_make_a_source_slow(earlier_pulls: int) -> None:
+    known, pages = Estimates(stranger), Source(1, Tier.HBM)
+    for _ in range(earlier_pulls):
+        pull(known, pages, 64 * MIB, 1e9, 0.0)
+    pull(known, pages, 256 << 10, 1e9, 0.0, first_byte_s=0.025)
+    found = known.of(pages, 0.0)
+    assert found.bytes_per_s / found.safety_factor > 2.5e8
+
+
 def test_first_transfer_outweighs_the_default() -> None:
     known = Estimates(stranger)
     pull(known, A, 256 << 10, 1e6, 0.0)
