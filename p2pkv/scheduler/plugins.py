@@ -52,10 +52,6 @@ WAITING_SLACK: Final = 2
 """Number of requests, beyond those that wait at an engine, that extra work there is assumed to delay. Without this
 limit, one engine's growing queue would make a move to an idle engine look ever more expensive.
 """
-DISPLACED: Final = 0.1
-"""Eviction cost of fetching KV blocks from a peer, in recomputed tokens per fetched token. Storing the fetched blocks
-evicts other blocks, some of which must be recomputed later.
-"""
 RUNNING_SLACK: Final = 4
 """Number of running requests by which an engine may exceed the least loaded engine before its routing score is
 penalized.
@@ -179,8 +175,7 @@ class PredictedTtft:
             + each.read_s  # does not delay other requests
             + each.prefill_s
             + unavoidable_s * BEHIND * usual
-            + (each.prefill_s - unavoidable_s + each.pulled * each.token_s * DISPLACED)
-            * (BEHIND * min(usual, queued + WAITING_SLACK))
+            + (each.prefill_s - unavoidable_s) * (BEHIND * min(usual, queued + WAITING_SLACK))
             + max(0.0, batch - unpenalized) * RUNNING_TOKENS * each.token_s
             + batch * TIE_S
             for each, queued, batch in zip(candidates, waiting, running, strict=True)

@@ -92,6 +92,13 @@ def test_own_requests_in_stale_metrics_are_not_a_queue(foreign: int, end_before_
     assert found.queue_s == pytest.approx(foreign * found.prefill_s)
 
 
+def test_a_burst_on_one_prefix_spreads_once_a_pull_is_faster_than_the_queue() -> None:
+    engines = [engine(2), engine(3)]
+    for _ in range(6):
+        engines[1].pace.begin(0.0, 0.01)
+    assert order(RoutingPolicy(), engines, {3: 4096}, token_bytes=1e4) == [2, 3]
+
+
 def test_blocks_are_not_pulled_when_recomputing_is_faster() -> None:
     match = PrefixMatch(256, KEYS, 16, 1e6, {3: (256, (0, 256, 0, 0))})
     [found] = predict([engine(2)], Request("m", TOKENS, BLOCKS), match)
