@@ -83,8 +83,8 @@ class Engine:
                     )
                     while line := self.rfile.readline():  # an echo, without WebSocket's framing
                         self.wfile.write(line)
-                elif self.path == "/is_paused" and engine.paused is not None:
-                    self.answer_guarded({"is_paused": engine.paused})
+                elif self.path == "/is_paused":
+                    self.answer_guarded({"is_paused": engine.paused}, 404 if engine.paused is None else 200)
                 elif self.path == "/moved/":
                     self.answer(b"", 307, location=f"http://{self.headers['host']}/moved")
                 elif self.path != "/metrics":

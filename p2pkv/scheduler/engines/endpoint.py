@@ -93,6 +93,8 @@ class Endpoint:
         self._busy_at = -math.inf
         self.agent_trial_at = math.inf
         """The time from which the engine needs a trial request, so that it reports its current agents."""
+        self.pausable = True
+        """False for a vLLM without the routes that pause it and abort its requests."""
         self.generation_paused = False
         """Whether the engine is paused by ``POST /pause``. ``load.asleep`` is then also True."""
         self.models: dict[str, ServedModel] = {}

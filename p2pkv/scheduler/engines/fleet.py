@@ -375,12 +375,12 @@ class Fleet:
             except FAILURES as error:
                 for each in (endpoint, *endpoint.ranks):
                     each.on_scrape()
-                endpoint.failed(
-                    time.monotonic(), pause_s=max(PAUSE_S, 2 * self._scrape_interval_s)
-                )  # beyond the next try
                 endpoint.down = isinstance(error, NOT_CONNECTED) or not isinstance(error, TimeoutError)
                 if endpoint.down:  # its replacement must not inherit the backoff
                     endpoint.health.reset()
+                    endpoint.paused_until = -math.inf
+                pause_s = max(PAUSE_S, 2 * self._scrape_interval_s)  # beyond the next try
+                endpoint.failed(time.monotonic(), pause_s=pause_s)
                 endpoint.lacks_route_until.pop(IS_PAUSED, None)  # it may restart with other routes
                 fault = f"does not respond ({reason(error)})"
             if fault != endpoint.fault:
@@ -474,9 +474,11 @@ class Fleet:
             return endpoint.generation_paused
         try:
             answer = await self._client.get(endpoint.url + IS_PAUSED, within_s=IS_PAUSED_TIMEOUT_S)
+            endpoint.pausable = True
             return msgspec.json.decode(answer, type=_PauseState).is_paused
         except FAILURES as error:
             no_route = isinstance(error, msgspec.DecodeError) or 400 <= status_of(error) < 500
+            endpoint.pausable = status_of(error) != 404
             retry_s = NO_ROUTE_RETRY_S if no_route else IS_PAUSED_RETRY_S
             endpoint.lacks_route_until[IS_PAUSED] = time.monotonic() + retry_s
             return endpoint.generation_paused and not no_route

@@ -13,8 +13,9 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
 
-async def read_chunk(response: aiohttp.ClientResponse) -> bytes:
-    """Return the next part of a response's body, or b"" at its end. The request's total timeout does not apply.
+async def read_chunk(response: aiohttp.ClientResponse, within_s: float | None = None) -> bytes:
+    """Return the next part of a response's body, or b"" at its end or after ``within_s``. The request's total timeout
+    does not apply.
 
     aiohttp's own reads wait forever after malformed chunk framing, because it reports that only to the connection.
 
@@ -34,7 +35,13 @@ async def read_chunk(response: aiohttp.ClientResponse) -> bytes:
             raise aiohttp.ClientPayloadError("the response body is not valid HTTP/1")
         if handler is None or not handler.is_connected():
             return await body.readany()
-        await _Tap(handler, body, take).run()
+        try:
+            async with (patience := asyncio.timeout(within_s)):
+                await _Tap(handler, body, take).run()
+        except TimeoutError:
+            if not patience.expired():
+                raise
+            return taken
     return chunk
 
 

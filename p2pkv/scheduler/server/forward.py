@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from typing import Final
 
 import aiohttp
@@ -18,6 +19,7 @@ from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.engines.relay import read_chunk, relay_body
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.handoff import SIDECAR_HEADERS
+from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS
 from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.retry import (
@@ -26,9 +28,11 @@ from p2pkv.scheduler.server.retry import (
     NOT_SENT,
     Retries,
     error_in_stream,
+    is_aborted,
     is_failure,
     is_partial_event,
     is_rank_error,
+    is_role_event,
 )
 from p2pkv.scheduler.server.traffic import HandoffResult, Refused, Traffic
 from p2pkv.web.connection import BodyWriter, abort_response
@@ -42,6 +46,10 @@ limited because clients time out if they receive no headers.
 """
 PREFILLER_LAG_S: Final = 0.1
 """Time for which an SGLang decoder's first response waits for the prefiller's, which tells whose failure it is."""
+ROLE_LAG_S: Final = 0.02
+"""Time for which a chat stream's role event waits for the next event, which shows whether the request was aborted."""
+STOPPING_S: Final = 30.0
+"""Time for which an engine that is shutting down is ranked last, unless it exits earlier. It still passes probes."""
 HOP_HEADERS: Final = frozenset({
     "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "transfer-encoding",
     "upgrade", "http2-settings", "host", "expect", "date",
@@ -130,6 +138,9 @@ class Exchange:
                 else:
                     reply = await self._attempt(candidate, handshake or routed.body)
                 outcome, cause = reply.outcome, f"status {reply.outcome}"
+                if self._is_stopping(reply):
+                    outcome, cause = 503, "it aborted the request, as vLLM does while it shuts down"
+                    candidate.endpoint.engine.failed(time.monotonic(), pause_s=STOPPING_S)
             except aiohttp.SocketTimeoutError:
                 routed.on_failure(Failure.TIMEOUT, "no response within router.silence_s")
                 routed.abandon()
@@ -171,6 +182,11 @@ class Exchange:
             raise self._traffic.refuse(502 if sent else 503, f"no engine took the request: {cause}")
         routed.go_to(kept.candidate)
         return kept
+
+    def _is_stopping(self, reply: _Reply) -> bool:
+        """Return whether an engine has aborted a request although nobody can have asked it to."""
+        on_purpose = reply.candidate.endpoint.engine.pausable or self._request.scope["path"] not in (CHAT, COMPLETIONS)
+        return not on_purpose and is_aborted(reply.first_chunk)
 
     async def _prefill_first(self) -> bytes | None:
         """Run the request's prefill if it precedes the decode. Return the first decoder's body if that differs."""
@@ -311,8 +327,10 @@ class Exchange:
 
 
 async def _first_event(response: aiohttp.ClientResponse) -> bytes:
-    """Read enough of a stream to tell whether it starts with an error."""
+    """Read enough of a stream to tell whether it starts with an error or an abort."""
     start = await read_chunk(response)
     while is_partial_event(start) and (more := await read_chunk(response)):
         start += more
+    if is_role_event(start):
+        start += await read_chunk(response, within_s=ROLE_LAG_S)
     return start

@@ -24,12 +24,24 @@ EVENT_BYTES_MAX: Final = 8 << 10
 # Generated text cannot match these, because its quotes are escaped.
 _ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
 _ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
+_ABORTED: Final = re.compile(rb'"finish_reason": ?"abort"')
+_ROLE_EVENT: Final = re.compile(rb'data: ?[^\n]*"role": ?"assistant", ?"content": ?""[^\n]*\n\n')
 _RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out of range')
 
 
 def is_rank_error(chunk: bytes) -> bool:
     """Return whether an error response of vLLM says that the requested data-parallel rank does not exist."""
     return _RANK_ERROR.search(chunk) is not None
+
+
+def is_aborted(start: bytes) -> bool:
+    """Return whether the first bytes of a response say that vLLM has aborted the request."""
+    return _ABORTED.search(start) is not None
+
+
+def is_role_event(start: bytes) -> bool:
+    """Return whether a chat stream has only announced the assistant's role. vLLM sends that with the first output."""
+    return _ROLE_EVENT.fullmatch(start[:EVENT_BYTES_MAX]) is not None
 
 
 def is_partial_event(start: bytes) -> bool:
