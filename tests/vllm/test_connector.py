@@ -145,6 +145,13 @@ def test_a_page_is_shared_only_once_every_rank_has_reported_its_step(fleet, monk
     eventually(lambda: fleet.seen(prompt) == 160)
 
 
+def test_a_new_engine_names_its_agent_without_a_request(fleet):
+    a = fleet.start(A)
+    assert a.scheduler.has_requests() and a.scheduler.connector.get_kv_connector_stats().data["agent"]
+    a.step(wait=True)
+    assert not a.scheduler.has_requests()
+
+
 def test_requests_that_can_load_may_start_while_the_batch_is_full(fleet):
     b = fleet.start(B)
     prefilled = b.add(prompt_of(), extra_args={"kv_transfer_params": {"do_remote_prefill": True}})

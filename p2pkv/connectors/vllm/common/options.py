@@ -31,10 +31,10 @@ class CommonOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     prefill time is shorter than this timeout, the prefill time is used instead. While an earlier lookup has timed out
     and is still unanswered, new lookups miss immediately.
     """
-    lookup_wait_ms: float = 1.0
-    """Maximum total time in milliseconds that one scheduler step may block on cache lookups. A lookup typically takes
-    0.2 ms. Once this time is used up, requests with pending lookups are deferred to the next step. Deferring a request
-    takes about ten times as long as a typical lookup. Set to 0 to never block.
+    lookup_wait_ms: float = 5.0
+    """Maximum total time in milliseconds that one scheduler step may block on cache lookups. With vLLM's asynchronous
+    scheduling, the GPU runs the previous step meanwhile. A request whose lookup is still pending loses a whole step.
+    Set to 0 to never block.
     """
     load_deadline_ms: int = 30_000
     """The timeout for loading one request's blocks, after which vLLM recomputes the missing ones. Once the engine's

@@ -205,9 +205,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def has_pending_push_work(self) -> bool:
         """Return whether an idle or paused engine must keep stepping, to finish loads or to share its pages."""
-        if self._scheduler is None:
-            return not self._has_stepped  # vLLM exports the failed check only after a step
-        return self._scheduler.has_pending_work
+        # vLLM exports metrics only after a step. Until they name the agent, a router sends the engine no cached prompt.
+        return not self._has_stepped or (self._scheduler is not None and self._scheduler.has_pending_work)
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
         """Discard the state of a finished request, and let vLLM free its KV pages immediately."""
