@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from p2pkv.bench.fleet.records import Record, Sample
 from p2pkv.bench.fleet.replay import Replay, fingerprint
@@ -35,6 +35,8 @@ REQUEST_S: Final = 120.0
 HOST_OVER_GPU: Final = 2
 """The size of a node's host memory cache, as a multiple of its engine's own KV cache."""
 TIGHT_SHARE: Final = 0.25
+PRE_STOP_S: Final = 0.5
+"""Time between an engine's removal from the router and its SIGTERM, for the requests that are on their way to it."""
 DEATH_AT: Final = 0.2
 """The share of its scenario after which a node dies."""
 
@@ -85,7 +87,8 @@ class _Fleet:
 
     def start_router(self, role: str) -> None:
         job, nodes, port = self._job, self._nodes, ROUTER_PORTS[role]
-        command = job.system.router_command(nodes, range(job.replicas + 1), port, job.node().engine.block_tokens)
+        hosts = self._hosts if self._program == "smg" else range(job.replicas + 1)  # the others need all at their start
+        command = job.system.router_command(nodes, hosts, port, job.node().engine.block_tokens)
         nodes.run(role, nodes.front, command, {} if self._program == P2PKV else {"PYTHONPATH": ""})
         ready = f"http://127.0.0.1:{port}/{'readyz' if self._program == P2PKV else 'readiness'}"
         nodes.wait_until(lambda: responds_ok(ready), "the router's start")
@@ -131,6 +134,7 @@ class _Fleet:
             for number, host in enumerate(self._hosts):
                 time.sleep(max(0.0, started_at + seconds * number / len(self._hosts) - time.monotonic()))
                 self._discover("remove", host)
+                time.sleep(PRE_STOP_S)
                 nodes.stop("engine", host, gracefully=True)
                 nodes.start_engine(host)
                 self._discover("add", host)
@@ -146,14 +150,31 @@ class _Fleet:
             self._nodes.stop("engine", dead := self._hosts.pop(0))
             self._nodes.stop("cache", dead)
 
-    def _discover(self, action: str, host: int, role: str = "router") -> None:
-        """Add or remove an engine at vllm-router, as its service discovery would. Other routers rely on probes."""
-        if self._program == "vllm-router":
-            url = f"http://127.0.0.1:{ROUTER_PORTS[role]}/{action}_worker?url={self._nodes.url(host)}"
-            try:
-                urllib.request.urlopen(url, b"", REPLY_S).close()
-            except OSError as error:
-                raise ProcessFailed(f"vllm-router cannot {action} engine {host}", reason=error) from error
+    def _discover(self, action: Literal["add", "remove"], host: int, role: str = "router") -> None:
+        """Add or remove an engine at a router, as its service discovery would. p2pkv's router is left to notice."""
+        router, engine = f"http://127.0.0.1:{ROUTER_PORTS[role]}", self._nodes.url(host)
+        try:
+            if self._program == "vllm-router":
+                _call("POST", f"{router}/{action}_worker?url={engine}")
+            elif self._program == "smg" and action == "add":
+                self._nodes.wait_until(lambda: not _smg_workers(router, engine), "SMG's removal of an engine")
+                _call("POST", f"{router}/workers", {"url": engine})
+            elif self._program == "smg":
+                for worker in _smg_workers(router, engine):
+                    _call("DELETE", f"{router}/workers/{worker}")
+        except OSError as error:
+            raise ProcessFailed(f"{self._program} cannot {action} engine {host}", reason=error) from error
+
+
+def _smg_workers(router: str, engine: str) -> list[str]:
+    return [each["id"] for each in json.loads(_call("GET", f"{router}/workers"))["workers"] if each["url"] == engine]
+
+
+def _call(method: str, url: str, body: object = None) -> bytes:
+    content = json.dumps(body).encode() if body else None
+    request = urllib.request.Request(url, content, {"content-type": "application/json"}, method=method)
+    with urllib.request.urlopen(request, timeout=REPLY_S) as response:
+        return bytes(response.read())
 
 
 def _in_background(replay: Replay, script: Script) -> Future[list[Record]]:

@@ -31,9 +31,7 @@ REPLICA_BYTES: Final = 3 << 29
 def count(replicas: int) -> int:
     """Return the number of fleets that this machine can run at once."""
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return int(os.environ.get("LANES", 0)) or max(
-        1, min(len(os.sched_getaffinity(0)) * REPLICAS_PER_CPU, memory_bytes // REPLICA_BYTES) // replicas
-    )
+    return max(1, min(len(os.sched_getaffinity(0)) * REPLICAS_PER_CPU, memory_bytes // REPLICA_BYTES) // replicas)
 
 
 def measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> Generator[Sample]:
@@ -72,6 +70,7 @@ def _work(job: Job, launcher: Launcher, out: Path, results: Connection) -> None:
     os.setsid()  # only the parent handles Ctrl-C, so that a second signal does not interrupt the cleanup
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     before_exec(0)
+    os.environ["no_proxy"] = "*"  # the emulated hosts have no route to a proxy
     with contextlib.suppress(KeyboardInterrupt):
         try:
             for sample in deployment.measure(job, launcher, out):

@@ -54,7 +54,7 @@ class Replay:
         self, http: aiohttp.ClientSession, user: int, turns: Sequence[Turn], pause_s: float
     ) -> list[Record]:
         """Send a user's turns. After a timeout the user gives up, and the remaining turns count as failed."""
-        records, tokens = [], self._shape.output_tokens
+        records, tokens = list[Record](), self._shape.output_tokens
         for number, turn in enumerate(turns):
             await asyncio.sleep(turn.pause * pause_s)
             body, sent_at = client.request_body(self._frontend, turn.prompt, tokens, stream=True), self._now()

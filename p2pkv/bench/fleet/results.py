@@ -29,6 +29,7 @@ class FleetRow(Row, frozen=True, kw_only=True):
     """One system in one scenario. ``requests`` and ``failed`` are totals, and the other figures means of the runs.
 
     Attributes:
+        floor_ms: the mean GPU time for the new tokens on paced engines, which no system can undercut.
         computed_share: the share of prompt tokens that the engines did not report as cached.
         cpu_s: the CPU time of the engines, caches, coordinator and routers, without the client.
         cpu_busy: the busy share of the machine's CPUs in the busiest run.
@@ -45,6 +46,7 @@ class FleetRow(Row, frozen=True, kw_only=True):
     ttft_p50_ms: float | None
     ttft_p95_ms: float | None
     ttft_p99_ms: float | None
+    floor_ms: float | None
     computed_share: float | None
     cpu_s: float | None
     cpu_busy: float | None
@@ -146,6 +148,7 @@ def _fleet_row(runs: Runs, first_system: Runs) -> FleetRow:
         ttft_p50_ms=mean(lambda run: percentile(_ttfts_ms(run), 50)),
         ttft_p95_ms=mean(FIGURES["ttft_p95"]),
         ttft_p99_ms=mean(lambda run: percentile(_ttfts_ms(run), 99)),
+        floor_ms=mean(_floor_ms),
         computed_share=mean(_computed_share),
         cpu_s=mean(lambda run: sum(run.cpu_s.values()) or math.nan),
         cpu_busy=rounded(max(run.cpu_busy or math.nan for run in runs)),
@@ -159,7 +162,7 @@ def slow_rows(table: Table) -> Iterator[SlowRow]:
         records = sorted(_served(each for run in runs for each in run.records), key=lambda each: each.ttft_s or 0.0)
         if slow := records[len(records) * 9 // 10 :]:
             computed_s = fmean(_prefill_s(each, each.cached_tokens) for each in slow)
-            new_s = fmean(_prefill_s(r, max(r.cached_tokens, r.prompt_tokens - r.new_tokens)) for r in slow)
+            new_s = fmean(map(_new_s, slow))
             yield SlowRow(
                 slowest_of=runs[0].scenario,
                 system=runs[0].system,
@@ -168,6 +171,15 @@ def slow_rows(table: Table) -> Iterator[SlowRow]:
                 waiting_ms=round((fmean(each.ttft_s or 0.0 for each in slow) - computed_s) * 1e3),
                 by_cause=dict(sum((Counter(run.causes) for run in runs), Counter[str]()).most_common()),
             )
+
+
+def _floor_ms(sample: Sample) -> float:
+    served = _served(sample.records)
+    return 1e3 * fmean(map(_new_s, served)) if served and sample.cpu_busy is not None else math.nan
+
+
+def _new_s(record: Record) -> float:
+    return _prefill_s(record, max(record.cached_tokens, record.prompt_tokens - record.new_tokens))
 
 
 def _prefill_s(record: Record, cached_tokens: int) -> float:

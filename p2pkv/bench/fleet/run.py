@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
 from p2pkv.bench.fleet.deployment import Job
@@ -19,6 +21,9 @@ from p2pkv.bench.paced import caches, engines, pace
 from p2pkv.bench.paced.client import Frontend
 from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector
+
+REPEATS_MAX: Final = 8
+"""Number of invalid samples that are measured again. More of them mean that the machine has other work."""
 
 
 def on_endpoints(
@@ -37,14 +42,13 @@ def on_endpoints(
 def plan(
     chosen: Sequence[System], scenarios: Sequence[Scenario], shape: Shape, replicas: int, connector: Connector
 ) -> list[Job]:
-    """Return a job for each hardware, run and system."""
-    groups = [[each for each in scenarios if each.hardware is hardware] for hardware in Hardware]
-    return [
-        Job(system, group, run, shape, replicas, connector)
-        for group in filter(None, groups)
-        for run in range(1, shape.runs + 1)
-        for system in chosen
-    ]
+    """Return a job for each run, hardware and system. Without ``chosen`` systems, the default ones run."""
+    limits = dict.fromkeys(chosen, ()) or {systems.parse(name): only for name, only in systems.DEFAULT.items()}
+    jobs = []
+    for run, hardware, (system, only) in itertools.product(range(1, shape.runs + 1), Hardware, limits.items()):
+        if own := [each for each in scenarios if each.hardware is hardware and (each.name in only or not only)]:
+            jobs.append(Job(system, own, run, shape, replicas, connector))
+    return [job for job in jobs if chosen or shape.runs > 1 or not job.system.name.endswith(systems.AGAIN)]
 
 
 def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory) -> None:
@@ -57,10 +61,22 @@ def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory) -> None:
     variables, at_once = caches.environment_for(job.system.cache for job in jobs), lanes.count(jobs[0].replicas)
     Progress().say(f"starting {len(jobs)} fleets, up to {at_once} at a time; logs are in {out.path / 'logs'}")
     (out.path / "logs").mkdir(exist_ok=True)
-    with (
-        engines.launcher(out.path / "logs" / "fork-server.log", variables) as launcher,
-        contextlib.closing(lanes.measure(jobs, at_once, launcher, out.path)) as samples,
-    ):
+    with engines.launcher(out.path / "logs" / "fork-server.log", variables) as launcher:
+        _run_jobs(jobs, at_once, launcher, out)
+        invalid = {(each.system, each.scenario, each.run) for each in out.samples if not results.is_valid(each)}
+        again = [
+            job._replace(scenarios=[scenario])
+            for job in jobs
+            for scenario in job.scenarios
+            if (job.system.name, scenario.name, job.run) in invalid
+        ]
+        if 0 < len(again) <= REPEATS_MAX and min(at_once, len(jobs)) > 1:
+            Progress().say("repeating the invalid runs with fewer fleets at a time")
+            _run_jobs(again, at_once // 2, launcher, out)
+
+
+def _run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out: ResultDirectory) -> None:
+    with contextlib.closing(lanes.measure(jobs, at_once, launcher, out.path)) as samples:
         _collect(samples, sum(len(job.scenarios) for job in jobs), out)
 
 

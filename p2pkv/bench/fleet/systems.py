@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -49,19 +49,23 @@ ROUTERS: Final = {
     ),
     "router": Router("p2pkv"),
 }
-BEST_ROUTER: Final = {
-    "vllm": "kv-aware",
-    "offload": "kv-aware",
-    "mooncake": "balanced",
-    "lmcache": "balanced",
-    "p2pkv": "balanced",
-}
+BEST_ROUTER: Final = dict.fromkeys(CACHES, "kv-aware") | {"vllm": "cache-aware", "offload": "cache-aware"}
 """The router of a system that is named by its cache alone: vllm-router with the policy that measured best for it."""
 P2PKV: Final = "p2pkv"
 ROUTED: Final = "p2pkv-router"
 AGAIN: Final = ".again"
 """The suffix of a system's second measurement, which shows the benchmark's noise."""
-DEFAULT: Final = ("offload", "offload+sticky", "mooncake", "offload+router", P2PKV, ROUTED, ROUTED + AGAIN)
+DEFAULT: Final[Mapping[str, Sequence[str]]] = {
+    "offload": (),
+    "offload+sticky": ("steady", "busy"),
+    "offload+hash": ("two-routers",),
+    "mooncake": (),
+    "offload+router": ("steady", "busy", "fan-out"),
+    P2PKV: (),
+    ROUTED: (),
+    ROUTED + AGAIN: ("steady",),
+}
+"""The systems that run unless others are named. Some run only in the listed scenarios, to keep within an hour."""
 
 
 class System(NamedTuple):

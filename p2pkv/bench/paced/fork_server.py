@@ -18,6 +18,7 @@ import sys
 import threading
 import time
 from typing import Any, Final
+from unittest.mock import patch
 
 import msgspec
 
@@ -109,6 +110,7 @@ def main() -> None:
     configure_as_on_gpus()
     batch_decode_outputs()
     gc.freeze()  # a collection in an engine would otherwise copy every shared page
+    patch.object(gc, "unfreeze").start()  # vLLM calls it when it exits
     _Server(sys.argv[1], _Handler).serve_forever()
 
 

@@ -75,7 +75,7 @@ class Nodes:
 
     def close(self) -> None:
         """Kill all processes, and remove their files and shared memory."""
-        for process in self.processes.values():
+        for process in reversed(self.processes.values()):
             process.kill()
         for left in SHM.glob(f"*{self._scratch.name}-*"):
             left.unlink(missing_ok=True)

@@ -151,4 +151,5 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
             patch.object(distributed, "new_group", lambda *_, **__: distributed.group.WORLD),
         ):
             super().init_device()
+        patch.object(distributed, "destroy_process_group").start()
         patch.object(connector_worker, "_HostEvent", self.model_runner.record_event).start()

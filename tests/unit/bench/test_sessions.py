@@ -1,10 +1,7 @@
 """A trace's chats stay separate sessions, whatever they share."""
 
-import json
-
 import pytest
 
-from p2pkv.bench.fleet.workloads import Shape, phases
 from p2pkv.bench.harness.sessions import split_crowded, with_sessions
 from p2pkv.bench.harness.trace import Request, session_of
 
@@ -28,11 +25,3 @@ def chats(count, system_blocks, *, systems=1, turn_blocks=8, partial=False, turn
 def test_each_chat_is_one_session(infer, system_blocks, count, options):
     found = {(each.output_tokens, session_of(each)) for each in infer(chats(count, system_blocks, **options))}
     assert len(found) == len({session for _, session in found}) == count
-
-
-@pytest.mark.parametrize(("count", "turns", "replayed"), [(200, 3, 600), (2, 20, 24)])
-def test_fleet_benchmark_says_how_much_it_replays(tmp_path, capsys, count, turns, replayed):
-    lines = (json.dumps({"timestamp": each.at_s, "hash_ids": each.chain}) for each in chats(count, 4, turns=turns))
-    (path := tmp_path / "chats").write_text("\n".join(lines))
-    assert len(phases(Shape(runs=1, traces=(str(path),)))[0].chains) == replayed
-    assert f"replays {replayed} of {count * turns} requests" in capsys.readouterr().err

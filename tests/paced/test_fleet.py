@@ -1,0 +1,56 @@
+"""The fleet benchmark on paced engines, with the real routers and caches."""
+
+import os
+
+import pytest
+
+from p2pkv.bench.fleet import run, systems
+from p2pkv.bench.fleet.records import ResultDirectory
+from p2pkv.bench.fleet.scenarios import GENERATED, choose
+from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.bench.harness import netns
+from p2pkv.errors import P2PKVError
+from p2pkv.launch.engine import Connector
+
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(bool(netns.unavailable_reason(rates=True)), reason="needs network namespaces"),
+    pytest.mark.skipif(not os.path.exists(".venv-routers"), reason="needs make bench-setup"),
+]
+
+SHAPE = Shape(400_000, 8_000, concurrency=6, runs=1, scenario_s=16.0)
+FLIP_A_LOADED_BYTE = """
+import sys
+if "p2pkv.bench.paced.fork_server" in sys.orig_argv:
+    from p2pkv.connectors.vllm.paged.worker import WorkerSide
+    def load(self, job, *arguments, real=WorkerSide._load):
+        loaded = real(self, job, *arguments)
+        next(iter(self._tensors.values())).numpy()[job.pages[0]].view("u1").flat[1_000] ^= 1
+        return loaded
+    WorkerSide._load = load
+"""
+
+
+def measured(tmp_path, scenario, *names):
+    jobs = run.plan(list(map(systems.parse, names)), choose(GENERATED, [scenario]), SHAPE, 2, Connector.PAGES)
+    run.on_paced_engines(jobs, out := ResultDirectory(tmp_path, SHAPE, add=False))
+    return out.samples
+
+
+def test_sessions_survive_a_rolling_restart_behind_each_router(tmp_path):
+    samples = measured(tmp_path, "restarts", "p2pkv-router", "p2pkv", "p2pkv+smg-balanced", "offload")
+    assert len({each.requests for each in samples}) == 1
+    for sample in samples:
+        served = [each for each in sample.records if each.ttft_s]
+        recomputed = sum(each.prompt_tokens - each.cached_tokens - each.new_tokens for each in served)
+        assert (recomputed > 10_000) == (sample.system == "offload"), sample.system
+        assert served == sample.records, sample.system
+
+
+def test_a_flipped_byte_in_a_loaded_block_fails_the_benchmark(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(FLIP_A_LOADED_BYTE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with pytest.raises(P2PKVError, match="wrong KV"):
+        measured(tmp_path, "restarts", "p2pkv-router")
