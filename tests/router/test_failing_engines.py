@@ -143,18 +143,20 @@ def test_an_event_is_judged_only_once_it_is_complete(engines: tuple[Engine, Engi
         assert succeeds(router.url, STREAM) and metric(router, "retries_total") == 1
 
 
-@pytest.mark.parametrize("pausable", [False, True])
-def test_a_request_that_a_stopping_vllm_aborts_is_retried(engines: tuple[Engine, Engine], pausable: bool) -> None:
+@pytest.mark.parametrize(("pausable", "before"), [(False, []), (False, [": keep-alive"] * 2), (True, [])])
+def test_a_request_that_a_stopping_vllm_aborts_is_retried(
+    engines: tuple[Engine, Engine], pausable: bool, before: list[str]
+) -> None:
     a = engines[0]
     a.paused = False if pausable else None
-    a.stream_events = ['data: {"choices":[{"text":"","finish_reason":"abort"}]}', "data: [DONE]"]
+    a.stream_events = [*before, 'data: {"choices":[{"text":"","finish_reason":"abort"}]}', "data: [DONE]"]
     with start(engines) as router:
         answers = [ask(f"{router.url}/v1/completions", STREAM)[1] for _ in range(3)]
         assert [b"abort" in each for each in answers] == [pausable] * 3
         assert metric(router, "retries_total") == (not pausable)
 
 
-def test_a_chat_that_pauses_after_its_role_event_is_relayed_whole(engines: tuple[Engine, Engine]) -> None:
+def test_a_chat_whose_role_event_is_held_is_relayed_whole(engines: tuple[Engine, Engine]) -> None:
     events = ['data: {"choices":[{"delta":{"role":"assistant","content":""}}]}', "data: 1", "data: [DONE]"]
     engines[0].stream_events = events
     with start(engines) as router:

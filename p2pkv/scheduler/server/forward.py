@@ -30,6 +30,7 @@ from p2pkv.scheduler.server.retry import (
     error_in_stream,
     is_aborted,
     is_failure,
+    is_keep_alive,
     is_partial_event,
     is_rank_error,
     is_role_event,
@@ -46,7 +47,7 @@ limited because clients time out if they receive no headers.
 """
 PREFILLER_LAG_S: Final = 0.1
 """Time for which an SGLang decoder's first response waits for the prefiller's, which tells whose failure it is."""
-ROLE_LAG_S: Final = 0.02
+ROLE_LAG_S: Final = 0.1
 """Time for which a chat stream's role event waits for the next event, which shows whether the request was aborted."""
 STOPPING_S: Final = 30.0
 """Time for which an engine that is shutting down is ranked last, unless it exits earlier. It still passes probes."""
@@ -273,6 +274,10 @@ class Exchange:
             reply.first_chunk = await first
         else:
             reply.first_chunk = await (_first_event(response) if reply.is_stream else read_chunk(response))
+        while reply.is_stream and is_keep_alive(reply.first_chunk):  # another engine's stream can still follow these
+            await self._send_head(reply, self._routed.headers())
+            await self._send({"type": "http.response.body", "body": reply.first_chunk, "more_body": True})
+            reply.first_chunk = await _first_event(response)
         if reply.is_stream and not reply.first_chunk and scope["method"] == "POST":
             raise aiohttp.ClientPayloadError("the engine's response stream ended before the first event")
         return reply

@@ -39,6 +39,11 @@ def is_aborted(start: bytes) -> bool:
     return _ABORTED.search(start) is not None
 
 
+def is_keep_alive(start: bytes) -> bool:
+    """Return whether a stream's first bytes are only whole comments."""
+    return start.endswith(b"\n") and all(line[:1] in b":" for line in start.splitlines())
+
+
 def is_role_event(start: bytes) -> bool:
     """Return whether a chat stream has only announced the assistant's role. vLLM sends that with the first output."""
     return _ROLE_EVENT.fullmatch(start[:EVENT_BYTES_MAX]) is not None
