@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pkv.bench.fleet.systems import is_rival
 from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.single.plans import BASELINE, RAW_TCP, Source
 
@@ -21,8 +22,15 @@ ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
 PUBLISHED = ROOT / "benchmarks" / "results"
 DOCS = ROOT / "docs"
-PAGES = ("performance.md", "comparison.md", "../benchmarks/README.md")
+PAGES = ("performance.md", "comparison.md", "../benchmarks/README.md", "../README.md")
 GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
+FLEET_SYSTEMS = {
+    "offload": "Offloading, vllm-router",
+    "mooncake": "Mooncake, vllm-router",
+    "offload+router": "Offloading, p2pkv's router",
+    "p2pkv": "p2pkv, vllm-router",
+    "p2pkv-router": "p2pkv, its router",
+}
 BASELINES = {
     "mooncake": "Mooncake Store",
     "peercache": "PeerCache",
@@ -207,6 +215,44 @@ def overrides_table(reports: dict[str, Report]) -> str:
     )
 
 
+def _by_scenario(report: Report) -> dict[str, list[Report | None]]:
+    """Return the rows of ``FLEET_SYSTEMS``. Offloading has that of vllm-router's policy with the lowest mean TTFT."""
+    found: dict[str, dict[str, Report]] = {row["workload"]: {} for row in report["rows"] if "workload" in row}
+    for row in sorted((row for row in report["rows"] if "workload" in row), key=lambda row: row["ttft_mean_ms"]):
+        name = row["system"].partition("+")[0] if is_rival(row["system"]) else row["system"]
+        found[row["workload"]].setdefault(name, row)
+    return {scenario: list(map(rows.get, FLEET_SYSTEMS)) for scenario, rows in found.items()}
+
+
+def fleet_table(report: Report) -> str:
+    """Return each system's mean and p95 TTFT in each scenario."""
+    rows = []
+    for scenario, own in _by_scenario(report).items():
+        ttfts = [row and f"{row['ttft_mean_ms'] / 1e3:.2f} / {row['ttft_p95_ms'] / 1e3:.2f}" for row in own]
+        rows.append([f"`{scenario}`", *ttfts, f"{next(filter(None, own))['floor_ms'] / 1e3:.2f}"])
+    failed, requests = (sum(row.get(name, 0) for row in report["rows"]) for name in ("failed", "requests"))
+    head = ["Mean / p95 TTFT, s", *FLEET_SYSTEMS.values(), "Lowest possible mean"]
+    return f"{table(head, rows)}\n\n{failed} of {requests:,} requests failed."
+
+
+def ratios_table(report: Report, system: str) -> str:
+    """Return a system's ratios to its best rivals, with their intervals and verdicts."""
+    cells: dict[str, list[str]] = {}
+    for row in (row for row in report["rows"] if "verdict" in row and row["system"] == system):
+        text = f"{row['ratio']:.2f} ({row['low']:.2f} to {row['high']:.2f}), {row['verdict']}"
+        cells.setdefault(row["scenario"], []).append(f"**{text}**" if row["verdict"] == "worse" else text)
+    return table(["Scenario", "Mean TTFT", "p95 TTFT", "Requests/s"], ([f"`{n}`", *each] for n, each in cells.items()))
+
+
+def slowest_table(report: Report) -> str:
+    """Return what the slowest requests of each system and scenario waited for."""
+    parts = ("new_ms", "recomputed_ms", "waiting_ms")
+    slowest = (row for row in report["rows"] if "slowest_of" in row)
+    cells = {(r["slowest_of"], r["system"]): " + ".join(f"{r[part] / 1e3:.1f}" for part in parts) for r in slowest}
+    rows = [[f"`{n}`", *(r and cells[n, r["system"]] for r in own)] for n, own in _by_scenario(report).items()]
+    return table(["New + recomputed + waiting, s", *FLEET_SYSTEMS.values()], rows)
+
+
 TABLES: dict[str, Callable[[Report], str]] = {
     "fetch": fetch_table,
     "faults": faults_table,
@@ -217,6 +263,11 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "restart": restart_table,
     "rivals": baselines_table,
     "hit": hit_table,
+    "fleet": fleet_table,
+    "fleet_routed": lambda report: ratios_table(report, "p2pkv-router"),
+    "fleet_unrouted": lambda report: ratios_table(report, "p2pkv"),
+    "fleet_noise": lambda report: ratios_table(report, "p2pkv-router.again"),
+    "fleet_slowest": slowest_table,
 }
 """The generated sections by name. A name starts with that of its report."""
 
@@ -229,6 +280,8 @@ def render(page: str, reports: dict[str, Report]) -> str:
             text = targets_table(reports)
         elif name == "overrides":
             text = overrides_table(reports)
+        elif name.startswith("fleet_") and "fleet" in reports:  # the page's first table names the run
+            text = TABLES[name](reports["fleet"])
         elif report := reports.get(name.partition("_")[0]):
             text = f"{TABLES[name](report)}\n\n*Measured on {report['when'][:10]}: {report['cpu']}.*"
             if overrides := report.get("overrides"):
@@ -253,7 +306,7 @@ def main() -> int:
         print("hint: measure without --quick, or remove the file to keep the published result.", file=sys.stderr)
         return 1
     for name, report in new.items():
-        if name != "fleet" and any(each["id"].endswith(".cpu_busy") and not each["ok"] for each in report["claims"]):
+        if any(each["id"].endswith(".cpu_busy") and not each["ok"] for each in report["claims"]):
             print(f"error: invalid runs are not published: {name}.json was measured on busy CPUs", file=sys.stderr)
             return 1
     for name, report in new.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -121,16 +122,20 @@ def fleet(
     from p2pkv.bench.fleet.records import ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, sizes
 
-    if (engines and system) or (model and not engines):
-        raise InvalidArgument("--model requires --engines, and --system cannot be combined with it")
+    if engines and system:
+        raise InvalidArgument("--system cannot be combined with --engines")
+    if model and not engines:
+        raise InvalidArgument("--model requires --engines")
     tokens = sizes(cache_tokens, prompt_tokens, paced=not engines)
-    traces, runs = tuple(str(path.absolute()) for path in trace or ()), runs or (1 if quick else 3)
+    traces, runs = tuple(os.path.abspath(path) for path in trace or ()), runs or (1 if quick else 3)
     shape = Shape(*tokens, output_tokens, concurrency or 6 * replicas, runs, seed, traces, working_set)
     known = scenarios.available(shape)
     possible = [each for each in known if not (each.needs_deployment if engines else each.change and not changes)]
     chosen = scenarios.choose(possible, _names(scenario) or [known[0].name if traces else "steady"] * quick)
     started = list(dict.fromkeys(map(systems.parse, _names(system.lower()))))
     directory = ResultDirectory(out, shape, add=add)
+    if any((each.cpu_busy is None) != bool(engines) for each in directory.samples):
+        raise InvalidArgument("paced engines and --engines cannot share a table", hint="Choose another --out.")
     with interruptible():
         if engines:
             bench.on_endpoints(engines, model, chosen, shape, directory)

@@ -55,7 +55,8 @@ class Job(NamedTuple):
         """Return what each node runs."""
         shape, hardware = self.shape, self.scenarios[0].hardware
         context, host = shape.prompt_tokens + shape.output_tokens, shape.cache_tokens // self.replicas
-        host = int(host * TIGHT_SHARE) if hardware is Hardware.TIGHT_MEMORY else host
+        if hardware is Hardware.TIGHT_MEMORY:
+            host = min(host, max(int(host * TIGHT_SHARE), 3 * context))
         engine = EngineSizes(context, max(host // HOST_OVER_GPU, 2 * context + 1_024))
         if hardware is Hardware.LARGE_BLOCKS:
             engine = engine._replace(block_tokens=256, token_bytes=1_024)

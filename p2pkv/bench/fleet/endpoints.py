@@ -38,7 +38,7 @@ _T = TypeVar("_T")
 
 
 class _Rejected(Unavailable):
-    """Raised for a response with an error status."""
+    """Raised when an engine finds a request invalid."""
 
 
 class _Completion(msgspec.Struct):
@@ -64,8 +64,12 @@ def parse_engines(settings: Sequence[str]) -> dict[str, list[str]]:
     for setting in settings:
         name, _, listed = (part.strip() for part in setting.partition("="))
         urls = [_base_url(url) for url in listed.replace(",", " ").split()]
-        if not NAME.fullmatch(name) or not urls or not all(urls):
-            raise InvalidArgument("--engines needs a short name and URLs without a password", hint=hint)
+        if "=" in listed:
+            raise InvalidArgument("--engines takes one system", hint="Repeat the flag for each system.")
+        if not NAME.fullmatch(name):
+            raise InvalidArgument("--engines must start with a short name", hint=hint)
+        if not urls or not all(urls):
+            raise InvalidArgument("--engines needs HTTP URLs without a password", hint=hint)
         if name in found:
             raise InvalidArgument("--engines has a name twice", name=name, hint=hint)
         found[name] = urls
@@ -110,7 +114,7 @@ def measure(system: str, frontend: Frontend, scenarios: Sequence[Scenario], shap
     except _Rejected:
         Progress().say(f"{system} rejects a prompt of token IDs: sending text instead")
         frontend = frontend._replace(as_text=True)
-    _require_measurable(frontend, shape)
+    _require_measurable(frontend, shape, f"{shape.seed}/probe/{scenarios[0].name}")
     for run in range(1, shape.runs + 1):
         for script in scripts(scenarios, shape, run, shape.cache_tokens):
             warm_up = Replay(frontend, shape, paced=False)
@@ -135,9 +139,9 @@ def require_cold_start(records: Sequence[Record]) -> None:
         raise ConfigError("the engines report hits for prompts that this run has not computed", hint=hint)
 
 
-def _require_measurable(frontend: Frontend, shape: Shape) -> None:
+def _require_measurable(frontend: Frontend, shape: Shape, content: str) -> None:
     for number, url in enumerate(frontend.urls):
-        request = frontend, url, random_prompt(f"{shape.seed}/probe/{number}", shape.prompt_tokens), shape.output_tokens
+        request = frontend, url, random_prompt(f"{content}/{number}", shape.prompt_tokens), shape.output_tokens
         if _is_hit(*request):
             raise ConfigError("prompts of an earlier run are still cached", url=url, hint=STALE_HINT)
         if not any(_is_hit(*request) for _ in range(REPEATS_MAX)):
@@ -162,6 +166,7 @@ def _ask(url: str, body: bytes | None, api_key: str, timeout_s: float, kind: typ
         with error:
             reason = f"status {error.code}: {error.read(500).decode(errors='replace')!a}"
         hint = HINTS.get(error.code, "")
-        raise _Rejected("the engine rejected a request", url=url, reason=reason, hint=hint) from error
+        failure = _Rejected if error.code in (400, 422) else Unavailable
+        raise failure("the engine rejected a request", url=url, reason=reason, hint=hint) from error
     except (OSError, HTTPException, ValueError) as error:
         raise Unavailable("the engine did not complete a request", url=url, reason=error) from error

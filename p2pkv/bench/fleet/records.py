@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -64,8 +65,8 @@ class ResultDirectory:
     """The output directory. Measurements are saved as they arrive, so that a later failure does not lose them.
 
     Args:
-        add: whether to keep the measurements that the directory has. Otherwise the first new one replaces them, and
-            they are kept as ``measurements.previous.json``.
+        add: whether to keep the measurements that the directory has. In either case, the earlier file is kept as
+            ``measurements.previous.json``.
 
     Raises:
         InvalidArgument: the directory cannot be used, or its measurements are of other workloads.
@@ -87,12 +88,13 @@ class ResultDirectory:
         if other := {name: value for name, value in vars(saved.shape).items() if value != getattr(shape, name)}:
             hint = "Pass these values as before, or omit --add."
             raise InvalidArgument("the saved measurements are of other workloads", **other, hint=hint)
-        self.samples = saved.samples
+        self.samples, self._has_saved = saved.samples, False
 
     def save(self, samples: Sequence[Sample]) -> None:
         """Add samples, or replace those of the same system, scenario and run."""
-        if not self.samples and self._file.exists():
-            self._file.replace(self._file.with_suffix(".previous.json"))
+        if not self._has_saved and self._file.exists():
+            shutil.copyfile(self._file, self._file.with_suffix(".previous.json"))
+        self._has_saved = True
         self.samples = list({(s.system, s.scenario, s.run): s for s in (*self.samples, *samples)}.values())
         partial = self._file.with_suffix(".part")
         partial.write_bytes(msgspec.json.encode(_Saved(self._shape, self.samples)))

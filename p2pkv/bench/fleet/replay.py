@@ -15,6 +15,7 @@ import xxhash
 from p2pkv.bench.fleet.records import Record
 from p2pkv.bench.fleet.scenarios import Script
 from p2pkv.bench.fleet.workloads import Shape, Turn
+from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.paced import client, kv
 from p2pkv.bench.paced.client import Frontend, Response
 from p2pkv.errors import P2PKVError
@@ -34,6 +35,7 @@ class Replay:
         self._frontend, self._shape, self._paced = frontend, shape, paced
         self._urls = itertools.cycle(frontend.urls)
         self._started_at = time.monotonic()
+        self._progress, self._done, self._total = Progress(), 0, 0
         self.first_error = ""
 
     async def warm_up(self, script: Script) -> list[Record]:
@@ -46,6 +48,7 @@ class Replay:
         return await self._play(script.users, script.pause_s)
 
     async def _play(self, users: Sequence[Sequence[Turn]], pause_s: float) -> list[Record]:
+        self._total += sum(len(flatten(each)) for each in users)
         async with client.connect(self._frontend) as http:
             played = await asyncio.gather(*(self._user(http, *each, pause_s) for each in enumerate(users)))
         return list(itertools.chain(*played))
@@ -71,7 +74,9 @@ class Replay:
 
     def _record(self, user: int, turn: Turn, sent_at: float, response: Response) -> Record:
         ttft_s, prompt_tokens, cached_tokens, output, error = response
-        self.first_error = self.first_error or error
+        self.first_error, self._done = self.first_error or error, self._done + 1
+        if not self._paced:  # paced fleets run side by side, and report each scenario instead
+            self._progress.step("requests", self._done, self._total)
         if self._paced and not error and output != kv.right_output(turn.prompt, self._shape.output_tokens):
             raise WrongOutput("an engine has read wrong KV", prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
         digest = xxhash.xxh32_hexdigest(output.encode())

@@ -233,7 +233,8 @@ def targets(rows: Sequence[FleetRow], ratios: Sequence[RatioRow]) -> Iterator[Ta
     if busy := [row.cpu_busy for row in rows if row.cpu_busy is not None]:
         yield at_most("fleet.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs in the busiest run")
     for row in (row for row in ratios if row.system in (P2PKV, ROUTED)):
-        name, value = f"fleet.{row.scenario}.{row.system}.{row.figure}", ratio(row.ratio, 1.0)
+        name = f"fleet.{row.scenario}.{row.system}.{row.figure}"
+        value = math.nan if row.ratio is None or row.verdict == "invalid" else row.ratio
         what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over}"
         if row.figure == THROUGHPUT:
             yield at_least(name, value, 1.0, "x", what)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -35,6 +36,8 @@ def on_endpoints(
     for name, frontend in frontends.items():
         if others := {each.model for each in out.samples} - {frontend.model}:
             Progress().say(f"warning: {name} serves {frontend.model!a}, but is compared with {min(others)!a}")
+        if any(each.system == name for each in out.samples):
+            Progress().say(f"warning: this run replaces earlier results of {name} in the same scenarios")
         Progress().say(f"{name}: warming up")
         _collect(endpoints.measure(name, frontend, scenarios, shape), len(scenarios) * shape.runs, out)
 
@@ -43,7 +46,8 @@ def plan(
     chosen: Sequence[System], scenarios: Sequence[Scenario], shape: Shape, replicas: int, connector: Connector
 ) -> list[Job]:
     """Return a job for each run, hardware and system. Without ``chosen`` systems, the default ones run."""
-    limits = dict.fromkeys(chosen, ()) or {systems.parse(name): only for name, only in systems.DEFAULT.items()}
+    default = {systems.parse(name): only for name, only in systems.DEFAULT.items()}
+    limits = dict.fromkeys(chosen, ()) or default
     jobs = []
     for run, hardware, (system, only) in itertools.product(range(1, shape.runs + 1), Hardware, limits.items()):
         if own := [each for each in scenarios if each.hardware is hardware and (each.name in only or not only)]:
@@ -59,7 +63,7 @@ def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory) -> None:
     for program in {job.system.router.program for job in jobs} - {systems.P2PKV}:
         systems.find_program(program)
     variables, at_once = caches.environment_for(job.system.cache for job in jobs), lanes.count(jobs[0].replicas)
-    Progress().say(f"starting {len(jobs)} fleets, up to {at_once} at a time; logs are in {out.path / 'logs'}")
+    Progress().say(f"fleets to run: {len(jobs)}, up to {at_once} at a time; logs are in {out.path / 'logs'}")
     (out.path / "logs").mkdir(exist_ok=True)
     with engines.launcher(out.path / "logs" / "fork-server.log", variables) as launcher:
         _run_jobs(jobs, at_once, launcher, out)
@@ -84,7 +88,8 @@ def _collect(samples: Iterable[Sample], total: int, out: ResultDirectory) -> Non
     for number, sample in enumerate(samples, start=1):
         out.save([sample])
         what, ttft_ms = f"{sample.system}, {sample.scenario}, run {sample.run}", results.FIGURES["ttft_mean"](sample)
-        Progress().say(f"{number} of {total}: {what}: mean TTFT {ttft_ms:.0f} ms")
+        outcome = "no request served" if math.isnan(ttft_ms) else f"mean TTFT {ttft_ms:.0f} ms"
+        Progress().say(f"{number} of {total} saved: {what}: {outcome}")
         if not results.is_valid(sample):
             Progress().say(f"warning: {what} is invalid: the CPUs were {sample.cpu_busy:.0%} busy")
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.bench.paced.engines import EngineSizes, find_python
 from p2pkv.connectors.vllm.common import sizes
-from p2pkv.errors import Unavailable
+from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.cluster import REPLICA_S
 from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
@@ -165,6 +165,8 @@ def _lmcache(node: Node) -> Setup:
 def _p2pkv(node: Node) -> Setup:
     socket = str(node.directory / "agent.sock")
     capacity = node.memory_bytes - (_staging_bytes(node.engine) if node.connector is Connector.TIER else 0)
+    if capacity <= 0:
+        raise InvalidArgument("vLLM's CPU pool leaves the agent no host memory", hint="Raise --cache-tokens.")
     seeds = seeds_of(node.address, node.seeds)
     arguments = agent_arguments(
         capacity=capacity,

@@ -107,7 +107,8 @@ async def complete(http: aiohttp.ClientSession, url: str, body: bytes, output_to
     try:
         async with http.post(f"{url}/v1/completions", data=body, headers={"x-session-id": session}) as stream:
             if stream.status != 200:
-                return Response(error=f"status {stream.status}: {await stream.content.read(300)!a}")
+                reason = (await stream.content.read(300)).decode(errors="replace")
+                return Response(error=f"status {stream.status}: {reason!a}")
             async for line in stream.content:
                 if stream.content.total_bytes > RESPONSE_BYTES_MAX:
                     return Response(error=f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
@@ -124,6 +125,8 @@ async def complete(http: aiohttp.ClientSession, url: str, body: bytes, output_to
         return Response(error=TIMED_OUT)
     except (aiohttp.ClientError, HttpProcessingError, msgspec.DecodeError, ValueError, RecursionError) as error:
         return Response(error=f"{type(error).__name__}: {str(error)!a:.300}")
-    if ttft_s is None or (usage.completion_tokens or 0) < output_tokens:
-        return Response(error=f"the stream ended without text, or without a usage of {output_tokens} output tokens")
+    if ttft_s is None:
+        return Response(error="the stream ended without text")
+    if (usage.completion_tokens or 0) < output_tokens:
+        return Response(error=f"the stream ended without a usage of {output_tokens} output tokens")
     return Response(ttft_s, usage.prompt_tokens, usage.cached_tokens, "".join(output).replace(" ", ""))

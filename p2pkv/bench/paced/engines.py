@@ -129,10 +129,10 @@ def launcher(log: Path, variables: Mapping[str, str]) -> Iterator[Launcher]:
     python = find_python()
     variables = {**engine_environment(), **IN_PROCESS_WORKER, **VARIABLES, **variables}
     log.unlink(missing_ok=True)
-    with tempfile.TemporaryDirectory(prefix="p2pkv-paced-") as private:
+    with tempfile.TemporaryDirectory(prefix="p2pkv-paced-", ignore_cleanup_errors=True) as private:
         server = Path(private, "fork.sock")
         command = [str(python), "-m", "p2pkv.bench.paced.fork_server", str(server)]
-        with Child("the engines' fork server", command, log, variables) as child:
+        with Child("the engines' fork server", command, log, {**variables, "TMPDIR": private}) as child:
             child.wait_until(server.exists, REPLICA_S)
             yield Launcher(python, server, variables)
 

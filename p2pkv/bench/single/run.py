@@ -45,7 +45,7 @@ def measure(plan: Plan, out: Path) -> Measurements:
     try:
         variables = caches.environment_for(each.cache for each in plan.systems)
     except Unavailable as error:
-        Progress().say(f"warning: measuring without Mooncake: {error}. {error.hint}")
+        Progress().say(f"warning: measuring without Mooncake: {error}")
         plan, variables = plan._replace(systems=[each for each in plan.systems if each != MOONCAKE]), {}
     try:
         with contextlib.ExitStack() as exits:

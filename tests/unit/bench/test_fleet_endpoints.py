@@ -13,7 +13,7 @@ from p2pkv.bench.fleet.replay import Replay, WrongOutput
 from p2pkv.bench.fleet.scenarios import Scenario, Script
 from p2pkv.bench.fleet.workloads import Shape, Turn
 from p2pkv.bench.paced.client import Frontend
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.errors import ConfigError, InvalidArgument, Unavailable
 
 SHAPE = Shape(10_000, 1_000, output_tokens=4, concurrency=2, runs=1, scenario_s=4.0)
 HURRIED = Scenario("hurried", pause_s=1e-6)
@@ -69,6 +69,17 @@ async def test_a_wrong_output_of_a_paced_engine_ends_the_benchmark():
         await replayed(engine, paced=True)
 
 
+async def test_an_overloaded_router_is_not_taken_for_a_text_only_one(capsys):
+    async def router(_):
+        return web.Response(status=503)
+
+    async with RawTestServer(router) as server:
+        samples = endpoints.measure("a", Frontend([str(server.make_url(""))], "m"), [HURRIED], SHAPE)
+        with pytest.raises(Unavailable, match="503"):
+            await asyncio.to_thread(list, samples)
+    assert "text" not in capsys.readouterr().err
+
+
 async def test_a_user_gives_up_after_a_timeout():
     async def hung(_):
         await asyncio.Event().wait()
@@ -84,7 +95,9 @@ def test_engines_are_accepted_as_people_type_them(text):
     assert parse_engines([text]) == {"a": ["http://h:1", "http://i:2"]}
 
 
-@pytest.mark.parametrize("text", ["http://h:1", "a=", "../a=h:1", "a=ftp://h", "a=h:port", "a=http://me:secret@h"])
+@pytest.mark.parametrize(
+    "text", ["http://h:1", "a=", "../a=h:1", "a=ftp://h", "a=h:port", "a=h:1,b=h:2", "a=http://me:secret@h"]
+)
 def test_invalid_engines_are_rejected_without_repeating_them(text):
     with pytest.raises(InvalidArgument, match="--engines") as raised:
         parse_engines([text])

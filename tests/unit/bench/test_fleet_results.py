@@ -68,6 +68,7 @@ def test_measurements_are_added_only_for_the_same_workload_and_replaced_ones_are
     ResultDirectory(tmp_path, Shape(), add=False).save(runs("a", 1.0) + runs("b", 1.0))
     (added := ResultDirectory(tmp_path, Shape(), add=True)).save(runs("b", 2.0))
     assert added.samples == runs("a", 1.0) + runs("b", 2.0)
+    assert (tmp_path / "measurements.previous.json").exists()
     with pytest.raises(InvalidArgument, match="seed=1"):
         ResultDirectory(tmp_path, Shape(seed=2), add=True)
     before = (tmp_path / "measurements.json").read_bytes()
