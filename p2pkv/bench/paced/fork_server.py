@@ -103,20 +103,12 @@ def batch_decode_outputs() -> None:
     EngineCoreProc.step_with_batch_queue = step_with_batch_queue
 
 
-def support_lmcache() -> None:
-    """Restore a function that LMCache 0.5.7 imports and vLLM has removed. The paced model has only full attention."""
-    from vllm.v1 import kv_cache_interface as interface
-
-    interface.get_kv_cache_spec_kind = lambda spec: interface.KVCacheSpecKind.FULL_ATTENTION
-
-
 def main() -> None:
     """Import vLLM, and serve until the process is killed."""
     for name in PRELOADED:
         importlib.import_module(name)
     configure_as_on_gpus()
     batch_decode_outputs()
-    support_lmcache()
     gc.freeze()  # a collection in an engine would otherwise copy every shared page
     patch.object(gc, "unfreeze").start()  # vLLM calls it when it exits
     _Server(sys.argv[1], _Handler).serve_forever()
