@@ -1,6 +1,6 @@
 """Measures several paced fleets at once, each from a process of its own.
 
-A paced fleet mostly waits. Systems that run side by side also meet the same drift of the machine's speed.
+A paced fleet mostly waits. Systems that run concurrently also meet the same drift of the machine's speed.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ class Replay:
     def _record(self, user: int, turn: Turn, sent_at: float, response: Response) -> Record:
         ttft_s, prompt_tokens, cached_tokens, output, error = response
         self.first_error, self._done = self.first_error or error, self._done + 1
-        if not self._paced:  # paced fleets run side by side, and report each scenario instead
+        if not self._paced:  # paced fleets run concurrently, and report each scenario instead
             self._progress.step("requests", self._done, self._total)
         if self._paced and not error and output != kv.right_output(turn.prompt, self._shape.output_tokens):
             raise WrongOutput("an engine has read wrong KV", prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
