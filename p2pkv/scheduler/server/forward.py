@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
 from typing import Final
 
@@ -33,7 +34,7 @@ from p2pkv.scheduler.server.retry import (
     is_keep_alive,
     is_partial_event,
     is_rank_error,
-    is_role_event,
+    starts_with_role,
 )
 from p2pkv.scheduler.server.traffic import HandoffResult, Refused, Traffic
 from p2pkv.web.connection import BodyWriter, abort_response
@@ -49,12 +50,15 @@ PREFILLER_LAG_S: Final = 0.1
 """Time for which an SGLang decoder's first response waits for the prefiller's, which tells whose failure it is."""
 ROLE_LAG_S: Final = 0.1
 """Time for which a chat stream's role event waits for the next event, which shows whether the request was aborted."""
+ROLE_BYTES_MAX: Final = 8 << 20
+"""Size up to which role events are held. With ``return_token_ids`` or ``return_prompt_text``, they have the prompt."""
 STOPPING_S: Final = 30.0
 """Time for which an engine that is shutting down is ranked last, unless it exits earlier. It still passes probes."""
 HOP_HEADERS: Final = frozenset({
     "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "transfer-encoding",
     "upgrade", "http2-settings", "host", "expect", "date",
 })  # fmt: skip
+_EVENT_END: Final = re.compile(rb"\n\r?\n")
 
 
 def is_end_to_end(header: str) -> bool:
@@ -332,10 +336,18 @@ class Exchange:
 
 
 async def _first_event(response: aiohttp.ClientResponse) -> bytes:
-    """Read enough of a stream to tell whether it starts with an error or an abort."""
-    start = await read_chunk(response)
-    while is_partial_event(start) and (more := await read_chunk(response)):
-        start += more
-    if is_role_event(start):
-        start += await read_chunk(response, within_s=ROLE_LAG_S)
-    return start
+    """Read enough of a stream to tell whether it starts with an error or an abort.
+
+    vLLM sends a role event for each choice of a chat right before the engine's first output, which may be an abort.
+    """
+    roles, rest = bytearray(), await read_chunk(response)
+    while rest and len(roles) + len(rest) < ROLE_BYTES_MAX:
+        is_role = starts_with_role(rest)
+        if is_role and (end := _EVENT_END.search(rest)):
+            roles += rest[: end.end()]
+            rest = rest[end.end() :] or await read_chunk(response, within_s=ROLE_LAG_S)
+        elif (is_role or is_partial_event(rest)) and (more := await read_chunk(response)):
+            rest += more
+        else:
+            break
+    return bytes(roles) + rest

@@ -25,7 +25,7 @@ EVENT_BYTES_MAX: Final = 8 << 10
 _ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
 _ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
 _ABORTED: Final = re.compile(rb'"finish_reason": ?"abort"')
-_ROLE_EVENT: Final = re.compile(rb'data: ?[^\n]*"role": ?"assistant", ?"content": ?""[^\n]*\n\n')
+_ROLE_EVENT: Final = re.compile(rb'data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}')
 _RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out of range')
 
 
@@ -44,9 +44,9 @@ def is_keep_alive(start: bytes) -> bool:
     return start.endswith(b"\n") and all(line[:1] in b":" for line in start.splitlines())
 
 
-def is_role_event(start: bytes) -> bool:
-    """Return whether a chat stream has only announced the assistant's role. vLLM sends that with the first output."""
-    return _ROLE_EVENT.fullmatch(start[:EVENT_BYTES_MAX]) is not None
+def starts_with_role(start: bytes) -> bool:
+    """Return whether a stream's next event, which may be incomplete, announces the assistant's role without output."""
+    return _ROLE_EVENT.match(start, 0, EVENT_BYTES_MAX) is not None
 
 
 def is_partial_event(start: bytes) -> bool:
