@@ -46,17 +46,24 @@ def finish(report: Report, *, json: bool, check: bool) -> None:
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """Make SIGINT and SIGTERM raise KeyboardInterrupt inside this context, so that an interrupted benchmark cleans up
-    its engines and network namespaces.
+    """Make SIGINT, SIGTERM and SIGHUP raise KeyboardInterrupt inside this context, so that an interrupted benchmark
+    cleans up its engines, files and network namespaces.
 
     The handlers are installed even if SIGINT was ignored, as it is when a shell starts the command in the background.
+    SIGHUP stays ignored under ``nohup``.
     """
-    numbers = (signal.SIGINT, signal.SIGTERM)
-    before = [signal.signal(number, signal.default_int_handler) for number in numbers]
+
+    def on_hangup(*_: object) -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a closing terminal sends another, which would end the cleanup
+        raise KeyboardInterrupt
+
+    before = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGINT, signal.SIGTERM)}
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        before[signal.SIGHUP] = signal.signal(signal.SIGHUP, on_hangup)
     try:
         yield
     finally:
-        for number, handler in zip(numbers, before, strict=True):
+        for number, handler in before.items():
             if handler is not None:  # None: the handler was not installed from Python
                 signal.signal(number, handler)
 
