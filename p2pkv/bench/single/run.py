@@ -175,6 +175,8 @@ class _Run:
         while not load.done() and all(step.requests != len(others) for step in step_log.read(self._steps)):
             await asyncio.wait([load], timeout=0.01)
         await asyncio.sleep(SETTLE_S * random.uniform(1, 1.5))  # arrive at any point of a decode step
+        if others and load.done():
+            self._progress.say(f"warning: {each.system.name} was idle again before a hit of the case '{state}'")
         response = await each.ask(each.reader, prompt)
         await load
         return response
