@@ -49,6 +49,12 @@ def test_sessions_survive_a_rolling_restart_behind_each_router(tmp_path):
         assert served == sample.records, sample.system
 
 
+def test_lmcache_serves_correct_hits_during_a_rolling_restart(tmp_path):
+    (sample,) = measured(tmp_path, "restarts", "lmcache")
+    assert all(each.ttft_s for each in sample.records)
+    assert sum(each.prompt_tokens - each.cached_tokens - each.new_tokens for each in sample.records) < 20_000
+
+
 def test_a_flipped_byte_in_a_loaded_block_fails_the_benchmark(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(FLIP_A_LOADED_BYTE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

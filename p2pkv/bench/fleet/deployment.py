@@ -22,6 +22,8 @@ from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.paced import engines
+from p2pkv.bench.paced.caches import CACHES
 from p2pkv.bench.paced.client import Frontend
 from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes, Launcher
 from p2pkv.bench.paced.nodes import Nodes, NodeSpec
@@ -69,9 +71,10 @@ def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
     """Start a fleet, and yield a sample of each scenario. Each replica has a host, and so has one that joins."""
     spec, logs = job.node(), out / "logs" / f"{job.system.name}-{job.scenarios[0].hardware.value}-{job.run}"
     with (
+        _launcher_for(job.system, launcher, logs.with_name(f"{logs.name}-fork-server.log")) as own,
         Network(job.replicas + 2) as network,
         netns.inside(network.names[-1]),
-        contextlib.closing(Nodes(launcher, spec, network, range(job.replicas), logs)) as nodes,
+        contextlib.closing(Nodes(own, spec, network, range(job.replicas), logs)) as nodes,
     ):
         network.use_cubic()
         nodes.start()
@@ -79,6 +82,14 @@ def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
         fleet.start_router("router")
         for script in scripts(job.scenarios, job.shape, job.run, spec.host_tokens * job.replicas):
             yield fleet.serve(script)
+
+
+def _launcher_for(system: System, shared: Launcher, log: Path) -> contextlib.AbstractContextManager[Launcher]:
+    """Return the shared fork server, or a new one if the system's cache needs another vLLM."""
+    if (cache := CACHES[system.cache]).vllm == shared.vllm:
+        return contextlib.nullcontext(shared)
+    Progress().say(f"warning: {system.name} runs on {cache.vllm.name}, because it does not load in {shared.vllm.name}")
+    return engines.launcher(log, shared.variables, cache.vllm, cache.modules)
 
 
 class _Fleet:

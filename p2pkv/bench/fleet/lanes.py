@@ -19,6 +19,7 @@ from typing import Any, Final
 from p2pkv.bench.fleet import deployment
 from p2pkv.bench.fleet.deployment import Job
 from p2pkv.bench.fleet.records import Sample
+from p2pkv.bench.paced.caches import CACHES
 from p2pkv.bench.paced.engines import Launcher
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.child import STOP_S, ProcessFailed, before_exec
@@ -35,7 +36,16 @@ def count(replicas: int) -> int:
 
 
 def measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> Generator[Sample]:
-    """Run up to ``lanes`` jobs at a time, and yield their samples as they arrive. A job's error ends all jobs."""
+    """Run up to ``lanes`` jobs at a time, and yield their samples as they arrive. A job's error ends all jobs.
+
+    A cache that busy-waits runs last and alone, because it would take the CPUs from other fleets.
+    """
+    alone = [job for job in jobs if CACHES[job.system.cache].busy_waits]
+    yield from _measure([job for job in jobs if job not in alone], lanes, launcher, out)
+    yield from _measure(alone, 1, launcher, out)
+
+
+def _measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> Generator[Sample]:
     context, pending, running = multiprocessing.get_context("fork"), deque(jobs), dict[Any, BaseProcess]()
     try:
         while pending or running:
@@ -49,10 +59,11 @@ def measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> G
             try:
                 message = ready.recv()
             except EOFError:
-                ready.close()
-                (process := running.pop(ready)).join()
-                if process.exitcode:
+                (process := running[ready]).join(STOP_S)
+                if process.exitcode != 0:
                     raise ProcessFailed(f"the measurement of {process.name} ended", code=process.exitcode) from None
+                del running[ready]
+                ready.close()
                 continue
             if isinstance(message, P2PKVError):
                 raise message

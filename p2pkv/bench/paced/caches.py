@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.bench.paced.engines import EngineSizes, find_python
+from p2pkv.bench.harness.raw_nixl import NETWORK
+from p2pkv.bench.paced.engines import NEWEST, OLDEST, EngineSizes, Vllm, find_python
 from p2pkv.connectors.vllm.common import sizes
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
@@ -72,11 +73,13 @@ class Setup(NamedTuple):
 
 
 class Cache(NamedTuple):
-    """A KV cache. ``module`` must be importable by vLLM, with ``packages`` on its path."""
+    """A KV cache. ``modules`` must be importable by its ``vllm``, with ``packages`` on its path."""
 
     setup: Callable[[Node], Setup]
-    module: str = ""
+    modules: Sequence[str] = ()
     packages: Sequence[str] = ()
+    vllm: Vllm = NEWEST
+    busy_waits: bool = False
 
 
 def environment_for(names: Iterable[str]) -> dict[str, str]:
@@ -85,12 +88,17 @@ def environment_for(names: Iterable[str]) -> dict[str, str]:
     Raises:
         Unavailable: a package cannot be loaded.
     """
-    needed = {name: CACHES[name] for name in names if CACHES[name].module}
+    needed = {name: CACHES[name] for name in names if CACHES[name].modules}
     paths = dict.fromkeys(str(Path(each).absolute()) for cache in needed.values() for each in cache.packages)
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), *paths]))
-    variables = {"PYTHONPATH": path, "DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false"}
+    variables = {
+        "PYTHONPATH": path,
+        "DO_NOT_TRACK": "1",
+        "LMCACHE_TRACK_USAGE": "false",
+        "LMCACHE_LOG_LEVEL": "WARNING",
+    }
     for name, cache in needed.items():
-        command = ["unshare", "--net", str(find_python()), "-c", f"import {cache.module}"]
+        command = ["unshare", "--net", str(find_python(cache.vllm)), "-c", f"import {', '.join(cache.modules)}"]
         done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=REPLICA_S)
         if done.returncode:
             hint = "`make bench-setup` installs it. Mooncake also needs the packages libibverbs1 and librdmacm1."
@@ -142,6 +150,7 @@ def _mooncake(node: Node) -> Setup:
 
 
 def _lmcache(node: Node) -> Setup:
+    """Share over NIXL. LMCache's ``mooncake_te`` waits only for a read's first chunk, so engines load wrong KV."""
     server = [
         node.python, "-m", "lmcache.v1.multiprocess.http_server", "--host", node.address, "--port", str(CACHE_PORT),
         "--http-host", node.address, "--http-port", str(CACHE_HTTP_PORT), "--supported-transfer-mode", "auto",
@@ -150,7 +159,6 @@ def _lmcache(node: Node) -> Setup:
         "--coordinator-url", f"http://{node.coordinator}:{COORDINATOR_PORT}",
         "--coordinator-advertise-ip", node.address, "--p2p-advertise-url", f"{node.address}:{PEER_PORT}",
         "--shm-name", _engine_id(node), "--no-l1-use-lazy",
-        "--p2p-transfer-engine", "mooncake_te",  # the default, NIXL, is slower over TCP and busy-waits on a core
     ]  # fmt: skip
     address = ["--host", node.coordinator, "--port", str(COORDINATOR_PORT)]
     return Setup(
@@ -158,7 +166,7 @@ def _lmcache(node: Node) -> Setup:
         server,
         f"http://{node.address}:{CACHE_HTTP_PORT}/healthcheck",
         [node.python, "-m", "lmcache.cli.main", "coordinator", *address],
-        {"LMCACHE_TRACK_USAGE": "false", "LMCACHE_LOG_LEVEL": "WARNING", "MC_TCP_ENABLE_CONNECTION_POOL": "1"},
+        NETWORK,
     )
 
 
@@ -194,7 +202,13 @@ def _engine_id(node: Node) -> str:
 CACHES: Final = {
     "vllm": Cache(lambda node: Setup()),
     "offload": Cache(_offload),
-    "mooncake": Cache(_mooncake, "mooncake.store", [".venv-mooncake"]),
-    "lmcache": Cache(_lmcache, "lmcache, mooncake.engine", [".venv-engines", ".venv-mooncake"]),
+    "mooncake": Cache(_mooncake, ["mooncake.store"], [".venv-mooncake"]),
+    "lmcache": Cache(
+        _lmcache,
+        ["lmcache.integration.vllm.lmcache_mp_connector"],
+        [".venv-engines"],
+        OLDEST,  # LMCache 0.5.7 imports a function that vLLM 0.35 removed
+        busy_waits=True,
+    ),
     "p2pkv": Cache(_p2pkv),
 }

@@ -23,7 +23,6 @@ from p2pkv.launch.engine import IN_PROCESS_WORKER, engine_environment
 from p2pkv.launch.procfs import group_of
 
 MODEL_NAME: Final = "bench"
-PYTHON: Final = Path(".venv-vllm-newest/bin/python")
 VARIABLES: Final = {
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "OMP_NUM_THREADS": "1",
@@ -33,6 +32,18 @@ VARIABLES: Final = {
 DRAIN_S: Final = 30
 STREAM_TOKENS: Final = 64
 """Output tokens per event of a stream, after the first. Single tokens would keep the machine's CPUs busy."""
+
+
+class Vllm(NamedTuple):
+    """A version of vLLM. ``worker`` is the module of its paced worker."""
+
+    name: str
+    python: Path
+    worker: str
+
+
+NEWEST: Final = Vllm("the newest supported vLLM", Path(".venv-vllm-newest/bin/python"), "p2pkv.bench.paced.worker")
+OLDEST: Final = Vllm("vLLM 0.32", Path(".venv-vllm/bin/python"), "p2pkv.bench.paced.old_worker")
 
 
 class Launch(msgspec.Struct, frozen=True):
@@ -97,12 +108,13 @@ class Launcher(NamedTuple):
     python: Path
     server: Path
     variables: Mapping[str, str]
+    vllm: Vllm
 
     def start(self, name: str, model: Path, sizes: EngineSizes, launch: Launch) -> PacedEngine:
         """Start an engine without waiting for it. ``launch`` needs only the arguments for its address and connector."""
         arguments = [
             "--model", model, "--served-model-name", MODEL_NAME, "--dtype", "float32", "--enforce-eager",
-            "--worker-cls", "p2pkv.bench.paced.worker.PacedWorker", "--kernel-config", '{"enable_jit_warmup": false}',
+            "--worker-cls", f"{self.vllm.worker}.PacedWorker", "--kernel-config", '{"enable_jit_warmup": false}',
             "--max-model-len", sizes.context_tokens, "--kv-cache-memory-bytes", sizes.gpu_tokens * sizes.token_bytes,
             "--block-size", sizes.block_tokens, "--max-num-batched-tokens", sizes.step_tokens,
             "--stream-interval", STREAM_TOKENS, "--shutdown-timeout", DRAIN_S, "--enable-prompt-tokens-details",
@@ -111,30 +123,32 @@ class Launcher(NamedTuple):
         return PacedEngine(name, self.server, msgspec.structs.replace(launch, arguments=list(map(str, arguments))))
 
 
-def find_python() -> Path:
-    """Return the interpreter of the newest supported vLLM.
+def find_python(vllm: Vllm = NEWEST) -> Path:
+    """Return the interpreter of a vLLM version.
 
     Raises:
         ConfigError: it is not installed.
     """
-    if not PYTHON.exists():
+    if not vllm.python.exists():
         hint = "Run `make vllm-newest` in a source checkout, and run the benchmark there."
-        raise ConfigError("paced engines need the newest supported vLLM", missing=PYTHON, hint=hint)
-    return PYTHON.absolute()
+        raise ConfigError(f"paced engines need {vllm.name}", missing=vllm.python, hint=hint)
+    return vllm.python.absolute()
 
 
 @contextlib.contextmanager
-def launcher(log: Path, variables: Mapping[str, str]) -> Iterator[Launcher]:
-    """Run a fork server with additional environment variables."""
-    python = find_python()
+def launcher(
+    log: Path, variables: Mapping[str, str], vllm: Vllm = NEWEST, modules: Sequence[str] = ()
+) -> Iterator[Launcher]:
+    """Run a fork server with additional environment variables. It also imports ``modules``."""
+    python = find_python(vllm)
     variables = {**engine_environment(), **IN_PROCESS_WORKER, **VARIABLES, **variables}
     log.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="p2pkv-paced-", ignore_cleanup_errors=True) as private:
         server = Path(private, "fork.sock")
-        command = [str(python), "-m", "p2pkv.bench.paced.fork_server", str(server)]
+        command = [str(python), "-m", "p2pkv.bench.paced.fork_server", str(server), vllm.worker, *modules]
         with Child("the engines' fork server", command, log, {**variables, "TMPDIR": private}) as child:
             child.wait_until(server.exists, REPLICA_S)
-            yield Launcher(python, server, variables)
+            yield Launcher(python, server, variables, vllm)
 
 
 def write_model(directory: Path, sizes: EngineSizes) -> Path:

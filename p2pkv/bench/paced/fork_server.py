@@ -1,6 +1,6 @@
 """Starts vLLM servers by forking a process that has imported vLLM. Runs in vLLM's environment.
 
-    python -m p2pkv.bench.paced.fork_server SOCKET
+    python -m p2pkv.bench.paced.fork_server SOCKET MODULE...
 
 Imports are most of an engine's startup. Repeating them for a restart would take the CPUs from the engines that are
 being measured. A client sends a :class:`Launch` as one line, and receives the ID of the engine's process group. The
@@ -28,7 +28,6 @@ from p2pkv.launch.engine import API_SERVER
 
 HOLD_S: Final = 0.25
 PRELOADED: Final = (
-    "p2pkv.bench.paced.worker",
     API_SERVER,
     "vllm.v1.engine.async_llm",
     "vllm.model_executor.layers.quantization.online.base",
@@ -104,8 +103,8 @@ def batch_decode_outputs() -> None:
 
 
 def main() -> None:
-    """Import vLLM, and serve until the process is killed."""
-    for name in PRELOADED:
+    """Import vLLM and the named modules, and serve until the process is killed."""
+    for name in (*sys.argv[2:], *PRELOADED):
         importlib.import_module(name)
     configure_as_on_gpus()
     batch_decode_outputs()

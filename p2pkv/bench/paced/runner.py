@@ -1,0 +1,137 @@
+"""The part of a paced model runner that does not depend on vLLM's version.
+
+As on a GPU, a step is launched without waiting, runs after the steps before it, and has its output read when it ends.
+Connectors are called through the GPU model runner's own class, in that runner's order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+from torch import distributed
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
+
+from p2pkv.bench.paced import pace, step_log
+from p2pkv.bench.paced.kv import Context, Pages
+
+
+class Event:
+    """A CUDA event on the simulated GPU, which completes at a known time."""
+
+    def __init__(self, at: float) -> None:
+        self.at = at
+
+    def query(self) -> bool:
+        """Return whether the event has completed."""
+        return time.monotonic() >= self.at
+
+    def synchronize(self) -> None:
+        """Wait until the event has completed."""
+        time.sleep(max(0.0, self.at - time.monotonic()))
+
+    def elapsed_time(self, end: Event) -> float:
+        """Return the milliseconds until a later event."""
+        return (end.at - self.at) * 1000
+
+
+@dataclass
+class PendingOutput(AsyncModelRunnerOutput):  # type: ignore[misc]
+    """The output of a launched step, which can be read once the step ends."""
+
+    output: ModelRunnerOutput
+    end: Event
+    add_transfer_results: Callable[[ModelRunnerOutput], None] | None = None
+
+    def get_output(self) -> ModelRunnerOutput:
+        self.end.synchronize()
+        if self.add_transfer_results is not None:
+            self.add_transfer_results(self.output)
+        return self.output
+
+    def get_kv_connector_output(self) -> Any:
+        return self.get_output().kv_connector_output
+
+
+@dataclass
+class Request:
+    """A runner's state of one request."""
+
+    tokens: list[int]
+    pages: list[int]
+    computed: int
+    context: Context
+
+
+class PacedSteps:
+    """A mixin that makes a model runner hash instead of compute. The model must have one layer and one KV head."""
+
+    kv_caches: Any
+    kv_connector: Any
+    cache_config: Any
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._requests: dict[str, Request] = {}
+        self._idle_at = 0.0
+        self._launched: PendingOutput | None = None
+
+    def record_event(self) -> Event:
+        """Return an event that completes with the steps launched so far."""
+        return Event(max(self._idle_at, time.monotonic()))
+
+    @functools.cached_property
+    def _pages(self) -> Pages:
+        (layer,) = self.kv_caches
+        return Pages(layer.view(len(layer), self.cache_config.block_size, -1).numpy().view(np.uint64))
+
+    def execute_model(self, step: SchedulerOutput, *_: Any) -> ModelRunnerOutput | None:
+        """Launch a step. Return its output only if it computes nothing."""
+        connector = self.kv_connector
+        self._update_requests(step)
+        if not step.total_num_scheduled_tokens:
+            return connector.no_forward(step)
+        connector.pre_forward(step)
+        batch = [(self._requests[name], new) for name, new in step.num_scheduled_tokens.items()]
+        step_log.append(len(batch), step.total_num_scheduled_tokens)
+        if not all(pace.UNPACED in name for name in step.num_scheduled_tokens):
+            self._idle_at = self.record_event().at + pace.step_s((request.computed, new) for request, new in batch)
+        sampled = [self._compute(request, new) for request, new in batch]
+        connector.finish_forward()
+        self._launched = self._output(list(step.num_scheduled_tokens), sampled)
+        self._launched.output.kv_connector_output = connector.post_forward(step.finished_req_ids)
+        return None
+
+    def sample_tokens(self, _grammar: Any) -> PendingOutput | None:
+        """Return the pending output of the step that was just launched."""
+        return self._launched
+
+    def _update_requests(self, step: SchedulerOutput) -> None:
+        raise NotImplementedError
+
+    def _output(self, names: list[str], sampled: list[list[int]]) -> PendingOutput:
+        raise NotImplementedError
+
+    def _compute(self, request: Request, new: int) -> list[int]:
+        if request.context.length != request.computed:
+            request.context = self._pages.read(request.pages, request.computed)
+        self._pages.write(request.pages, request.context, request.tokens[request.computed : request.computed + new])
+        if request.context.length < len(request.tokens):
+            return []
+        request.tokens.append(request.context.sample())
+        return request.tokens[-1:]
+
+
+@contextlib.contextmanager
+def one_process_group() -> Iterator[None]:
+    """Make a worker's groups share one process group. Each further one would poll 100 times a second."""
+    with patch.object(distributed, "new_group", lambda *_, **__: distributed.group.WORLD):
+        yield
+    patch.object(distributed, "destroy_process_group").start()
