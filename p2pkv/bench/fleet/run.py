@@ -72,7 +72,7 @@ def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory) -> None:
             job._replace(scenarios=[scenario])
             for job in jobs
             for scenario in job.scenarios
-            if (job.system.name, scenario.name, job.run) in invalid
+            if (job.system.name, scenario.name, job.run) in invalid and not caches.CACHES[job.system.cache].busy_waits
         ]
         if 0 < len(again) <= REPEATS_MAX and min(at_once, len(jobs)) > 1:
             Progress().say("repeating the invalid runs with fewer fleets at a time")
@@ -100,7 +100,10 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
     rows, ratios = results.fleet_rows(table), list(results.ratio_rows(table))
     paced = any(each.cpu_busy is not None for each in out.samples)
     note = f"The GPU's time is simulated, at the pace of {pace.GPU}." if paced else ""
+    versions = {each.system: caches.CACHES[systems.parse(each.system).cache].vllm for each in out.samples if paced}
+    older = {name: {"engine": vllm.name} for name, vllm in versions.items() if vllm != engines.NEWEST}
+    note += "".join(f" {name} ran on {versions[name].name}." for name in older)
     (out.path / "fleet.svg").write_text(plot.bars(rows, note), encoding="utf-8")
     Progress().say(f"wrote {out.path / 'fleet.svg'}. {note}")
     all_rows = [*rows, *results.slow_rows(table), *ratios]
-    return make_report("fleet", all_rows, list(results.targets(rows, ratios)), quick=quick)
+    return make_report("fleet", all_rows, list(results.targets(rows, ratios)), quick=quick, overrides=older)
