@@ -92,6 +92,7 @@ def test_status_and_doctor_report_hash_seed_mismatch(cluster: Cluster) -> None:
 
     [finding] = eventually(found, 30)
     assert third.node in finding["text"] and "PYTHONHASHSEED" in finding["todo"]
+    eventually(lambda: all(each.metric("p2pkv_ready") for each in cluster.agents), why="the agents are ready")
     examined = json_output(command("doctor", "--cluster", "--json", agent=second))
     assert {row["node"] for row in examined["nodes"]} == {first.node, third.node}
     assert all(row["version"] and not row["why"] and abs(row["clock_ms"]) < 1_000 for row in examined["nodes"])
