@@ -51,7 +51,7 @@ class Shape:
     seed: int = 1
     traces: tuple[str, ...] = ()
     working_set: float = 1.5
-    scenario_s: float = 30.0
+    scenario_s: float = 25.0
 
     def __post_init__(self) -> None:
         if self.prompt_tokens < PROMPT_TOKENS_MIN or self.cache_tokens < 2 * self.prompt_tokens:
