@@ -23,7 +23,7 @@ from p2pkv.bench.paced.client import Frontend
 from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector
 
-REPEATS_MAX: Final = 8
+REPEATS_MAX: Final = 16
 """Number of invalid samples that are measured again. More of them mean that the machine has other work."""
 
 
@@ -46,7 +46,8 @@ def plan(
     chosen: Sequence[System], scenarios: Sequence[Scenario], shape: Shape, replicas: int, connector: Connector
 ) -> list[Job]:
     """Return a job for each run, hardware and system. Without ``chosen`` systems, the default ones run."""
-    default = {systems.parse(name): only for name, only in systems.DEFAULT.items()}
+    # Fleets that start together have their peaks of CPU use together, so the heaviest starts beside the lightest.
+    default = {systems.parse(name): systems.DEFAULT[name] for name in (systems.ROUTED, *systems.DEFAULT)}
     limits = dict.fromkeys(chosen, ()) or default
     jobs = []
     for run, hardware, (system, only) in itertools.product(range(1, shape.runs + 1), Hardware, limits.items()):
