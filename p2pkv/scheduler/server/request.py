@@ -1,4 +1,4 @@
-"""The lifecycle of one request in the router, for both the proxy and Envoy: admission, routing and accounting."""
+"""The lifecycle of one request in the router, for both the proxy and Envoy: admission, routing and attempts."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.body import JsonObject, RequestBody
-from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, RESPONSES, only_tokenizes
+from p2pkv.scheduler.requests.routes import RESPONSES, only_tokenizes
 from p2pkv.scheduler.requests.tokens import THREAD_BYTES
 from p2pkv.scheduler.requests.usage import CacheUsage, UsageCorrection
 from p2pkv.scheduler.routing.disaggregation import Handoff, Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
-from p2pkv.scheduler.routing.leases import LeaseResult
 from p2pkv.scheduler.routing.placement import ordered, place_prefill
 from p2pkv.scheduler.routing.queue import ReleaseReason
 from p2pkv.scheduler.routing.ranking import RoutingDecision
+from p2pkv.scheduler.server.accounting import ReportedUsage, ServedRequest
 from p2pkv.scheduler.server.first_token import FirstToken
 from p2pkv.scheduler.server.held import HeldRequest
 from p2pkv.scheduler.server.prefill import RemotePrefill
@@ -33,20 +33,9 @@ from p2pkv.scheduler.server.spans import RequestSpans
 from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Refused, Traffic
 from p2pkv.scheduler.server.waiting import WaitingPrompts
 
-AGENT_KNOWN_AFTER: Final = 10
-"""Number of responses from an engine after which the router warns that it does not know the node id of the engine's
-agent. The warning is delayed because an engine reports this id only after it has served a request.
-"""
-TOKENS_SLACK: Final = 8
-"""Maximum number of tokens by which an engine's prompt token count may fall below the router's count without being
-reported as a mismatch. The engine's count may omit trailing tokens such as a think tag.
-"""
 _NO_FIELDS: Final = JsonObject(b"")
 _LENGTH: Final = re.compile(r"[0-9]{1,100}")
-# Generated text cannot match these, because its quotes are escaped.
-_OVERLAP_BYTES: Final = 64  # longer than a match of the patterns below
-_CACHED_TOKENS: Final = re.compile(rb'"cache(?:d|_read_input)_tokens": ?([0-9]{1,9})[,}]')
-_PROMPT_TOKENS: Final = re.compile(rb'"prompt_tokens": ?([1-9][0-9]{0,8})[,}]')
+_OVERLAP_BYTES: Final = 64  # longer than a token count with its field name
 
 
 class RoutedRequest:
@@ -89,8 +78,7 @@ class RoutedRequest:
         self._history_keys: Sequence[int] = ()
         self._succeeded = False
         self._partial_line = b""  # of the response body
-        self._cached_tokens: int | None = None
-        self._prompt_tokens: int | None = None
+        self._usage = ReportedUsage()
 
     def __enter__(self) -> RoutedRequest:
         self._traffic.open += 1
@@ -104,17 +92,14 @@ class RoutedRequest:
         self.drop_body()
         self.end_prefill()
         if self._current is not None and self._chosen is not None and self._succeeded:
-            self._count(self._chosen, self._current)
-            self._compare_usage(self._chosen, self._current)
-            if (lease := self._chosen.prepared.lease) is not None:
-                self._traffic.leases.submit(lease, self._current.endpoint.node, self._current.endpoint.layout)
+            self._on_served(self._chosen, self._current)
         elif self._chosen is not None:
             self._chosen.prepared.prompt.on_failure()
         self._release_engine()
         self._waiting = None  # it refers to this object
         if isinstance(error, Exception) and not isinstance(error, ClientDisconnect):
             self.spans.on_error(error.status if isinstance(error, Refused) else 500)
-        self.spans.end(self._prompt_tokens, self._cached_tokens)
+        self.spans.end(self._usage.prompt_tokens, self._usage.cached_tokens)
 
     def admit(self, content_length: str) -> None:
         """Check the request against the router's limits before its body is read. ``content_length`` is the value of
@@ -466,33 +451,13 @@ class RoutedRequest:
             headers += ("x-p2pkv-endpoint", at.endpoint.url), ("x-p2pkv-why", why)
         return headers
 
-    def _count(self, chosen: RoutingDecision, at: Candidate) -> None:
-        traffic, decoder = self._traffic, at.endpoint
-        if chosen.reason is not None and chosen.prepared.has_prompt:
-            traffic.prefills["decoder" if chosen.handoff is None else "prefiller", chosen.reason] += 1
-        if problem := chosen.prepared.retention_problem:
-            traffic.leases.results[LeaseResult.FAILED] += chosen.prepared.lease is None
-            traffic.report("retention", f"a client's retention time was ignored: {problem}")
-        if chosen.reason is Reason.UNAVAILABLE:
-            problem = "no healthy prefiller has the same model path, enough context and a way to transfer KV blocks"
-            traffic.report("handoff", f"decoder {decoder.url} computes its own prompts: {problem}")
-        if (prefill := self._last_prefill) is not None and prefill.rejection is not None:
-            problem = f"answered {prefill.rejection[0]} to a request for {self._path} that its decoder served"
-            traffic.report("handoff", f"prefiller {prefill.handoff.prefiller.endpoint.url} {problem}")
-        if chosen.handoff is not None:
-            at = chosen.handoff.prefiller
-        traffic.picks["pull" if at.pulled else "local" if at.local else "load"] += 1
-        traffic.tokens["local"] += at.local
-        traffic.tokens["pulled"] += at.pulled
-        traffic.tokens["computed"] += max(0, chosen.request.tokens - at.local - at.pulled)
-        while_waiting = self._waiting.fallback if self._waiting else None
-        if (
-            fallback := self._fallback
-            or while_waiting
-            or _other_tenant(chosen, decoder)
-            or _agent_unknown(chosen, decoder)
-        ):
-            traffic.fallbacks.record(fallback, time.monotonic())
+    def _on_served(self, chosen: RoutingDecision, at: Candidate) -> None:
+        served = ServedRequest(self._traffic, self._path, chosen, at)
+        served.report_problems(self._last_prefill)
+        served.count(self._fallback or (self._waiting.fallback if self._waiting else None))
+        served.compare_usage(self._usage, fell_back=self._fallback is not None)
+        if (lease := chosen.prepared.lease) is not None:
+            self._traffic.leases.submit(lease, at.endpoint.node, at.endpoint.layout)
 
     @property
     def current(self) -> Candidate | None:
@@ -539,39 +504,7 @@ class RoutedRequest:
             if self._waiting is not None:
                 self._waiting.close()
             self._prefill_ended(at, now, chosen.measurable_tokens(at) if chosen.reason is not Reason.FAILED else 0)
-        if b'_tokens"' in chunk:
-            if found := _CACHED_TOKENS.search(chunk):
-                self._cached_tokens = int(found[1])
-            if found := _PROMPT_TOKENS.search(chunk):
-                self._prompt_tokens = int(found[1])
-
-    def _compare_usage(self, chosen: RoutingDecision, at: Candidate) -> None:
-        """Compare the router's prompt token count and predicted cache hit with the token usage that the engine
-        reported.
-        """
-        if not chosen.match.keys:
-            return
-        traffic, now = self._traffic, time.monotonic()
-        # After the engines' own transfer, a decoder reports the prefiller's hits.
-        if self._cached_tokens is not None and (chosen.handoff is None or chosen.handoff.transfer is Transfer.CELL):
-            traffic.cached["promised"] += at.local + at.pulled
-            traffic.cached["came"] += min(at.local + at.pulled, self._cached_tokens)
-        router_tokens, engine_tokens = chosen.request.tokens, self._prompt_tokens
-        if (
-            chosen.prepared.prompt.reading.counted
-            and self._path in (CHAT, COMPLETIONS)
-            and engine_tokens
-            and not 0 <= router_tokens - engine_tokens <= TOKENS_SLACK
-        ):
-            detail = (
-                f"{at.endpoint.url} counted {engine_tokens} prompt tokens in a request to {self._path},"
-                f" the router {router_tokens}"
-            )
-            fallback = Fallback(Cause.TOKENS_DIFFER, detail)
-            if self._fallback is None:
-                traffic.fallbacks.record(fallback, now)
-            chosen.prepared.prompt.on_fallback(fallback)
-            traffic.chooser.history.add(chosen.prepared.prefixes, at.endpoint, now)
+        self._usage.read(chunk)
 
     def _prefill_ended(self, at: Candidate, now: float, tokens: int) -> None:
         if self._queue_number is not None:
@@ -589,25 +522,6 @@ class RoutedRequest:
                 self._traffic.chooser.history.remove(self._history_keys, at.endpoint)
             at.endpoint.end()
             self._current, self._history_keys = None, ()
-
-
-def _other_tenant(chosen: RoutingDecision, endpoint: Endpoint) -> Fallback | None:
-    load, assumed = endpoint.load, chosen.prepared.prompt.reading.query.tenant_id or ""
-    if not chosen.match.keys or not load.cache or load.tenant == assumed:
-        return None
-    detail = f"{endpoint.url} has the tenant {load.tenant!r}, but the prompt was looked up for {assumed!r}"
-    return Fallback(Cause.HASHES_UNKNOWN, f"{detail}; give each tenant its own router or model name")
-
-
-def _agent_unknown(chosen: RoutingDecision, engine: Endpoint) -> Fallback | None:
-    if (
-        engine.node
-        or not chosen.match.keys
-        or not chosen.prepared.prefixes.keys
-        or engine.answered <= AGENT_KNOWN_AFTER
-    ):
-        return None
-    return Fallback(Cause.AGENT_UNKNOWN, f"{engine.url} does not name its agent; list it as {engine.url}=NODE")
 
 
 def _is_adapter(model: str, engine: Endpoint) -> bool:

@@ -43,7 +43,7 @@ class WaitingPrompts:
             self._task = traffic.protections.start(self._awaited_keys, read, self._prompts)
 
     def on_body_dropped(self) -> None:
-        """Take over the memory of the request's body if it is yet to be read, or give it up if there is no room."""
+        """Keep a body whose prompts still need tokenizing if it fits in ``UNREAD_BYTES_MAX``, and otherwise free it."""
         if self._source is None or self._kept_bytes:
             return
         traffic, size_bytes = self._traffic, len(self._source.body.json.text)
