@@ -23,7 +23,6 @@ class Operations:
             network=plane.network,
             hot=plane.hot,
             prompts=plane.tiers.prompts,
-            prefetcher=plane.prefetcher,
             warmup=plane.warmup,
             withdraw=plane.pool.withdraw,
             retention=plane.retention,

@@ -27,7 +27,6 @@ from p2pkv.agent.ops.drain_offers import Offers
 from p2pkv.agent.ops.drain_order import DrainOrder, Listing, Pages
 from p2pkv.agent.ops.types import DrainRequest, DrainState
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer, next_page
-from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
@@ -96,7 +95,6 @@ class Drain:
         network: PeerNetwork,
         hot: HotKeysServer,
         prompts: PromptOrder,
-        prefetcher: Prefetcher,
         warmup: WarmUp,
         withdraw: Callable[[], Awaitable[None]],
         retention: Retention,
@@ -108,7 +106,6 @@ class Drain:
         self._network = network
         self._hot = hot
         self._prompts = prompts
-        self._prefetcher = prefetcher
         self._warmup = warmup
         self._run: _DrainProgress | None = None
         self._task: asyncio.Task[None] | None = None
@@ -137,7 +134,7 @@ class Drain:
                 self._retention.undo_hand_over()
             top_bytes = sys.maxsize if request.top_bytes is None else request.top_bytes
             copies = OtherCopies(self._service, self._network)
-            offers = Offers(self._service, self._network, self._prefetcher, copies)
+            offers = Offers(self._service, self._network, copies)
             self._run = _DrainProgress(top_bytes, time.monotonic(), copies, offers, budget_bytes=top_bytes)
             self._state.begin_drain()
             self._warmup.warm(Warm(0, 0, stop=True))

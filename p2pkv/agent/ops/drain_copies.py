@@ -36,7 +36,6 @@ from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.monitor.cluster_stats import FEATURE
 from p2pkv.store.shared.blocks import NOTE, object_name
 from p2pkv.types import Layout, Status, Tier
-from p2pkv.wire.hand_over import FEATURE as HAND_OVER
 from p2pkv.wire.hand_over import HandedOver, HandOver
 from p2pkv.wire.peer import NodeStats, NodeStatsRequest
 
@@ -82,13 +81,9 @@ class OtherCopies:
         """
         return list(compress(keys, await self._unique(index_keys(namespace, keys))))
 
-    def accepted_by(self, node: int) -> None:
-        """Record that a peer has accepted KV blocks for replication, which proves that the peer is not draining."""
-        self._stays[node] = True
-
     def confirm(self, node: int, layout: Layout, keys: list[bytes]) -> None:
-        """Record that a peer has reported that it has blocks."""
-        self.accepted_by(node)
+        """Record that a peer has reported that it has blocks, which a draining peer refuses to do."""
+        self._stays[node] = True
         self._confirmed.update(dict.fromkeys(unpack_keys(index_keys(layout.namespace, keys)), node))
         batches = self._batches.setdefault(node, [])
         if batches and batches[-1][0] == layout and len(batches[-1][1]) < STEP_BLOCKS:
@@ -104,13 +99,9 @@ class OtherCopies:
                 await asyncio.gather(*(self._reconfirm(*each) for each in batches.items() if self._stays[each[0]]))
 
     async def _reconfirm(self, node: int, batches: list[tuple[Layout, list[bytes]]]) -> None:
-        card = self._network.card_of(node)
         with contextlib.suppress(P2PKVError):
             # The peer marks the blocks as used, so asking for the hottest last restores their eviction order.
             for layout, keys in reversed(batches):
-                if card is not None and HAND_OVER not in card.features:  # an agent up to 1.1.0 cannot be asked
-                    self.confirm(node, layout, keys)
-                    continue
                 response = await self._network.call(node, HandOver(layout, keys), HandedOver, RECONFIRM_S)
                 self.confirm(node, layout, list(compress(keys, (each == Status.OK for each in response.statuses))))
 
@@ -233,7 +224,7 @@ class OtherCopies:
     async def _is_staying(self, node: int) -> bool:
         card = self._network.card_of(node)
         if card is None or FEATURE not in card.features:
-            return card is not None
+            return False
         try:
             answer = await self._network.call(node, NodeStatsRequest(), NodeStats, TIMEOUT_S)
         except P2PKVError:

@@ -12,10 +12,7 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.ops.drain_advice import Obstacle, obstacle_of
 from p2pkv.agent.ops.drain_copies import OtherCopies
-from p2pkv.agent.ops.drain_legacy import hand_over_by_replication
 from p2pkv.agent.ops.drain_order import Listing
-from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
-from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, RemoteProtocolError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.types import Layout, Status, mix64
@@ -28,9 +25,7 @@ PEERS_MAX: Final = 16
 BATCH_BYTES: Final = 1 << 30
 BATCH_BLOCKS: Final = 256
 """Small enough that the layouts of one model, which are useless without each other, advance together."""
-LEGACY_BATCHES: Final = 2
-"""Batches per request to an agent up to 1.1.0, whose confirmation takes a round of gossip."""
-QUEUED_MAX: Final = PEERS_MAX * BATCH_BLOCKS * LEGACY_BATCHES
+QUEUED_MAX: Final = 2 * PEERS_MAX * BATCH_BLOCKS
 """Number of blocks that are listed ahead of the offers. A layout is dropped once no peer has taken that many."""
 STALL_S: Final = 10.0
 """Time in seconds that a peer has for a batch. If no block arrives, the peer is offered no more of that layout."""
@@ -50,12 +45,9 @@ class Offers:
         stalled: the number of blocks that a peer accepted, but that none fetched.
     """
 
-    def __init__(
-        self, service: CacheService, network: PeerNetwork, prefetcher: Prefetcher, copies: OtherCopies
-    ) -> None:
+    def __init__(self, service: CacheService, network: PeerNetwork, copies: OtherCopies) -> None:
         self._service = service
         self._network = network
-        self._prefetcher = prefetcher
         self._copies = copies
         self.accepted: dict[Layout, set[bytes]] = defaultdict(set)
         self.came = self.came_bytes = self.refused = self.stalled = 0
@@ -112,7 +104,6 @@ class Offers:
                     node, layout = choice
                     queue = queues[layout]
                     count = min(BATCH_BLOCKS, max(1, BATCH_BYTES // layout.block_bytes))
-                    count *= 1 if self._network.supports(node, FEATURE) else LEGACY_BATCHES
                     batch = [heapq.heappop(queue) for _ in range(min(count, len(queue)))]
                     pulling[node] = group.create_task(self._offer_batch(node, layout, batch, queue))
                 if more and sum(map(len, queues.values())) < QUEUED_MAX:
@@ -148,7 +139,7 @@ class Offers:
         """Return the peers that may still take a layout's blocks. Those that already have the layout are used first."""
         if not self._chosen.get(layout):
             excluded = self._exhausted[layout] | self._unreachable
-            peers = [peer for peer in self._network.live_with(HOT) if peer.node not in excluded]
+            peers = [peer for peer in self._network.live_with(FEATURE) if peer.node not in excluded]
             preferred = [peer for peer in peers if layout in peer.card.layouts]
             self._chosen[layout] = {int(peer.node) for peer in preferred or peers}
         return self._chosen[layout]
@@ -210,10 +201,8 @@ class Offers:
     async def _send(self, node: int, request: HandOver) -> bytes:
         """Return a peer's status for each block, once its pull has ended."""
         network, layout = self._network, request.layout
-        if not network.supports(node, HOT):
-            raise PeerUnavailable("it has left or become unreachable")
         if not network.supports(node, FEATURE):
-            return (await hand_over_by_replication(network, self._prefetcher, self._copies, node, request)).statuses
+            raise PeerUnavailable("it has left or become unreachable")
         # The empty request keeps a frozen peer from holding the hottest blocks for the whole time of a pull.
         await network.call(node, HandOver(layout, []), HandedOver, RESPONSE_S)
         statuses = (await network.call(node, request, HandedOver, STALL_S + RESPONSE_S)).statuses

@@ -128,18 +128,18 @@ class HotKeysClient:
             for peer in network.live_with(FEATURE)
             if usable(int(peer.node)) and any(layout.namespace == namespace for layout in peer.card.layouts)
         ]
-        self._after = dict.fromkeys(sorted(candidates, key=lambda node: mix64(node ^ salt))[:PEERS_MAX], b"")
+        self._cursors = dict.fromkeys(sorted(candidates, key=lambda node: mix64(node ^ salt))[:PEERS_MAX], b"")
         self._restarted: set[int] = set()
         self._sampling = {peer.node for peer in network.peers() if peer.card.samples_memory}
         self.unannounced: dict[bytes, int] = {}
         """The peer that listed each block hash, for the peers that do not announce all their blocks in memory."""
-        self.selected = len(self._after)
+        self.peer_count = len(self._cursors)
         """The number of peers that were selected for querying."""
 
     @property
     def left(self) -> int:
         """Number of queried peers whose list of most recently used KV blocks has not been exhausted yet."""
-        return len(self._after)
+        return len(self._cursors)
 
     async def page(self) -> list[bytes]:
         """Fetch the next page of most recently used KV block hashes from each peer, and return the merged, ranked list.
@@ -150,24 +150,24 @@ class HotKeysClient:
         Pagination continues from the last block of the previous page. If a peer has evicted that block, pagination
         restarts from the peer's first page, at most once per peer.
         """
-        pages = await asyncio.gather(*(self._request_page(node) for node in list(self._after)))
+        pages = await asyncio.gather(*(self._request_page(node) for node in list(self._cursors)))
         return rank(pages)
 
     async def _request_page(self, node: int) -> list[bytes]:
-        request = HotKeysRequest(self._namespace, HOT_MAX, self._after[node])
+        request = HotKeysRequest(self._namespace, HOT_MAX, self._cursors[node])
         try:
             response = await self._network.call(node, request, HotKeys, REQUEST_TIMEOUT_S)
         except P2PKVError as error:
             log.info("cannot list the most recently used blocks of node %s: %s", self._network.label(node), error)
-            if isinstance(error, RemoteProtocolError) and self._after[node] and node not in self._restarted:
+            if isinstance(error, RemoteProtocolError) and self._cursors[node] and node not in self._restarted:
                 self._restarted.add(node)  # the peer responded, so it may have evicted the cursor block
-                self._after[node] = b""
+                self._cursors[node] = b""
                 return []
             response = HotKeys([])
         if not response.hashes:
-            del self._after[node]
+            del self._cursors[node]
             return []
-        self._after[node] = response.hashes[-1]
+        self._cursors[node] = response.hashes[-1]
         if node in self._sampling:
             self.unannounced.update(dict.fromkeys(response.hashes, node))
         return response.hashes

@@ -17,10 +17,8 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.prefetch.hot_keys import FEATURE
 from p2pkv.agent.prefetch.take_over import TakeOver
 from p2pkv.agent.tiers.intake import FREE, Admitted, Intake, Room
-from p2pkv.agent.tiers.layouts import tenants_of
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.fetcher import wait_for_fetch
@@ -141,18 +139,12 @@ class Prefetcher:
 
     async def replicate(self, namespace: int, keys: Sequence[bytes], nodes: Sequence[int]) -> ReplicatedAnswer:
         """Ask nodes to replicate blocks. They respond immediately, and fetch the blocks in the background."""
-        responses = await asyncio.gather(*(self.propose(node, namespace, keys) for node in nodes))
+        responses = await asyncio.gather(*(self._propose(node, namespace, keys) for node in nodes))
         here, begun, reasons = zip(*responses, strict=True)
         return ReplicatedAnswer(list(here), list(begun), list(reasons))
 
-    async def propose(
-        self, node: int, namespace: int, keys: Sequence[bytes], *, leaving: bool = False
-    ) -> tuple[int, int, str]:
+    async def _propose(self, node: int, namespace: int, keys: Sequence[bytes]) -> tuple[int, int, str]:
         """Ask one peer to replicate KV blocks.
-
-        Args:
-            leaving: True if this node is about to stop and has the only copy of the blocks. The peer may then evict
-                other blocks to store them.
 
         Returns:
             A tuple of the number of blocks that the peer already has, the number of blocks that the peer has started to
@@ -161,16 +153,12 @@ class Prefetcher:
         peer = self._network.peer(node)
         if node == self._service.node:
             return 0, 0, "this node itself"
-        if peer is None or FEATURE not in peer.card.features:
-            return 0, 0, "unknown node, or its version does not support replication"
-        # Agents up to 1.1.0 accept the blocks of any tenant.
-        layout = self._service.store.layout(namespace)
-        if HAND_OVER not in peer.card.features and not (layout and layout.tenant in tenants_of(peer.card.layouts)):
-            return 0, 0, "the node does not serve the tenant of these blocks"
+        if peer is None or HAND_OVER not in peer.card.features:  # older agents accept the blocks of any tenant
+            return 0, 0, "unknown node, or not an agent of version 1.2.0 or later"
         here = begun = 0
         try:
             for first in range(0, len(keys), HOT_MAX):
-                request = Replicate(namespace, list(keys[first : first + HOT_MAX]), leaving)
+                request = Replicate(namespace, list(keys[first : first + HOT_MAX]))
                 response = await self._network.call(node, request, Replicated, REQUEST_TIMEOUT_S)
                 here, begun = here + response.here, begun + response.begun
         except P2PKVError as error:

@@ -147,10 +147,10 @@ class WarmUp:
             for layout in self._prefetcher.peer_layouts()
             if (layout in own if in_use else not is_replaced(layout, at_peers))
         ]
-        listings = [(layout, peers) for layout, peers in listings if peers.selected]
+        listings = [(layout, peers) for layout, peers in listings if peers.peer_count]
         if not listings:
             return "no peer has blocks that this node's engines use" if in_use else "no peer has any blocks"
-        run.peers = max(peers.selected for _, peers in listings)
+        run.peers = max(peers.peer_count for _, peers in listings)
         pages, reason = await self._list(run, listings)
         unannounced = {layout: peers.unannounced for layout, peers in listings}
         for layout, page in pages:

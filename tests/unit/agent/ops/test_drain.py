@@ -10,20 +10,23 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from p2pkv.agent.ops import drain_legacy, drain_offers, drain_order
+from p2pkv.agent.ops import drain_offers, drain_order
 from p2pkv.agent.ops.drain import Drain
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
-from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysServer
+from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.state import NodeState
+from p2pkv.errors import Busy
 from p2pkv.fetch.plan import IN_PAGES, Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.store.base import Reservation
-from p2pkv.types import Layout, Tier
+from p2pkv.types import Layout, Status, Tier
 from p2pkv.wire.engine import Warm
+from p2pkv.wire.hand_over import FEATURE, HandedOver, HandOver
 from p2pkv.wire.peer import HOT_MAX
 from tests.unit.store.single_blocks import SingleBlockStore
 
@@ -37,7 +40,7 @@ def keys_of(name: str, count: int) -> list[bytes]:
 
 
 class Leaving:
-    """A draining agent, and 1.1.0 peers with given capacities in blocks. The index shows their blocks immediately.
+    """A draining agent, and peers with given capacities in blocks. The index shows their blocks immediately.
     The agent's own engines have every block in their pages, which must not prevent the hand-over."""
 
     def __init__(self, **room: int) -> None:
@@ -50,13 +53,13 @@ class Leaving:
         self.warmed: list[Warm] = []
         self.store = SingleBlockStore(10_000 * PAGE)
         self.in_use: set[Layout] = set()
-        card = SimpleNamespace(features=[FEATURE], layouts=[], samples_memory=False)
+        card = SimpleNamespace(features=[FEATURE, VITALS], layouts=[])
         self.network: Any = SimpleNamespace(
             on=lambda kind, handler: None,
             card_of=lambda node: card,
             label=str,
             supports=lambda node, feature: feature in card.features,
-            peer=lambda node: SimpleNamespace(alive=True, card=card),
+            call=self._call,
             live_with=lambda _: [SimpleNamespace(node=node, epoch=1, alive=True, card=card) for node in self.room],
             peers=list,
         )
@@ -72,7 +75,6 @@ class Leaving:
                 present=self.store.present,
             ),
         )
-        self.ahead: Any = SimpleNamespace(propose=self._propose)
         self.warmup: Any = SimpleNamespace(warm=self.warmed.append)
         self.hot = HotKeysServer(self.store, self.network)
         no_leases: Any = SimpleNamespace(hand_over=lambda: asyncio.sleep(0), leases_left=lambda: 0)
@@ -83,7 +85,6 @@ class Leaving:
             network=self.network,
             hot=self.hot,
             prompts=self.prompts,
-            prefetcher=self.ahead,
             warmup=self.warmup,
             withdraw=lambda: asyncio.sleep(0),
             retention=no_leases,
@@ -101,30 +102,16 @@ class Leaving:
         shown = {key for each in (LAYOUT, OTHER) for key in unpack_keys(index_keys(each.namespace, [*self.shown]))}
         return [[IN_PAGES, *[Source(2, Tier.DRAM)] * (key in shown)] for key in unpack_keys(keys)]
 
-    async def _propose(
-        self, node: int, namespace: int, keys: Sequence[bytes], *, leaving: bool
-    ) -> tuple[int, int, str]:
-        assert leaving
-        self.offered += keys
-        has = self.has[node]
-        here = [key for key in keys if key in has]
-        begun = [key for key in keys if key not in has][: self.room[node]]
-        self.room[node] -= len(begun)
-        has += begun
-        self.shown.update(here, begun)
-        return len(here), len(begun), ""
-
-
-async def test_blocks_rejected_by_one_peer_go_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first peer already has some blocks, so its response does not identify those it rejected."""
-    monkeypatch.setattr(drain_legacy, "POLL_INTERVAL_S", 0.001)
-    leaving = Leaving(n2=2, n3=7)
-    leaving.put(keys := keys_of("mine", 10))
-    leaving.has[2], leaving.has[3] = [keys[5]], [keys[9]]
-    await leaving.drain.hand_over(5.0)
-    state = leaving.drain.progress()
-    assert set(keys) == {*leaving.has[2], *leaving.has[3]}
-    assert (state.state, state.came, state.why) == ("done", 10, "peers have all hot blocks")
+    async def _call(self, node: int, request: object, *_: object) -> object:
+        if not isinstance(request, HandOver):
+            return SimpleNamespace(draining=False)
+        if request.timeout_ms:
+            self.offered += request.hashes
+            taken = request.hashes[: self.room[node]]
+            self.room[node] -= len(taken)
+            self.has[node] += taken
+            self.shown.update(taken)
+        return HandedOver(bytes(Status.OK if key in self.shown else Status.NO_SPACE for key in request.hashes))
 
 
 async def test_layouts_in_use_are_offered_first() -> None:
@@ -167,28 +154,26 @@ async def test_blocks_are_offered_again_when_their_peer_starts_to_drain(
     monkeypatch: pytest.MonkeyPatch, fetches: bool
 ) -> None:
     """The peer accepts them and then drains, before or after it has fetched them."""
-    monkeypatch.setattr(drain_legacy, "POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(drain_offers, "STALL_S", 0.05)
     leaving = Leaving(n2=10)
     leaving.put(keys := keys_of("mine", 10))
     taken: list[bytes] = []
 
-    async def propose(node: int, namespace: int, offered: Sequence[bytes], *, leaving: bool) -> tuple[int, int, str]:
-        if node == 3:
-            taken.extend(offered)
+    async def call(node: int, request: HandOver, *_: object) -> HandedOver:
+        if node == 2 and 3 in room:
+            raise Busy("this node is being drained")
+        if request.timeout_ms and node == 3:
+            taken.extend(request.hashes)
             holders[:] = [Source(3, Tier.DRAM)]
-        elif 3 in room:
-            return 0, 0, "this node is being drained"
-        else:
+        elif request.timeout_ms:
             room[3] = 10
             holders[:] = [Source(2, Tier.DRAM)] * fetches
-        return 0, len(offered), ""
+        return HandedOver(bytes([Status.OK if holders else Status.MISS]) * len(request.hashes))
 
     async def is_staying(copies: OtherCopies, node: int) -> bool:
         return node == 3
 
     room, holders = leaving.room, list[Source]()
-    leaving.ahead.propose = propose
+    leaving.network.call = call
     leaving.service.holders.of = lambda packed: [holders for _ in unpack_keys(packed)]
     monkeypatch.setattr(OtherCopies, "_is_staying", is_staying)
     await leaving.drain.hand_over(20.0)
