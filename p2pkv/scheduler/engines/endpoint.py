@@ -94,7 +94,7 @@ class Endpoint:
         self.agent_trial_at = math.inf
         """The time from which the engine needs a trial request, so that it reports its current agents."""
         self.pausable = True
-        """False for a vLLM without the routes that pause it and abort its requests."""
+        """False for a vLLM without ``POST /pause``, which aborts requests on purpose."""
         self.generation_paused = False
         """Whether the engine is paused by ``POST /pause``. ``load.asleep`` is then also True."""
         self.models: dict[str, ServedModel] = {}

@@ -189,7 +189,7 @@ class Exchange:
         return kept
 
     def _is_stopping(self, reply: _Reply) -> bool:
-        """Return whether an engine without routes for pausing or aborting has aborted the request."""
+        """Return whether an engine that cannot be paused has aborted the request."""
         on_purpose = reply.candidate.endpoint.engine.pausable or self._request.scope["path"] not in (CHAT, COMPLETIONS)
         return not on_purpose and is_aborted(reply.first_chunk)
 
