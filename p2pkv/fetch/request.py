@@ -70,6 +70,7 @@ class Pull:
         self, batch: Batch, keys: Sequence[bytes], slots: BlockRange, size: int, background: bool, now: float
     ) -> None:
         self.batch = batch
+        self.via = batch.source  # the source whose transport is used
         self.background = background  # its priority at admission
         self.keys, self.slots = keys, slots  # in the order of batch.positions
         self.unsettled = len(keys)
@@ -146,6 +147,7 @@ class FetchRequest:
         self._departed: dict[int, float] = {}  # departed node -> stall timeout of its remaining pulls, in seconds
         self._paused: dict[int, float] = {}  # stalled node -> when it was paused
         self._reconnected: set[int] = set()  # nodes that have had their one retry after a dead connection
+        self._staged: set[Source] = set()  # peers' GPU pages with blocks that their arenas lack
 
     def cancel(self) -> None:
         """Cancel the fetch and its in-flight block requests. Other fetches that were waiting for the cancelled blocks
@@ -386,7 +388,9 @@ class FetchRequest:
         """
         try:
             fetcher, batch = self._fetcher, pull.batch
-            transport, started = fetcher.transport(batch.source), time.monotonic()
+            if batch.source.is_peer and batch.source.tier is Tier.HBM and batch.source not in self._staged:
+                pull.via = Source(batch.source.node, Tier.DRAM)  # the index lists only a node's fastest tier
+            transport, started = fetcher.transport(pull.via), time.monotonic()
             request = PullRequest(
                 batch.source.node,
                 self.namespace,
@@ -426,9 +430,14 @@ class FetchRequest:
                 fetcher.destination.quarantine_range(unsafe, (transport.name, result.token))
             fetcher.destination.abort_range(pull.slots)
         fetcher.admission.release(admitted, background=pull.background)
-        missing, failures = len(batch.left), _failures(batch, result)
+        failures = _failures(batch, result)
+        if pull.via != batch.source and (unsaved := failures.pop(Status.MISS, EMPTY)):
+            self._staged.add(batch.source)
+            self.schedule.retry(batch, unsaved)
+            self._claims.release(unsaved - self._claims.left, Status.MISS)
+        missing = len(batch.left)
         # After a local failure the same source may work over another transport, such as TCP while NIXL restarts.
-        retry_source = bool(missing) and fetcher.transport(batch.source) is not transport
+        retry_source = bool(missing) and fetcher.transport(pull.via) is not transport
         self._record_result(pull, result, failures, took_s, retry_source)
         if pull.cancel.cancelled:  # the pull was late, stalled or no longer needed
             failed = bytes([Status.TIMEOUT]) * missing if pull.lost else b""
@@ -439,7 +448,7 @@ class FetchRequest:
         fetcher.on_pulled(pulled)
         if self._on_pulled is not None:
             self._on_pulled(pulled)
-        if missing:
+        if received < len(pull.keys):
             fetcher.destination.publish()  # announces the evictions that made space for these slots
         if time.monotonic() > self._deadline + OVERRUN_GRACE_S:
             log.warning("%s pull from node %s overran its deadline", transport.name, fetcher.label(batch.source.node))

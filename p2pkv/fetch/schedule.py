@@ -277,6 +277,11 @@ class Schedule:
         self._tries.add(positions)
         self._requeue(batch, positions)
 
+    def retry(self, batch: Batch, positions: Ranges) -> None:
+        """Take blocks out of an ended batch, and request them again as if they had not been in it."""
+        batch.positions -= positions
+        self._requeue(batch, positions)
+
     def busy(self, batch: Batch, positions: Ranges, now: float) -> None:
         """Reschedule blocks that their source rejected as busy, and back off from that node."""
         self._requeue(batch, positions)

@@ -236,6 +236,27 @@ async def test_remote_blocks_are_stored_locally() -> None:
     assert bench.is_clean() and bench.fetcher.stats.blocks_pulled == 6
 
 
+@pytest.mark.parametrize("saved", [6, 4, 0])
+@pytest.mark.parametrize("staged", [Status.OK, Status.MISS])
+async def test_peer_stages_only_the_pages_that_its_arena_lacks(saved: int, staged: Status) -> None:
+    arena = Peer(responds(lambda key: Status.OK if key in KEYS[:saved] else Status.MISS))
+    bench, pages, pulls = Bench(), Peer(responds(lambda _: staged)), []
+    bench.fetcher = Fetcher(
+        destination=bench.landing,
+        holders=lambda chain: source_runs([[Source(2, Tier.HBM)]] * len(chain)),
+        transport=lambda source: arena if source.tier is Tier.DRAM else pages,
+        peers=bench.known,
+        in_flight_bytes=1 << 30,
+        on_pulled=pulls.append,
+    )
+    statuses = await bench.fetch(KEYS)
+    assert statuses == [Status.OK] * saved + [staged] * (6 - saved)
+    assert (arena.asked, pages.asked) == ([KEYS], [KEYS[saved:]] * (saved < 6))
+    assert sum(each.blocks for each in pulls) == statuses.count(Status.OK)
+    assert sum(len(each.failed) for each in pulls) == statuses.count(Status.MISS)
+    assert bench.is_clean()
+
+
 async def test_block_without_holder_is_a_miss_and_uses_no_slot() -> None:
     bench = Bench(responds(), held={KEYS[0]: [1]})
     assert await bench.fetch(KEYS[:3]) == [Status.OK, Status.MISS, Status.MISS]
