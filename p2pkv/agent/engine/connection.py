@@ -49,6 +49,7 @@ from p2pkv.wire.engine import (
     Get,
     Keep,
     Load,
+    MatchKeys,
     Ok,
     Open,
     Pin,
@@ -69,7 +70,7 @@ from p2pkv.wire.trace import FEATURE as TRACING
 
 log = logging.getLogger(__name__)
 
-AnyRequest = Pin | Get | Keep | Load | RequestWithFds | Request
+AnyRequest = MatchKeys | Pin | Get | Keep | Load | RequestWithFds | Request
 REQUEST_TYPES: Final = frozenset(get_args(AnyRequest))
 Send = Callable[[bytes], None]
 UNMAP_POLL_S: Final = 0.25
@@ -301,6 +302,8 @@ class EngineConnection:
     def _on_request(self, message: AnyRequest, request_id: int) -> None:
         if isinstance(message, (Pin, Get)):
             self._on_pin(message, request_id, self._wire.send)
+        elif isinstance(message, MatchKeys):
+            self._session.match(message, lambda found: self._send(found, request_id))
         elif isinstance(message, Load):
             self._session.load(message, partial(self._on_loaded, request_id))
         elif isinstance(message, RequestWithFds):

@@ -63,8 +63,7 @@ from p2pkv.wire.trace import ReportRead
 DEADLINE_MS_MAX: Final = 600_000
 
 Request = (
-    MatchKeys
-    | Store
+    Store
     | Open
     | UnmapRegion
     | Prefetch
@@ -144,8 +143,6 @@ class EngineSession:
     def handle(self, message: Request) -> msgspec.Struct | PendingResponse:
         """Execute a request, and return its response or a coroutine that produces it."""
         match message:
-            case MatchKeys():
-                return self._match(message)
             case Store():
                 region, left_s = self._check_transfer(message), deadline_s(message)
                 prompt = self._prompts.of_store(message)
@@ -187,10 +184,10 @@ class EngineSession:
             case _:
                 return self.pages.handle(message)
 
-    def _match(self, message: MatchKeys) -> Matched:
+    def match(self, message: MatchKeys, respond: Callable[[Matched], None]) -> None:
+        """Answer a lookup, and then pass it to the statistics, the eviction policy and the pool."""
         began = time.monotonic()
         layout = self.check_namespace(message.namespace)
-        self.pages.on_prefix_hit(message.namespace, message.before)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
         found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
         counts, kind = is_use(message) and not message.covered, None
@@ -198,14 +195,17 @@ class EngineSession:
             if self._stands_for_engine(message.namespace, layout):
                 kind = self._count_unreported(message, chain, found, layout)
             counts = kind is LookupKind.REQUEST
+        respond(found)  # not earlier, because a direct read by the engine would change the read stamp
+        if message.trace is not None:
+            self._service.spans.record_lookup(message.trace, layout, found, began)
         if message.synthetic:
             self._service.stats.mark_synthetic(chain)
         elif counted and (kind is not LookupKind.POLL or message.more):  # a repeated batch may start a new prompt
             self._service.stats.record_lookup(message.namespace, found)
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
-        if message.trace is not None:
-            self._service.spans.record_lookup(message.trace, layout, found, began)
-        return found
+        self.pages.on_prefix_hit(
+            message.namespace, message.before
+        )  # last, so that the save follows the pool's decision
 
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:
         own_blocks = 0 if message.unplaced else len(message.before)

@@ -115,22 +115,19 @@ class SaveQueue:
         """Queue consecutive KV blocks for saving from GPU memory. Do nothing if all of them are already in the arena,
         or if the node is draining.
         """
-        if keys := self._to_save(namespace, keys):
+        if self._needs_save(namespace, keys):
             self._enqueue(namespace, keys)
 
     def add_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue the KV blocks of a prompt prefix to be saved to the arena, after the prefix hit in the engine's own GPU
         prefix cache. Blocks that the engine has not yet reported to the agent are skipped.
         """
-        if keys := self._to_save(namespace, keys):
+        if self._needs_save(namespace, keys):
             self._service.store.touch(namespace, keys, time.monotonic())  # or saving the tail would evict the head
             self._enqueue(namespace, self._pool.holding(namespace, keys))
 
-    def _to_save(self, namespace: int, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the blocks that are not borrowed from a peer, or none if the arena has all of those."""
-        if self._service.loans is not None:
-            keys = self._service.loans.not_at_home(namespace, keys)
-        return keys if not self._service.state.draining and 0 in self._service.store.present(namespace, keys) else ()
+    def _needs_save(self, namespace: int, keys: Sequence[bytes]) -> bool:
+        return not self._service.state.draining and 0 in self._service.store.present(namespace, keys)
 
     def _enqueue(self, namespace: int, keys: Sequence[bytes]) -> None:
         self._waiting.setdefault(namespace, {}).update(dict.fromkeys(keys))
@@ -185,6 +182,9 @@ class SaveQueue:
 
     async def _save_round(self, namespace: int, keys: list[bytes]) -> None:
         service = self._service
+        if service.loans is not None:
+            self._in_progress = len(keys)
+            keys = list(await service.loans.not_at_home(namespace, keys))
         block_bytes = service.store.block_bytes(namespace)
         fetch_blocks = max(1, min(PAGES_MAX, FETCH_BYTES // max(1, block_bytes)))
         if surplus := service.blocks.heads.prepare_save(namespace, keys):

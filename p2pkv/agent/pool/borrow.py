@@ -6,6 +6,7 @@ keeps it. Two nodes therefore cannot both treat their copy as the spare one.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -31,6 +32,8 @@ HOMES_TRIED: Final = 3
 """Number of holders that are asked to keep a prompt. The index does not show which of them only borrowed it."""
 CACHED_FRACTION_MIN: Final = 2 / 3
 """Fraction of a prompt, after its local prefix, that a peer must own for the prompt to be borrowed from that peer."""
+ANSWER_WAIT_S: Final = 0.1
+"""Time in seconds for which a save from GPU pages waits to learn whether a peer keeps its blocks."""
 LOANS_MAX: Final = 1_024
 LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
@@ -56,6 +59,7 @@ class _Loan:
     delivered: KeyMap[bool] = field(default_factory=KeyMap)  # before the home responded
     to_return: Ranges = field(default_factory=Ranges)
     returning: bool = False
+    asking: asyncio.Future[None] | None = None  # while the holders are asked
 
     def at_home(self, blocks: Chain) -> Ranges:
         """Return the indices of those of the prompt's blocks that the home has confirmed."""
@@ -113,6 +117,7 @@ class Borrower:
             return
         self._eviction.on_lookup(chain[:hot])
         loan = _Loan(chain, hot, held, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        loan.asking = asyncio.get_running_loop().create_future()
         self._open_loan(loan)
         self._spawn(self._find_home(loan, depth_min, homes))
 
@@ -140,11 +145,13 @@ class Borrower:
         most = WINDOW_BYTES_MAX // max(1, self._store.block_bytes(namespace))
         return max(WINDOW_BLOCKS_MIN, min(most, int(WINDOW_FRACTION * (live + free))))
 
-    def not_at_home(self, namespace: int, hashes: Sequence[bytes]) -> Sequence[bytes]:
+    async def not_at_home(self, namespace: int, hashes: Sequence[bytes]) -> Sequence[bytes]:
         """Return the blocks without those that a peer has promised to keep, and that this node need not store."""
         if not self._loan_of or (advisor := self._eviction.pooled(namespace)) is None:
             return hashes
         blocks, at_home = Chain.of(namespace, hashes), Ranges()
+        if asking := {loan.asking for _, loan in self._loan_of.runs(blocks.keys) if loan and loan.asking}:
+            await asyncio.wait(asking, timeout=ANSWER_WAIT_S)
         for run, loan in self._loan_of.runs(blocks.keys):
             if loan is not None:
                 at_home |= loan.at_home(blocks[run.start : run.stop]).shift(run.start)
@@ -228,9 +235,13 @@ class Borrower:
                     self._mark(chain.pick(Ranges.where(loan.delivered.has(chain.keys)) - loan.to_return))
                     loan.delivered = KeyMap()
                 self._start_returning(loan)
-                return
-        self._close(loan)
-        self._keep(chain, loan.hot, loan.held)
+                break
+        else:
+            self._close(loan)
+            self._keep(chain, loan.hot, loan.held)
+        assert loan.asking is not None
+        loan.asking.set_result(None)
+        loan.asking = None
 
     def _start_returning(self, loan: _Loan) -> None:
         if not loan.returning and self._returnable(loan):

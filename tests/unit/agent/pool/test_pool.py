@@ -320,6 +320,16 @@ async def test_reader_borrows_and_hands_new_blocks_to_the_home() -> None:
     assert reader.pool.stats.returned_bytes == 10 * PAGE_BYTES
 
 
+async def test_save_of_a_hit_in_the_engine_waits_for_the_homes_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.pool.borrow.ANSWER_WAIT_S", 60)
+    cell, blocks = await full_cell(2), hashes(prompt(1, 40))
+    await cell.serve(Request(2.0, prompt(1, 30)), 0)
+    reader = cell.nodes[1]
+    reader.pool.borrower.on_lookup(Chain.of(reader.namespace, blocks))
+    assert await reader.pool.borrower.not_at_home(reader.namespace, blocks) == blocks[30:]
+    await cell.settle()
+
+
 async def test_reader_at_its_task_limit_keeps_the_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = await full_cell(2)
     await cell.serve(Request(2.0, prompt(1, 30)), 0)
