@@ -432,9 +432,6 @@ class LeafPolicy:
     def observations(self) -> bytes:
         """Return this cache's reuse counts, as records of 12 bytes."""
 
-    def learn_from(self, others: bytes) -> None:
-        """Replace the reuse counts of other caches, given as their concatenated :meth:`observations`."""
-
     def grow(self, last: int, keys: Buffer, usage: _Usage, now: float) -> bool:
         """Cache new blocks after the block ``last``. Return False if that takes :meth:`adopt` with the whole chain."""
 
@@ -460,7 +457,6 @@ class ShadowCaches:
     def shrink(self, cached: int, now: float) -> None:
         """Shrink both caches to match a real cache that now holds ``cached`` blocks."""
 
-    def learn_from(self, others: bytes) -> None: ...
     @property
     def lead(self) -> float:
         """The recent hits of the learned order minus those of LRU, in blocks."""

@@ -298,7 +298,7 @@ class Agent:
             transfers=transfers,
             deletions=deletions,
             pool=pool,
-            curve=CurveService(network, tiers.store, learns=tiers.eviction.can_pool),
+            curve=CurveService(network, tiers.store, learns=tiers.eviction.learns),
             retention=retention,
             service=service,
             hbm=hbm,

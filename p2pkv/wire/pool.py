@@ -15,7 +15,6 @@ from p2pkv.wire.limits import KEYS_MAX
 
 FEATURE: Final = "pool"
 CLAIM_FEATURE: Final = "claim"
-OBSERVATION_BYTES: Final = 12
 
 Flags = Annotated[bytes, Meta(max_length=KEYS_MAX)]
 Amount = Annotated[float, Meta(ge=0, le=1e9)]
@@ -44,20 +43,16 @@ class AskPrice(msgspec.Struct, frozen=True, array_like=True):
     """Request for the value of the blocks that the receiver would evict for ``blocks`` more. See PRICE."""
 
     namespace: U64
-    with_observations: bool
+    with_observations: bool = False  # read only by 1.2.0
     blocks: Annotated[int, Meta(ge=0, le=KEYS_MAX)] = 0
 
 
 class Price(msgspec.Struct, frozen=True, array_like=True):
-    """Response to ASK_PRICE. The value is 0 if the responder has free memory.
-
-    ``lead`` is the responder's recent hits with the learned eviction order minus those with LRU. ``observations`` has
-    its reuse counts, if they were requested.
-    """
+    """Response to ASK_PRICE. The value is 0 if the responder has free memory. Only 1.2.0 reads the other fields."""
 
     value: Amount
-    lead: Annotated[float, Meta(ge=-1e15, le=1e15)]
-    observations: Annotated[bytes, Meta(max_length=OBSERVATION_BYTES << 14)]
+    lead: Annotated[float, Meta(ge=-1e15, le=1e15)] = 0.0
+    observations: Annotated[bytes, Meta(max_length=12 << 14)] = b""
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):

@@ -45,8 +45,9 @@ def forward_some(agent: AgentProcess, cache: Cache) -> None:
     )
 
 
-def test_node_without_an_engine_adds_its_memory(cluster: Cluster) -> None:
-    busy, idle = cluster.start(2)
+@pytest.mark.parametrize("policy", ["reuse", "lru"])
+def test_node_without_an_engine_adds_its_memory(cluster: Cluster, policy: str) -> None:
+    busy, idle = cluster.start(2, settings={"store.eviction": policy})
     cluster.connected()
     cache, prompts = busy.open(LAYOUT), []
 
@@ -81,7 +82,7 @@ def test_reader_borrows_a_prompt_and_hands_over_its_new_blocks(cluster: Cluster)
     assert reader.metric("p2pkv_pool_borrowed_prompts_total") > 0
 
 
-@pytest.mark.parametrize("setting", [{"pool.enabled": "false"}, {"peer.rack": "other"}, {"store.eviction": "lru"}])
+@pytest.mark.parametrize("setting", [{"pool.enabled": "false"}, {"peer.rack": "other"}, {"store.eviction": "s3-fifo"}])
 @pytest.mark.long
 def test_only_members_in_the_same_rack_receive_blocks(cluster: Cluster, setting: dict[str, str]) -> None:
     busy, _ = cluster.start(2)

@@ -21,7 +21,7 @@ from p2pkv.store.eviction.policy import ALIASES
 
 def takes_part(config: Config) -> bool:
     """Return whether a node with these settings shares its memory with peers."""
-    return config.pool.enabled and ALIASES.get(config.store.eviction, config.store.eviction) == "reuse"
+    return config.pool.enabled and ALIASES.get(config.store.eviction, config.store.eviction) in ("reuse", "lru")
 
 
 def pool_bytes_per_s(config: Config, transfers: Transfers) -> int:

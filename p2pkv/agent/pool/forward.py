@@ -23,19 +23,11 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.wire.limits import KEYS_MAX
-from p2pkv.wire.pool import OBSERVATION_BYTES, AskPrice, Offer, Offered, Price
+from p2pkv.wire.pool import AskPrice, Offer, Offered, Price
 
 PEERS_ASKED: Final = 8
-LEAD_ALLOWANCE: Final = 1 / 128
-"""Fraction of the pool's capacity by which LRU must lead in hits before the pool evicts in LRU order.
-
-A node sees the reuse of a prompt only while it holds the prompt, so the comparison favors the order that is in use.
-Without an allowance, an early lead of LRU would last. Even where LRU is clearly better, it leads by only 1 to 3 %.
-"""
 ROUNDS_PER_HEADROOM: Final = 4
 """Number of rounds while a headroom's worth of blocks is stored. A node that stores nothing sends no requests."""
-LEARN_ROUNDS: Final = 32
-"""Number of rounds between two requests for peers' reuse counts."""
 PROMPTS_PER_ROUND: Final = 64
 SKIPS_MAX: Final = 16
 POLL_WAIT_S: Final = 0.1
@@ -82,7 +74,6 @@ class Forwarder:
         self._namespace: int | None = None  # the one used last, whose size sets the pace
         self._demand = 0  # at the start of the last round
         self._waiting_blocks = 0  # of the stores that wait for room
-        self._rounds = 0
         self._running: asyncio.Future[None] | None = None
         self._wait_until = -math.inf
         self._outgoing: _Outgoing | None = None
@@ -158,7 +149,10 @@ class Forwarder:
                 ]
                 if victims and nodes and all(prices.values()):  # displace nothing while a slow peer may have room
                     best = max(victims, key=lambda each: each.value)
-                    prices |= await self._poll(advisor, namespace, nodes, best.blocks - best.shared, again=polled)
+                    self._wait_until = self._eviction.clock() + POLL_WAIT_S
+                    prices |= await self._ask_prices(nodes, AskPrice(namespace, blocks=best.blocks - best.shared))
+                    if not polled:
+                        advisor.record_poll(found_room=not all(prices.values()))
                     nodes = [] if all(prices.values()) else [each for each in nodes if each not in prices]
                     polled = True
                     continue  # the victims may have changed meanwhile
@@ -176,40 +170,16 @@ class Forwarder:
             self._running = None
             done.set_result(None)
 
-    async def _poll(
-        self, advisor: PooledAdvisor, namespace: int, nodes: Sequence[int], blocks: int, *, again: bool
-    ) -> dict[int, float]:
-        """Return the prices of some peers, and learn from their traffic, so that all nodes value a prompt alike.
-
-        ``again`` is true if they are the peers that the round's first poll did not wait for.
-        """
-        if again:
-            self._wait_until = self._eviction.clock() + POLL_WAIT_S
-            responses = await self._ask_prices(nodes, AskPrice(namespace, False, blocks))
-            return {node: price.value for node, price in responses.items()}
-        ask = AskPrice(namespace, self._rounds % LEARN_ROUNDS == 0, blocks)
-        self._rounds += 1
-        responses = await self._ask_prices(nodes, ask)
-        advisor.record_poll(found_room=any(not price.value for price in responses.values()))
-        allowance = LEAD_ALLOWANCE * advisor.room(namespace).capacity
-        advisor.set_peers_lead(sum(price.lead + allowance for price in responses.values()))
-        if ask.with_observations and responses:
-            whole = (
-                each.observations for each in responses.values() if len(each.observations) % OBSERVATION_BYTES == 0
-            )
-            advisor.learn_from(b"".join(whole))
-        return {node: price.value for node, price in responses.items()}
-
-    async def _ask_prices(self, nodes: Sequence[int], ask: AskPrice) -> dict[int, Price]:
+    async def _ask_prices(self, nodes: Sequence[int], ask: AskPrice) -> dict[int, float]:
         """Return the peers' prices. Once one has room, a slow peer delays the round by at most :data:`STRAGGLER_S`."""
         loop, done = asyncio.get_running_loop(), asyncio.Event()
-        prices, pending, until = dict[int, Price](), set(nodes), self._eviction.clock() + STRAGGLER_S
+        prices, pending, until = dict[int, float](), set(nodes), self._eviction.clock() + STRAGGLER_S
 
         async def ask_one(node: int) -> None:
             try:
                 price = await self._peers.request(node, ask)
                 assert isinstance(price, Price)  # the link pairs requests with the type of their answers
-                prices[node] = price
+                prices[node] = price.value
                 if not price.value and not done.is_set():
                     # On a busy event loop, stores could give up before the round resumes.
                     self._wait_until = self._eviction.clock() + MOVE_WAIT_S

@@ -85,8 +85,7 @@ class Home:
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
         """Return the value of the blocks that this node would evict for the sender's."""
         advisor = self._advisor(node, ask.namespace)
-        observations = advisor.observations() if ask.with_observations else b""
-        return Price(self._price(advisor, ask.namespace, ask.blocks), advisor.lead, observations)
+        return Price(self._price(advisor, ask.namespace, ask.blocks))
 
     def on_offer(self, node: int, offer: Offer) -> Offered:
         """Take over a prompt if, by this node's own model, it is worth clearly more than what it displaces."""

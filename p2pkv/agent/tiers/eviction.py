@@ -24,7 +24,7 @@ from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy, policy_class
 from p2pkv.store.eviction.pooled import PooledAdvisor
-from p2pkv.store.eviction.reuse import History, ReuseAware
+from p2pkv.store.eviction.reuse import History, LeafLru, ReuseAware
 from p2pkv.wire.protect import Protect, Protected
 
 log = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ class Eviction:
         name: the name of the eviction policy.
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
         clock: function that returns monotonic time in seconds.
-        journal: where the ``reuse`` policy keeps its history for the next run.
+        journal: where ``reuse`` or ``lru`` keeps its history for the next run.
         checkpoints: where it keeps hybrid models' checkpoints for the next run.
         has_lower_tier: whether the node has a disk tier or shared storage.
 
@@ -76,9 +76,9 @@ class Eviction:
         self.clock = clock
         self._store = store
         self._policy: type[Policy] | None = None
-        if name not in (LRU, NONE):
+        if name != NONE:
             try:
-                self._policy = policy_class(name)
+                self._policy = LeafLru if name == LRU else policy_class(name)
             except InvalidArgument as error:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
@@ -91,6 +91,11 @@ class Eviction:
     @property
     def can_pool(self) -> bool:
         """Whether the policy can value prompts for moves between nodes."""
+        return self._policy in (LeafLru, ReuseAware)
+
+    @property
+    def learns(self) -> bool:
+        """Whether the policy learns its order."""
         return self._policy is ReuseAware
 
     @property
@@ -222,7 +227,7 @@ class Eviction:
         if self._advisor is None:
             on_use = self._journal.append if self._journal else None
             self._advisor = (
-                PooledAdvisor(self._store, namespace, on_use, has_lower_tier=self._has_lower_tier)
+                PooledAdvisor(self._store, namespace, on_use, learns=self.learns, has_lower_tier=self._has_lower_tier)
                 if self.can_pool
                 else EvictionAdvisor(self._store, namespace, self._policy, has_lower_tier=self._has_lower_tier)
             )

@@ -100,7 +100,6 @@ void bind_policy(nb::module_& m) {
         .def("next_victims", &next_victims, "count"_a, "most"_a, "now"_a)
         .def("value", [](const LeafPolicy& policy, const UsageFields& usage) { return policy.value(to_usage(usage)); }, "usage"_a)
         .def("observations", &observations)
-        .def("learn_from", [](LeafPolicy& policy, const nb::bytes& others) { policy.model().learn_from(to_observations(others)); }, "others"_a)
         .def("adopt", &adopt, "chain"_a, "usage"_a, "now"_a)
         .def("grow", [](LeafPolicy& policy, uint64_t last, nb::handle keys, const UsageFields& usage, double now) {
                  return policy.grow(last, to_chain(keys), to_usage(usage), now);
@@ -118,7 +117,6 @@ void bind_policy(nb::module_& m) {
         .def(nb::init<size_t, size_t>(), "capacity"_a, "known_max"_a)
         .def("use", [](ShadowCaches& caches, nb::handle chain, double now) { caches.use(to_chain(chain), now); }, "chain"_a, "now"_a)
         .def("shrink", &ShadowCaches::shrink, "cached"_a, "now"_a)
-        .def("learn_from", [](ShadowCaches& caches, const nb::bytes& others) { caches.learn_from(to_observations(others)); }, "others"_a)
         .def_prop_ro("lead", &ShadowCaches::lead);
     nb::class_<TrackedBlocks>(m, "TrackedBlocks")
         .def(nb::init<p2pkv::store::Store&>(), "store"_a, nb::keep_alive<1, 2>())

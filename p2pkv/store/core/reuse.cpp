@@ -124,30 +124,24 @@ std::vector<Observation> ReuseModel::observations() const {
     return out;
 }
 
-// `lasted` may be negative: a cache that adopts a prompt takes back the time that the previous cache has counted.
-void ReuseModel::learn_from(const std::vector<Observation>& others) {
-    others_.clear();
-    for (const auto& [kind_and_step, used, lasted] : others) {
+// `lasted` may be negative: a cache that adopts a prompt takes back the time before its arrival.
+void ReuseModel::restore(const std::vector<Observation>& observed) {
+    learned_.clear();
+    for (const auto& [kind_and_step, used, lasted] : observed) {
         const Kind kind = kind_and_step >> 8;
         const size_t step = kind_and_step & 0xff;
         const bool valid = kind != 0 && (std::bit_width(kind) - 1) % kDigitBits == 0 && step < kSteps;
         if (!valid || !(used >= 0 && used < kBlocksMax && std::abs(lasted) < kBlocksMax)) continue;
-        if (others_.size() == kKindsMax && !others_.contains(kind)) continue;
-        others_[kind].used[step] += used;
-        others_[kind].lasted[step] += lasted;
+        if (learned_.size() == kKindsMax && !learned_.contains(kind)) continue;
+        learned_[kind].used[step] += used;
+        learned_[kind].lasted[step] += lasted;
     }
+    counts_ = learned_;
     estimate();
 }
 
 void ReuseModel::estimate() {
     std::map<Kind, Counts> counts = learned_;
-    for (const auto& [kind, counted] : others_) {
-        Counts& sum = counts[kind];
-        for (size_t step = 0; step < kSteps; ++step) {
-            sum.used[step] += counted.used[step];
-            sum.lasted[step] += counted.lasted[step];
-        }
-    }
     worth_.clear();
     counts[kEverything];
     // A kind's number is larger than its parent's, so iterating in reverse visits children before their parents.

@@ -59,15 +59,8 @@ class ReuseModel {
     void learn();
     // Return the counts as of the last `learn`. Beyond kObservationsMax, the smallest are left out.
     std::vector<Observation> observations() const;
-    // Replace the observations of other caches, and recompute the values. Invalid observations are ignored.
-    void learn_from(const std::vector<Observation>& others);
-    // Replace all counts with this cache's own earlier `observations`.
-    void restore(const std::vector<Observation>& own) {
-        learned_.clear();
-        learn_from(own);
-        learned_.swap(others_);
-        counts_ = learned_;
-    }
+    // Replace all counts with earlier `observations`. Invalid ones are ignored.
+    void restore(const std::vector<Observation>& observed);
 
   private:
     struct Counts {
@@ -81,7 +74,6 @@ class ReuseModel {
     BySteps prior_worth_;
     std::map<Kind, Counts> counts_;
     std::map<Kind, Counts> learned_;  // `counts_` at the last `learn`, with the waiting blocks counted as lasted
-    std::map<Kind, Counts> others_;
     std::unordered_map<Kind, BySteps> worth_;
 };
 

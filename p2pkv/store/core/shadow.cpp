@@ -32,14 +32,6 @@ void ShadowCaches::use(const std::vector<LeafPolicy::Key>& chain, double now) {
     lru_.use(sample, now);
 }
 
-void ShadowCaches::learn_from(std::vector<Observation> others) {
-    for (Observation& each : others) {
-        each.used /= static_cast<float>(one_in_);
-        each.lasted /= static_cast<float>(one_in_);
-    }
-    learned_.model().learn_from(others);
-}
-
 void ShadowCaches::shrink(size_t cached, double now) {
     for (LeafPolicy* cache : {&learned_, &lru_})
         if (cache->cached() > cached / one_in_) cache->evict(cache->cached() - cached / one_in_, now);

@@ -19,8 +19,6 @@ class ShadowCaches {
     void shrink(size_t cached, double now);
     // The recent hits of the learned order minus those of LRU, in blocks of the real cache.
     double lead() const { return lead_ * static_cast<double>(one_in_); }
-    // Let the simulated cache learn from other caches, as the real one does.
-    void learn_from(std::vector<Observation> others);
 
   private:
     const size_t one_in_;

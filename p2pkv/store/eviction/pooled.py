@@ -1,4 +1,4 @@
-"""The part of the default eviction policy that lets nodes share their memory as one pool.
+"""The part of the ``reuse`` and ``lru`` policies that lets nodes share their memory as one pool.
 
 A node *owns* a block that it stores and has not marked as *borrowed*. A *value* is a block's expected number of reuses
 per second, and a node's *price* is the value of the blocks that it would evict next.
@@ -20,7 +20,7 @@ from p2pkv.store.dram import BORROWED_KEPT_ONE_IN, DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor, Room
 from p2pkv.store.eviction.checkpoints import CheckpointTable
 from p2pkv.store.eviction.policy import Key
-from p2pkv.store.eviction.reuse import Change, History, ReuseAware
+from p2pkv.store.eviction.reuse import Change, History, LeafLru, ReuseAware
 from p2pkv.wire.pool import Usage
 
 FREE_FRACTION: Final = 1 / 4
@@ -52,7 +52,7 @@ class Victim(NamedTuple):
 
 
 class PooledAdvisor(EvictionAdvisor):
-    """An advisor for the ``reuse`` policy that can also value prompts, take them over and give them up."""
+    """An advisor that can also value prompts, take them over and give them up."""
 
     def __init__(
         self,
@@ -60,10 +60,12 @@ class PooledAdvisor(EvictionAdvisor):
         namespace: int,
         on_use: Callable[[Change], None] | None = None,
         *,
+        learns: bool = True,
         has_lower_tier: bool = False,
     ) -> None:
-        super().__init__(store, namespace, partial(ReuseAware, on_use=on_use), has_lower_tier=has_lower_tier)
-        self._reuse = cast(ReuseAware, self._policy)
+        policy = partial(ReuseAware if learns else LeafLru, on_use=on_use)
+        super().__init__(store, namespace, policy, has_lower_tier=has_lower_tier)
+        self._reuse = cast(LeafLru, self._policy)
         self._leaves = self._reuse.leaves
         self._leaves.watch_queue(self._tracked)
         self._missed = 0
@@ -97,7 +99,7 @@ class PooledAdvisor(EvictionAdvisor):
         return depth
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return what the policy knows about the cached blocks. See :meth:`ReuseAware.snapshot`."""
+        """Return what the policy knows about the cached blocks. See :meth:`LeafLru.snapshot`."""
         return self._reuse.snapshot(self._now)
 
     def restore(self, history: Sequence[History], now: float) -> None:
@@ -111,15 +113,6 @@ class PooledAdvisor(EvictionAdvisor):
         return self._tracked.restore(count)
 
     @property
-    def lead(self) -> float:
-        """This node's recent hits with the learned order minus those with LRU, in blocks."""
-        return self._reuse.shadows.lead
-
-    def set_peers_lead(self, lead: float) -> None:
-        """Choose between the learned order and LRU together with peers, given the sum of their :attr:`lead`."""
-        self._reuse.choose_order(lead)
-
-    @property
     def cell_is_full(self) -> bool:
         """Whether most recent polls found no peer with room, so that last copies are evicted in any case."""
         return self._peers_with_room < 1 / 2
@@ -127,15 +120,6 @@ class PooledAdvisor(EvictionAdvisor):
     def record_poll(self, *, found_room: bool) -> None:
         """Record whether any peer could take a prompt without evicting."""
         self._peers_with_room += POLL_WEIGHT * (found_room - self._peers_with_room)
-
-    def observations(self) -> bytes:
-        """Return the reuse counts that this node has observed."""
-        return self._leaves.observations()
-
-    def learn_from(self, others: bytes) -> None:
-        """Learn also from the concatenated :meth:`observations` of peers, which replace those given earlier."""
-        self._leaves.learn_from(others)
-        self._reuse.shadows.learn_from(others)
 
     def has_free_memory(self, namespace: int, blocks: int) -> bool:
         """Return whether ``blocks`` more blocks leave so much free that duplicates do no harm."""

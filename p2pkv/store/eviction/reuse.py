@@ -60,34 +60,24 @@ Change = Use | Growth
 History = Snapshot | Change
 
 
-class ReuseAware(Policy):
-    """The default eviction policy, ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused.
+class LeafLru(Policy):
+    """The agent's ``lru`` policy: evicts the least recently used leaf block.
 
     Args:
         on_use: callback invoked with each change that :meth:`restore` needs beyond the last :meth:`snapshot`.
 
     Attributes:
         leaves: the native policy, which also values prompts for moves between nodes.
-        shadows: the simulated caches that compare the learned order with LRU.
     """
 
-    def __init__(self, capacity: int, on_use: Callable[[Change], None] | None = None) -> None:
+    def __init__(self, capacity: int, on_use: Callable[[Change], None] | None = None, known_max: int = 0) -> None:
         self._on_use = on_use
-        known_max = max(KNOWN_MIN, KNOWN * capacity)
-        self.leaves = LeafPolicy(known_max)
-        self.shadows = ShadowCaches(capacity, known_max)
-        self._peers_lead = 0.0
-
-    def choose_order(self, peers_lead: float) -> None:
-        """Choose between the learned order and LRU, given the sum of the learned order's lead on other nodes."""
-        self._peers_lead = peers_lead
-        self.leaves.follow_lru(self.shadows.lead + peers_lead < 0)
+        self.leaves = LeafPolicy(known_max or max(KNOWN_MIN, 2 * capacity))
+        self.leaves.follow_lru(True)
 
     def use(self, chain: Sequence[Key], now: float) -> None:
-        """Record that a request used the KV blocks of a prompt, and update the eviction policy's reuse statistics."""
+        """Record that a request used the KV blocks of a prompt."""
         self.leaves.use(keys := pack_keys(chain), now)
-        self.shadows.use(keys, now)
-        self.choose_order(self._peers_lead)
         if self._on_use is not None:
             self._on_use(Use(now, keys))
 
@@ -143,8 +133,31 @@ class ReuseAware(Policy):
                 self.leaves.adopt(each.keys, each.usage, at)
 
     def evict(self, count: int, now: float) -> Sequence[Key]:
-        """Remove and return the ``count`` leaf blocks with the lowest expected hit rate."""
-        victims = array("Q", self.leaves.evict(count, now))
+        """Remove and return up to ``count`` leaf blocks."""
+        return array("Q", self.leaves.evict(count, now))
+
+
+class ReuseAware(LeafLru):
+    """The default eviction policy, ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused.
+
+    Attributes:
+        shadows: the simulated caches that compare the learned order with LRU.
+    """
+
+    def __init__(self, capacity: int, on_use: Callable[[Change], None] | None = None) -> None:
+        super().__init__(capacity, on_use, known_max := max(KNOWN_MIN, KNOWN * capacity))
+        self.shadows = ShadowCaches(capacity, known_max)
+        self.leaves.follow_lru(False)
+
+    def use(self, chain: Sequence[Key], now: float) -> None:
+        """Record that a request used the KV blocks of a prompt, and choose between the learned order and LRU."""
+        super().use(chain, now)
+        self.shadows.use(pack_keys(chain), now)
+        self.leaves.follow_lru(self.shadows.lead < 0)
+
+    def evict(self, count: int, now: float) -> Sequence[Key]:
+        """Remove and return up to ``count`` leaf blocks with the lowest expected hit rate."""
+        victims = super().evict(count, now)
         self.shadows.shrink(self.leaves.cached, now)
         return victims
 

@@ -174,11 +174,8 @@ def test_incomplete_policy_is_rejected_with_its_missing_methods() -> None:
 
 
 @pytest.mark.parametrize("interval_s", [0.001, 0.04, 0.3, 10.0])
-@pytest.mark.parametrize("polled_peers", [False, True])
-def test_untrained_policy_is_lru_at_any_request_rate(interval_s: float, polled_peers: bool) -> None:
+def test_untrained_policy_is_lru_at_any_request_rate(interval_s: float) -> None:
     policy = ReuseAware(30)
-    if polled_peers:
-        policy.leaves.learn_from(b"")
     for key in range(30):
         policy.use([key], key * interval_s)
     assert list(policy.evict(30, 30 * interval_s)) == list(range(30))

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from p2pkv._native import LeafPolicy
 from p2pkv.agent.cache.borrowed_reads import TURN_WAIT_S, BorrowedReads
 from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
@@ -516,13 +517,15 @@ async def test_reader_near_its_quota_borrows_despite_free_memory(monkeypatch: py
     assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 0]
 
 
-async def test_garbled_observations_leave_values_finite() -> None:
-    cell, rng = await full_cell(1), random.Random(3)
-    advisor = cell.nodes[0].eviction.pooled(cell.nodes[0].namespace)
+def test_garbled_observations_leave_values_finite() -> None:
+    rng = random.Random(3)
     for _ in range(20):
-        cells = [(rng.choice([0, 1, 0x11, 0x110, 0x3F]) << 8 | rng.randrange(64)) for _ in range(200)]
-        advisor.learn_from(b"".join(each.to_bytes(4, "little") + rng.randbytes(8) for each in cells))
-        assert 0 <= advisor.price(cell.nodes[0].namespace, 100, 2.0) < 10
+        cells, policy = (
+            [(rng.choice([0, 1, 0x11, 0x110, 0x3F]) << 8 | rng.randrange(64)) for _ in range(200)],
+            LeafPolicy(64),
+        )
+        policy.restore(b"", b"".join(each.to_bytes(4, "little") + rng.randbytes(8) for each in cells), 0.0)
+        assert 0 <= policy.value((1, 1, 1, 1, 0.0, 2.0, False)) < 10
 
 
 async def test_moves_keep_to_the_bandwidth_limit(monkeypatch: pytest.MonkeyPatch) -> None:
