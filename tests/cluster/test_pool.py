@@ -64,6 +64,17 @@ def test_node_without_an_engine_adds_its_memory(cluster: Cluster, policy: str) -
     assert serve(cache, moved[-1]) == 10
 
 
+def test_quotas_of_two_nodes_form_a_pool(cluster: Cluster) -> None:
+    """The arenas never fill. Prompts keep moving after the peer's quota is used up, and evict no other tenant."""
+    busy, idle = cluster.start(2, settings={"store.quotas": "blue=16MiB"})
+    cluster.connected()
+    cache, _ = (each.open(LAYOUT.replace(tenant="blue")) for each in (busy, idle))
+    serve(other := idle.open(LAYOUT), kept := new_keys(100))
+    eventually(lambda: serve(cache, new_keys(4)) == 0 and busy.metric(FORWARDED) > 80 * SIZE, 60.0)
+    assert other.match(kept).local == 100
+    eventually(lambda: 100 < idle.metric("p2pkv_blocks") <= 100 + 64)
+
+
 def test_reader_borrows_a_prompt_and_hands_over_its_new_blocks(cluster: Cluster) -> None:
     home, reader = cluster.start(2)
     cluster.connected()

@@ -203,9 +203,7 @@ class EngineSession:
         elif counted and (kind is not LookupKind.POLL or message.more):  # a repeated batch may start a new prompt
             self._service.stats.record_lookup(message.namespace, found)
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
-        self.pages.on_prefix_hit(
-            message.namespace, message.before
-        )  # last, so that the save follows the pool's decision
+        self.pages.on_prefix_hit(message.namespace, message.before)  # its save must follow the pool's decision
 
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:
         own_blocks = 0 if message.unplaced else len(message.before)

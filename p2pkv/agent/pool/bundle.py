@@ -38,6 +38,7 @@ def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: 
         eviction=tiers.eviction,
         peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs),
         intake=transfers.intake,
+        order=tiers.prompts,
         enabled=takes_part(config),
         bytes_per_s=pool_bytes_per_s(config, transfers),
         reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,

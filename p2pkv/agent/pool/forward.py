@@ -15,12 +15,14 @@ from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.home import GAIN_MIN
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.pool.quota import QuotaRoom
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.advisor import HEADROOM_FRACTION
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import AskPrice, Offer, Offered, Price
@@ -60,6 +62,7 @@ class Forwarder:
         mover: Mover,
         borrower: Borrower,
         checkpoints: Checkpoints,
+        quota: QuotaRoom,
         stats: PoolStats,
         spawn: Spawn,
     ) -> None:
@@ -69,6 +72,7 @@ class Forwarder:
         self._mover = mover
         self._borrower = borrower
         self._checkpoints = checkpoints
+        self._quota = quota
         self._stats = stats
         self._spawn = spawn
         self._namespace: int | None = None  # the one used last, whose size sets the pace
@@ -97,7 +101,10 @@ class Forwarder:
         if self._running or namespace is None or (advisor := self._eviction.pooled(namespace)) is None:
             return
         demand = advisor.demand(room := advisor.room(namespace))
-        if (demand - self._demand) * ROUNDS_PER_HEADROOM >= room.headroom and advisor.shortage(room) > 0:
+        headroom = min(room.headroom, HEADROOM_FRACTION * self._quota.capacity(namespace))
+        if (demand - self._demand) * ROUNDS_PER_HEADROOM < headroom:
+            return
+        if advisor.shortage(room) > 0 or self._quota.displaced(advisor, namespace):
             self._demand = demand
             self._start_round(advisor, namespace)
 
@@ -141,9 +148,10 @@ class Forwarder:
             for _ in range(PROMPTS_PER_ROUND):
                 room = advisor.room(namespace)
                 shortage = max(advisor.shortage(room), self._waiting_blocks - advisor.spare_blocks(room))
-                if shortage <= 0 or self._mover.congested or len(skipped) == SKIPS_MAX:
+                if self._mover.congested or len(skipped) == SKIPS_MAX:
                     return
-                victims = advisor.next_victims(shortage, PROMPTS_PER_ROUND, self._eviction.clock())
+                victims = self._quota.next_victims(advisor, namespace, PROMPTS_PER_ROUND, now := self._eviction.clock())
+                victims += advisor.next_victims(shortage, PROMPTS_PER_ROUND, now) if shortage > 0 else []
                 victims = [
                     each for each in victims if each.blocks <= KEYS_MAX and each.keys[-KEY_BYTES:] not in skipped
                 ]

@@ -8,13 +8,13 @@ from itertools import compress
 from typing import Final
 
 from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
+from p2pkv.agent.pool.quota import PROMPT_SHARE_MAX, QuotaRoom
 from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.intake import Intake, Room
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
-from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import FREE_FRACTION, PooledAdvisor
 from p2pkv.types import Layout, Tier
@@ -24,7 +24,7 @@ GAIN_MIN: Final = 1.2
 """Factor by which a prompt must be worth more than the blocks that it displaces. It keeps equally busy nodes from
 passing prompts around.
 """
-BY_PRICE: Final = Room(arena_bytes=math.inf)
+BY_PRICE: Final = Room(arena_bytes=math.inf, quota_share=PROMPT_SHARE_MAX)
 """The eviction policy has already made room for the blocks that it tracks."""
 
 
@@ -44,6 +44,7 @@ class Home:
         eviction: Eviction,
         peers: Peers,
         intake: Intake,
+        quota: QuotaRoom,
         reuse: ReuseMarks | None,
         on_promised: Callable[[int, Sequence[bytes]], None],
     ) -> None:
@@ -52,6 +53,7 @@ class Home:
         self._eviction = eviction
         self._peers = peers
         self._intake = intake
+        self._quota = quota
         self._reuse = reuse
         self._on_promised = on_promised
 
@@ -65,7 +67,7 @@ class Home:
         if not keep.hashes or depth < keep.depth_min:
             return Kept(b"")
         missing = self._store.present(namespace, keep.hashes[depth:]).count(0)
-        if not self._intake.within_quota(self._layout(node, namespace), missing):
+        if not self._quota.admits(self._layout(node, namespace), len(keep.hashes), missing):
             return Kept(b"")
         if self._reuse is not None:  # the peer may read its own copy
             self._reuse.add(namespace, list(compress(keep.hashes, owned)))
@@ -98,7 +100,7 @@ class Home:
         accepted = (
             (not price or advisor.value(offer.usage, added) > GAIN_MIN * price)
             and missing < advisor.room(namespace).capacity
-            and self._intake.within_quota(self._layout(node, namespace), missing)
+            and self._quota.admits(self._layout(node, namespace), len(offer.hashes), missing)
         )
         if accepted:
             self._on_promised(namespace, offer.hashes)
@@ -125,7 +127,7 @@ class Home:
         advisor, layout = self._eviction.pooled(namespace), self._store.layout(namespace)
         if advisor is None or layout is None or not advisor.has_free_memory(namespace, blocks):
             return False
-        margin = FREE_FRACTION * self._intake.quota_bytes(layout.tenant) / slot_bytes_for(layout.block_bytes)
+        margin = FREE_FRACTION * self._quota.capacity(namespace)
         return math.isinf(margin) or self._intake.within_quota(layout, blocks + int(margin))
 
     def admit(self, node: int, namespaces: Sequence[int]) -> PooledAdvisor:
@@ -141,7 +143,8 @@ class Home:
         return layout
 
     def _price(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> float:
-        return advisor.price(namespace, max(1, blocks), self._eviction.clock())
+        blocks, now = max(1, blocks), self._eviction.clock()
+        return max(advisor.price(namespace, blocks, now), self._quota.price(advisor, namespace, blocks, now))
 
     def _advisor(self, node: int, namespace: int) -> PooledAdvisor:
         if (registered := self._store.layout(namespace)) is not None:

@@ -16,11 +16,13 @@ from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.pool.quota import QuotaRoom
 from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.checkpoints import Attach
 from p2pkv.wire.pool import AskPrice, Claim, Claimed, Collect, Keep, Kept, Offer, Price, Withdraw, Withdrawn
@@ -53,6 +55,7 @@ class PoolMember:
         eviction: Eviction,
         peers: Peers,
         intake: Intake,
+        order: PromptOrder,
         enabled: bool,
         bytes_per_s: float,
         reuse: ReuseMarks | None = None,
@@ -66,7 +69,8 @@ class PoolMember:
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
-        self._home = home = Home(store, eviction, peers, intake, reuse, self._on_promised)
+        quota = QuotaRoom(store, intake, order)
+        self._home = home = Home(store, eviction, peers, intake, quota, reuse, self._on_promised)
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
@@ -76,7 +80,7 @@ class PoolMember:
             store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn, home.has_free_memory
         )
         self.forwarder = Forwarder(
-            store, eviction, peers, mover, self.borrower, self._checkpoints, self.stats, self._spawn
+            store, eviction, peers, mover, self.borrower, self._checkpoints, quota, self.stats, self._spawn
         )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,

@@ -41,7 +41,7 @@ class Room(NamedTuple):
     """Bytes that are admitted even if the arena is full."""
     quota_share: float = 0
     """Fraction of the tenant's quota that the blocks may take even if the quota is used up. Only moves that serve the
-    tenant's own requests set it.
+    tenant's own requests, or that replace its less valuable blocks, set it.
     """
 
 
@@ -112,7 +112,7 @@ class Intake:
 
     def within_quota(self, layout: Layout, blocks: int) -> bool:
         """Return whether this many more blocks fit in the part of their tenant's quota that is free and unpromised."""
-        left = self._free_quota(layout.tenant) - self._promised_bytes(layout.tenant)
+        left = self.free_quota(layout.tenant) - self._promised_bytes(layout.tenant)
         return blocks <= _fitting(layout, blocks, left)
 
     def admit(self, layout: Layout, hashes: Sequence[bytes], room: Room) -> Admitted:
@@ -125,7 +125,7 @@ class Intake:
         here = self._store.present(namespace, hashes)
         missing, present = list(Ranges.where(here, 0).pick(hashes)), here.count(1)
         in_arena = max(self._free_bytes() - self._promised_bytes(), room.arena_bytes)
-        in_quota = self._free_quota(tenant)
+        in_quota = self.free_quota(tenant)
         if room.quota_share:
             share = room.quota_share * self.quota_bytes(tenant) - present * slot_bytes_for(layout.block_bytes)
             in_quota = max(in_quota, share)
@@ -160,7 +160,7 @@ class Intake:
         left = min(
             0 if self._closed or not self._layouts.serves(layout.tenant) else math.inf,
             math.inf if admitted.room.arena_bytes else self._free_bytes(),
-            math.inf if admitted.room.quota_share else self._free_quota(layout.tenant),
+            math.inf if admitted.room.quota_share else self.free_quota(layout.tenant),
         )
         end = first + _fitting(layout, len(admitted.hashes) - first, left)
         admitted.refused[:0] = admitted.hashes[end:]
@@ -173,7 +173,8 @@ class Intake:
     def _free_bytes(self) -> int:
         return self._store.stats().free_bytes - int(FREE_RESERVE_SHARE * self.capacity_bytes)
 
-    def _free_quota(self, tenant: str) -> float:
+    def free_quota(self, tenant: str) -> float:
+        """Return the bytes that a tenant may still store before its quota evicts."""
         limit = self._quotas.limit(tenant)
         return math.inf if limit is None else limit - used_by_tenant(self._store).get(tenant, 0)
 

@@ -33,6 +33,7 @@ from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
@@ -77,6 +78,7 @@ class Node:
             eviction=self.eviction,
             peers=self,
             intake=self.intake,
+            order=PromptOrder(),
             enabled=pooled,
             bytes_per_s=bytes_per_s,
         )

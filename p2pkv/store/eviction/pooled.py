@@ -117,6 +117,16 @@ class PooledAdvisor(EvictionAdvisor):
         """Whether most recent polls found no peer with room, so that last copies are evicted in any case."""
         return self._peers_with_room < 1 / 2
 
+    @property
+    def reserve(self) -> float:
+        """The fraction of the arena, or of a quota, that forwarding keeps spare."""
+        return FULL_RESERVE_FRACTION if self.cell_is_full else RESERVE_FRACTION
+
+    @property
+    def expected(self) -> int:
+        """The number of blocks that lookups have missed, and that have yet to be stored."""
+        return self._tracked.expected
+
     def record_poll(self, *, found_room: bool) -> None:
         """Record whether any peer could take a prompt without evicting."""
         self._peers_with_room += POLL_WEIGHT * (found_room - self._peers_with_room)
@@ -133,8 +143,7 @@ class PooledAdvisor(EvictionAdvisor):
 
     def shortage(self, room: Room) -> int:
         """Return how many owned blocks must go for the expected ones and the reserve. A surplus is negative."""
-        reserve = FULL_RESERVE_FRACTION if self.cell_is_full else RESERVE_FRACTION
-        return self._incoming(room) + int(reserve * room.capacity) - self.spare_blocks(room)
+        return self._incoming(room) + int(self.reserve * room.capacity) - self.spare_blocks(room)
 
     def demand(self, room: Room) -> int:
         """Return a running count of the blocks that have needed room. Borrowed blocks need none."""
