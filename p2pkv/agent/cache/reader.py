@@ -14,7 +14,6 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2pkv.agent.cache.borrowed_reads import TURN_POLL_S, TURN_WAIT_MAX_S
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.spans import LoadSpans
 from p2pkv.fetch.destination import Fetched
@@ -70,7 +69,6 @@ class BlockReader(ABC):
         self._chain = chain
         self._keys = chain.hashes
         self._deadline = time.monotonic() + deadline_s
-        self._turn_deadline = time.monotonic() + min(TURN_WAIT_MAX_S, deadline_s / 4)
         self._holder = holder
         self._lease_ttl_s = lease_ttl_s
         self._cancelled = False
@@ -169,48 +167,12 @@ class BlockReader(ABC):
             return None
         return -(-len(positions) // windows)  # equal sizes, without a small last one
 
-    def _borrowed_blocks(self, positions: Ranges) -> int:
-        """Return how many slots a fetch occupies at a time if its prompt is borrowed, or else 0."""
-        loans = self._service.loans
-        if loans is None or loans.window(self._namespace, self._keys[positions.stop - 1]) is None:
-            return 0
-        window = self._window(positions)
-        return len(positions) if window is None else self.windows_held * window
-
-    def _wait_for_turn(self, blocks: int, retry: Callable[[], None]) -> bool:
-        """Schedule ``retry`` and return True if other reads occupy the spare slots. In a full cell, nothing waits."""
-        service = self._service
-        if service.forwarder is None or service.forwarder.cell_is_full or time.monotonic() >= self._turn_deadline:
-            return False
-        if not service.borrowed_reads.should_wait(self._namespace, blocks, time.monotonic()):
-            return False
-
-        def resume() -> None:
-            self._fetches.remove(pending)
-            try:
-                if not self._cancelled:
-                    retry()
-            finally:
-                self._end_if_idle()
-
-        loop = asyncio.get_running_loop()
-        self._fetches.add(pending := loop.create_future())
-        loop.call_later(TURN_POLL_S, resume)
-        return True
-
     def _fetch_part(
         self, positions: Ranges, count: int, places: array[int], until: Callable[[int], float] | None
     ) -> None:
         """Fetch the first ``count`` of the positions, and then the others in the same way."""
 
         part, rest = positions[:count], positions[count:]
-        borrowed, reads = self._borrowed_blocks(part), self._service.borrowed_reads
-        if borrowed and until is not None:
-            now = time.monotonic()
-            self._turn_deadline = min(self._turn_deadline, now + (until(part.start) - now) / 4)
-        if borrowed and self._wait_for_turn(borrowed, lambda: self._fetch_part(positions, count, places, until)):
-            return
-        borrowed_bytes = borrowed * self._service.store.block_bytes(self._namespace)
         heads, prompt = self._service.blocks.heads, self._oversized
         surplus = heads.prepare_fetch(prompt, part.pick(self._keys)) if prompt else None
 
@@ -226,7 +188,6 @@ class BlockReader(ABC):
 
         def on_done(fetching: asyncio.Future[None]) -> None:
             self._fetches.remove(fetching)  # the fetcher logs its own errors
-            reads.on_fetch_ended(borrowed_bytes)
             try:
                 if rest and not self._cancelled:
                     self._fetch_part(rest, count, places, until)
@@ -246,8 +207,6 @@ class BlockReader(ABC):
             window=self._window(part),
             on_pulled=self._spans.on_pulled if self._spans else None,
         )
-        if borrowed:
-            reads.on_fetch_started(borrowed_bytes, time.monotonic())
         self._fetches.add(fetching)
         fetching.add_done_callback(on_done)
 

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from p2pkv.agent.cache.borrowed_reads import BorrowedReads
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.spans import CacheSpans
 from p2pkv.agent.cache.stats import CacheStats
@@ -88,7 +87,6 @@ class CacheService:
         self.lease_ttl_s = lease_ttl_s
         self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
         self.stats = CacheStats(self.store, self.prefill_rates)
-        self.borrowed_reads = BorrowedReads(self.store)
         self.capacity_wait = CapacityWait()
         self.spans = CacheSpans(tracer or Tracer(), node)
         self._index = index

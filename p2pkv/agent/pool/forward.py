@@ -82,12 +82,6 @@ class Forwarder:
         self._wait_until = -math.inf
         self._outgoing: _Outgoing | None = None
 
-    @property
-    def cell_is_full(self) -> bool:
-        """Whether no peer has had spare memory recently, so that last copies are evicted in any case."""
-        advisor = None if self._namespace is None else self._eviction.pooled(self._namespace)
-        return advisor is not None and advisor.cell_is_full
-
     def on_use(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were used or promised to a peer. If they are being forwarded, this node keeps them."""
         self._namespace = namespace

@@ -233,12 +233,6 @@ async def test_slices_of_a_store_share_one_limit_on_waiting(bench: Bench, monkey
     assert sum(waits) == 25.0
 
 
-async def test_read_that_cannot_fit_waits_without_listing_blocks(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DramStore, "evictable", lambda *_: pytest.fail("each waiting read polls this"))
-    bench.service.borrowed_reads.on_fetch_started(SIZE, 1.0)
-    assert bench.service.borrowed_reads.should_wait(bench.namespace, 6_000, 1.0)
-
-
 async def test_load_copies_local_blocks_and_places_fetched_ones(bench: Bench) -> None:
     content = bench.put(KEYS[1])
     load = bench.load()
@@ -387,18 +381,3 @@ async def test_borrowed_prompt_is_one_fetch_with_a_window_if_that_saves_memory(
     bench.fetcher.end.set()
     await done
     assert (bench.fetcher.keys, bench.fetcher.window) == (KEYS, window)
-
-
-@pytest.mark.parametrize(("recompute_at", "waits"), [(0.0, False), (8.0, True)])
-async def test_borrowed_read_does_not_wait_once_recomputing_is_faster(bench, monkeypatch, recompute_at, waits):
-    asked, done = [], asyncio.Future()
-    monkeypatch.setattr("p2pkv.agent.cache.reader.time", SimpleNamespace(monotonic=lambda: 0.0))
-    monkeypatch.setattr(bench.service, "loans", SimpleNamespace(window=lambda *_: SLOTS))
-    monkeypatch.setattr(bench.service, "forwarder", SimpleNamespace(cell_is_full=False))
-    monkeypatch.setattr(bench.service.borrowed_reads, "should_wait", lambda *_: asked.append(True))
-    options = {"lease_ttl_s": 10.0, "wait_for_room": True, "on_settled": lambda _: None, "on_done": done.set_result}
-    read = BlockGet(bench.service, Chain.of(bench.namespace, KEYS), 10.0, ENGINE, **options)
-    read._fetch(Ranges.span(0, SLOTS), until=lambda _: recompute_at)
-    bench.fetcher.end.set()
-    await done
-    assert bool(asked) is waits

@@ -11,7 +11,6 @@ import msgspec
 import pytest
 
 from p2pkv._native import LeafPolicy
-from p2pkv.agent.cache.borrowed_reads import TURN_WAIT_S, BorrowedReads
 from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
 from p2pkv.agent.pool.hot import HotPrefixes
@@ -269,19 +268,6 @@ def node_with_borrowed(*parts: list[bytes]) -> Node:
         node.put(part)
         node.store.core.borrow(node.namespace, part)
     return node
-
-
-async def test_borrowed_read_waits_while_others_occupy_the_spare_slots() -> None:
-    node = node_with_borrowed(blocks := hashes(prompt(2, 50)))
-    reads, namespace = BorrowedReads(node.store), node.namespace
-    reads.on_fetch_started(32 * PAGE_BYTES, 1.0)
-    assert reads.should_wait(namespace, 32, 1.0) and not reads.should_wait(namespace, 8, 1.0)
-    assert not reads.should_wait(namespace, 32, 1.0 + TURN_WAIT_S)
-    reads.on_fetch_ended(32 * PAGE_BYTES)
-    lease = node.store.pin_range(namespace, blocks[:32], 1.0, 1.0, 1).lease_id
-    assert reads.should_wait(namespace, 32, 1.0)
-    node.store.release(lease, 1.0)
-    assert not reads.should_wait(namespace, 100, 1.0)
 
 
 async def test_leased_borrowed_prompt_does_not_hide_other_borrowed_blocks() -> None:
