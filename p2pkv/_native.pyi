@@ -414,9 +414,6 @@ class LeafPolicy:
     def cached_prefix(self, chain: Buffer) -> int:
         """Return the number of leading blocks of a chain that the policy considers cached."""
 
-    def shared_prefix(self, chain: Buffer) -> int:
-        """Return the number of leading blocks of a chain that also serve clearly different cached prompts."""
-
     def watch_queue(self, tracked: TrackedBlocks) -> None:
         """Count evicted blocks among the next victims for as long as the store has them."""
 

@@ -87,8 +87,6 @@ class PeerType(enum.IntEnum):
     COLLECTED = 47
     WITHDRAW = 48
     WITHDRAWN = 49
-    CLAIM = 64
-    CLAIMED = 65
     GRANT = 50
     GRANTED = 51
     REVOKE = 52
@@ -551,8 +549,6 @@ CODEC: Final = Codec(
         PeerType.ATTACHED: checkpoints.Attached,
         PeerType.KEEP: pool.Keep,
         PeerType.KEPT: pool.Kept,
-        PeerType.CLAIM: pool.Claim,
-        PeerType.CLAIMED: pool.Claimed,
         PeerType.ASK_PRICE: pool.AskPrice,
         PeerType.PRICE: pool.Price,
         PeerType.OFFER: pool.Offer,

@@ -14,7 +14,6 @@ from p2pkv.wire.fields import U32, U64, Hashes
 from p2pkv.wire.limits import KEYS_MAX
 
 FEATURE: Final = "pool"
-CLAIM_FEATURE: Final = "claim"
 
 Flags = Annotated[bytes, Meta(max_length=KEYS_MAX)]
 Amount = Annotated[float, Meta(ge=0, le=1e9)]
@@ -85,21 +84,6 @@ class Collected(msgspec.Struct, frozen=True, array_like=True):
     """Response to COLLECT, sent when the pull has ended: a byte per block that is 1 if the responder now owns it."""
 
     owned: Flags
-
-
-class Claim(msgspec.Struct, frozen=True, array_like=True):
-    """Notice that the sender owns a prefix, so the receiver's copy is spare after the first ``hot`` blocks.
-
-    It is sent only to nodes that advertise :data:`CLAIM_FEATURE`.
-    """
-
-    namespace: U64
-    hashes: Hashes
-    hot: U32
-
-
-class Claimed(msgspec.Struct, frozen=True, array_like=True):
-    """Response to CLAIM."""
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True):

@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
@@ -21,7 +20,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys, pack_keys, unpack_keys
 from p2pkv.index.key_map import KeyMap
-from p2pkv.ranges import EMPTY, Ranges
+from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
 from p2pkv.store.eviction.policy import Key
@@ -51,8 +50,6 @@ class _Loan:
     """A prompt that an engine has looked up and that another node is asked to keep."""
 
     prompt: Chain
-    hot: int
-    held: int  # the longest prefix that a peer holds
     expires_at: float
     home: int | None = None
     lacking: KeyMap[bool] = field(default_factory=KeyMap)  # blocks that the home did not own when it responded
@@ -75,8 +72,6 @@ class Borrower:
         eviction: Eviction,
         peers: Peers,
         mover: Mover,
-        hot: HotPrefixes,
-        claims: Claims,
         stats: PoolStats,
         spawn: Spawn,
         has_free_memory: Callable[[int, int], bool],
@@ -88,8 +83,7 @@ class Borrower:
         self._mover = mover
         self._stats = stats
         self._spawn = spawn
-        self._hot = hot
-        self._claims = claims
+        self._hot = HotPrefixes()
         self._open: dict[_Loan, None] = {}  # oldest first
         self._open_blocks = 0
         self._loan_of: KeyMap[_Loan] = KeyMap()
@@ -111,22 +105,21 @@ class Borrower:
         local = max(own, hot)
         depth_min = local + max(int(CACHED_FRACTION_MIN * (len(chain) - local)), local - hot + 1)
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
-        held = holders[0][1] if holders else 0
         if not homes or self._has_free_memory(namespace, len(chain)):
-            self._keep(chain, hot, held)
+            self._keep(chain)
             return
         self._eviction.on_lookup(chain[:hot])
-        loan = _Loan(chain, hot, held, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
         loan.asking = asyncio.get_running_loop().create_future()
         self._open_loan(loan)
         self._spawn(self._find_home(loan, depth_min, homes))
 
-    def on_given_up(self, home: int, blocks: Chain, lacking: Ranges = EMPTY) -> None:
+    def on_given_up(self, home: int, blocks: Chain, lacking: Ranges) -> None:
         """Treat blocks that a peer has taken over as borrowed, also for requests that have looked them up already.
 
         The peer has yet to receive those at the indices ``lacking``, which follow when an engine has stored them.
         """
-        loan = _Loan(blocks, 0, 0, self._eviction.clock() + ARRIVAL_TIMEOUT_S, home, to_return=lacking)
+        loan = _Loan(blocks, self._eviction.clock() + ARRIVAL_TIMEOUT_S, home, to_return=lacking)
         loan.lacking.assign(blocks.pick(lacking).keys, True)
         self._open_loan(loan)
         self._mark(blocks.pick(loan.at_home(blocks)))
@@ -198,12 +191,10 @@ class Borrower:
             loan.to_return = Ranges()
             self._close(loan)
 
-    def _keep(self, chain: Chain, hot: int, held: int) -> None:
-        """Make this node the home of a prompt, of which peers hold up to ``held`` blocks."""
+    def _keep(self, chain: Chain) -> None:
+        """Make this node the home of a prompt."""
         self._loan_of.discard(chain.keys)
         self._eviction.on_lookup(chain)
-        if held > hot:
-            self._claims.add(chain[:held], hot)
 
     def _open_loan(self, loan: _Loan) -> None:
         self._open[loan] = None
@@ -238,7 +229,7 @@ class Borrower:
                 break
         else:
             self._close(loan)
-            self._keep(chain, loan.hot, loan.held)
+            self._keep(chain)
         assert loan.asking is not None
         loan.asking.set_result(None)
         loan.asking = None

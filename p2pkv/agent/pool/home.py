@@ -77,13 +77,6 @@ class Home:
         self._eviction.schedule_step()
         return Kept(owned[:depth] + self._store.core.owned(namespace, keep.hashes[depth:]))
 
-    def promise(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
-        """Let a peer rely on this node for blocks that it owns."""
-        self._advisor(node, namespace)
-        self._peers.announce_soon()
-        self.borrowers.add(node)
-        self._on_promised(namespace, hashes)
-
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
         """Return the value of the blocks that this node would evict for the sender's."""
         advisor = self._advisor(node, ask.namespace)

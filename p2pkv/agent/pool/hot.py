@@ -61,10 +61,6 @@ class HotPrefixes:
         self._forget(capacity)
         return min(len(keys), max(hot, default=0))
 
-    def depth(self, prompt: Chain) -> int:
-        """Return the length of a prompt's hot prefix, without counting a lookup."""
-        return max((depth or 0 for _, depth in self._hot.runs(prompt.keys)), default=0)
-
     def _forget(self, capacity: int) -> None:
         while self._branches:
             key, (_, blocks, lookups) = next(iter(self._branches.items()))

@@ -10,10 +10,8 @@ import msgspec
 
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
-from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.pool.home import Home
-from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.quota import QuotaRoom
@@ -25,7 +23,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.checkpoints import Attach
-from p2pkv.wire.pool import AskPrice, Claim, Claimed, Collect, Keep, Kept, Offer, Price, Withdraw, Withdrawn
+from p2pkv.wire.pool import AskPrice, Collect, Keep, Kept, Offer, Withdraw, Withdrawn
 
 TASKS_MAX: Final = 1_024
 """Number of requests in flight at which new prompts stay on this node. Open loans and forwarding have own limits."""
@@ -74,19 +72,14 @@ class PoolMember:
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
-        hot = HotPrefixes()
-        self._claims = Claims(eviction, peers, hot, self.stats, self._spawn, home.promise, home.has_free_memory)
-        self.borrower = Borrower(
-            store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn, home.has_free_memory
-        )
+        self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn, home.has_free_memory)
         self.forwarder = Forwarder(
             store, eviction, peers, mover, self.borrower, self._checkpoints, quota, self.stats, self._spawn
         )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
             Keep: self._on_keep,
-            Claim: self._on_claim,
-            AskPrice: self._on_ask_price,
+            AskPrice: home.on_ask_price,
             Offer: home.on_offer,
             Collect: home.on_collect,
             Withdraw: self._on_withdraw,
@@ -120,7 +113,6 @@ class PoolMember:
     def _make_room(self) -> None:
         self._check = None
         if self._enabled:
-            self._claims.send()
             self.forwarder.make_room()
 
     def _on_promised(self, namespace: int, hashes: Sequence[bytes]) -> None:
@@ -130,16 +122,6 @@ class PoolMember:
         kept = self._home.on_keep(node, keep)
         self._make_room_soon()
         return kept
-
-    def _on_claim(self, node: int, claim: Claim) -> Claimed:
-        if blocks := self._claims.give_up(node, claim):
-            self.borrower.on_given_up(node, blocks)
-        return Claimed()
-
-    def _on_ask_price(self, node: int, ask: AskPrice) -> Price:
-        price = self._home.on_ask_price(node, ask)
-        self._claims.send(peer_is_full=True)
-        return price
 
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Handle blocks that were added to the arena, given their index keys."""

@@ -78,7 +78,6 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     hand_over.HandOver: hand_over.HandedOver,
     checkpoints.Attach: checkpoints.Attached,
     pool.Keep: pool.Kept,
-    pool.Claim: pool.Claimed,
     pool.AskPrice: pool.Price,
     pool.Offer: pool.Offered,
     pool.Collect: pool.Collected,

@@ -96,7 +96,6 @@ void bind_policy(nb::module_& m) {
         .def("watch_queue", [](LeafPolicy& policy, const TrackedBlocks& tracked) {
                  policy.watch_queue([&tracked](uint64_t key) { return tracked.is_queued(key); });
              }, "tracked"_a, nb::keep_alive<1, 2>())
-        .def("shared_prefix", [](LeafPolicy& policy, nb::handle chain) { return policy.shared_prefix(to_chain(chain)); }, "chain"_a)
         .def("next_victims", &next_victims, "count"_a, "most"_a, "now"_a)
         .def("value", [](const LeafPolicy& policy, const UsageFields& usage) { return policy.value(to_usage(usage)); }, "usage"_a)
         .def("observations", &observations)

@@ -62,7 +62,6 @@ void LeafPolicy::use(const std::vector<Key>& chain, double now) {
         usage.idle_s = 0;
         usage.ends_prompt = each == runs.rbegin();
         run.adopted = false;
-        run.reach = std::max(run.reach, chain.size());
         record_use(run, usage, now);
     }
     end_request(now);
@@ -306,18 +305,6 @@ std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, size_t mo
     return branches;
 }
 
-size_t LeafPolicy::shared_prefix(const std::vector<Key>& chain) {
-    const std::vector<Run*> runs = find(chain);
-    size_t known = 0, position = 0, shared = 0;
-    for (const Run* run : runs) known += run->keys.size();
-    for (size_t i = 0; i < runs.size(); ++i) {
-        position += runs[i]->keys.size();
-        const bool has_others = runs[i]->cached_children > (i + 1 < runs.size() && runs[i + 1]->cached != 0 ? 1u : 0u);
-        if (has_others && (runs[i]->reach == 0 || runs[i]->reach > known + known / 4 || 2 * position < known)) shared = position;
-    }
-    return shared;
-}
-
 double LeafPolicy::value(const Usage& usage) const { return values_of(kind_of(usage))[step_of(usage.idle_s)]; }
 
 void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& usage, double now) {
@@ -341,7 +328,6 @@ void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& 
             history = *each->second;
             adopted.adopted = true;
         }
-        adopted.reach = std::max(adopted.reach, chain.size());
         record_use(adopted, history, now);
     }
     if (run != &root_) growing_[run->keys.back()] = run;
@@ -438,7 +424,6 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->ends_prompt = rest->ends_prompt;
     first->observed = rest->observed;
     first->protected_until = rest->protected_until;
-    first->reach = rest->reach;
     first->adopted = rest->adopted;
     first->use_seq = ++use_seq_ * kUseSeqStep;
     first->kind = rest->kind;

@@ -77,8 +77,6 @@ class LeafPolicy {
     double price(size_t count, double now, size_t skipped = 0);
     // Return up to `most` prompts that have blocks among the next `count` victims, in eviction order.
     std::vector<Branch> next_victims(size_t count, size_t most, double now);
-    // Return how many leading blocks of a chain also serve clearly different cached prompts.
-    size_t shared_prefix(const std::vector<Key>& chain);
     // Return the value of blocks with this history.
     double value(const Usage& usage) const;
     ReuseModel& model() { return reuse_; }
@@ -120,7 +118,6 @@ class LeafPolicy {
         bool ends_prompt = false;  // at its last use
         bool observed = false;  // its next use would be seen here, so its idle time counts towards the model
         bool adopted = false;  // another cache gave it up, and it has not been used since
-        size_t reach = 0;  // the length of the longest prompt that has used the run; 0 if unknown
         uint64_t queue_seq = 0;  // its key in `queue_`, or 0
         Key anchor = 0;  // while the run is queued, the block without which it is useless, or 0
         Kind kind = kEverything;

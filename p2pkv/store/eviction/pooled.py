@@ -24,7 +24,7 @@ from p2pkv.store.eviction.reuse import Change, History, LeafLru, ReuseAware
 from p2pkv.wire.pool import Usage
 
 FREE_FRACTION: Final = 1 / 4
-"""Fraction of the arena that duplicates leave free. It absorbs a burst of stores while they are being given up."""
+"""Fraction of the arena that duplicates leave free."""
 RESERVE_FRACTION: Final = 3 / 32
 """Fraction of the arena that forwarding keeps spare for borrowed reads and for stores without a lookup."""
 FULL_RESERVE_FRACTION: Final = 1 / 32
@@ -151,14 +151,6 @@ class PooledAdvisor(EvictionAdvisor):
 
     def _incoming(self, room: Room) -> int:
         return max(self._arriving(room), min(self._tracked.latest_awaited, room.capacity // 2))
-
-    def owned_depth(self, namespace: int, hashes: Sequence[bytes]) -> int:
-        """Return the number of leading blocks that this node owns."""
-        return (self._store.owned(namespace, hashes) + b"\0").index(0)
-
-    def shared_depth(self, chain: Chain) -> int:
-        """Return the number of leading blocks of a prompt that clearly different prompts on this node need."""
-        return self._leaves.shared_prefix(chain.keys)
 
     def tracked_depth(self, chain: Chain) -> int:
         """Return the number of leading blocks of a prompt that the policy keeps."""

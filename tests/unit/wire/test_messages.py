@@ -145,8 +145,6 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Keep, u64, hashes, u32),
         st.builds(pool.Kept, st.binary(max_size=8)),
         st.builds(pool.AskPrice, u64, st.booleans(), st.integers(0, 16_384)),
-        st.builds(pool.Claim, u64, st.just([bytes(8)]), u32),
-        st.builds(pool.Claimed),
         st.builds(pool.Price, amounts, st.floats(-1e9, 1e9), st.binary(max_size=24)),
         st.builds(pool.Offer, u64, hashes, st.lists(usage, min_size=1, max_size=3)),
         st.builds(pool.Offered, st.booleans(), amounts),

@@ -20,13 +20,13 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
-from p2pkv.errors import Busy, DeadlineExceeded, InvalidArgument, PeerUnavailable
+from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.gossip.views import PeerState
 from p2pkv.index.chain import Chain
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.types import Tier
-from p2pkv.wire.pool import AskPrice, Claim, Collect, Collected, Keep, Offer
+from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
 
 BLOCKS = 512
 
@@ -102,58 +102,6 @@ async def test_node_with_free_memory_keeps_what_it_reads() -> None:
     for at in (0, 1):
         await cell.serve(Request(1.0, prompt(1, 30)), at)
     assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 30]
-
-
-@pytest.mark.parametrize(("first_length", "supported", "left"), [(30, True, 0), (30, False, 30), (90, True, 30)])
-async def test_duplicate_is_given_up_once_memory_is_short(
-    first_length: int, supported: bool, left: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It stays on an agent of 1.1.0, and on a node that needs it for a longer prompt."""
-    cell = Cell(2, BLOCKS)
-    monkeypatch.setattr(cell.nodes[1], "supports", lambda *_: supported)
-    await cell.serve(Request(1.0, prompt(1, first_length)), 0)
-    await cell.serve(Request(1.1, prompt(1, 30)), 1)
-    await cell.nodes[0].request(1, AskPrice(cell.nodes[0].namespace, False))
-    await cell.settle()
-    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [left, 30]
-
-
-async def test_claims_that_cross_leave_an_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    cell = Cell(2, BLOCKS)
-    other, claimant = cell.nodes
-    deliver = claimant.request
-
-    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
-        assert isinstance(message, Claim)
-        await other.request(1, message)
-        return await deliver(node, message)
-
-    monkeypatch.setattr(claimant, "request", request)
-    for at in (0, 1):
-        await cell.serve(Request(1.0, prompt(1, 30)), at)
-    await other.request(1, AskPrice(other.namespace, False))
-    await cell.settle()
-    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [0, 30]
-
-
-async def test_claim_that_arrives_after_its_timeout_leaves_an_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    cell = Cell(2, BLOCKS)
-    other, claimant = cell.nodes
-    deliver, delayed = claimant.request, list[msgspec.Struct]()
-
-    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
-        delayed.append(message)
-        raise DeadlineExceeded("peer did not answer in time")
-
-    monkeypatch.setattr(claimant, "request", request)
-    for at in (0, 1):
-        await cell.serve(Request(1.0, prompt(1, 30)), at)
-    await other.request(1, AskPrice(other.namespace, False))
-    await cell.settle()
-    (claim,) = delayed
-    await other.request(1, claim)
-    await deliver(0, claim)
-    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [0, 30]
 
 
 @pytest.mark.parametrize(("documents", "depth"), [(1, 32), (4, 0)])
