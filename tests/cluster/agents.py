@@ -332,6 +332,11 @@ def visible(cache: Cache, keys: list[bytes], deadline_s: float = 20.0) -> None:
     eventually(lambda: cache.match(keys).anywhere == len(keys), deadline_s, why="blocks become visible")
 
 
+def in_arena(cache: Cache, keys: list[bytes]) -> list[bool]:
+    """Return which blocks the agent has itself. Unlike a prompt's lookup, this counts as no use."""
+    return [bool(cache.match([key], before=None).local) for key in keys]
+
+
 def wait_for_holder(cache: Cache, keys: list[bytes], holder: AgentProcess, deadline_s: float = 20.0) -> None:
     """Wait until the agent's index lists ``holder`` as a holder of every key."""
 

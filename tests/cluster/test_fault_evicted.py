@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from p2pkv.types import Status
-from tests.cluster.agents import FOREVER_MS, Cluster, visible
+from tests.cluster.agents import FOREVER_MS, Cluster, in_arena, visible
 from tests.cluster.test_peer_faults import MIB, Read, put
 from tests.cluster.transports import TCP, options
 
@@ -22,7 +22,9 @@ MISSES = "p2pkv_pull_missing_blocks_total"
 
 def test_stale_index_miss_does_not_open_circuit_breaker(cluster: Cluster) -> None:
     """The owner publishes evictions late. If misses counted as failures, three in a row would open its breaker."""
-    [owner] = cluster.start(1, capacity="24MiB", **options(TCP, **{"peer.flush_ms": 600, "store.eviction": "lru"}))
+    [owner] = cluster.start(
+        1, capacity="24MiB", **options(TCP, **{"peer.flush_ms": 600, "store.eviction": "lru", "pool.enabled": "false"})
+    )
     [reader] = cluster.start(1, seeds=(owner.address,), **options(TCP))
     cluster.connected()
     mine, cache = owner.open(MIB), reader.open(MIB)
@@ -30,7 +32,7 @@ def test_stale_index_miss_does_not_open_circuit_breaker(cluster: Cluster) -> Non
     for _ in range(ROUNDS):
         keys = put(owner, MIB, 8)
         visible(cache, keys)
-        while "local" in mine.match(keys).present:
+        while any(in_arena(mine, keys)):
             put(owner, MIB, 4)
         before = reader.metric(MISSES)
         read = Read(cache, keys, FOREVER_MS)

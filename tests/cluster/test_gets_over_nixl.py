@@ -27,6 +27,7 @@ from tests.cluster.agents import (
     Cluster,
     alive_peers,
     eventually,
+    in_arena,
     make_layout,
     state_of,
     visible,
@@ -63,7 +64,9 @@ class Pair(NamedTuple):
 def start(cluster: Cluster, *, owner: str = "192MiB", reader: str = "192MiB", flush_ms: int = 5) -> Pair:
     """Start two connected agents with the given arena sizes. ``flush_ms`` delays the owner's index updates."""
     [first] = cluster.start(
-        1, capacity=owner, **options("nixl", **{"peer.flush_ms": flush_ms, "store.eviction": "lru"})
+        1,
+        capacity=owner,
+        **options("nixl", **{"peer.flush_ms": flush_ms, "store.eviction": "lru", "pool.enabled": "false"}),
     )
     # A whole large read may be quarantined at once; exceeding the limit would kill the NIXL process.
     [second] = cluster.start(
@@ -296,9 +299,9 @@ def test_evicted_blocks_miss_and_others_arrive(cluster: Cluster) -> None:
     for _ in range(5):
         keys = put(pair.owner, MIB, 8)
         visible(cache, keys)
-        while all(source == "local" for source in mine.match(keys).present):
+        while all(in_arena(mine, keys)):
             put(pair.owner, MIB, 1)
-        there = [source == "local" for source in mine.match(keys).present]
+        there = in_arena(mine, keys)
         pulled, missing = pair.reader.metric(PULLED), pair.reader.metric("p2pkv_pull_missing_blocks_total")
         assert read(cache, keys) == [Status.OK if here else Status.MISS for here in there]
         pair.reader.wait_for_counter(PULLED, pulled + sum(there))

@@ -67,7 +67,7 @@ class Engine:
 @pytest.fixture(scope="module")
 def cell() -> Iterator[Cluster]:
     with Cluster() as cluster:
-        cluster.start(2, settings=SETTINGS | {"store.eviction": "lru"})
+        cluster.start(2, settings=SETTINGS | {"store.eviction": "lru", "pool.enabled": "false"})
         cluster.connected()
         yield cluster
 

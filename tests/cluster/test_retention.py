@@ -356,7 +356,9 @@ def test_http_and_cli(cluster, admin):
 @pytest.mark.parametrize("quotas", ["", "blue=50%"])
 def test_source_keeps_the_blocks_until_the_node_with_the_lease_has_them(cluster, quotas):
     """The other node learns of the blocks only after the source's traffic has turned its cache over."""
-    [source] = cluster.start(1, settings={"peer.flush_ms": 1_000, "store.quotas": quotas, "store.eviction": "lru"})
+    [source] = cluster.start(
+        1, settings={"peer.flush_ms": 1_000, "store.quotas": quotas, "store.eviction": "lru", "pool.enabled": "false"}
+    )
     [other] = cluster.start(1, seeds=(source.address,))
     cluster.connected()
     cache, _ = (agent.open(LAYOUT.replace(tenant="blue")) for agent in (source, other))

@@ -67,7 +67,12 @@ MOONCAKE: Final = System("mooncake", (Source.MISS, *OWN, Source.PEER_HOST))
 P2PKV: Final = MOONCAKE._replace(cache="p2pkv")
 PAGES_ONLY: Final = System("p2pkv", [Source.PEER_GPU], options={"save": False})
 WITH_STORAGE: Final = tuple(
-    System("p2pkv", [source], settings={write: "through", "store.eviction": "lru"}, options={"cost_aware": False})
+    System(
+        "p2pkv",
+        [source],
+        settings={write: "through", "store.eviction": "lru", "pool.enabled": "false"},
+        options={"cost_aware": False},
+    )
     for source, write in zip(STORAGE, ("disk.write", "shared.write"), strict=True)
 )
 
