@@ -6,6 +6,7 @@ import random
 import threading
 import warnings
 from collections import defaultdict
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.request import RequestStatus
 
+    from p2pkv.connectors.vllm.paged import block_pool
     from tests.vllm.engine import PATIENCE_MS, make_model
     from tests.vllm.paged_engine import PagedEngine, connector
 
@@ -119,6 +121,30 @@ def test_decoded_blocks_are_shared(fleet):
     a.computes()
     eventually(lambda: fleet.seen(list(request.all_token_ids)) == 64)
     assert b.computes(list(request.all_token_ids)) == 6
+
+
+def test_pages_of_many_decode_steps_are_shared_together(fleet, monkeypatch):
+    a, sharing_steps = fleet.start(A, BLOCKING), 0
+    monkeypatch.setattr("p2pkv.connectors.pages.pool.SharedPool.fill", fill := Mock())
+    for tokens in 8, 10, 12, 14:
+        a.add(prompt_of(tokens), max_tokens=500)
+    for _ in range(2 * block_pool.OUTPUT_STEPS):
+        fill.reset_mock()
+        a.step(wait=True)
+        sharing_steps += fill.called
+    assert sharing_steps == 2
+
+
+def test_prompts_and_ended_requests_are_shared_while_others_decode(fleet, monkeypatch):
+    monkeypatch.setattr(block_pool, "OUTPUT_STEPS", 1_000)
+    a = fleet.start(A, BLOCKING)
+    a.add(prompt_of(10), max_tokens=500)
+    request = a.add(prompt := prompt_of(30), max_tokens=5)
+    a.step(wait=True)
+    eventually(lambda: fleet.seen(prompt) == 16)
+    for _ in range(5):
+        a.step(wait=True)
+    eventually(lambda: fleet.seen(list(request.all_token_ids)) == 32)
 
 
 def test_a_page_is_shared_only_after_the_step_that_fills_it(fleet):

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
@@ -26,6 +26,11 @@ from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.paged.metadata import WorkerReport
+
+OUTPUT_STEPS: Final = 16
+"""The number of decode steps whose pages are shared together. A large batch fills a page in almost every step, but no
+other request needs those pages until theirs has ended.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -73,7 +78,8 @@ class PoolWatch:
         self._shared = shared
         self._share_tokens = share_tokens
         self._before_reset, self._on_reset, self._on_failure = before_reset, on_reset, on_failure
-        self._new: list[_Batch] = []  # since the last step
+        self._new: list[_Batch] = []  # not yet due
+        self._has_new_prompt = False
         self._due: defaultdict[int, list[_Batch]] = defaultdict(list)  # by the step that must finish first
         # By page: vLLM's block hash, which includes the group ID, or None if the page is withdrawn.
         self._keys: list[bytes | None] = [None] * len(pool.blocks)
@@ -92,12 +98,16 @@ class PoolWatch:
         """
         return bool(self._unwritten)
 
-    def scheduled(self, step: int) -> bool:
-        """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step."""
+    def scheduled(self, step: int, *, flush: bool) -> bool:
+        """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step.
+
+        With ``flush``, the pages of output tokens are shared after this step, as those of a prompt always are.
+        """
         self._scheduled = step
-        new, self._new = self._new, []
-        for batch in new:
-            self._due[step + self._groups[batch.group].delay_steps].append(batch)
+        if flush or self._has_new_prompt or step % OUTPUT_STEPS == 0:
+            for batch in self._new:
+                self._due[step + self._groups[batch.group].delay_steps].append(batch)
+            self._new, self._has_new_prompt = [], False
         return step in self._due or self._last_idle_after == step
 
     def busy(self, pages: Iterable[int]) -> frozenset[int]:
@@ -116,7 +126,7 @@ class PoolWatch:
         filled, blocks, keys, unwritten = [], self._pool.blocks, self._keys, self._unwritten
         for step in sorted(step for step in self._due if step <= done):
             for batch in self._due.pop(step):
-                pages = self._pending(batch)
+                pages = [page for page in batch.pages if unwritten.get(page) is batch]  # the others were withdrawn
                 for page in pages:
                     if blocks[page].block_hash != keys[page]:
                         self._fail()
@@ -179,6 +189,7 @@ class PoolWatch:
                     self._withheld.add(page)
         if batch.pages:
             self._new.append(batch)
+            self._has_new_prompt |= self._pool.blocks[batch.pages[0]].block_hash_num_tokens <= request.num_prompt_tokens
 
     def on_unhashed(self, blocks: Sequence[Any]) -> None:
         """Stop sharing pages."""
@@ -210,11 +221,6 @@ class PoolWatch:
         """Stop sharing all pages, including future ones."""
         self.stopped = True
         self._clear()
-
-    def _pending(self, batch: _Batch) -> list[int]:
-        """Return the pages of a batch that have not been withdrawn since."""
-        unwritten = self._unwritten
-        return [page for page in batch.pages if unwritten.get(page) is batch]
 
     def _withdraw(self, pages: list[int]) -> None:
         for page in pages:

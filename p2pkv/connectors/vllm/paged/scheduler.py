@@ -291,7 +291,8 @@ class SchedulerSide:
             self.retention.on_scheduled(new.req_id)
         self._outcomes.on_scheduled(planned.num_scheduled_tokens)
         self.checkpoints.scheduled(planned.num_scheduled_tokens)
-        if prompts := {name: n for name, n in planned.num_scheduled_tokens.items() if n >= PREFILL_TOKENS_MIN}:
+        if prefills := max(planned.num_scheduled_tokens.values(), default=0) >= PREFILL_TOKENS_MIN:
+            prompts = {name: n for name, n in planned.num_scheduled_tokens.items() if n >= PREFILL_TOKENS_MIN}
             running, tokens = planned.scheduled_cached_reqs, sum(prompts.values())
             starts = dict(zip(running.req_ids, running.num_computed_tokens, strict=True))
             starts |= {new.req_id: new.num_computed_tokens for new in planned.scheduled_new_reqs}
@@ -302,14 +303,15 @@ class SchedulerSide:
             if name in self._unfinished:
                 for _, page, _ in states:  # of several groups
                     self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
-        tracked = self.watch.scheduled(self._step)
+        stopped = planned.finished_req_ids or planned.preempted_req_ids or not planned.num_scheduled_tokens
+        tracked = self.watch.scheduled(self._step, flush=bool(stopped))
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(
             self._step,
             loads,
-            tracked or bool(prompts),
-            timed=bool(prompts),
+            tracked or prefills,
+            timed=prefills,
             fills_pages=self.watch.has_unwritten_pages,
             pool_update=self._take_pool_update(),
             lookups=[] if self._agents is None else self._agents.take_lookups(),
