@@ -2,6 +2,7 @@
 
 import threading
 from collections import Counter
+from concurrent import futures
 
 import pytest
 
@@ -86,6 +87,18 @@ def test_repeated_lookups_do_not_let_later_requests_overtake(fleet, always_stale
     for _ in range(10):
         b.step()
     assert small.status == RequestStatus.WAITING
+
+
+@pytest.mark.parametrize("busy", [False, True])
+def test_only_an_idle_engine_waits_for_a_load(fleet, monkeypatch, busy):
+    a, b, waits = fleet.start(A), fleet.start(B, BLOCKING), []
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.worker.wait", lambda loads, _: waits.append(futures.wait(loads)))
+    if busy:
+        occupy(b)
+    request = b.add(fleet.computed_by(a))
+    b.step(), b.step()
+    assert len(waits) == (not busy)
+    assert busy or request.is_finished()
 
 
 def test_hit_survives_the_wait_for_pages(fleet):

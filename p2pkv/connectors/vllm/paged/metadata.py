@@ -77,6 +77,8 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
     pool_update: PoolUpdate | None = None
     lookups: list[tuple[int, MatchKeys]] = field(default_factory=list)
     """The scheduler's lookups of other shards' blocks, each with its shard."""
+    awaits_load: bool = False
+    """Whether the engine has nothing to do until this step's load ends."""
 
 
 @dataclass

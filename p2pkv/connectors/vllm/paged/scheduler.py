@@ -315,6 +315,7 @@ class SchedulerSide:
             fills_pages=self.watch.has_unwritten_pages,
             pool_update=self._take_pool_update(),
             lookups=[] if self._agents is None else self._agents.take_lookups(),
+            awaits_load=len(loads) == len(self._unfinished) == 1,
         )
 
     def stepped(self, output: Any) -> None:

@@ -11,9 +11,9 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from vllm.config import VllmConfig
@@ -43,6 +43,11 @@ from p2pkv.connectors.vllm.paged.tensors import BlockShape, group_of
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 from p2pkv.wire.pages import WorkerPages
+
+IDLE_WAIT_S: Final = 0.005
+"""Maximum time for which an otherwise idle engine waits for a new load. vLLM would poll with empty steps, which compete
+with the load for the GIL and notice its end late. A request that arrives meanwhile waits too.
+"""
 
 
 class _HostEvent:
@@ -206,6 +211,8 @@ class WorkerSide:
             held, self._held_loads, fence = self._held_loads, [], self._record_event()
             for load in held:
                 self._submit(load, fence)
+        if step.awaits_load and self._config.parallel_config.data_parallel_size == 1:  # such ranks step together
+            wait(self._loads, IDLE_WAIT_S)
 
     def _enter(self, step: Step) -> None:
         if step.number == self._step.number:
