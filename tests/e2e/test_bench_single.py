@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.bench.harness import netns
-from p2pkv.bench.paced.engines import PYTHON
+from p2pkv.bench.paced.engines import NEWEST
 from p2pkv.bench.single import plans, run
 from p2pkv.bench.single.plans import Source, State
 from p2pkv.launch.engine import Connector
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.root, pytest.mark.t
 
 
 def test_hits_come_from_every_source_in_every_state(tmp_path: Path) -> None:
-    if why := netns.unavailable_reason(rates=True) or ("" if PYTHON.exists() else "run `make vllm-newest`"):
+    if why := netns.unavailable_reason(rates=True) or ("" if NEWEST.python.exists() else "run `make vllm-newest`"):
         pytest.skip(f"NO PACED ENGINES: {why}")
     plan = plans.hit(1_024, list(Connector), quick=True)
     plan = plan._replace(phases=[*plan.phases, *plans.busy("auto", quick=True).phases])
