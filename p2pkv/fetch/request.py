@@ -228,9 +228,10 @@ class FetchRequest:
             return False
         self._claims.claim()
         if exhausted := self.schedule.exhausted():
+            self._claims.find_moved(exhausted & Ranges.where(self._last_status, Status.MISS))
             # A pull that hits the deadline excludes its source, whose other blocks are then timeouts and not misses.
             unasked = Status.MISS if now < self._deadline - EARLY_S else Status.TIMEOUT
-            for positions, status in self._by_last_status(exhausted, unasked):
+            for positions, status in self._by_last_status(self.schedule.exhausted(), unasked):
                 self._claims.abandon(positions, status)
         has_capacity = self._start_pulls(now)
         self._claims.flush_reports()

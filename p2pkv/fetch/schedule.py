@@ -145,6 +145,7 @@ class Schedule:
         self._salt = salt
         self._groups: dict[_Sources, Ranges] = {}  # the offered blocks, by their remaining candidate sources
         self._late: dict[Source, Ranges] = {}  # the blocks for which a source was late; it is their last resort
+        self._failed: dict[int, Ranges] = {}  # by node, the blocks that it did not deliver
         self._wanted = EMPTY  # offered and not withdrawn
         self._unrequested = EMPTY
         self._tries = _Attempts(TRIES_MAX)
@@ -254,8 +255,14 @@ class Schedule:
     def failed(self, batch: Batch, positions: Ranges) -> None:
         """Record that the batch's source failed to deliver blocks, and reschedule them on their other sources."""
         self._tries.add(positions)
+        self._failed[batch.source.node] = self._failed.get(batch.source.node, EMPTY) | positions
         self.avoid(batch.source.node, positions)
         self._requeue(batch, positions)
+
+    def offer_again(self, positions: Ranges, sources: Iterable[Source]) -> None:
+        """Add the current sources of exhausted blocks, except for the nodes that have failed to deliver them."""
+        for source in sources:
+            self._add_sources(positions - self._failed.get(source.node, EMPTY), [source])
 
     def fall_back(self, positions: Ranges, sources: Iterable[Source]) -> None:
         """Add fallback sources for those of the blocks whose sources from the block index have all failed."""

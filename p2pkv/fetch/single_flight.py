@@ -203,7 +203,12 @@ class SingleFlight:
             if len(mine) < len(owners):
                 owners = dict.fromkeys(mine.pick(hashes), self)
             fetcher.flights.add(namespace, owners)
-            self._offer(mine)
+            self._offer(mine, self._schedule.offer)
+
+    def find_moved(self, positions: Ranges) -> None:
+        """Query the index again for blocks that their holders no longer have, because they may have moved."""
+        if positions:
+            self._offer(positions, self._schedule.offer_again)
 
     def _set_duplicates_aside(self, positions: Ranges) -> Ranges:
         """Return the first position of each distinct hash, and remember the others for :meth:`report`."""
@@ -215,7 +220,7 @@ class SingleFlight:
         self.left -= positions - distinct
         return distinct
 
-    def _offer(self, positions: Ranges) -> None:
+    def _offer(self, positions: Ranges, offer: Callable[[Ranges, list[Source]], None]) -> None:
         """Add claimed blocks to the schedule, with their usable sources."""
         fetcher, chain, start = self._fetcher, self._chain, positions.start
         groups: dict[tuple[Source, ...], list[range]] = {}
@@ -224,7 +229,7 @@ class SingleFlight:
         usable = set(filter(fetcher.peers.usable, {source.node for sources in groups for source in sources}))
         for sources, runs in groups.items():
             if held := Ranges.join(runs).shift(start) & positions:
-                self._schedule.offer(held, [source for source in sources if source.node in usable])
+                offer(held, [source for source in sources if source.node in usable])
         for node in usable if fetcher.exclusions else ():
             if excluded := fetcher.exclusions.among(node, chain.namespace, chain.hashes) & positions:
                 self._schedule.avoid(node, excluded)

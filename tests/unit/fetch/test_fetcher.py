@@ -887,3 +887,18 @@ async def test_each_block_is_copied_to_the_place_of_its_position() -> None:
     assert [reported[i].status for i in range(7)] == [Status.OK] * 7
     assert [reported[i].placed for i in range(7)] == [False, *[True] * 5, False]
     assert bench.is_clean()
+
+
+async def test_blocks_that_moved_after_planning_come_from_their_new_holder() -> None:
+    moved, gone, corrupt = KEYS[:3]
+    held = {key: [1] for key in KEYS[:3]}
+
+    def move(key: bytes) -> Status:
+        held[key] = [1, 2]  # the index still lists the old holder
+        return Status.MISS
+
+    bench = Bench(responds(move), responds(lambda key: Status.MISS if key == gone else Status.OK), held=held)
+    bench.exclusions.add(2, NS, corrupt, time.monotonic())
+    assert await bench.fetch(KEYS[:3]) == [Status.OK, Status.MISS, Status.MISS]
+    assert (bench.peers[1].asked, bench.peers[2].asked) == ([KEYS[:3]], [[moved, gone]])
+    assert bench.is_clean()
