@@ -98,6 +98,10 @@ class PeerNetwork:
         renew: callback for when peers have recorded a higher epoch (restart counter) for this node than its current
             epoch. The callback receives the peers' epoch, and must persist and return a higher epoch. The default
             increments the epoch without persisting it. It runs in a thread.
+        on_peer_change: callback for a change of a peer's liveness state or metadata, but not of its blocks.
+        on_data_connection: callback that takes ownership of an accepted data connection's non-blocking socket. No bytes
+            after its HELLO have been read.
+        load_bytes: callback that returns the bytes that this node is serving to peers. The value is gossiped.
 
     Raises:
         ConfigError: the key file or the TLS certificates are invalid.
@@ -112,22 +116,13 @@ class PeerNetwork:
         log: OwnershipLog,
         index: PrefixIndex,
         renew: Callable[[int], int] | None = None,
+        on_peer_change: Callable[[PeerView], None] = lambda _: None,
+        on_data_connection: Callable[[socket.socket, Hello], None] = lambda sock, _: sock.close(),
+        load_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.on_data_connection: Callable[[socket.socket, Hello], None] = lambda sock, _: sock.close()
-        """Callback invoked with the non-blocking socket and the HELLO handshake message of each accepted data
-        connection. The callback takes ownership of the socket. No bytes after the HELLO message have been read.
-        """
-        self.on_peer_change: Callable[[PeerView], None] = lambda _: None
-        """Callback invoked when a peer's liveness state or metadata changes. It is not invoked for
-        changes to the peer's entries in the block index.
-        """
         self.changes = 0
         """A counter that is incremented whenever cluster membership changes, or when a peer's liveness state or
         metadata changes.
-        """
-        self.load_bytes: Callable[[], int] = lambda: 0
-        """Callback that returns the number of bytes of KV blocks that this node is currently serving to other nodes.
-        The value is gossiped to peers.
         """
         self.port = 0
         """The bound TCP and UDP port, or 0 before :meth:`start`."""
@@ -135,6 +130,8 @@ class PeerNetwork:
         self._settings = settings
         self._log = log
         self._index = index
+        self._on_peer_change = on_peer_change
+        self._load_bytes = load_bytes
         self._renew = renew or (lambda beyond: beyond + 1)
         self._budget = IndexBudget(parse_size(settings.index_budget, key="peer.index_budget"), index, log)
         card = self._budget.updated(msgspec.structs.replace(card, instance=card.instance or secrets.randbits(63) | 1))
@@ -163,8 +160,7 @@ class PeerNetwork:
         self._requests = Requests(self._tasks, self.counters)
         self._control = PeerConnections(
             settings, self.cell, self._sealer, self._opener, requests=self._requests, on_message=self._on_message,
-            on_lost=self._connection_lost, on_data=lambda sock, hello: self.on_data_connection(sock, hello),
-            counters=self.counters,
+            on_lost=self._connection_lost, on_data=on_data_connection, counters=self.counters,
         )  # fmt: skip
         if self._control.tls is not None:
             self.files.add(self._control.tls.contexts)
@@ -457,7 +453,7 @@ class PeerNetwork:
     def _on_timer(self) -> None:
         self._timer_at = float("inf")
         now = monotonic()
-        self._core.set_load(self.load_bytes() >> 20)
+        self._core.set_load(self._load_bytes() >> 20)
         if self._core.flush_due(now) and self._announces and not self.cell.leaving:
             if (card := self._budget.updated(self.card)) is not self.card:
                 self.cell.card = card
@@ -550,7 +546,7 @@ class PeerNetwork:
         if view is None:
             return
         try:
-            self.on_peer_change(view)
+            self._on_peer_change(view)
         except Exception:
             log.exception("the on_peer_change callback failed for peer %s", self.cell.label(node))
 

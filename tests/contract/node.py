@@ -154,6 +154,9 @@ class Node:
             card=NodeMetadata(self.id, 1, Address("", 0), "", "test", [], ["tcp", name]),
             log=OwnershipLog(1, hold_ms=0),
             index=PrefixIndex(),
+            on_data_connection=lambda sock, hello: (
+                self.transport.accept(sock, hello.card.node) if name == "tcp" else sock.close()
+            ),
         )
         self.transport: Transport = self._make_transport(name)
 
@@ -162,12 +165,10 @@ class Node:
             return NullTransport()
         if name == "tcp":
             self.server = _native.Server(self.store.core, self.arena.fd, self.arena.base_address, LEASE_TTL_S, 256)
-            tcp = TcpTransport(
+            return TcpTransport(
                 io=self.io, server=self.server, open_data=self.network.open_data, stream_bytes=4 << 20,
                 lease_ttl_s=LEASE_TTL_S,
             )  # fmt: skip
-            self.network.on_data_connection = lambda sock, hello: tcp.accept(sock, hello.card.node)
-            return tcp
         return NixlTransport(
             arena=self.arena, io=self.io, source=self.source, network=self.network, node=self.id, epoch=1,
             options=NixlOptions(ucx=UCX_OVER_TCP if self.kind == "nixl-tcp" else {}),

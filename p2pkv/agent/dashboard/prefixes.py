@@ -40,7 +40,7 @@ class _Count:
         self.before = b""  # key of the next shorter counted prefix, once a lookup has included both
 
 
-class HotPrefixes:
+class PrefixCounter:
     """Counts prefix lookups for the dashboard. Runs on the event loop's thread."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

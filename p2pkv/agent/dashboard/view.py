@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 import p2pkv
-from p2pkv.agent.dashboard.prefixes import HotPrefixes
+from p2pkv.agent.dashboard.prefixes import PrefixCounter
 from p2pkv.agent.dashboard.types import (
     CellResponse,
     FlowRow,
@@ -60,7 +60,7 @@ STALE_S: Final = 5.0
 class CellView:
     """Caches the ``/v1/cell`` response. It is rebuilt at most once a second, and less often in a large cell."""
 
-    def __init__(self, plane: DataPlane, diagnostics: Diagnostics, prefixes: HotPrefixes) -> None:
+    def __init__(self, plane: DataPlane, diagnostics: Diagnostics, prefixes: PrefixCounter) -> None:
         self._plane = plane
         self._diagnostics = diagnostics
         self._prefixes = prefixes
@@ -101,7 +101,7 @@ class CellSnapshot(NamedTuple):
     curve: CapacityCurve | None
 
 
-async def cell(plane: DataPlane, diagnostics: Diagnostics, prefixes: HotPrefixes) -> CellResponse:
+async def cell(plane: DataPlane, diagnostics: Diagnostics, prefixes: PrefixCounter) -> CellResponse:
     """Take a snapshot of the agent's state, and build the ``/v1/cell`` response from it."""
     return await answer(
         CellSnapshot(
@@ -232,7 +232,7 @@ def _peer_estimate(sources: SourceMonitor, node: int) -> PeerEstimateRow | None:
     )
 
 
-def _prefixes(plane: DataPlane, prefixes: HotPrefixes) -> list[PrefixRow]:
+def _prefixes(plane: DataPlane, prefixes: PrefixCounter) -> list[PrefixRow]:
     layouts = {layout.namespace: layout for layout in plane.store.layouts()}
     return [
         PrefixRow(

@@ -23,7 +23,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 import p2pkv
 from p2pkv.agent.dashboard import view
 from p2pkv.agent.dashboard.pages import add_pages
-from p2pkv.agent.dashboard.prefixes import HotPrefixes
+from p2pkv.agent.dashboard.prefixes import PrefixCounter
 from p2pkv.agent.dashboard.types import CellResponse
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
@@ -86,7 +86,7 @@ class _Route(APIRoute):
 
 
 def build_app(
-    plane: DataPlane, diagnostics: Diagnostics, ops: Operations, prefixes: HotPrefixes, tokenizers: Tokenizers
+    plane: DataPlane, diagnostics: Diagnostics, ops: Operations, prefixes: PrefixCounter, tokenizers: Tokenizers
 ) -> FastAPI:
     """Build the FastAPI application of one agent."""
     app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, docs_url=None, redoc_url=None)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pkv.agent.dashboard import view
-from p2pkv.agent.dashboard.prefixes import COUNTED_MAX, HALF_LIFE_S, HotPrefixes
+from p2pkv.agent.dashboard.prefixes import COUNTED_MAX, HALF_LIFE_S, PrefixCounter
 from p2pkv.agent.dashboard.view import FLOWS_MAX, answer
 from p2pkv.monitor import cluster_stats as vitals_module
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, ClusterStats, pull_rates
@@ -21,7 +21,7 @@ def chain(name: str, blocks: int) -> list[bytes]:
 
 
 def test_longest_of_equally_hot_prefixes_is_reported() -> None:
-    prefixes = HotPrefixes()
+    prefixes = PrefixCounter()
     system = chain("system", 8)
     for i in range(10):
         prefixes.on_lookup(1, [*system, *chain(f"user{i}", 8)])
@@ -29,7 +29,7 @@ def test_longest_of_equally_hot_prefixes_is_reported() -> None:
 
 
 def test_prefix_length_includes_blocks_the_engine_has() -> None:
-    prefixes, prompt = HotPrefixes(), chain("prompt", 9)
+    prefixes, prompt = PrefixCounter(), chain("prompt", 9)
     for has in range(9):
         prefixes.on_lookup(1, prompt[has:], has)
     assert [(each.key, each.blocks, each.asked) for each in prefixes.hottest(10)] == [(prompt[7], 8, 8.0)]
@@ -37,7 +37,7 @@ def test_prefix_length_includes_blocks_the_engine_has() -> None:
 
 def test_counts_decay_and_a_full_table_keeps_hot_prefixes() -> None:
     now = 0.0
-    prefixes = HotPrefixes(lambda: now)
+    prefixes = PrefixCounter(lambda: now)
     for _ in range(8):
         prefixes.on_lookup(1, [b"hot"])
     for i in range(2 * COUNTED_MAX):

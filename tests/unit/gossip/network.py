@@ -31,8 +31,13 @@ class Node:
             card=card,
             log=self.log,
             index=self.index,
+            on_peer_change=lambda view: self.on_peer_change(view) or self.changed.set(),
+            on_data_connection=lambda sock, hello: self.on_data_connection(sock, hello),
+            load_bytes=lambda: self.load_bytes,
         )
-        self.net.on_peer_change = lambda _: self.changed.set()
+        self.on_peer_change = lambda _: None
+        self.on_data_connection = lambda sock, _: sock.close()
+        self.load_bytes = 0
         self.changed = asyncio.Event()
 
     @property

@@ -77,7 +77,7 @@ async def test_broken_connection_marks_peer_unreachable_until_next_heartbeat(nod
     a.put(range(1_000, 1_300))
     await b.until(lambda: len(b.keys_of(a)) == 300)
     states = []
-    b.net.on_peer_change = lambda view: states.append((view.node, view.state)) or b.changed.set()
+    b.on_peer_change = lambda view: states.append((view.node, view.state))
     await b.net.reach(1, 5.0)
     next(iter(a.net._control.links)).abort()
     await b.until(lambda: (1, PeerState.ALIVE) in states)
@@ -218,7 +218,7 @@ async def test_data_connections_are_handed_over_as_bare_sockets(nodes: Any) -> N
     b = await nodes(2, a)
     await b.until(lambda: b.net.peer(1) is not None)
     got: asyncio.Queue[tuple[socket.socket, Hello]] = asyncio.Queue()
-    a.net.on_data_connection = lambda *args: got.put_nowait(args)
+    a.on_data_connection = lambda *args: got.put_nowait(args)
     mine = await b.net.open_data(1, 5.0)
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(mine, b"after hello")
@@ -303,11 +303,11 @@ async def test_cancelled_handshake_closes_its_socket(nodes: Any) -> None:
 async def test_load_is_gossiped_to_peers(nodes: Any) -> None:
     a = await nodes(1)
     b, c = await nodes(2, a), await nodes(3, a)
-    b.net.load_bytes = lambda: 5 << 20
+    b.load_bytes = 5 << 20
     await c.until(lambda: c.net.load_of(2) == 5 << 20)
-    b.net.load_bytes = lambda: 1 << 60
+    b.load_bytes = 1 << 60
     await c.until(lambda: c.net.load_of(2) == 0xFFFF << 20)
-    b.net.load_bytes = lambda: 0
+    b.load_bytes = 0
     await c.until(lambda: c.net.load_of(2) == 0)
     assert a.net.load_of(2) == c.net.load_of(1) == c.net.load_of(99) == 0
 
@@ -315,7 +315,7 @@ async def test_load_is_gossiped_to_peers(nodes: Any) -> None:
 async def test_reported_load_expires(nodes: Any) -> None:
     a = await nodes(1)
     b = await nodes(2, a)
-    b.net.load_bytes = lambda: 5 << 20
+    b.load_bytes = 5 << 20
     await a.until(lambda: a.net.load_of(2) == 5 << 20)
     await b.net.stop()
     await a.until(lambda: a.net.load_of(2) == 0)
@@ -384,7 +384,7 @@ async def test_all_tcp_connections_use_mutual_tls(nodes: Any, tmp_path: Any) -> 
     link = await b.net.reach(1, 5.0)
     assert (await link.request(Pin(1, [], 77), 5.0)).lease == 77
     got: asyncio.Queue[socket.socket] = asyncio.Queue()
-    a.net.on_data_connection = lambda sock, *_: got.put_nowait(sock)
+    a.on_data_connection = lambda sock, *_: got.put_nowait(sock)
     mine = await b.net.open_data(1, 5.0)
     theirs = await asyncio.wait_for(got.get(), 30)
     loop, data = asyncio.get_running_loop(), random.Random(1).randbytes(3 << 20)

@@ -157,7 +157,7 @@ async def test_peers_with_maximum_layouts_join_and_update(nodes: Any, layout: An
     a.put(range(1_000, 1_300))
     b = await nodes(2, a, card_fields={"layouts": many[:8]})
     seen = []
-    b.net.on_peer_change = lambda view: seen.append((view.alive, len(view.card.layouts))) or b.changed.set()
+    b.on_peer_change = lambda view: seen.append((view.alive, len(view.card.layouts)))
     await b.until(lambda: b.keys_of(a) == set(range(1_000, 1_300)))
     await a.until(lambda: a.net.peer(2) is not None and a.net.peer(2).alive)
     assert b.net.peer(1).card.layouts == many and a.net.peer(2).card.layouts == many[:8]

@@ -1,0 +1,249 @@
+"""Builds the data plane, and routes events from its components to those that are built after them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+
+from p2pkv.agent.cache.delete import Deletes
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.curve.service import CurveService
+from p2pkv.agent.dashboard.prefixes import PrefixCounter
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions.replica import Deletions
+from p2pkv.agent.engine.prompts import PromptListeners
+from p2pkv.agent.engine.server import EngineServer
+from p2pkv.agent.engine.session import EngineContext
+from p2pkv.agent.engine.tenants import Tenants
+from p2pkv.agent.hbm.pools import Pools
+from p2pkv.agent.hbm.saves import PagesTransport
+from p2pkv.agent.hbm.tier import HbmTier
+from p2pkv.agent.kept.adoption import Adoption
+from p2pkv.agent.kv_events.service import KvEvents
+from p2pkv.agent.metadata import initial_metadata, publish_metadata
+from p2pkv.agent.misses.counter import MissCounter
+from p2pkv.agent.misses.lookups import UnreportedLookups
+from p2pkv.agent.ops.trace_recorder import Recordings
+from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer
+from p2pkv.agent.prefetch.hot_keys import HotKeysServer
+from p2pkv.agent.prefetch.prefetcher import Prefetcher
+from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.retention.service import Retention
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.bundle import open_tiers
+from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
+from p2pkv.config import Config, parse_size
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.identity import Identity
+from p2pkv.gossip.roster import Roster
+from p2pkv.gossip.views import PeerView
+from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
+from p2pkv.index.ownership import OwnershipLog
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.tracing.tracer import Tracer
+from p2pkv.wire.protect import Protect
+
+
+class Assembly:
+    """The wiring of one agent. Components may invoke its callbacks only after :meth:`build` has returned."""
+
+    def __init__(self, config: Config, exits: AsyncExitStack, roster: Roster) -> None:
+        self.prefixes = PrefixCounter()
+        self.recordings = Recordings()
+        self._config = config
+        self._exits = exits
+        self._roster = roster
+        self._tenants = Tenants(config.engine.tenants)
+        self._held_events: list[Callable[[], None]] | None = []  # until the node has caught up with deletions
+
+    async def build(
+        self, identity: Identity, adoption: Adoption | None, state: NodeState, tracer: Tracer, started_at: float
+    ) -> DataPlane:
+        """Build the components without starting them. ``adoption`` must be open."""
+        config, exits, node = self._config, self._exits, int(identity.node)
+        index = PrefixIndex(budget_bytes=parse_size(config.peer.index_budget, key="peer.index_budget"))
+        misses = MissCounter(index, time.monotonic)
+        unreported = UnreportedLookups(misses, time.monotonic)
+        ownership = OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
+        network = PeerNetwork(
+            settings=config.peer,
+            cell=config.peer.cell,
+            card=initial_metadata(config, identity, adoption),
+            log=ownership,
+            index=index,
+            renew=identity.renew,
+            on_peer_change=self._on_peer_change,
+            on_data_connection=lambda sock, hello: self.plane.transfers.transports.accept(sock, hello),
+            load_bytes=lambda: self.plane.transfers.bytes_leased_to_peers(),
+        )
+        tiers = await open_tiers(
+            config,
+            exits,
+            adoption=adoption,
+            state_dir=identity.directory,
+            tenants=self._tenants.names,
+            index=index,
+            ownership=ownership,
+            network=network,
+            on_layouts_changed=lambda: publish_metadata(self.plane),
+            on_blocks_stored=self._on_blocks_stored,
+            on_blocks_changed=self._publish_kv_events if config.events.publish else None,
+        )
+        blocks = tiers.blocks
+        events = self._build_kv_events(index, blocks)
+        pages = PagesTransport(Pools(blocks.pages, blocks.on_pages_changed), blocks, tiers.io)
+        deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random())
+        await asyncio.to_thread(deletions.file.load)
+        transfers = Transfers(
+            config,
+            exits,
+            identity=identity,
+            state=state,
+            network=network,
+            tiers=tiers,
+            pages=pages,
+            pull=deletions.gate.pull,
+            on_transports_changed=lambda: publish_metadata(self.plane),
+        )
+        pool = join_pool(config, network=network, tiers=tiers, transfers=transfers)
+        retention = Retention(
+            config, state=state, network=network, tiers=tiers, transfers=transfers, deletions=deletions
+        )
+        service = CacheService(
+            node=node,
+            tracer=tracer,
+            state=state,
+            blocks=blocks,
+            index=index,
+            holders=tiers.holders,
+            fetcher=transfers.fetcher,
+            cost_model=transfers.cost_model,
+            io=tiers.io,
+            lease_ttl_s=config.store.lease_ttl_ms / 1000,
+            loans=pool.borrower,
+            forwarder=pool.forwarder,
+            verifier=tiers.verifier,
+            on_read_failed=unreported.on_read_failed,
+        )
+        hbm = HbmTier(service, network, transfers, pages)
+        exits.callback(hbm.stop)
+        prefetcher = Prefetcher(service, network, transfers.intake)
+        network.on(Protect, lambda _, request: tiers.eviction.on_protect(request))
+        warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
+        context = EngineContext(
+            state=state,
+            service=service,
+            order=tiers.prompts,
+            listeners=PromptListeners(self._record_lookup, self._record_store),
+            hbm=hbm,
+            deletes=Deletes(blocks, deletions, network),
+            misses=misses,
+            unreported=unreported,
+            prefetcher=prefetcher,
+            warmup=warmup,
+            retention=retention,
+            tenants=self._tenants,
+            directory=tiers.directory,
+            accesses=adoption.accesses if adoption else None,
+            epoch=identity.epoch,
+            deadline_ms=config.transport.deadline_ms,
+            in_flight_max=config.engine.in_flight_max,
+            regions_max=config.engine.regions_max,
+        )
+        engines = EngineServer(
+            context,
+            path=config.socket_path,
+            mode=int(config.engine.socket_mode, 8),
+            group=config.engine.socket_group,
+            connections_max=config.engine.connections_max,
+        )
+        self.plane: DataPlane = DataPlane(
+            config=config,
+            identity=identity,
+            node=node,
+            state=state,
+            started_at=started_at,
+            network=network,
+            index=index,
+            store=tiers.store,
+            tiers=tiers,
+            transfers=transfers,
+            deletions=deletions,
+            pool=pool,
+            curve=CurveService(network, tiers.store, learns=tiers.eviction.learns),
+            retention=retention,
+            service=service,
+            hbm=hbm,
+            misses=misses,
+            hot=HotKeysServer(tiers.store, network),
+            prefetcher=prefetcher,
+            warmup=warmup,
+            engines=engines,
+            events=events,
+        )
+        return self.plane
+
+    def _build_kv_events(self, index: PrefixIndex, blocks: LocalBlocks) -> KvEvents | None:
+        if not (self._config.events.publish or self._config.events.subscribe):
+            return None
+        loop = asyncio.get_running_loop()
+        events = KvEvents(
+            self._config.events,
+            tiers=partial(index.tiers, SELF_SLOT),
+            layouts=blocks.layouts,
+            on_hbm=lambda removed, added: loop.call_soon_threadsafe(blocks.on_hbm_events, removed, added),
+            engine=self._config.engine,
+        )
+        self._exits.push_async_callback(asyncio.to_thread, events.stop)
+        return events
+
+    def release_kv_events(self) -> None:
+        """Publish the KV events that were held back while the node caught up with deletions."""
+        held, self._held_events = self._held_events, None
+        for publish in held or ():
+            publish()
+
+    def on_links_changed(self) -> None:
+        """Apply a change of the network links' speed."""
+        self.plane.transfers.on_links_changed()
+        self.plane.pool.mover.bytes_per_s = pool_bytes_per_s(self._config, self.plane.transfers)
+        publish_metadata(self.plane)
+
+    def _on_blocks_stored(self, keys: Sequence[int]) -> None:
+        self.plane.retention.guard.on_blocks_stored(keys)
+        self.plane.pool.on_blocks_stored(keys)
+
+    def _on_peer_change(self, peer: PeerView) -> None:
+        self.plane.transfers.on_peer_change(peer)
+        if self._roster.is_empty:  # a crash before the next tick must not make this node seem alone
+            self._roster.update(self.plane.network.peers())
+        report_peer(self.plane.pool, self.plane.network, peer)
+        self.plane.curve.members.on_peer_change(peer)
+        self.plane.deletions.on_peer_change(peer)
+
+    def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
+        assert self.plane.events is not None
+        if self._held_events is None:
+            self.plane.events.on_blocks_changed(keys, named)
+        else:
+            self._held_events.append(partial(self.plane.events.on_blocks_changed, keys, named))
+
+    def _record_store(self, batch: StoreBatch) -> None:
+        self.plane.pool.borrower.on_store(batch)
+        self.plane.curve.on_store(batch)
+
+    def _record_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
+        """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
+        self.plane.curve.on_lookup(prompt, start, counts=counts)
+        self.prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
+        self.plane.pool.on_lookup(prompt)
+        if not prompt.first:  # otherwise the prompt's first blocks are unknown
+            self.recordings.on_lookup(prompt.namespace, prompt.hashes)
+            if self.plane.tiers.blocks.disk is not None:
+                asyncio.get_running_loop().call_soon(self.plane.tiers.peer_disks.on_lookup, prompt)
