@@ -72,18 +72,12 @@ class LayoutFindings:
 
 
 def mismatches_in_use(cards: Mapping[str, NodeMetadata]) -> dict[Mismatch, Finding]:
-    """Return one mismatch and its finding for each pair of caches that running engines use, errors first.
-
-    Agents of 1.0.0 do not report which layouts are in use, so a mismatch that depends on them is only a warning.
-    """
+    """Return one mismatch and its finding for each pair of caches that running engines use, errors first."""
     layouts = {name: layouts_in_use(card) for name, card in cards.items()}
-    confirmed = {name: each for name, each in layouts.items() if cards[name].idle_namespaces is not None}
     found: dict[tuple[object, ...], tuple[Mismatch, Finding]] = {}
-    for compared in [confirmed] if len(confirmed) == len(layouts) else [confirmed, layouts]:
-        # Of an engine's KV cache groups, the one that differs most explains the mismatch best.
-        for each in sorted(mismatches(compared), key=lambda each: -len(_subject(each)[1])):
-            if compared is confirmed or each.isolates:  # a node of 1.0.0 lists every revision that it has seen
-                found.setdefault(_cause(each), (each, _finding(each, confirmed=compared is confirmed)))
+    # Of an engine's KV cache groups, the one that differs most explains the mismatch best.
+    for each in sorted(mismatches(layouts), key=lambda each: -len(_subject(each)[1])):
+        found.setdefault(_cause(each), (each, _finding(each)))
     return dict(sorted(found.values(), key=lambda each: each[1].level != ERROR))
 
 
@@ -119,7 +113,7 @@ def _cause(mismatch: Mismatch) -> tuple[object, ...]:
     return mismatch.model, fields or frozenset((mismatch.nodes, mismatch.others))
 
 
-def _finding(mismatch: Mismatch, *, confirmed: bool) -> Finding:
+def _finding(mismatch: Mismatch) -> Finding:
     """Describe a mismatch. It is an error only if a setting cuts a node off from the model's usual layout.
 
     Layouts that coexist on a node, and a fleet with two kinds of GPU, do not change the exit code of ``p2pkv status``.
@@ -130,9 +124,7 @@ def _finding(mismatch: Mismatch, *, confirmed: bool) -> Finding:
     text = f"{mismatch.model}: {engines} share no block: {values}"
     if rest:
         text += f"; also {', '.join(name for name, _, _ in rest)}"
-    if not confirmed:
-        text += " (older agents do not report whether these engines are still running)"
-    level = ERROR if confirmed and mismatch.isolates and not mismatch.gpus_differ else WARNING
+    level = ERROR if mismatch.isolates and not mismatch.gpus_differ else WARNING
     return Finding(
         "hash-seeds-differ" if "hash_seed" in mismatch.field_names else "layouts-differ", level, text, mismatch.advice
     )

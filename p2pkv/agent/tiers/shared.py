@@ -112,14 +112,8 @@ class Sharing(NamedTuple):
 
     leader: int
     nodes: int
-    all_mark: bool
-    """Whether every node that uses shared storage updates the storage's change marker, which tells the leader node that
-    blocks were written or deleted. Nodes running version 1.0.0 do not update the marker.
-    """
     listed: bool
-    """Whether this node has received the full list of KV blocks in shared storage from a peer. Also True if the
-    shared-storage leader runs version 1.0.0, because that version does not signal when its list is complete.
-    """
+    """Whether this node has received the full list of KV blocks in shared storage from a peer."""
     leader_listed: bool
     """Whether the shared-storage leader is a peer, and this node has received the leader's full list of the KV blocks
     in the storage.
@@ -134,8 +128,7 @@ def sharing(network: PeerNetwork) -> Sharing:
     return Sharing(
         leader.node,
         len(cards),
-        all_mark=all(CURRENT in card.features for card in cards),
-        listed=CURRENT not in leader.features or any(map(_listing_received, peers)),
+        listed=any(map(_listing_received, peers)),
         leader_listed=any(_listing_received(peer) for peer in peers if peer.card is leader),
     )
 
@@ -335,7 +328,7 @@ class SharedTier:
         self._update_metadata()
         first, self.leader = self.leader is None, cell.leader
         if first or self.is_leader != kept:
-            self._check_at = now if self.is_leader else now + (FORGET_S if cell.all_mark else CHECK_INTERVAL_S)
+            self._check_at = now if self.is_leader else now + FORGET_S
             self._schedule.invalidate()
             log.info("%s is the shared-storage leader", "this node" if self.is_leader else "another node")
         self._request_allowance(cell.leader, now)
@@ -420,7 +413,7 @@ class SharedTier:
         began = time.monotonic()
         self._check_at = began + CHECK_INTERVAL_S_MIN  # if it fails
         if not self.store.paused and (signals := await self.threads.run(self.store.read_signals, cell.nodes)):
-            if not cell.all_mark or self._schedule.is_due(signals, began):
+            if self._schedule.is_due(signals, began):
                 await self._list(signals, began)
             else:
                 self.store.backoff.record_success()

@@ -147,7 +147,7 @@ class MissReports:
         return [node for node in nodes if node is not None]
 
     async def _send(self, node: NodeId, namespace: int, keys: Sequence[bytes]) -> None:
-        if not self._network.supports(node, FEATURE):  # this node, or a 1.0.0 leader, which lists every minute
+        if not self._network.supports(node, FEATURE):  # such as this node
             return
         try:
             await self._network.call(node, Recheck(namespace, list(keys)), Rechecked, REPORT_S)

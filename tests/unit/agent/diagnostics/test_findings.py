@@ -176,11 +176,11 @@ def test_long_fields_are_reduced_to_their_differences() -> None:
 
 
 @pytest.mark.parametrize("change", [{"world": 2}, {}])
-@pytest.mark.parametrize(("peer", "levels"), [("running", ["error"]), ("stopped", []), ("1.0.0", ["warning"])])
+@pytest.mark.parametrize(("peer", "levels"), [("running", ["error"]), ("stopped", [])])
 def test_caches_in_use_are_reported_once_per_pair(change: dict[str, int], peer: str, levels: list[str]) -> None:
     ours = [LAYOUT.replace(group=group, order=f"a{group}") for group in range(3)]
     theirs = [each.replace(order=f"b{each.group}", **change) for each in ours]
-    idle = {"running": [], "stopped": [each.namespace for each in theirs], "1.0.0": None}[peer]
+    idle = {"running": [], "stopped": [each.namespace for each in theirs]}[peer]
     cards = {
         "a": NodeMetadata(1, 1, Address("", 0), "", "", ours, [], idle_namespaces=[]),
         "b": NodeMetadata(2, 1, Address("", 0), "", "", theirs, [], idle_namespaces=idle),
