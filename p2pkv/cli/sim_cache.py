@@ -46,15 +46,16 @@ def sim_cache(
     policy and of an unbounded cache.
     """
     policies, node_counts = parse_policies(policy), parse_node_counts(nodes)
-    if node_counts and policy not in ("all", "reuse", "ours"):
-        raise InvalidArgument("--nodes simulates only the default eviction policy", hint="Leave out --policy.")
+    if node_counts and policy != "all" and list(policies) not in (["lru"], ["reuse"]):
+        raise InvalidArgument("--nodes simulates one policy, lru or reuse", hint="Leave out --policy for lru.")
     check_writable(plot, "--plot")
     progress = Progress()
     requests = traces.read(trace)
     distinct = bench.distinct_blocks(requests)
     progress.say(f"{len(requests)} requests, {distinct} distinct blocks")
     if node_counts:
-        report = pool.run(requests, node_counts, parse_sizes(sizes, distinct), progress)
+        name = "lru" if policy == "all" else next(iter(policies))
+        report = pool.run(requests, node_counts, parse_sizes(sizes, distinct), name, progress)
     else:
         report = bench.run(requests, policies, parse_sizes(sizes, distinct), progress, in_store=store)
     rows = [row for row in report.rows if isinstance(row, bench.CacheRow)]

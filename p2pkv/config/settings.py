@@ -93,9 +93,9 @@ class Store(Section, frozen=True):
     lock_memory: bool = False
     """Lock the whole arena in memory at startup. Requires a memory-lock limit (`ulimit -l`) of at least the arena's
     size. RDMA pins the arena regardless of this setting."""
-    eviction: Annotated[str, policy("reuse", "lru", "s3-fifo", "none", ours="reuse")] = "reuse"
-    """[Eviction policy](eviction.md) for a full arena. `reuse` evicts the blocks least likely to
-    be reused, `lru` the least recently used. `none` evicts nothing, so a full arena rejects new blocks."""
+    eviction: Annotated[str, policy("reuse", "lru", "s3-fifo", "none", ours="reuse")] = "lru"
+    """[Eviction policy](eviction.md) for a full arena. `lru` evicts the least recently used blocks,
+    `reuse` those least likely to be reused. `none` evicts nothing, so a full arena rejects new blocks."""
     quotas: Annotated[tuple[str, ...], pair("tenant", "size")] = ()
     """Per-tenant limits on arena usage, as `tenant=20%` or `tenant=50GiB`. The name `default` stands for blocks without
     a tenant. When a tenant exceeds its quota, its least recently used blocks are evicted. The remaining capacity is

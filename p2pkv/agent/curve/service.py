@@ -46,7 +46,7 @@ class CurveService:
     """This node's part in the capacity curve. Use only on the event loop's thread.
 
     Args:
-        learns: whether this node runs the default eviction policy. Any other policy is simulated as LRU.
+        learns: whether this node runs the eviction policy ``reuse``. Any other policy is simulated as LRU.
 
     Attributes:
         dropped_lookups: the number of this node's lookups that reached no simulation.

@@ -107,6 +107,8 @@ class Borrower:
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
         if not homes or self._has_free_memory(namespace, len(chain)):
             self._keep(chain)
+            if cached > own:
+                self._protect_until_loaded(holders[0][0], chain[:cached])
             return
         self._eviction.on_lookup(chain[:hot])
         loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
@@ -195,6 +197,14 @@ class Borrower:
         """Make this node the home of a prompt."""
         self._loan_of.discard(chain.keys)
         self._eviction.on_lookup(chain)
+
+    def _protect_until_loaded(self, holder: int, prefix: Chain) -> None:
+        """Keep a holder from evicting a prefix whose load is late. KEEP would count a use, and prolong a duplicate."""
+        if (at := self._store.present(prefix.namespace, prefix.hashes).find(0)) >= 0:
+            first = [prefix.hashes[at]]
+            self._spawn(
+                self._peers.protect(holder, prefix.keys, lambda: 1 in self._store.present(prefix.namespace, first))
+            )
 
     def _open_loan(self, loan: _Loan) -> None:
         self._open[loan] = None

@@ -33,10 +33,11 @@ def pool_bytes_per_s(config: Config, transfers: Transfers) -> int:
 def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: Transfers) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
     disk = tiers.blocks.disk.store if tiers.blocks.disk is not None else None
+    announce_s = (config.peer.hold_ms + 2 * config.peer.flush_ms) / 1000
     member: PoolMember = PoolMember(
         store=tiers.store,
         eviction=tiers.eviction,
-        peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs),
+        peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs, announce_s),
         intake=transfers.intake,
         order=tiers.prompts,
         enabled=takes_part(config),

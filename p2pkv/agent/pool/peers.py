@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import random
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
@@ -12,16 +15,21 @@ from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
+from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import Collect
+from p2pkv.wire.protect import Protect
 
 REQUEST_TIMEOUT_S: Final = 1.0
 PULL_TIMEOUT_S: Final = 5.0
 """Timeout in seconds for pulling one batch of blocks. The pull waits while engines' reads use the link."""
+LATE_LOAD_S: Final = 0.02
+PROTECT_MS: Final = 2_000
+"""Time for which a looked-up prefix waits for its load. A busy engine takes a few steps."""
 LOWER_TIERS: Final = frozenset({DISK, *SHARED})
 
 
@@ -55,6 +63,10 @@ class Peers(Protocol):
         """Announce this node's new blocks without the usual delay, because a peer is about to evict its copies."""
         ...
 
+    async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
+        """Ask a peer to evict a prefix last for a while, unless its load begins at once."""
+        ...
+
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""
         ...
@@ -76,6 +88,7 @@ class NetworkPeers:
     Args:
         usable: returns whether a peer's circuit breaker is closed.
         members: returns the nodes to sample from. They need not all be eligible.
+        announce_s: the time in seconds within which a node publishes new blocks.
     """
 
     def __init__(
@@ -84,7 +97,9 @@ class NetworkPeers:
         known: KnownHolders,
         usable: Callable[[int], bool],
         members: Callable[[], Iterable[int]],
+        announce_s: float,
     ) -> None:
+        self._announce_s = announce_s
         self._members = members
         self._network = network
         self._known = known
@@ -126,11 +141,26 @@ class NetworkPeers:
 
     def on_moved(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that a peer has confirmed blocks, which it may not have announced yet."""
-        self._known.handed_over.add(node, index_keys(namespace, hashes))
+        due, position = time.monotonic() + self._announce_s, self._log_position(node)
+
+        def is_pending() -> bool:
+            return time.monotonic() < due or self._log_position(node) == position
+
+        self._known.handed_over.add(node, index_keys(namespace, hashes), is_pending)
+
+    def _log_position(self, node: int) -> tuple[int, int] | None:
+        return (peer.epoch, peer.seq) if (peer := self._network.peer(node)) else None
 
     def announce_soon(self) -> None:
         """Announce this node's new blocks without the usual delay, because a peer is about to evict its copies."""
         self._network.announce_soon()
+
+    async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
+        """Ask a peer to evict a prefix last for a while, unless its load begins at once."""
+        await asyncio.sleep(LATE_LOAD_S)
+        if not is_loading():
+            with contextlib.suppress(P2PKVError):  # the load reports an unreachable holder
+                await self.request(node, Protect(keys, PROTECT_MS))
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""

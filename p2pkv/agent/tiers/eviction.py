@@ -152,7 +152,7 @@ class Eviction:
     def on_protect(self, request: Protect) -> Protected:
         """Keep the prompt of a request that waits for its prefill.
 
-        The store enforces this under every policy. The default policy is also notified, and selects other victims.
+        The store enforces this under every policy. ``lru`` and ``reuse`` are also notified, and select other victims.
         """
         if len(request.keys) % KEY_BYTES:
             raise InvalidArgument("the request's packed keys are malformed")

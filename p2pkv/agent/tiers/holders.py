@@ -62,7 +62,7 @@ class KnownHolders:
         self._below = below
         self._shared = any(each.tier is Tier.SHARED for each in below)
         self._hints: RecentKeys[Sources] = RecentKeys(HINTS_MAX)
-        self.handed_over = HandedOver(self._is_announced)
+        self.handed_over = HandedOver()
 
     def locate(self, chain: Chain) -> bytes:
         """Return one byte per block of a prompt: 1 if any node holds it, by announcement or by inference.
@@ -73,9 +73,6 @@ class KnownHolders:
         if 0 in located and (moved := self.handed_over.sources(chain.keys)):
             return flags_of(combined(equal_runs(located), moved, lambda known, sources: bool(known or sources)))
         return located
-
-    def _is_announced(self, node: int, key: bytes) -> bool:
-        return any(source.node == node for source in self.of(key)[0])
 
     def _locate_in_index(self, chain: Chain) -> bytes:
         if not self.index.sampled_nodes:
@@ -105,7 +102,7 @@ class KnownHolders:
     def forget_hints(self) -> None:
         """Forget the sources from earlier lookups, so that no fetch waits for a peer that has become unreachable."""
         self._hints = RecentKeys(HINTS_MAX)
-        self.handed_over = HandedOver(self._is_announced)
+        self.handed_over = HandedOver()
 
     def of(self, keys: bytes) -> list[Sources]:
         """Return the announced sources of each index key: this node's GPU pages or disk, peers, and shared storage."""

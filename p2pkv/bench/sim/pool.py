@@ -19,7 +19,7 @@ import msgspec
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
 from p2pkv.agent.state import NodeState
-from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.tiers.eviction import LRU, Eviction
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.quotas import Quotas
@@ -69,7 +69,7 @@ class Node:
         self.layouts = layouts = Layouts(self.store, lambda: None, lambda: None)
         self.namespace = layouts.open(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
         self.state = NodeState()
-        self.eviction = Eviction(self.store, "reuse", clock=cell.clock)
+        self.eviction = Eviction(self.store, cell.policy, clock=cell.clock)
         self.intake = Intake(
             state=self.state, store=self.store, layouts=layouts, quotas=Quotas((), 0, key=""), fetch=self._fetch
         )
@@ -146,6 +146,9 @@ class Node:
     def announce_soon(self) -> None:
         """Do nothing, because the simulated index is never behind."""
 
+    async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
+        """Do nothing, because a simulated load never fails."""
+
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""
         others = [node.number for node in self._cell.nodes if node is not self]
@@ -183,7 +186,9 @@ class Cell:
         seed: int = 0,
         block_bytes: int = PAGE_BYTES,
         bytes_per_s: float = math.inf,
+        policy: str = LRU,
     ) -> None:
+        self.policy = policy
         self.now = 0.0
         self.sent = 0
         self.rng = random.Random(seed)
@@ -294,7 +299,9 @@ def replay(cell: Cell, trace: Sequence[Request], route: Callable[[int], int], ti
     return asyncio.run(serve_all())
 
 
-def run(trace: Sequence[Request], node_counts: Sequence[int], sizes: Sequence[int], progress: Progress) -> Report:
+def run(
+    trace: Sequence[Request], node_counts: Sequence[int], sizes: Sequence[int], policy: str, progress: Progress
+) -> Report:
     """Simulate cells of each number of nodes, with each size in blocks per node. Requests go to random nodes."""
     distinct, rows = distinct_blocks(trace), []
     for size in sizes:
@@ -303,7 +310,7 @@ def run(trace: Sequence[Request], node_counts: Sequence[int], sizes: Sequence[in
             name, rng = f"{nodes} node{'s' * (nodes > 1)}", random.Random(1)
             route = [rng.randrange(nodes) for _ in trace]
             tick = partial(_report_progress, progress, f"{name} of {size} blocks", len(trace))
-            totals = replay(Cell(nodes, size), trace, route.__getitem__, tick)
+            totals = replay(Cell(nodes, size, policy=policy), trace, route.__getitem__, tick)
             percent[name] = rounded(100 * totals.hits / max(1, totals.requested))
         rows.append(CacheRow(blocks=size, share_percent=rounded(100 * size / distinct), hit_percent=percent))
     progress.step("all", 1, 1)

@@ -61,7 +61,7 @@ History = Snapshot | Change
 
 
 class LeafLru(Policy):
-    """The agent's ``lru`` policy: evicts the least recently used leaf block.
+    """The agent's default policy, ``lru``: evicts the least recently used leaf block.
 
     Args:
         on_use: callback invoked with each change that :meth:`restore` needs beyond the last :meth:`snapshot`.
@@ -138,7 +138,7 @@ class LeafLru(Policy):
 
 
 class ReuseAware(LeafLru):
-    """The default eviction policy, ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused.
+    """The policy ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused.
 
     Attributes:
         shadows: the simulated caches that compare the learned order with LRU.

@@ -20,7 +20,7 @@ from tests.unit.store.single_blocks import SingleBlockStore
 
 
 class Node:
-    """A real store under the default policy, and one engine's connection."""
+    """A real store under ``reuse``, and one engine's connection."""
 
     def __init__(self, blocks: int = 256) -> None:
         self.store, self.now, self.uses = SingleBlockStore(blocks * PAGE, extent_bytes=blocks * PAGE), 0.0, list[int]()

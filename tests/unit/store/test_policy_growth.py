@@ -1,4 +1,4 @@
-"""Tests that the default policy appends a store's blocks without their prompt, and with the same result."""
+"""Tests that the leaf policy appends a store's blocks without their prompt, and with the same result."""
 
 import random
 

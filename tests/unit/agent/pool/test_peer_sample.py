@@ -16,7 +16,7 @@ def test_sample_checks_few_peers_and_finds_all_eligible_ones() -> None:
         return SimpleNamespace(node=node, alive=True, card=card)
 
     network = cast(Any, SimpleNamespace(card=card, peer=peer, in_pool=lambda _: True))
-    peers = NetworkPeers(network, cast(Any, None), lambda node: node in usable, lambda: range(1_000))
+    peers = NetworkPeers(network, cast(Any, None), lambda node: node in usable, lambda: range(1_000), 0)
     assert len(set(peers.sample(8))) == len(checked) == 8
     usable = range(3)
     assert sorted(peers.sample(8)) == [0, 1, 2]

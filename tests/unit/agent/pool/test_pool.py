@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -15,11 +16,13 @@ from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
 from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
+from p2pkv.agent.pool.peers import LATE_LOAD_S, NetworkPeers
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
+from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.gossip.views import PeerState
 from p2pkv.index.chain import Chain
@@ -225,15 +228,51 @@ async def test_leased_borrowed_prompt_does_not_hide_other_borrowed_blocks() -> N
     assert owned(node, prompt(1, BLOCKS)) == BLOCKS - 200
 
 
-async def test_moved_blocks_are_found_before_their_announcement(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("announce_s", "published", "found"), [(1e6, 1, 2), (0, 0, 2), (0, 1, 0)])
+async def test_moved_blocks_are_found_only_until_their_announcement_is_due(monkeypatch, announce_s, published, found):
+    """A peer often evicts a forwarded prompt at once, so the index may never show it."""
     monkeypatch.setattr("p2pkv.agent.tiers.handed_over.ANNOUNCED_WITHIN_S", 1e6)
-    cell = Cell(2, BLOCKS)
-    sender, receiver = cell.nodes
+    cell, receiver = Cell(2, BLOCKS), SimpleNamespace(epoch=1, seq=7)
+    sender = cell.nodes[0]
     known, chain = KnownHolders(cell.index, sender.store, int), Chain.of(sender.namespace, hashes(prompt(1, 3)))
-    known.handed_over.add(1, chain[:2].keys)
-    assert known.locate(chain) == b"\1\1\0" and known.sources(chain)[0][1][0].node == 1
-    receiver.put(chain.hashes)
-    assert not known.handed_over.sources(chain.keys)
+    peers = NetworkPeers(SimpleNamespace(peer={1: receiver}.get), known, bool, list, announce_s)
+    peers.on_moved(1, chain.namespace, chain.hashes[:2])
+    receiver.seq += published
+    assert known.locate(chain).count(1) == found
+    assert [source.node for source in known.sources(chain)[0][1]] == [1] * bool(found)
+
+
+@pytest.mark.parametrize(("new_blocks", "is_late", "kept"), [(1, True, 20), (40, True, 20), (40, False, 0)])
+def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, kept):
+    """The reader borrows the prompt with one new block, and becomes the home of the other."""
+
+    async def look_up_and_flood():
+        cell = await full_cell(2)
+        reader, holder = cell.nodes
+        reader.sample = holder.sample = lambda count: []  # no forwarding
+        for name in range(1, 23):
+            await cell.serve(Request(10 + name, prompt(name, 20)), 1)
+        reader.protect = partial(NetworkPeers.protect, SimpleNamespace(request=cell.protect))
+        reader.pool.on_lookup(Chain.of(reader.namespace, hashes(prompt(1, 20 + new_blocks))))
+        await asyncio.sleep(LATE_LOAD_S / 2)
+        if not is_late:
+            reader.read(hashes(prompt(1, 20)))
+        await asyncio.sleep(LATE_LOAD_S)
+        for name in range(30, 40):
+            await cell.serve(Request(33, prompt(name, 20)), 1)
+        assert owned(holder, prompt(1, 20)) == kept
+
+    virtual_time.run(look_up_and_flood())
+
+
+async def test_default_policy_keeps_new_documents_after_a_change_of_traffic():
+    """The earlier traffic teaches that a prompt with one use never returns."""
+    cell = Cell(1, BLOCKS, policy=Config().store.eviction)
+    for number, request in enumerate(conversations(400, 12)):
+        await cell.serve(request, 0)
+        await cell.serve(Request(request.at_s, prompt(1_000 + number, 20)), 0)
+    hits = [await cell.serve(Request(40 + turn / 20, prompt(2_000 + turn % 20, 20)), 0) for turn in range(40)]
+    assert hits[20:] == [20] * 20
 
 
 async def test_blocks_that_never_arrive_do_not_start_forwarding() -> None:
