@@ -111,6 +111,9 @@ class Engine:
 
             def do_POST(self) -> None:
                 data = b"".join(self.parts())
+                if self.path.endswith("/abort_requests"):
+                    self.answer_guarded({}, 400 if engine.has_abort_route else 403)
+                    return
                 try:
                     body = {"prompt": data} if "/audio/" in self.path else dict(json.loads(data))
                 except (ValueError, TypeError, RecursionError):
@@ -248,6 +251,7 @@ class Engine:
         """The headers of the latest inference request."""
         self.stream_events: list[str] | None = None
         """Events that streams send instead of tokens. If empty, streams break off. A NUL splits an event."""
+        self.has_abort_route = False
         self.breaks_streams = False
         """If set, streams break off after their first event."""
         self.prefilled.set()

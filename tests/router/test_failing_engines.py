@@ -156,6 +156,15 @@ def test_a_request_that_a_stopping_vllm_aborts_is_retried(
         assert metric(router, "retries_total") == (not pausable)
 
 
+def test_a_request_that_an_operator_aborts_is_not_retried(engines: tuple[Engine, Engine]) -> None:
+    a, b = engines
+    a.paused, a.has_abort_route = None, True
+    a.stream_events = ['data: {"choices":[{"text":"","finish_reason":"abort"}]}', "data: [DONE]"]
+    with start(engines) as router:
+        assert all(b"abort" in ask(f"{router.url}/v1/completions", STREAM)[1] for _ in range(2))
+        assert not b.asked and metric(router, "engine_failures_total") == 0
+
+
 def test_a_chat_whose_role_event_is_held_is_relayed_whole(engines: tuple[Engine, Engine]) -> None:
     events = ['data: {"choices":[{"delta":{"role":"assistant","content":""}}]}', "data: 1", "data: [DONE]"]
     engines[0].stream_events = events

@@ -14,6 +14,7 @@ import aiohttp
 from starlette.requests import Request
 from starlette.types import Send
 
+from p2pkv.scheduler.engines.aborts import is_aborted, is_stopping
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, reason
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.health import Failure
@@ -29,11 +30,10 @@ from p2pkv.scheduler.server.retry import (
     NOT_SENT,
     Retries,
     error_in_stream,
-    is_aborted,
     is_failure,
-    is_keep_alive,
     is_partial_event,
     is_rank_error,
+    keep_alive_bytes,
     starts_with_role,
 )
 from p2pkv.scheduler.server.traffic import HandoffResult, Refused, Traffic
@@ -49,7 +49,7 @@ limited because clients time out if they receive no headers.
 PREFILLER_LAG_S: Final = 0.1
 """Time for which an SGLang decoder's first response waits for the prefiller's, which tells whose failure it is."""
 ROLE_LAG_S: Final = 0.1
-"""Time for which a chat stream's role event waits for the next event, which shows whether the request was aborted."""
+"""Time for which a chat stream's role event waits for the next event, which shows whether the request has failed."""
 ROLE_BYTES_MAX: Final = 8 << 20
 """Size up to which role events are held. With ``return_token_ids`` or ``return_prompt_text``, they have the prompt."""
 STOPPING_S: Final = 30.0
@@ -73,6 +73,7 @@ class _Reply:
         self.candidate = candidate
         self.response = response
         self.first_chunk = b""
+        self.output_at = 0  # in the first chunk of a stream, after its keep-alives and role events
         self.is_stream = response.status == 200 and response.content_type == "text/event-stream"
 
     @property
@@ -80,7 +81,7 @@ class _Reply:
         """The effective HTTP status of the engine's response. vLLM reports an early failure as a stream with status 200
         whose first event is an error. In that case, the error's status code is returned, or 500 if the error has none.
         """
-        error = error_in_stream(self.first_chunk, first_event_only=True) if self.is_stream else None
+        error = error_in_stream(self.first_chunk[self.output_at :], first_event_only=True) if self.is_stream else None
         return error or self.response.status
 
     @property
@@ -143,7 +144,7 @@ class Exchange:
                 else:
                     reply = await self._attempt(candidate, handshake or routed.body)
                 outcome, cause = reply.outcome, f"status {reply.outcome}"
-                if self._is_stopping(reply):
+                if await self._is_stopping(reply):
                     outcome, cause = 503, "it aborted the request, as vLLM does while it shuts down"
                     candidate.endpoint.engine.failed(time.monotonic(), pause_s=STOPPING_S)
             except aiohttp.SocketTimeoutError:
@@ -188,10 +189,12 @@ class Exchange:
         routed.go_to(kept.candidate)
         return kept
 
-    def _is_stopping(self, reply: _Reply) -> bool:
-        """Return whether an engine that cannot be paused has aborted the request."""
-        on_purpose = reply.candidate.endpoint.engine.pausable or self._request.scope["path"] not in (CHAT, COMPLETIONS)
-        return not on_purpose and is_aborted(reply.first_chunk)
+    async def _is_stopping(self, reply: _Reply) -> bool:
+        """Return whether the engine has aborted the request because it is shutting down."""
+        if self._request.scope["path"] not in (CHAT, COMPLETIONS) or not is_aborted(reply.first_chunk):
+            return False
+        authorization = self._request.headers.get("authorization", "")
+        return await is_stopping(self._traffic.client, reply.candidate.endpoint.engine, authorization)
 
     async def _prefill_first(self) -> bytes | None:
         """Run the request's prefill if it precedes the decode. Return the first decoder's body if that differs."""
@@ -275,13 +278,16 @@ class Exchange:
             resources.callback(first.cancel)
             if not (await asyncio.wait([first], timeout=HOLD_HEAD_S))[0]:
                 await self._send_head(reply, self._routed.headers())
-            reply.first_chunk = await first
+            reply.first_chunk, reply.output_at = await first
+        elif reply.is_stream:
+            reply.first_chunk, reply.output_at = await _first_event(response)
         else:
-            reply.first_chunk = await (_first_event(response) if reply.is_stream else read_chunk(response))
-        while reply.is_stream and is_keep_alive(reply.first_chunk):  # another engine's stream can still follow these
+            reply.first_chunk = await read_chunk(response)
+        # Another engine's stream can still follow keep-alives.
+        while reply.is_stream and 0 < keep_alive_bytes(reply.first_chunk) == len(reply.first_chunk):
             await self._send_head(reply, self._routed.headers())
             await self._send({"type": "http.response.body", "body": reply.first_chunk, "more_body": True})
-            reply.first_chunk = await _first_event(response)
+            reply.first_chunk, reply.output_at = await _first_event(response)
         if reply.is_stream and not reply.first_chunk and scope["method"] == "POST":
             raise aiohttp.ClientPayloadError("the engine's response stream ended before the first event")
         return reply
@@ -335,19 +341,22 @@ class Exchange:
         await self._send({"type": "http.response.body", "body": b"" if correction is None else correction.flush()})
 
 
-async def _first_event(response: aiohttp.ClientResponse) -> bytes:
-    """Read enough of a stream to tell whether it starts with an error or an abort.
+async def _first_event(response: aiohttp.ClientResponse) -> tuple[bytes, int]:
+    """Read enough of a stream to tell whether it starts with an error or an abort. Return the bytes, and the length of
+    their leading keep-alives and role events. Keep-alives alone are returned at once.
 
-    vLLM sends a role event for each choice of a chat right before the engine's first output, which may be an abort.
+    vLLM sends a role event for each choice of a chat right before the engine's first output, which may be a failure.
     """
-    roles, rest = bytearray(), await read_chunk(response)
-    while rest and len(roles) + len(rest) < ROLE_BYTES_MAX:
+    held, has_role, rest = bytearray(), False, await read_chunk(response)
+    while rest and len(held) + len(rest) < ROLE_BYTES_MAX:
         is_role = starts_with_role(rest)
-        if is_role and (end := _EVENT_END.search(rest)):
-            roles += rest[: end.end()]
-            rest = rest[end.end() :] or await read_chunk(response, within_s=ROLE_LAG_S)
+        has_role |= is_role
+        if length := end.end() if is_role and (end := _EVENT_END.search(rest)) else keep_alive_bytes(rest):
+            held += rest[:length]
+            if not (rest := rest[length:]) and has_role:
+                rest = await read_chunk(response, within_s=ROLE_LAG_S)
         elif (is_role or is_partial_event(rest)) and (more := await read_chunk(response)):
             rest += more
         else:
             break
-    return bytes(roles) + rest
+    return bytes(held) + rest, len(held)

@@ -24,8 +24,10 @@ EVENT_BYTES_MAX: Final = 8 << 10
 # Generated text cannot match these, because its quotes are escaped.
 _ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
 _ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
-_ABORTED: Final = re.compile(rb'"finish_reason": ?"abort"')
-_ROLE_EVENT: Final = re.compile(rb'data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}')
+_ROLE_EVENT: Final = re.compile(
+    rb'event: ?message_start\r?\n|data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}'
+)
+_KEEP_ALIVES: Final = re.compile(rb"(?::[^\n]*\n|\r?\n|event: ?ping\r?\ndata:[^\n]*\n\r?\n)++")
 _RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out of range')
 
 
@@ -34,14 +36,9 @@ def is_rank_error(chunk: bytes) -> bool:
     return _RANK_ERROR.search(chunk) is not None
 
 
-def is_aborted(start: bytes) -> bool:
-    """Return whether the first bytes of a response say that vLLM has aborted the request."""
-    return _ABORTED.search(start) is not None
-
-
-def is_keep_alive(start: bytes) -> bool:
-    """Return whether a stream's first bytes are only whole comments."""
-    return start.endswith(b"\n") and all(line[:1] in b":" for line in start.splitlines())
+def keep_alive_bytes(start: bytes) -> int:
+    """Return the length of the whole comments and pings with which a part of a stream begins."""
+    return found.end() if (found := _KEEP_ALIVES.match(start)) else 0
 
 
 def starts_with_role(start: bytes) -> bool:
@@ -50,8 +47,8 @@ def starts_with_role(start: bytes) -> bool:
 
 
 def is_partial_event(start: bytes) -> bool:
-    """Return whether a stream's first bytes are an incomplete event whose end is worth waiting for."""
-    is_event = b"data:".startswith(start[:5]) or b"event:".startswith(start[:6])
+    """Return whether a stream's first bytes are an incomplete event or comment whose end is worth waiting for."""
+    is_event = start[:1] in b":\r" or b"data:".startswith(start[:5]) or b"event:".startswith(start[:6])
     return is_event and len(start) < EVENT_BYTES_MAX and b"\n\n" not in start and b"\n\r\n" not in start
 
 
