@@ -116,7 +116,7 @@ class Endpoint:
         """Whether any of the engine's agents is draining."""
         self.active = 0
         """The number of this router's requests in flight at the engine."""
-        self._active_at_scrape = self._assigned_at_scrape = self._sent_at_scrape = 0
+        self._active_at_scrape = self._assigned_at_scrape = self._sent_at_scrape = self._ended_since_scrape = 0
         self.expected = 0
         """The number of this router's requests that will come to the engine once a prefiller has computed them."""
         self.listed_as_prefiller = False
@@ -166,10 +166,10 @@ class Endpoint:
 
     @property
     def running(self) -> float:
-        """The number of requests that the engine is decoding. This is the larger of the count in the engine's metrics
-        and the router's own count, plus the requests that are on their way from a prefiller.
+        """The number of requests that the engine is decoding. This is the larger of the router's own count and that in
+        the engine's metrics without the requests that have ended since, plus those on their way from a prefiller.
         """
-        return max(self.load.running, self.active - self.pace.sent) + self.expected
+        return max(self.load.running - self._ended_since_scrape, self.active - self.pace.sent) + self.expected
 
     @property
     def is_prefiller(self) -> bool:
@@ -221,7 +221,7 @@ class Endpoint:
         """Record that a metrics scrape has ended, successfully or not."""
         self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
         self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
-        self.pace.unstreamed_s = 0.0
+        self.pace.unstreamed_s, self._ended_since_scrape = 0.0, 0
 
     def paused(self, now: float) -> bool:
         """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""
@@ -267,6 +267,7 @@ class Endpoint:
     def end(self) -> None:
         """Record that a request has left the engine."""
         self.active -= 1
+        self._ended_since_scrape += 1
 
     def update_ranks(self, now: float) -> None:
         """Give each data-parallel rank its part of the latest metrics scrape."""

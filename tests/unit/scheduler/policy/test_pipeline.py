@@ -396,3 +396,13 @@ def test_an_engine_that_generates_nothing_need_not_be_stalled(before: EngineLoad
     quiet.take(before, 0.0)
     quiet.take(after, STALL_S)
     assert not quiet.stalled
+
+
+def test_a_prefill_goes_to_the_engine_whose_requests_have_ended_since_the_scrape():
+    drained, decoding = engine(2, running=3), engine(3, running=1)
+    drained.active = 3
+    for _ in range(3):
+        drained.end()
+    assert order(RoutingPolicy(), [drained, decoding], {}) == [2, 3]
+    drained.take(EngineLoad(running=3), 0.0)  # of other clients
+    assert order(RoutingPolicy(), [drained, decoding], {}) == [3, 2]
