@@ -172,6 +172,20 @@ def test_more_pages_than_fit_a_message_are_shared_in_both_forms(cluster, monkeyp
             in_tier(a.open(LAYOUT), keys, a, Tier.HBM)
 
 
+def test_pages_do_not_wait_for_the_report_of_their_misses(cluster, monkeypatch):
+    (a,) = cluster.start()
+    keys, report = new_keys(256), PrefillReport()
+    report.add_missed(LAYOUT, keys)
+    with closing(pool.SharedPool(a.socket, "test", [LAYOUT], ["w"], pages=len(keys), save=False)) as shared:
+        monkeypatch.setattr(shared.connection, "request", request := Mock(wraps=shared.connection.request))
+        with shared._changed:  # so that the publisher finds both at once
+            shared.report_prefill(report)
+            shared.fill((page, 0, key) for page, key in enumerate(keys))
+        in_tier(a.open(LAYOUT), keys, a, Tier.HBM)
+        assert a.metric('p2pkv_computed_tokens_total{cause="new"}') == len(keys) * LAYOUT.block_tokens
+        assert request.call_count == 1
+
+
 def test_report_after_the_agents_death_goes_to_the_next_agent(cluster, monkeypatch):
     (a,) = cluster.start()
     monkeypatch.setattr(pool, "POLL_INTERVAL_S", 2)  # the report is usually what wakes the thread

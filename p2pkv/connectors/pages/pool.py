@@ -7,6 +7,7 @@ which immediately invalidates all in-flight reads of the page.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import operator
 import threading
@@ -20,6 +21,7 @@ from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
+from p2pkv.errors import Busy
 from p2pkv.types import PRIVATE_PREFIX, Layout
 from p2pkv.wire.engine import PREFILL_REPORTS, Ok, Open, Opened
 from p2pkv.wire.pages import (
@@ -34,6 +36,23 @@ from p2pkv.wire.pages import (
 
 FLUSH_S: Final = 1.0
 """Maximum time in seconds that a cache reset waits for pending saves. They normally take about 0.1 s."""
+
+
+def _send_report(connection: Connection, report: PrefillReport, *, wait: bool) -> None:
+    """Send a report. Without ``wait``, the caller's next request reads the response.
+
+    The agent handles requests in order, so it explains the report's misses before it learns of their new pages.
+    """
+
+    def check(response: object) -> None:
+        if not isinstance(response, Ok):
+            log.warning("p2pkv: the agent rejected a prefill report: %s", response)
+
+    if not wait:
+        with contextlib.suppress(Busy):  # only a blocking request waits for room in the socket
+            connection.submit(report.message(), check)
+            return
+    connection.request(report.message(), Ok, deadline=request_deadline())
 
 
 class PoolPublisher:
@@ -163,9 +182,10 @@ class PoolPublisher:
                         return
                     changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
                     report, self._report = self._report, PrefillReport()
+                has_changes = changes.emptied or changes.filled or changes.hit_tokens or flushed
                 if report and PREFILL_REPORTS in connection.ready.features:
-                    connection.request(report.message(), Ok, deadline=request_deadline())
-                if changes.emptied or changes.filled or changes.hit_tokens or flushed:
+                    _send_report(connection, report, wait=not has_changes)
+                if has_changes:
                     message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
                     connection.request(message, Ok, deadline=request_deadline())
                 if flushed:
