@@ -135,6 +135,15 @@ def test_pages_of_many_decode_steps_are_shared_together(fleet, monkeypatch):
     assert sharing_steps == 2
 
 
+def test_workers_report_only_the_decode_steps_that_share_pages(fleet, monkeypatch):
+    a = fleet.start(A, BLOCKING)
+    monkeypatch.setattr(block_pool.PoolWatch, "quarantine", on_report := Mock())
+    a.add(prompt_of(10), max_tokens=500)
+    for _ in range(2 * block_pool.OUTPUT_STEPS):
+        a.step(wait=True)
+    assert 2 <= on_report.call_count <= 4
+
+
 def test_prompts_and_ended_requests_are_shared_while_others_decode(fleet, monkeypatch):
     monkeypatch.setattr(block_pool, "OUTPUT_STEPS", 1_000)
     a = fleet.start(A, BLOCKING)

@@ -123,7 +123,8 @@ class PoolWatch:
         Returns (KV cache group, page IDs, block hashes) for each batch of GPU pages that these steps newly filled.
         """
         self._done = max(self._done, done)
-        filled, blocks, keys, unwritten = [], self._pool.blocks, self._keys, self._unwritten
+        filled: list[tuple[int, list[int]]] = []
+        blocks, keys, unwritten = self._pool.blocks, self._keys, self._unwritten
         for step in sorted(step for step in self._due if step <= done):
             for batch in self._due.pop(step):
                 pages = [page for page in batch.pages if unwritten.get(page) is batch]  # the others were withdrawn
@@ -134,9 +135,11 @@ class PoolWatch:
                     del unwritten[page]
                 if self._withheld:
                     pages = [page for page in pages if page not in self._withheld]
-                if pages:
-                    filled.append((batch.group, pages, [get_block_hash(keys[page]) for page in pages]))
-        return filled
+                if filled and filled[-1][0] == batch.group:  # each decoding request adds a single page
+                    filled[-1][1].extend(pages)
+                elif pages:
+                    filled.append((batch.group, pages))
+        return [(group, pages, [get_block_hash(keys[page]) for page in pages]) for group, pages in filled]
 
     def on_admitted(self, request: Any, groups: Sequence[Sequence[Any]]) -> None:
         """Share the withheld pages that a request has hit. Peers could not use its later blocks without them."""

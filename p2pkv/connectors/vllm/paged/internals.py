@@ -45,7 +45,8 @@ def hook_block_pool(pool: Any, listener: PoolListener) -> Callable[[], None]:
             blocks = original(*arguments, **named)
         finally:
             evicted = None
-            listener.on_unhashed(unhashed)
+            if unhashed:
+                listener.on_unhashed(unhashed)
         listener.on_allocated(blocks)
         return blocks
 

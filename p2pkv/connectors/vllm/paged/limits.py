@@ -24,10 +24,13 @@ class Limits(NamedTuple):
     """Whether only blocks in this node's arena may be loaded."""
 
 
+_NO_LIMITS: Final = Limits()
+
+
 def limits_of(request: Any) -> Limits:
     """Return a request's limits. As in vLLM, an invalid value is logged and ignored."""
     if not (params := request.kv_transfer_params):
-        return Limits()
+        return _NO_LIMITS
     tiers = params.get("kv_load_tiers")
     if tiers is not None and not (isinstance(tiers, list) and all(isinstance(each, dict) for each in tiers)):
         logger.warning_once("p2pkv: a request's kv_load_tiers is ignored, because it is not a list of objects")

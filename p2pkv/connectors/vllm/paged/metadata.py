@@ -79,6 +79,8 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
     """The scheduler's lookups of other shards' blocks, each with its shard."""
     awaits_load: bool = False
     """Whether the engine has nothing to do until this step's load ends."""
+    report_optional: bool = False
+    """Whether a worker that tracks no step and has no fault to report may omit its report."""
 
 
 @dataclass

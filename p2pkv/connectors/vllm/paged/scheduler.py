@@ -291,7 +291,8 @@ class SchedulerSide:
             self.retention.on_scheduled(new.req_id)
         self._outcomes.on_scheduled(planned.num_scheduled_tokens)
         self.checkpoints.scheduled(planned.num_scheduled_tokens)
-        if prefills := max(planned.num_scheduled_tokens.values(), default=0) >= PREFILL_TOKENS_MIN:
+        decodes_only = planned.total_num_scheduled_tokens == len(planned.num_scheduled_tokens)
+        if prefills := not decodes_only and max(planned.num_scheduled_tokens.values()) >= PREFILL_TOKENS_MIN:
             prompts = {name: n for name, n in planned.num_scheduled_tokens.items() if n >= PREFILL_TOKENS_MIN}
             running, tokens = planned.scheduled_cached_reqs, sum(prompts.values())
             starts = dict(zip(running.req_ids, running.num_computed_tokens, strict=True))
@@ -316,6 +317,7 @@ class SchedulerSide:
             pool_update=self._take_pool_update(),
             lookups=[] if self._agents is None else self._agents.take_lookups(),
             awaits_load=len(loads) == len(self._unfinished) == 1,
+            report_optional=not stopped and self._agents is None,  # lookups wait for the reports of other shards
         )
 
     def stepped(self, output: Any) -> None:

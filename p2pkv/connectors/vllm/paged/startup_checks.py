@@ -20,7 +20,8 @@ from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, s
 
 FIELDS: Final = {
     SchedulerOutput: "scheduled_new_reqs scheduled_cached_reqs num_scheduled_tokens preempted_req_ids "
-    "finished_req_ids scheduled_encoder_inputs kv_connector_metadata kv_connector_block_state",
+    "total_num_scheduled_tokens finished_req_ids scheduled_encoder_inputs kv_connector_metadata "
+    "kv_connector_block_state",
     NewRequestData: "req_id num_computed_tokens",
     CachedRequestData: "req_ids num_computed_tokens",
     KVConnectorBlockState: "boundary_state_offloads",

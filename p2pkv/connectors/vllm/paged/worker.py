@@ -270,11 +270,13 @@ class WorkerSide:
                 log.error("p2pkv: loading KV pages into vLLM failed", exc_info=error)
         return results
 
-    def report(self) -> WorkerReport:
+    def report(self) -> WorkerReport | None:
         """Return this worker's progress report for the scheduler, which lists the steps that have finished since the
         last call and their durations. Call :meth:`results` first, so that the report includes the GPU pages of newly
-        timed-out loads.
+        timed-out loads. Return None if the step needs no report.
         """
+        if self._step.report_optional and not (self._unfinished or self._unsafe or self._late or self._failure):
+            return None
         step_s = {}
         while self._unfinished and self._unfinished[0].end.query():
             self._done, start, end = self._unfinished.popleft()
