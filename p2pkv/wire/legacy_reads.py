@@ -1,4 +1,4 @@
-"""Converts between the packed read messages and the per-block ones of clients, agents and peers up to 1.1.0."""
+"""Converts between the packed read messages and the per-block ones of clients and agents up to 1.1.0."""
 
 from __future__ import annotations
 

@@ -204,7 +204,7 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
     If ``serve`` is true, the owner's NIXL worker process keeps polling while the blocks are pinned. Without RDMA
     hardware, NIXL reads make progress only while the owner polls.
 
-    ``packed`` asks for the packed form of PINNED. Agents of 1.1.0 and earlier ignore it.
+    ``packed`` must be true, or an agent of 1.2.0 responds without offsets.
     """
 
     namespace: U64
@@ -217,10 +217,8 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
 class Pinned(msgspec.Struct, frozen=True, array_like=True):
     """Response to PIN, with the status, arena byte range and checksum of each requested KV block.
 
-    A missing block has a byte range of length 0. The lease ID ``lease`` is 0 if no block was found.
-
-    In the packed form, ``offsets`` (a little-endian uint64 per block) and ``block_bytes`` replace ``extents``, and
-    ``generations`` is empty.
+    ``offsets`` has a little-endian uint64 per block. ``lease`` is 0 if no block was found. ``extents`` and
+    ``generations`` are empty.
     """
 
     lease: U64

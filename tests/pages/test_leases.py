@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 from p2pkv.agent.hbm.leases import LEASES_MAX, PageLeases
 from p2pkv.agent.hbm.pools import LocatedPages
-from p2pkv.wire.pages import AttachPool, LeasePages, ReleasePages
+from p2pkv.wire.fields import pack_hashes
+from p2pkv.wire.pages import AttachPool, LeaseRuns, ReleasePages
 
 
 class OnePool:
@@ -26,7 +27,7 @@ def test_reads_beyond_the_limit_are_refused_counted_and_logged_once(caplog):
     leases = PageLeases(OnePool(), network, 60.0, lambda size: True)
 
     def ask():
-        return handlers[LeasePages](None, LeasePages(1, [bytes(8)], 1)).leases
+        return handlers[LeaseRuns](None, LeaseRuns(1, pack_hashes([bytes(8)]), 1)).leases
 
     granted = [lease for _ in range(LEASES_MAX + 2) for lease in ask()]
     assert (len(granted), leases.refused) == (LEASES_MAX, 2)

@@ -1,7 +1,6 @@
 """One lease on a peer's pages for all ranks: the reader's and the holder's real code, joined by a fake network."""
 
 import asyncio
-from array import array
 from functools import partial
 from types import SimpleNamespace
 
@@ -18,7 +17,7 @@ from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 from p2pkv.wire.fields import pack_hashes
 from p2pkv.wire.frame import FrameDecoder
-from p2pkv.wire.pages import PAGES_MAX, AttachPool, LeasePages, LeaseRuns, ReleasePages, RunLease
+from p2pkv.wire.pages import AttachPool, LeaseRuns, ReleasePages, RunLease
 from p2pkv.wire.peer import CODEC
 
 HOLDER = 7
@@ -30,9 +29,9 @@ class Cell:
     spec = AttachPool([2], ["w"], 1, 1, False)
     card = SimpleNamespace(node=HOLDER)
 
-    def __init__(self, blocks=2, *, packed=True, ttl_s=600.0):
+    def __init__(self, blocks=2, *, ttl_s=600.0):
         self.generations, self.sent, self.charged, self.handlers = [1] * blocks, [], [], {}
-        self.on, self.supports, self.is_connected = self.handlers.__setitem__, lambda *_: packed, lambda: True
+        self.on, self.is_connected = self.handlers.__setitem__, lambda: True
         self.holder = PageLeases(self, self, 600.0, lambda size: not self.charged.append(size))
         run = SimpleNamespace(source=Source(HOLDER, Tier.HBM), positions=Ranges.span(0, blocks))
         stats = SimpleNamespace(is_synthetic=lambda chain: False)
@@ -101,16 +100,6 @@ async def test_read_that_outlasts_its_lease_is_invalid():
     while len(cell.holder):
         await asyncio.sleep(0)
     assert await cell.release("a", lease) == b""
-
-
-async def test_older_holder_gets_requests_within_its_limit():
-    cell = Cell(PAGES_MAX + 5, packed=False)
-    leases = await cell.lease("a")
-    assert cell.sent == [LeasePages] * 2
-    assert [lease.runs for lease in leases] == [[(0, PAGES_MAX)], [(PAGES_MAX, PAGES_MAX + 5)]]
-    for lease in leases:
-        assert list(lease.positions) == list(array("I", lease.pages))
-        assert set(await cell.release("a", lease)) == {1}
 
 
 def test_positions_are_packed_as_runs():

@@ -16,7 +16,7 @@ from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP
 from tests.pages.engine import LAYOUT, Engine
 from tests.upgrade import stored
-from tests.upgrade.conftest import only_1_0, since_1_0, since_1_1
+from tests.upgrade.conftest import only_1_0, since_1_0, since_1_1, since_1_2
 from tests.upgrade.releases import OLD, ROOT, agent_of, running_in, script_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -88,7 +88,9 @@ def test_cell_upgrades_and_rolls_back_under_a_released_engine(released, tmp_path
 
 @since_1_0
 @pytest.mark.parametrize("transport", [TCP, NIXL])
-def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released, tmp_path, transport):
+def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(source, released, tmp_path, transport):
+    if transport == "nixl" and source.parent.name in ("1.0.0", "1.1.0"):
+        pytest.skip("reads over NIXL need agents of 1.2.0 or later")
     with Cluster() as cluster:
         [old] = cluster.start(transport=transport, program=agent_of(released))
         [new] = cluster.start(transport=transport, seeds=(old.address,))
@@ -161,7 +163,7 @@ def test_forwarding_and_retention_work_beside_an_agent_without_them(released):
         assert not any("Traceback" in agent.log() for agent in (old, busy))
 
 
-@since_1_1
+@since_1_2
 @pytest.mark.parametrize("transport", [TCP, NIXL])
 def test_ranks_read_pages_through_agents_of_both_versions(released, cluster, transport):
     [old] = cluster.start(transport=transport, program=agent_of(released))

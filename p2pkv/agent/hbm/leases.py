@@ -19,24 +19,12 @@ from p2pkv.errors import Busy
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.wire.fields import unpack_hashes
-from p2pkv.wire.legacy_reads import from_lease_pages, to_pages_leased
-from p2pkv.wire.pages import (
-    DescribePool,
-    LeasePages,
-    LeaseRuns,
-    PagesReleased,
-    PoolDescribed,
-    ReleasePages,
-    RunLease,
-    RunsLeased,
-)
+from p2pkv.wire.pages import DescribePool, LeaseRuns, PagesReleased, PoolDescribed, ReleasePages, RunLease, RunsLeased
 
 log = logging.getLogger(__name__)
 
 LEASES_MAX: Final = 1_024
-"""Maximum number of concurrent leases on this node's GPU pages. A load holds one lease per page pool, or
-one per rank and pool if its agent has version 1.1.0 or earlier.
-"""
+"""Maximum number of concurrent leases on this node's GPU pages. A load holds one lease per page pool."""
 
 
 class PageLeases:
@@ -61,7 +49,6 @@ class PageLeases:
         """Number of GPU page lease requests that were rejected because the limit of concurrent leases was reached."""
         self._log = LimitedLog(log)
         network.on(LeaseRuns, self._lease)
-        network.on(LeasePages, lambda sender, message: to_pages_leased(self._lease(sender, from_lease_pages(message))))
         network.on(DescribePool, self._describe)
         network.on(ReleasePages, self._release)
 

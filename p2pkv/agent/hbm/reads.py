@@ -21,21 +21,8 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.types import Status, Tier
-from p2pkv.wire.fields import PACKED_READS, pack_hashes, unpack_hashes
-from p2pkv.wire.legacy_reads import from_pages_leased
-from p2pkv.wire.limits import KEYS_MAX
-from p2pkv.wire.pages import (
-    PAGES_MAX,
-    DescribePool,
-    LeasePages,
-    LeaseRuns,
-    PagesLeased,
-    PagesReleased,
-    PoolDescribed,
-    ReleasePages,
-    RunLease,
-    RunsLeased,
-)
+from p2pkv.wire.fields import pack_hashes, unpack_hashes
+from p2pkv.wire.pages import DescribePool, LeaseRuns, PagesReleased, PoolDescribed, ReleasePages, RunLease, RunsLeased
 
 REQUEST_TIMEOUT_S: Final = 2.0
 """Timeout in seconds for a GPU page lease request to a peer, including the time to connect. The peer does no storage
@@ -67,27 +54,18 @@ class PageReads:
 
         Returns one task per request to a peer.
         """
-        chain, requests = Chain.of(message.namespace, unpack_hashes(message.keys)), []
+        chain = Chain.of(message.namespace, unpack_hashes(message.keys))
         read_bytes = min(message.read_bytes * ranks, 0xFFFFFFFF)
-        for run in self._service.plan(chain, None).runs:
-            if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(node := run.source.node):
-                packed = self._network.supports(node, PACKED_READS)
-                step = KEYS_MAX if packed else PAGES_MAX
-                for at in range(0, len(run.positions), step):
-                    leasing = self._lease(node, chain, run.positions[at : at + step], read_bytes, packed=packed)
-                    requests.append(asyncio.create_task(leasing))
-        return requests
+        return [
+            asyncio.create_task(self._lease(run.source.node, chain, run.positions, read_bytes))
+            for run in self._service.plan(chain, None).runs
+            if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(run.source.node)
+        ]
 
-    async def _lease(
-        self, node: int, chain: Chain, positions: Ranges, read_bytes: int, *, packed: bool
-    ) -> list[RunLease]:
-        namespace, keys = chain.namespace, positions.pick(chain.hashes)
+    async def _lease(self, node: int, chain: Chain, positions: Ranges, read_bytes: int) -> list[RunLease]:
+        keys = positions.pick(chain.hashes)
         try:
-            if packed:
-                response = await self._request(node, LeaseRuns(namespace, pack_hashes(keys), read_bytes), RunsLeased)
-            else:
-                legacy = LeasePages(namespace, list(keys), read_bytes)
-                response = from_pages_leased(await self._request(node, legacy, PagesLeased))
+            response = await self._request(node, LeaseRuns(chain.namespace, pack_hashes(keys), read_bytes), RunsLeased)
         except P2PKVError:
             return []
         if self._service.stats.is_synthetic(chain):

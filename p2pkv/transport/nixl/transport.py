@@ -313,7 +313,7 @@ class NixlTransport:
             asked_at = time.monotonic()
             pinned = await link.request(pin, max(request.deadline_s, self._lease_ttl_s))
             assert isinstance(pinned, Pinned)  # the link pairs requests with the type of their answers
-            pinned = pins.to_packed(pinned, len(request.hashes))
+            pinned = pins.validated(pinned, len(request.hashes))
             connected = self._owners.get(request.node) is owner  # false if the local process has restarted
             if not pinned.lease or (connected and pinned.nixl == owner.name):
                 return _Lease(owner, pinned, asked_at)
@@ -417,7 +417,7 @@ class NixlTransport:
             )
         if pin.serve and held.lease_id:
             self.process.serve(held.lease_id, time.monotonic() + held.ttl_s)
-        return pins.response(held, endpoint.name, packed=pin.packed)
+        return pins.response(held, endpoint.name)
 
     def _on_release(self, requester: PeerLink, release: Release) -> Released:
         self.process.serve_done(release.lease)

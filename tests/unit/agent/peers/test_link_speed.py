@@ -69,7 +69,7 @@ def test_rdma_needs_an_accessible_device_with_an_active_port(tmp_path: Path) -> 
 def test_a_peer_is_read_over_nixl_where_both_have_rdma_or_it_is_forced(
     kind: str, here: bool, there: list[str], picked: str
 ) -> None:
-    card = SimpleNamespace(transports=there)
+    card = SimpleNamespace(transports=there, features=["packed-reads"])
     transports: Any = Transports.__new__(Transports)
     transports.__dict__ |= {
         "_settings": SimpleNamespace(kind=kind), "_network": SimpleNamespace(card_of=lambda node: card),

@@ -21,7 +21,6 @@ from p2pkv.transport.nixl import pins, supervisor, transport
 from p2pkv.transport.nixl.supervisor import NixlOptions
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.types import Status
-from p2pkv.wire.fields import Extent
 from p2pkv.wire.peer import NixlConnect, NixlEndpointReply, Pin, Pinned, Release, Released
 from tests.cluster.agents import make_layout
 from tests.cluster.blocks import new_keys
@@ -60,9 +59,8 @@ class Owner:
                     raise Busy("not now")
                 self.pins.append(message)
                 await self.answers.wait()
-                count, extent = len(message.hashes), Extent(0, self.length)
-                name = self.endpoint.name
-                return Pinned(1, 1000, bytes(count), [extent] * count, [1] * count, b"c" * 16 * count, name)
+                count, name = len(message.hashes), self.endpoint.name
+                return Pinned(1, 1000, bytes(count), [], [], b"c" * 16 * count, name, bytes(8 * count), self.length)
             case Release():
                 self.released.set()
                 return Released(True)
@@ -327,18 +325,16 @@ async def test_a_fast_peer_is_read_in_one_batch(reader: Reader, monkeypatch: pyt
         assert (await pull).statuses == bytes([Status.OK]) * 1536
 
 
-@pytest.mark.parametrize("packed", [False, True])
-def test_both_forms_of_pinned_locate_the_blocks(packed: bool) -> None:
+def test_pinned_locates_the_blocks() -> None:
     store, keys = DramStore(32 << 20), new_keys(3)
     namespace = store.register(make_layout(LENGTH))
     slots, _ = store.reserve_range(namespace, keys[::2], 0.0)
     store.commit_range(slots, b"a" * 16 + b"b" * 16, 0.0)
-    sent = pins.response(store.pin_range(namespace, keys, 1.0, 0.0, NODE), "name", packed=packed)
-    assert len(sent.extents) == len(sent.generations) == (0 if packed else 3)
-    got = pins.to_packed(sent, 3)
+    sent = pins.response(store.pin_range(namespace, keys, 1.0, 0.0, NODE), "name")
+    got = pins.validated(sent, 3)
     assert list(got.statuses) == [Status.OK, Status.MISS, Status.OK]
     assert (got.offsets[:8] + got.offsets[16:], got.block_bytes) == (slots.offsets(), LENGTH)
     assert got.checksums == b"a" * 16 + bytes(16) + b"b" * 16
-    for field in ("statuses", "checksums", "offsets" if packed else "extents"):
+    for field in ("statuses", "checksums", "offsets"):
         with pytest.raises(PeerUnavailable, match="wrong length"):
-            pins.to_packed(msgspec.structs.replace(sent, **{field: getattr(sent, field)[1:]}), 3)
+            pins.validated(msgspec.structs.replace(sent, **{field: getattr(sent, field)[1:]}), 3)
