@@ -12,22 +12,22 @@ import logging
 import math
 import time
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from p2pkv._native import BlockRange
 from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.destination import HoldersOf, OnFetched
-from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import ON_DISK, Source
+from p2pkv.fetch.pull import Pull, failures_of, rate_source
 from p2pkv.fetch.schedule import Batch, Schedule
 from p2pkv.fetch.single_flight import SingleFlight
-from p2pkv.fetch.stats import PullCounts, Pulled
+from p2pkv.fetch.stalls import Stalls
+from p2pkv.fetch.stats import Pulled
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
-from p2pkv.transport.base import STATUSES, CancelToken, PullRequest, PullResult, Transport
+from p2pkv.transport.base import PullRequest, PullResult, Transport
 from p2pkv.types import Status, Tier
 
 log = logging.getLogger(__name__)
@@ -52,37 +52,6 @@ of what the caller still awaits. The caller's copies thus overlap the transfer, 
 """
 RECENT_S: Final = 15.0
 """Seconds for which a measured throughput is trusted to size a long batch."""
-DEAD_CONNECTION_FACTOR: Final = 6
-"""Multiplier for the stall timeout of a KV block request whose peer still responds on other connections. The request is
-aborted only after it has made no progress for at least the multiplied timeout.
-
-The timeout is generous for two reasons. Aborting discards partly received blocks, and NIXL reports no progress until a
-whole transfer of up to 64 MiB has arrived.
-"""
-
-
-class Pull:
-    """State of one in-flight KV block request to a source: the requested blocks, the block store slots reserved for
-    those blocks, and the transfer's progress.
-    """
-
-    def __init__(
-        self, batch: Batch, keys: Sequence[bytes], slots: BlockRange, size: int, background: bool, now: float
-    ) -> None:
-        self.batch = batch
-        self.via = batch.source  # the source whose transport is used
-        self.background = background  # its priority at admission
-        self.keys, self.slots = keys, slots  # in the order of batch.positions
-        self.unsettled = len(keys)
-        self.arrived = self.placed = EMPTY  # indices of the verified blocks that await delivery, and of those placed
-        self.size = size
-        self.received_bytes = 0
-        self.task: asyncio.Task[None] | None = None
-        self.progress_at = self.arrived_at = now
-        self.silent = False
-        self.node_responsive = False  # the node responded on another connection while this pull was stalled
-        self.lost = False  # aborted after stalling for too long
-        self.cancel = CancelToken()
 
 
 class FetchRequest:
@@ -144,9 +113,7 @@ class FetchRequest:
             background=background,
             schedule_step=self._schedule_step,
         )
-        self._departed: dict[int, float] = {}  # departed node -> stall timeout of its remaining pulls, in seconds
-        self._paused: dict[int, float] = {}  # stalled node -> when it was paused
-        self._reconnected: set[int] = set()  # nodes that have had their one retry after a dead connection
+        self._stalls = Stalls(fetcher, self.schedule, self._pulls)
         self._staged: set[Source] = set()  # peers' GPU pages with blocks that their arenas lack
 
     def cancel(self) -> None:
@@ -157,20 +124,13 @@ class FetchRequest:
         self._schedule_step()
 
     def on_peer_recovered(self, node: int) -> None:
-        """Resume requesting blocks from a stalled node that has started responding again."""
-        self._paused.pop(node, None)
-        self.schedule.resume(node)
-        for pull in self._pulls.values():
-            if pull.silent and pull.batch.source.node == node:
-                pull.silent, pull.node_responsive, pull.progress_at = False, True, time.monotonic()
+        """See :meth:`Stalls.on_peer_recovered`."""
+        self._stalls.on_peer_recovered(node)
         self._schedule_step()
 
     def on_peer_gone(self, node: int, timeout_s: float) -> None:
-        """Stop sending block requests to a node that has left or become unreachable. In-flight requests to the node are
-        aborted once they make no progress for ``timeout_s`` seconds.
-        """
-        self._departed[node] = timeout_s
-        self.schedule.exclude(node)
+        """See :meth:`Stalls.on_peer_gone`."""
+        self._stalls.on_peer_gone(node, timeout_s)
         self._schedule_step()
 
     def start(self) -> None:
@@ -249,9 +209,7 @@ class FetchRequest:
         try:
             for batch in self.schedule.late(now) if has_capacity else ():
                 self._pulls[batch].cancel()
-            until = min(
-                self._deadline, self.schedule.wake_at(now), self._recompute_deadline(), self._check_timeouts(now)
-            )
+            until = min(self._deadline, self.schedule.wake_at(now), self._recompute_deadline(), self._stalls.check(now))
         except Exception as error:
             self._error, self._cancelled, until = error, True, now
         self._timer = self._loop.call_at(max(until, now + CHECK_DELAY_S), self._step)
@@ -284,59 +242,6 @@ class FetchRequest:
         """
         return self._until(self._claims.left.start) if self._until is not None and self._claims.left else math.inf
 
-    # --- timeouts
-
-    def _check_timeouts(self, now: float) -> float:
-        """Suspend new block requests to stalled nodes, abort requests that have stalled for too long, and return the
-        time of the next check.
-
-        Suspending a node does not abort its in-flight requests, because the node may hold the only copy of a block and
-        may recover from a brief stall.
-        """
-        fetcher, next_check_at = self._fetcher, math.inf
-        for pull in self._pulls.values():
-            if pull.cancel.cancelled:
-                continue
-            node = pull.batch.source.node
-            # A node that delivers to other pulls is not stalled: this pull is queued behind them.
-            paused_at = max(pull.progress_at, fetcher.peers.last_received_at(node)) + fetcher.stall_s
-            if now >= paused_at and not pull.silent and not pull.node_responsive:
-                pull.silent = True
-                self._pause(node, now)
-                fetcher.peers.record_timeout(node)
-            lost_at = pull.progress_at + self._timeout_s(pull)
-            if now >= lost_at:
-                if (pull.node_responsive or now < paused_at) and node not in self._reconnected:  # dead connection
-                    self._reconnected.add(node)
-                else:
-                    self.schedule.exclude(node)
-                pull.lost = True
-                pull.cancel()
-                continue
-            next_check_at = min(next_check_at, lost_at, math.inf if pull.silent or pull.node_responsive else paused_at)
-        asked = {pull.batch.source.node for pull in self._pulls.values()}
-        for node in self._paused.keys() - asked:  # this fetch has no pull that would notice their recovery
-            lost_at = self._paused[node] + fetcher.lost_s
-            if now >= lost_at:
-                del self._paused[node]
-                self.schedule.exclude(node)
-                self._schedule_step()
-            else:
-                next_check_at = min(next_check_at, lost_at)
-        return next_check_at
-
-    def _pause(self, node: int, now: float) -> None:
-        """Stop sending new KV block requests to a stalled node until the node responds again."""
-        self._paused.setdefault(node, now)
-        self.schedule.pause(node)
-
-    def _timeout_s(self, pull: Pull) -> float:
-        """Return the number of seconds that a block request may go without progress before it is aborted."""
-        fetcher, departed_s = self._fetcher, self._departed.get(pull.batch.source.node)
-        if departed_s is not None:
-            return departed_s
-        return max(fetcher.lost_s, fetcher.stall_s * (DEAD_CONNECTION_FACTOR if pull.node_responsive else 1))
-
     # --- pulls
 
     def _start_pulls(self, now: float) -> bool:
@@ -348,7 +253,7 @@ class FetchRequest:
             node = batch.source.node
             if not fetcher.peers.usable(node):
                 self.schedule.put_back(batch)
-                self._pause(node, now)
+                self._stalls.pause(node, now)
                 continue
             size = len(batch.positions) * self._block_bytes
             background = self._claims.background
@@ -431,7 +336,7 @@ class FetchRequest:
                 fetcher.destination.quarantine_range(unsafe, (transport.name, result.token))
             fetcher.destination.abort_range(pull.slots)
         fetcher.admission.release(admitted, background=pull.background)
-        failures = _failures(batch, result)
+        failures = failures_of(batch, result)
         if pull.via != batch.source and (unsaved := failures.pop(Status.MISS, EMPTY)):
             self._staged.add(batch.source)
             self.schedule.retry(batch, unsaved)
@@ -511,9 +416,6 @@ class FetchRequest:
         """
         self._fetcher.stats.pulls += 1
         batch, peers, now = pull.batch, self._fetcher.peers, time.monotonic()
-        node = batch.source.node
-        in_time = now < self._deadline - EARLY_S  # a short caller deadline is not the node's fault
-        missing = len(batch.left)
         for status, positions in failures.items():
             positions.fill(self._last_status, status)
             if pull.cancel.cancelled:
@@ -529,72 +431,20 @@ class FetchRequest:
                     self.schedule.fall_back(positions, [each for each in lower if peers.usable(each.node)])
             self._claims.release(positions - self._claims.left, status)
         self.schedule.ended(batch)
-        waited_s = result.waited_s if result is not None else 0.0
-        lost_bytes = pull.size - pull.received_bytes
-        transfer_s = took_s - (result.setup_s if result is not None else 0.0)
-        sample = RateSample(waited_s, transfer_s, pull.received_bytes, pull.received_bytes)
+        rate_source(self._fetcher, pull, result, failures, took_s, in_time=now < self._deadline - EARLY_S)
         if pull.cancel.cancelled:
             self._fetcher.stats.pulls_taken_over += not (self._recompute or self._cancelled or pull.lost)
-            if pull.lost and missing:
-                counts = PullCounts(len(batch.positions) - missing, missing, 0, 0)
-                self._fetcher.count_failures(node, counts, "the transfer stalled")
-            if not pull.received_bytes:  # the only information is that no block arrived in this time
-                estimate, assumed_bytes = peers.estimate(batch.source), self._block_bytes // 2
-                slower = transfer_s > estimate.first_byte_s + assumed_bytes / estimate.bytes_per_s
-                sample = RateSample(0.0, transfer_s, assumed_bytes if slower else 0)
-            peers.on_pull_ended(batch.source, lost_bytes, sample)
-            return
-        peers.on_pull_ended(batch.source, lost_bytes, sample)
-        if not missing:
-            peers.record_block_results(batch.source, len(batch.positions), 0)
-            self._fetcher.record_success(node)
-            return
-        silent = not pull.received_bytes and Status.TIMEOUT in failures
-        if not silent:  # a stall opens the breaker instead; the failure rate describes a responsive source
-            counted = _FAULTS if in_time else _FAULTS - {Status.TIMEOUT}
-            faults = sum(len(positions) for status, positions in failures.items() if status in counted)
-            peers.record_block_results(batch.source, len(batch.positions), faults)
-        if missing < len(batch.positions) and _NO_FAILURE.issuperset(failures):
-            self._fetcher.record_success(node)
-        if any(status in _BROKEN and not (retry_source and status is Status.LOST) for status in failures):
-            self.schedule.exclude(node)
-        if in_time and silent:
-            peers.record_timeout(node)
-        elif in_time and Status.UNREACHABLE in failures:
-            peers.record_failure(node)
-        rejected, missed = failures.get(Status.REJECTED, EMPTY), failures.get(Status.MISS, EMPTY)
-        if rejected:
-            self._fetcher.on_rejected(node, self.namespace, list(rejected.pick(self._hashes)))
-        counts = PullCounts(len(batch.positions) - missing, missing, len(rejected), len(missed))
-        only_busy = set(failures) == {Status.BUSY}  # retried several times per second, so not logged
-        self._fetcher.count_failures(node, counts, "" if result is None or only_busy else result.reason)
+        elif failures:
+            if any(status in _BROKEN and not (retry_source and status is Status.LOST) for status in failures):
+                self.schedule.exclude(batch.source.node)
+            if rejected := failures.get(Status.REJECTED):
+                self._fetcher.on_rejected(batch.source.node, self.namespace, list(rejected.pick(self._hashes)))
 
 
 def _is_predictable(peers: PeerHealth, source: Source) -> bool:
     """Return whether a source was measured recently and reports progress. A peer is silent while it stages blocks."""
     return (source.tier is Tier.DRAM or source == ON_DISK) and peers.age_s(source) < RECENT_S
 
-
-def _failures(batch: Batch, result: PullResult | None) -> dict[Status, Ranges]:
-    """Group the blocks that an ended request has not delivered by their status."""
-    if not batch.left:
-        return {}
-    if result is None:
-        return {Status.LOST: batch.left}
-    groups = batch.positions.split(result.statuses.translate(_AS_FAILURE))
-    return {Status(status): failed for positions, status in groups if (failed := positions & batch.left)}
-
-
-_AS_FAILURE: Final = bytes([Status.LOST, *(STATUSES.get(byte, Status.INVALID) for byte in range(1, 256))])
-"""Translates the status byte of an undelivered block. A peer may send any byte."""
-
-_FAULTS: Final = frozenset({Status.TIMEOUT, Status.UNREACHABLE, Status.REJECTED})
-"""Block statuses that count toward a source's failure rate. A miss or a busy response does not count."""
-
-_NO_FAILURE: Final = frozenset({Status.MISS, Status.BUSY})
-"""Block statuses that the circuit breaker tolerates. A request that delivered some blocks counts as a success if all of
-its other blocks have one of these statuses.
-"""
 
 _BROKEN: Final = frozenset({Status.TIMEOUT, Status.UNREACHABLE, Status.LOST})
 """Block statuses that indicate a broken connection. After a node returns one of these statuses, the current fetch sends
