@@ -13,7 +13,8 @@ import math
 import time
 from array import array
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import Final
 
 from p2pkv.fetch.context import FetchContext
@@ -219,13 +220,12 @@ class FetchRequest:
         cancelled if the fetch was cancelled or has fallen back to recomputation.
         """
         self._fetcher.admission.leave(self._claims)
-        in_flight, left = EMPTY, self._claims.left
-        for batch in self._pulls:
-            in_flight |= batch.left
-        results = [(left, Status.RECOMPUTE)] if self._recompute else self._by_last_status(left, Status.TIMEOUT)
-        for positions, status in results:
-            self._claims.release(positions - in_flight, status)  # others cannot pull a block until its slot is free
-            self._claims.report(positions, status)
+        if left := self._claims.left:
+            in_flight = reduce(or_, (batch.left for batch in self._pulls), EMPTY)
+            results = [(left, Status.RECOMPUTE)] if self._recompute else self._by_last_status(left, Status.TIMEOUT)
+            for positions, status in results:
+                self._claims.release(positions - in_flight, status)  # others cannot pull it until its slot is free
+                self._claims.report(positions, status)
         self._claims.flush_reports()
         if self._recompute or self._cancelled:
             for pull in list(self._pulls.values()):
@@ -305,7 +305,7 @@ class FetchRequest:
                 max(0.001, self._deadline - started),
                 partial(self._on_progress, pull),
                 pull.cancel,
-                batch.positions.pick_words(self._places),
+                self._places and batch.positions.pick_words(self._places),
                 pull.background,
             )
             fetcher.peers.on_pull_started(batch.source, pull.size)
@@ -391,10 +391,9 @@ class FetchRequest:
             pull.arrived |= verified
             pull.placed |= indices.having(placed) & verified
             pull.arrived_at = now
-            waiting = sum(len(each.arrived) for each in self._pulls.values())
             if not pull.unsettled or self._ending:
                 self.deliver()
-            elif 2 * waiting >= len(self._claims.left) and waiting * self._block_bytes >= EARLY_DELIVERY_BYTES:
+            elif self._is_worth_delivering():
                 self._schedule_step()
             elif self._delivery is None:
                 self._delivery = self._loop.call_later(DELIVERY_DELAY_S, self._step)
@@ -404,6 +403,10 @@ class FetchRequest:
             if pull.silent and not pull.cancel.cancelled:  # an aborted pull reports bytes from before the stall
                 pull.silent = False
                 fetcher.on_peer_recovered(batch.source.node)
+
+    def _is_worth_delivering(self) -> bool:
+        waiting = sum(len(pull.arrived) for pull in self._pulls.values())
+        return 2 * waiting >= len(self._claims.left) and waiting * self._block_bytes >= EARLY_DELIVERY_BYTES
 
     def _record_result(
         self, pull: Pull, result: PullResult | None, failures: dict[Status, Ranges], took_s: float, retry_source: bool

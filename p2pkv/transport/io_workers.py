@@ -269,7 +269,13 @@ class IoWorkers:
     async def _job(self, job: int, keep_alive: object) -> CopyResult | VerifyResult:
         future: asyncio.Future[CopyResult | VerifyResult] = asyncio.get_running_loop().create_future()
         self._jobs[job] = future, keep_alive
-        return await _uncancelled(future)
+        try:
+            return await future
+        except asyncio.CancelledError:
+            if job in self._jobs:  # the memory is in use until the job ends
+                self._jobs[job] = (future := future.get_loop().create_future()), keep_alive
+                await _uncancelled(future)
+            raise
 
     def _on_done(self) -> None:
         for job, ok, digests, statuses in self._copiers.drain():

@@ -87,6 +87,7 @@ class BlockGet(BlockReader):
         pinned = self._pin(positions[:most], source, promoted=own)
         if pinned.positions:
             self._on_settled(pinned)
+            self._on_delivered(pinned.positions)
             self._record_progress()
         return positions - pinned.positions
 

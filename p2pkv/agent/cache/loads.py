@@ -197,6 +197,7 @@ class RegionLoad(BlockReader):
         """
         while True:
             if pinned.positions:
+                self._on_delivered(pinned.positions)
                 waiting -= await self._write(pinned)
             if not waiting or self._cancelled or time.monotonic() >= self._deadline:
                 return

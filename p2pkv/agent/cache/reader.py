@@ -118,7 +118,7 @@ class BlockReader(ABC):
 
     def _pin(self, positions: Ranges, source: BlockOrigin, *, promoted: bool = False) -> SettledBlocks:
         """Pin the given KV blocks under a single lease, up to the engine's lease limit. Blocks missing from the arena
-        are skipped.
+        are skipped. The caller must pass the pinned blocks to :meth:`_on_delivered`.
         """
         keys, now = positions.pick(self._keys), time.monotonic()
         pinned = self._service.store.pin_range(
@@ -128,7 +128,6 @@ class BlockReader(ABC):
             return SettledBlocks(EMPTY, Status.OK, source)
         hits = Ranges.where(pinned.blocks.found)
         positions, offsets = positions.at(hits), hits.pick_bytes(pinned.blocks.offsets(), 8)
-        self._on_delivered(positions)
         return SettledBlocks(positions, Status.OK, source, pinned.lease_id, pinned.expires_at, offsets, promoted)
 
     def _on_delivered(self, positions: Ranges) -> None:
@@ -161,7 +160,7 @@ class BlockReader(ABC):
         """Return how many blocks of a borrowed prompt to fetch at a time, so that they displace few of this node's own.
         Return None if a limit would save no memory.
         """
-        loans = self._service.loans
+        loans = self._service.loans if len(positions) > self.windows_held else None
         window = loans.window(self._namespace, self._keys[positions.stop - 1]) if loans else None
         if window is None or (windows := round(len(positions) / window)) <= self.windows_held:
             return None

@@ -94,6 +94,7 @@ class MappedRegion:
             raise InvalidArgument(
                 "a requested slot is outside the engine's shared memory region", slot=max(slots), slots=self.slots
             )
+        # Nested ``map`` calls keep the loop over thousands of slots in C.
         files = map(bisect_right, itertools.repeat(self._firsts[1:]), slots)
         bases = map(self._bases.__getitem__, files) if len(self._bases) > 1 else itertools.repeat(self._bases[0])
         return array("Q", map(add, bases, map(mul, slots, itertools.repeat(self.slot_bytes))))

@@ -316,6 +316,8 @@ class LocalBlocks:
         Each block is announced in the fastest of the tiers ``below`` that has a copy. If none of those tiers has a
         copy, the block's announcement is withdrawn.
         """
+        if not evicted:
+            return
         with self._head_first(evicted) as keys:
             for each in below:
                 if not keys:
