@@ -70,7 +70,7 @@ WITH_STORAGE: Final = tuple(
     System(
         "p2pkv",
         [source],
-        settings={write: "through", "store.eviction": "lru", "pool.enabled": "false"},
+        settings={write: "through", "pool.enabled": "false"},
         options={"cost_aware": False},
     )
     for source, write in zip(STORAGE, ("disk.write", "shared.write"), strict=True)
