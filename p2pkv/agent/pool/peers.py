@@ -22,6 +22,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import Collect
+from p2pkv.wire.protect import FEATURE as PROTECT
 from p2pkv.wire.protect import Protect
 
 REQUEST_TIMEOUT_S: Final = 1.0
@@ -158,7 +159,7 @@ class NetworkPeers:
     async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
         """Ask a peer to evict a prefix last for a while, unless its load begins at once."""
         await asyncio.sleep(LATE_LOAD_S)
-        if not is_loading():
+        if not is_loading() and self.supports(node, PROTECT):
             with contextlib.suppress(P2PKVError):  # the load reports an unreachable holder
                 await self.request(node, Protect(keys, PROTECT_MS))
 

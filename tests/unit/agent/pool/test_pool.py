@@ -252,7 +252,7 @@ def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, kept
         reader.sample = holder.sample = lambda count: []  # no forwarding
         for name in range(1, 23):
             await cell.serve(Request(10 + name, prompt(name, 20)), 1)
-        reader.protect = partial(NetworkPeers.protect, SimpleNamespace(request=cell.protect))
+        reader.protect = partial(NetworkPeers.protect, SimpleNamespace(request=cell.protect, supports=reader.supports))
         reader.pool.on_lookup(Chain.of(reader.namespace, hashes(prompt(1, 20 + new_blocks))))
         await asyncio.sleep(LATE_LOAD_S / 2)
         if not is_late:
