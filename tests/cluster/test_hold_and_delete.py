@@ -1,10 +1,12 @@
 """Tests for ``Cache.hold`` and ``Cache.delete`` with real agents."""
 
 import json
+import time
 
 import pytest
 
 from p2pkv.client import AgentClient, Status
+from p2pkv.client.gets import get_through_agent
 from tests.cluster.agents import eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 
@@ -30,6 +32,14 @@ def test_held_blocks_outlast_leases_eviction_deletion_and_the_agent(cluster):
         agent.kill()
         assert held.statuses == [Status.OK] * 4 + [Status.MISS]
         assert [bytes(block) for block in held.blocks[:4]] == blocks_of(keys, MIB.block_bytes)
+
+
+def test_get_beyond_the_lease_limit_succeeds_beside_a_small_hold(cluster):
+    client = cluster.start(1, capacity="16MiB")[0].client()
+    keys = put(cache := client.open(MIB), 12)
+    with cache.hold(keys[:1], **PATIENT):
+        statuses = get_through_agent(client.live, cache.namespace, keys, 1 << 20, lambda _: [], time.monotonic() + 30)
+    assert set(statuses) == {Status.OK}
 
 
 def test_a_hold_outlasts_its_connection(cluster):

@@ -111,7 +111,8 @@ class EngineConnection:
         self._pid, user = credentials_of(sock)
         self._session = EngineSession(context, user, self.id, self.is_connected)
         self._pending_gets: set[PinRequest] = set()
-        self._long_leases: set[int] = set()  # of holds
+        self._long_leases: dict[int, int] = {}  # the bytes of each hold
+        self._held_bytes = 0
         self._tag = 0  # identifies the engine's mapping of the arena
         self._attached: Attach | None = None
         self._legacy: LegacyNamespaces | None = None
@@ -335,7 +336,7 @@ class EngineConnection:
         self._send(Ok(), request_id)
 
     def _on_release(self, message: ReleaseLease) -> None:
-        self._long_leases.discard(message.lease)
+        self._held_bytes -= self._long_leases.pop(message.lease, 0)
         if self._accesses is not None:
             self._accesses.release(self._tag, message.lease)
         self._service.store.release(message.lease, time.monotonic(), self.id)
@@ -351,7 +352,8 @@ class EngineConnection:
             # The engine counts the TTL from before it sent the request, so its lease never ends later than the agent's.
             ttl_ms = int((settled.expires_at - received_at) * 1000) if settled.lease else 0
             if pin.hold and settled.lease:
-                self._long_leases.add(settled.lease)
+                self._long_leases[settled.lease] = size = len(settled.positions) * block_bytes
+                self._held_bytes += size
             if self._accesses is not None and settled.lease and not self._session.pages.worker:
                 self._accesses.add_lease(self._tag, settled.lease, bytes(settled.offsets), settled.expires_at)
             runs = [(run.start, run.stop, int(settled.status)) for run in settled.positions.runs]
@@ -360,13 +362,15 @@ class EngineConnection:
             if not more:
                 self._session.on_read_answered()
 
+        # Large holds may leave no room within the lease limit, however long a read waits.
+        holds_much = 4 * self._held_bytes >= self._service.blocks.arena.capacity_bytes
         request = PinRequest(
             self._service,
             deadline_s(pin),
             self.id,
             lease_ttl_s=lease_ttl_s,
             counted=self._session.pages.counted,
-            wait_for_room=not (pin.hold or self._long_leases),
+            wait_for_room=not (pin.hold or holds_much),
             respond=respond,
             on_done=self._pending_gets.discard,
             trace=pin.trace,
