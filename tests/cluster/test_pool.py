@@ -162,17 +162,18 @@ def test_block_on_a_peers_disk_is_not_written_again(cluster: Cluster, tmp_path: 
     eventually(lambda: at_reader.prefetch(keys) == [True] * 4)
     eventually(lambda: flood(at_holder) or on_disk(), 60)
     for _ in range(10):  # slowly enough for every cold block to be written
-        at_reader.put(new := new_keys(8), blocks_of(new, SIZE))
+        serve(at_reader, new_keys(8))
         eventually(lambda: not reader.metric("p2pkv_disk_waiting_blocks"))
     assert reader.terminate() == 0
     with closing(DiskStore.open(tmp_path / "reader", 256 << 20)) as disk:
         assert any(disk.present(LAYOUT.namespace, keys)) is not pooled
 
 
-def with_disks(cluster: Cluster, tmp_path: Path, first: dict[str, str]) -> list[AgentProcess]:
+def with_disks(cluster: Cluster, tmp_path: Path, first: dict[str, str], write: str = "reused") -> list[AgentProcess]:
     agents: list[AgentProcess] = []
     for name in "ab":
-        settings = {"disk.path": tmp_path / name, "disk.capacity": "256MiB"} | ({} if agents else first)
+        settings = {"disk.path": tmp_path / name, "disk.capacity": "256MiB", "disk.write": write}
+        settings |= {} if agents else first
         agents += cluster.start(1, capacity="32MiB", settings=settings, seeds=tuple(each.address for each in agents))
     cluster.connected()
     return agents
@@ -192,6 +193,21 @@ def test_new_owner_writes_forwarded_blocks_if_they_were_reused(cluster: Cluster,
 
     eventually(forwarded, 60)
     eventually(lambda: bool(idle.metric("p2pkv_disk_written_blocks_total")) is reused)
+
+
+def test_idle_node_adds_its_disk(cluster: Cluster, tmp_path: Path) -> None:
+    """The sender has written all that it forwards, and its disk is the first to fill."""
+    busy, idle = with_disks(cluster, tmp_path, first={}, write="all")
+    idle.open(LAYOUT)
+    cache, written = busy.open(LAYOUT), "p2pkv_disk_written_blocks_total"
+
+    def forwarded() -> bool:
+        serve(cache, new_keys(8))
+        eventually(lambda: not any(each.metric("p2pkv_disk_waiting_blocks") for each in (busy, idle)))
+        return busy.metric(FORWARDED) >= 320 * SIZE
+
+    eventually(forwarded, 120)
+    eventually(lambda: idle.metric(written) >= 160)
 
 
 def test_block_that_a_peer_serves_from_its_disk_is_not_written_again(cluster: Cluster, tmp_path: Path) -> None:

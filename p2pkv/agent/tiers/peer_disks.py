@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -14,6 +15,8 @@ from p2pkv.index.prefix import Holder, PrefixIndex
 from p2pkv.types import Tier
 from p2pkv.wire.pool import FEATURE
 
+IDLE_S: Final = 60.0
+"""Time in seconds without a lookup after which a node is idle."""
 SEEN_MAX: Final = 1 << 17
 """Maximum number of keys in each of the two generations of blocks that lookups found on a peer's disk."""
 
@@ -25,15 +28,18 @@ class PeerDisks:
     This class therefore remembers what lookups found on disks.
 
     It finds nothing while any node announces only a sample. Skipping a sampled block would hide those before it.
+    Nor does it on an idle node, whose disk would stay empty, because senders have written what they forward.
     """
 
     def __init__(self, index: PrefixIndex, network: PeerNetwork) -> None:
         self._index = index
         self._network = network
         self._seen = RecentKeys[bool](SEEN_MAX)
+        self._idle_at = 0.0
 
     def on_lookup(self, chain: Chain) -> None:
         """Remember which blocks of a prompt are on a peer's disk, before this node fetches them."""
+        self._idle_at = time.monotonic() + IDLE_S
         if self._enabled:
             for run, tiers in self._tiers(chain.keys):
                 if Tier.SSD in tiers:
@@ -51,7 +57,8 @@ class PeerDisks:
 
     @property
     def _enabled(self) -> bool:
-        return not self._index.sampled_nodes and FEATURE in self._network.card.features
+        is_busy = time.monotonic() < self._idle_at
+        return is_busy and not self._index.sampled_nodes and FEATURE in self._network.card.features
 
     def _tiers(self, keys: bytes) -> list[tuple[range, set[Tier]]]:
         """Return runs of index keys, each with the tiers in which other members announce its blocks."""
