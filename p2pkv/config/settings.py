@@ -118,7 +118,7 @@ class Pool(Section, frozen=True):
 
     enabled: bool = True
     """Once the arena is full, borrow peers' prompts instead of keeping copies, and forward prompts to peers before they
-    are evicted. Requires the default `store.eviction`. If false, the node still reads from peers and serves them."""
+    are evicted. Needs the policy `lru` or `reuse`. If false, the node still reads from peers and serves them."""
     bandwidth: Annotated[str, size(1 << 20, percent_of="the link's speed")] = "10%"
     """Maximum bytes per second that this node hands to peers in the background. Engines' reads do not count. A link of
     unknown speed is taken to have 10 Gb/s."""

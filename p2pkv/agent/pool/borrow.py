@@ -199,7 +199,7 @@ class Borrower:
         self._eviction.on_lookup(chain)
 
     def _protect_until_loaded(self, holder: int, prefix: Chain) -> None:
-        """Keep a holder from evicting a prefix whose load is late. KEEP would count a use, and prolong a duplicate."""
+        """Keep a holder from evicting a prefix before its load. KEEP would count a use, and prolong a duplicate."""
         if (at := self._store.present(prefix.namespace, prefix.hashes).find(0)) >= 0:
             first = [prefix.hashes[at]]
             self._spawn(

@@ -28,8 +28,9 @@ from p2pkv.wire.protect import Protect
 REQUEST_TIMEOUT_S: Final = 1.0
 PULL_TIMEOUT_S: Final = 5.0
 """Timeout in seconds for pulling one batch of blocks. The pull waits while engines' reads use the link."""
+PROTECT_MS: Final = 100
 LATE_LOAD_S: Final = 0.02
-PROTECT_MS: Final = 2_000
+LATE_PROTECT_MS: Final = 2_000
 """Time for which a looked-up prefix waits for its load. A busy engine takes a few steps."""
 LOWER_TIERS: Final = frozenset({DISK, *SHARED})
 
@@ -65,7 +66,7 @@ class Peers(Protocol):
         ...
 
     async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
-        """Ask a peer to evict a prefix last for a while, unless its load begins at once."""
+        """Ask a peer to evict a prefix last for a moment, and for longer if its load is late."""
         ...
 
     def sample(self, count: int) -> list[int]:
@@ -157,11 +158,13 @@ class NetworkPeers:
         self._network.announce_soon()
 
     async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
-        """Ask a peer to evict a prefix last for a while, unless its load begins at once."""
-        await asyncio.sleep(LATE_LOAD_S)
-        if not is_loading() and self.supports(node, PROTECT):
+        """Ask a peer to evict a prefix last for a moment, and for longer if its load is late."""
+        if self.supports(node, PROTECT):
             with contextlib.suppress(P2PKVError):  # the load reports an unreachable holder
                 await self.request(node, Protect(keys, PROTECT_MS))
+                await asyncio.sleep(LATE_LOAD_S)
+                if not is_loading():
+                    await self.request(node, Protect(keys, LATE_PROTECT_MS))
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""

@@ -242,8 +242,11 @@ async def test_moved_blocks_are_found_only_until_their_announcement_is_due(monke
     assert [source.node for source in known.sources(chain)[0][1]] == [1] * bool(found)
 
 
-@pytest.mark.parametrize(("new_blocks", "is_late", "kept"), [(1, True, 20), (40, True, 20), (40, False, 0)])
-def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, kept):
+@pytest.mark.parametrize(
+    ("new_blocks", "is_late", "delay_s", "kept"),
+    [(1, True, 1, 20), (40, True, 1, 20), (40, False, 0, 20), (40, False, 1, 0)],
+)
+def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, delay_s, kept):
     """The reader borrows the prompt with one new block, and becomes the home of the other."""
 
     async def look_up_and_flood():
@@ -259,7 +262,7 @@ def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, kept
             reader.read(hashes(prompt(1, 20)))
         await asyncio.sleep(LATE_LOAD_S)
         for name in range(30, 40):
-            await cell.serve(Request(33, prompt(name, 20)), 1)
+            await cell.serve(Request(32 + delay_s, prompt(name, 20)), 1)
         assert owned(holder, prompt(1, 20)) == kept
 
     virtual_time.run(look_up_and_flood())
