@@ -123,7 +123,6 @@ void bind_block_range(nb::module_& m) {
             "offsets",
             [](Range range, uint64_t base) { return column(range, ~uint64_t{0}, [&](const Block& block) { return base + block.offset; }); },
             "base"_a = 0)
-        .def("generations", [](Range range) { return column<uint64_t>(range, 0, [](const Block& block) { return block.generation; }); })
         .def("checksums",
              [](Range range) {
                  return column(range, Digest{}, [](const Block& block) { return block.has_checksum ? block.checksum : Digest{}; });
