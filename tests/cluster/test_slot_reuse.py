@@ -83,6 +83,7 @@ def read_while_every_slot_is_reused(
         return [MUTANT, mutations] if mutations else None
 
     patient = {"transport.stall_ms": 20_000, "transport.streams": 1, "transport.in_flight": "64MiB"}
+    patient["pool.enabled"] = False  # or the lookup would keep the blocks from being evicted
     with Proxy() as proxy:
         advertised = {"peer.advertise": proxy.address} if kind == "tcp" else {}
         [owner] = cluster.start(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from p2pkv.agent.pool.hot import HotPrefixes
@@ -33,6 +34,8 @@ CACHED_FRACTION_MIN: Final = 2 / 3
 """Fraction of a prompt, after its local prefix, that a peer must own for the prompt to be borrowed from that peer."""
 ANSWER_WAIT_S: Final = 0.1
 """Time in seconds for which a save from GPU pages waits to learn whether a peer keeps its blocks."""
+PROTECT_ARENA_S: Final = 8.0
+"""Time in which lookups may protect one arena of blocks, a quarter at once. More would crowd out new blocks."""
 LOANS_MAX: Final = 1_024
 LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
@@ -86,6 +89,7 @@ class Borrower:
         self._hot = HotPrefixes()
         self._open: dict[_Loan, None] = {}  # oldest first
         self._open_blocks = 0
+        self._protection_due = 0.0
         self._loan_of: KeyMap[_Loan] = KeyMap()
 
     @property
@@ -107,8 +111,8 @@ class Borrower:
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
         if not homes or self._has_free_memory(namespace, len(chain)):
             self._keep(chain)
-            if cached > own:
-                self._protect_until_loaded(holders[0][0], chain[:cached])
+            if cached > own and not self._has_free_memory(namespace, len(chain)):  # else the holder can forward it
+                self._protect_until_loaded(holders[0][0], chain[:cached], advisor.room(namespace).capacity)
             return
         self._eviction.on_lookup(chain[:hot])
         loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
@@ -198,13 +202,13 @@ class Borrower:
         self._loan_of.discard(chain.keys)
         self._eviction.on_lookup(chain)
 
-    def _protect_until_loaded(self, holder: int, prefix: Chain) -> None:
+    def _protect_until_loaded(self, holder: int, prefix: Chain, capacity: int) -> None:
         """Keep a holder from evicting a prefix before its load. KEEP would count a use, and prolong a duplicate."""
-        if (at := self._store.present(prefix.namespace, prefix.hashes).find(0)) >= 0:
-            first = [prefix.hashes[at]]
-            self._spawn(
-                self._peers.protect(holder, prefix.keys, lambda: 1 in self._store.present(prefix.namespace, first))
-            )
+        now, stored = self._eviction.clock(), partial(self._store.present, prefix.namespace)
+        due = max(now, self._protection_due) + PROTECT_ARENA_S * len(prefix) / max(1, capacity)
+        if due - now <= PROTECT_ARENA_S / 4 and (at := stored(prefix.hashes).find(0)) >= 0:
+            self._protection_due = due
+            self._spawn(self._peers.protect(holder, prefix.keys, lambda: 1 in stored([prefix.hashes[at]])))
 
     def _open_loan(self, loan: _Loan) -> None:
         self._open[loan] = None

@@ -268,6 +268,20 @@ def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, dela
     virtual_time.run(look_up_and_flood())
 
 
+async def test_lookups_without_loads_protect_only_a_part_of_the_holders_arena():
+    cell, protected = await full_cell(2), []
+
+    async def protect(node, keys, is_loading):
+        protected.append(len(keys) // 8)
+
+    reader, holder = cell.nodes
+    reader.protect, reader.sample = protect, lambda count: []
+    for name in range(1, 21):
+        holder.put(hashes(prompt(name, 20)))
+        await reader.look_up(hashes(prompt(name, 60)))
+    assert 0 < sum(protected) <= BLOCKS / 4
+
+
 async def test_default_policy_keeps_new_documents_after_a_change_of_traffic():
     """The earlier traffic teaches that a prompt with one use never returns."""
     cell = Cell(1, BLOCKS, policy=Config().store.eviction)
