@@ -131,7 +131,9 @@ class BlockReader(ABC):
         return SettledBlocks(positions, Status.OK, source, pinned.lease_id, pinned.expires_at, offsets, promoted)
 
     def _on_delivered(self, positions: Ranges) -> None:
-        self._service.on_delivered(self._chain.pick(positions))
+        """Report blocks that the engine no longer needs the arena to keep, so that borrowed ones are evicted first."""
+        if (loans := self._service.loans) is not None and loans.active:
+            loans.on_delivered(self._chain.pick(positions))
 
     def _fetch(
         self, positions: Ranges, *, places: array[int] | None = None, until: Callable[[int], float] | None = None

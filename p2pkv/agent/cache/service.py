@@ -133,11 +133,6 @@ class CacheService:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
         return Matched(bytes(present), _prefix_length(local), _prefix_length(present), nodes, bytes(statuses))
 
-    def on_delivered(self, blocks: Chain) -> None:
-        """Report blocks that the engine no longer needs the arena to keep, so that borrowed ones are evicted first."""
-        if self.loans is not None and self.loans.active:
-            self.loans.on_delivered(blocks)
-
     def saved_prefill(self) -> SavedPrefill:
         """Count the engines' latest reads from the arena, and return this node's savings since the agent started."""
         self.stats.savings.direct_reads(self.store.core.direct_reads()[0], self.blocks.layouts.in_use)

@@ -359,8 +359,6 @@ class EngineConnection:
             runs = [(run.start, run.stop, int(settled.status)) for run in settled.positions.runs]
             pinned = Pinned(settled.lease, ttl_ms, runs, settled.offsets, block_bytes, more)
             send(CODEC.encode(pinned if pin is message else to_got(pinned, settled.source), request_id))
-            if not more:
-                self._session.on_read_answered()
 
         # Large holds may leave no room within the lease limit, however long a read waits.
         holds_much = 4 * self._held_bytes >= self._service.blocks.arena.capacity_bytes
@@ -420,7 +418,6 @@ class EngineConnection:
         self._session.loads.remove(load)
         if isinstance(answer, Done):
             self._send(answer, request_id)
-            self._session.on_read_answered()
         elif isinstance(answer, P2PKVError):
             self._reject(request_id, answer)
         else:

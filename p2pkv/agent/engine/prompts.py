@@ -17,11 +17,6 @@ NEXT_BATCH_S: Final = 0.1
 """Time in seconds that the report of a lookup waits for the next batch of the same prompt."""
 LOOKUP_BLOCKS_MAX: Final = 3 * KEYS_MAX
 """Number of blocks at which a lookup in batches is reported, and its next batch starts another."""
-SHORT_BLOCKS: Final = 16
-READ_WAIT_S: Final = 0.01
-"""Time in seconds that the report of a short prompt waits for its read, which the pool's work would delay by a third.
-A longer prompt is reported at once, because the pool decides how much of the arena its read may use.
-"""
 
 
 class PromptListeners(NamedTuple):
@@ -46,7 +41,6 @@ class _Lookup:
     missed: bool = False
     counts: bool = False
     complete: bool = False
-    awaits_read: bool = False
 
 
 def is_use(message: MatchKeys) -> bool:
@@ -55,19 +49,9 @@ def is_use(message: MatchKeys) -> bool:
 
 
 class EnginePrompts:
-    """Builds the chains of one connection's requests. Runs on the event loop thread.
+    """Builds the chains of one connection's requests. Runs on the event loop thread."""
 
-    Args:
-        on_late_report: callback for a prompt whose blocks may have been delivered before its lookup was reported.
-    """
-
-    def __init__(
-        self,
-        order: PromptOrder,
-        listeners: PromptListeners,
-        on_late_report: Callable[[Chain], None] = lambda chain: None,
-    ) -> None:
-        self._on_late_report = on_late_report
+    def __init__(self, order: PromptOrder, listeners: PromptListeners) -> None:
         self._order = order
         self._listeners = listeners
         self._lookup: _Lookup | None = None
@@ -99,34 +83,22 @@ class EnginePrompts:
             lookup.complete = True
         return asked
 
-    def on_matched(self, *, missed: bool, counts: bool, fetch_follows: bool = False) -> None:
+    def on_matched(self, *, missed: bool, counts: bool) -> None:
         """Report a prompt after its last batch, and at its first miss, where most engines stop."""
         if (lookup := self._lookup) is None:
             return
         lookup.counts |= counts
-        if lookup.complete and fetch_follows and lookup.ranges[-1].end <= SHORT_BLOCKS:
-            lookup.awaits_read = True
-            self._timer = asyncio.get_running_loop().call_later(READ_WAIT_S, self.finish_lookup)
-        elif lookup.complete:
+        if lookup.complete:
             self.finish_lookup()
         elif missed and not lookup.missed:
             lookup.missed = True
             self._report(lookup)
 
-    def on_read_answered(self) -> None:
-        """Report the prompt that is waiting for its read, if there is one."""
-        if self._lookup is not None and self._lookup.awaits_read:
-            self.finish_lookup()
-
     def finish_lookup(self) -> None:
-        """Report the prompt that is waiting for its next batch or its read, if there is one."""
+        """Report the prompt that is waiting for its next batch, if there is one."""
         lookup, self._lookup = self._lookup, None
         if lookup is not None:
-            if self._timer is not None:
-                self._timer.cancel()
             self._report(lookup)
-            if lookup.awaits_read:  # after the pool's decision, which takes a turn of the loop
-                asyncio.get_running_loop().call_soon(self._on_late_report, Chain.join(lookup.ranges))
 
     def _report(self, lookup: _Lookup) -> None:
         ranges, start, lookup.start = lookup.ranges, lookup.start, None
@@ -152,8 +124,8 @@ class EnginePrompts:
 
     def of_store(self, message: Store) -> StoreBatch:
         """Return a store's blocks as a batch of their prompt."""
-        if self._lookup is not None and (self._lookup.missed or self._lookup.awaits_read):
-            self.finish_lookup()  # the policy must expect the blocks
+        if self._lookup is not None and self._lookup.missed:  # the policy must expect the blocks
+            self.finish_lookup()
         batch = self._order.record_store(Chain.of(message.namespace, message.keys), message.before)
         head, blocks = batch.prompt.head, batch.blocks
         continues = message.before and blocks and not head.first and self._order.was_looked_up(head)

@@ -129,8 +129,7 @@ class EngineSession:
         self._in_use: dict[Layout, Layout] = {}  # those that no later one has replaced, by _role()
         self._regions: dict[int, MappedRegion] = {}
         self._unmapping: set[MappedRegion] = set()
-        self._prompts = EnginePrompts(context.order, context.listeners, context.service.on_delivered)
-        self.on_read_answered = self._prompts.on_read_answered
+        self._prompts = EnginePrompts(context.order, context.listeners)
         self._deadlines = EngineDeadlines()
         self._confirms = False  # whether the engine reports which of its loads it uses
         self.loads: set[RegionLoad] = set()
@@ -203,11 +202,7 @@ class EngineSession:
             self._service.stats.mark_synthetic(chain)
         elif counted and (kind is not LookupKind.POLL or message.more):  # a repeated batch may start a new prompt
             self._service.stats.record_lookup(message.namespace, found)
-        # Only the client's blocking lookup asks for details. A scheduler's is a step ahead of its load.
-        fetch_follows = message.detail and found.local < found.anywhere == len(chain)
-        self._prompts.on_matched(
-            missed=counted and found.anywhere < len(chain), counts=counts, fetch_follows=fetch_follows
-        )
+        self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
         self.pages.on_prefix_hit(message.namespace, message.before)  # its save must follow the pool's decision
 
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:

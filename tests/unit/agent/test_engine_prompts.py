@@ -176,23 +176,3 @@ def test_client_reads_one_preceding_key_per_batch(cluster: Cluster, monkeypatch:
         batch = [key_of(name) for name in names[at : at + 10]]
         cache.match(batch, before=store_module.LazyKeys(names[:at]), more=True, deadline_ms=30_000)
     assert hashed == [*names[:10], "19", "29"]
-
-
-@pytest.mark.parametrize("trigger", ["read", "store", "lookup", "timeout", "length"])
-async def test_short_prompt_is_reported_after_its_read(trigger: str) -> None:
-    reported, late = [], asyncio.Queue()
-    listeners = PromptListeners(lambda chain, *_: reported.append(chain.hashes), lambda _: None)
-    prompts = EnginePrompts(PromptOrder(), listeners, late.put_nowait)
-    hashes = [n.to_bytes(8) for n in range(100 if trigger == "length" else 2)]
-    prompts.of_lookup(lookup := MatchKeys(2, hashes, True))
-    prompts.on_matched(missed=False, counts=True, fetch_follows=True)
-    assert bool(reported) == (trigger == "length")
-    if trigger == "read":
-        prompts.on_read_answered()
-    elif trigger == "store":
-        prompts.of_store(Store(2, hashes, 1, [0, 1], 1))
-    elif trigger == "lookup":
-        prompts.of_lookup(lookup)
-    assert bool(reported) == (trigger != "timeout")
-    assert trigger == "length" or (await late.get()).hashes == hashes
-    assert reported == [hashes]
