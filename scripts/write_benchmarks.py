@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
 PUBLISHED = ROOT / "benchmarks" / "results"
 DOCS = ROOT / "docs"
-PAGES = ("performance.md", "comparison.md", "../benchmarks/README.md", "../README.md")
+PAGES = ("performance.md", "performance.md", "../benchmarks/README.md", "../README.md")
 GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
 FLEET_SYSTEMS = {
     "offload": "Offloading, vllm-router",

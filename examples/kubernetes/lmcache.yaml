@@ -1,4 +1,4 @@
-# Two vLLM replicas with p2pkv as LMCache's remote storage (docs/lmcache.md). Requires the chart helm/p2pkv.
+# Two vLLM replicas with p2pkv as LMCache's remote storage (docs/other-engines.md). Requires the chart helm/p2pkv.
 # See vllm.yaml for comments on each part.
 apiVersion: apps/v1
 kind: Deployment

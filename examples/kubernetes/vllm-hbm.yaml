@@ -1,4 +1,4 @@
-# Two vLLM replicas that read each other's HBM over RDMA (docs/hbm.md). Requires the chart helm/p2pkv with presets/rdma.yaml.
+# Two vLLM replicas that read each other's HBM over RDMA (docs/engines.md). Requires the chart helm/p2pkv with presets/rdma.yaml.
 # On RoCE the pods also need an address on the fabric: a secondary network, or hostNetwork.
 apiVersion: apps/v1
 kind: Deployment

@@ -1,4 +1,4 @@
-# Two vLLM replicas of two nodes each (docs/kubernetes-engines.md). Every pod uses the agent of its own node.
+# Two vLLM replicas of two nodes each (docs/kubernetes.md). Every pod uses the agent of its own node.
 # Requires the LeaderWorkerSet controller, which sets the LWS_ variables, and the chart helm/p2pkv with presets/rdma.yaml.
 # On RoCE the pods also need an address on the fabric: a secondary network, or hostNetwork.
 apiVersion: leaderworkerset.x-k8s.io/v1

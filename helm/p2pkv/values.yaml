@@ -109,7 +109,7 @@ rdma:
 hostNetwork: false
 
 keys:
-  # An existing Secret with the cell's key file under "keys" (docs/keys.md). If empty, the chart generates one on first install.
+  # An existing Secret with the cell's key file under "keys" (docs/security.md). If empty, the chart generates one on first install.
   # Set this if you render manifests without cluster access (Argo CD, helm template), or each run generates a new key.
   secret: ""
 # Tokens that authorize administrative commands, such as `p2pkv drain` and `p2pkv evict` (docs/security.md). Generated like
@@ -196,7 +196,7 @@ router:
     secret: ""
     key: api-key
   # A complete EndpointPickerConfig (docs/router-policy.md). If empty, the router picks the engine with the lowest expected TTFT,
-  # and holds requests under overload (docs/router-queue.md).
+  # and holds requests under overload (docs/router.md).
   policy: {}
   # Scheduling of the router pods. They need no GPU.
   nodeSelector: {}

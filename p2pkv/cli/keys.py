@@ -21,7 +21,7 @@ from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 app = application(
     help="Generate and rotate the cell's keys. All nodes share the same keys. To rotate, finish each step on all nodes "
     "before the next: `install` a new key on one node, copy it to the others with `install --from`, `use` it, then "
-    "`remove` the old key. See docs/keys.md.",
+    "`remove` the old key. See docs/security.md.",
     no_args_is_help=True,
 )
 

@@ -75,7 +75,7 @@ class Store(Section, frozen=True):
     """Size of the arena, the shared-memory area that holds this node's blocks. A larger arena raises the hit rate and
     leaves less memory for the rest of the host."""
     keeper: Annotated[str, PATH] = ""
-    """Unix socket of this node's [keeper](keeper.md), which keeps the memory tier across restarts of the agent. The
+    """Unix socket of this node's [keeper](restarts.md#the-keeper), which keeps the memory tier across restarts of the agent. The
     keeper allocates the whole arena before the agent starts, regardless of `prefault`. Empty: the agent creates its own
     arena, which is lost when it exits."""
     extent: Annotated[str, size(4_096, 1 << 40, word="auto")] = "auto"
@@ -109,7 +109,7 @@ class Store(Section, frozen=True):
     leases_max: Annotated[int, number(16, 10_000_000)] = 65_536
     """Maximum number of concurrent leases. Further lease requests are rejected."""
     copy_threads: Annotated[int, number(0, 64)] = 0
-    """Number of threads that [checksum and copy blocks](large-nodes.md#cores). 0: a quarter of the host's CPUs, but two
+    """Number of threads that [checksum and copy blocks](gpu.md#cores). 0: a quarter of the host's CPUs, but two
     fewer than the agent's CPU limit; at least 2 and at most 32."""
 
 
@@ -217,7 +217,7 @@ class Peer(Section, frozen=True):
     zeroconf: bool = False
     """Use multicast DNS to discover other agents on the local network and join their cluster."""
     keys: Annotated[str, PATH] = ""
-    """Path of the [key file](keys.md) with the shared keys that authenticate agents to each other. The file is reloaded
+    """Path of the [key file](security.md#keys) with the shared keys that authenticate agents to each other. The file is reloaded
     when it changes. If empty, no shared key is used.
     """
     tls_certificate: Annotated[str, PATH] = ""
@@ -273,7 +273,7 @@ class Peer(Section, frozen=True):
     """Maximum number of agents in the cell. Further agents cannot join."""
     index_budget: Annotated[str, size(64 << 10, 64 << 30)] = "4GiB"
     """Memory budget of the prefix index, allocated as needed. If the cell's blocks do not fit, the largest nodes
-    announce [only a sample](prefix-index.md), and remote hits get slightly shorter. The smallest budget among the
+    announce [only a sample](algorithm.md#prefix-index), and remote hits get slightly shorter. The smallest budget among the
     cell's agents and routers applies to all of them.
     """
     handshake_ms: Annotated[int, number(10, 60_000, "ms")] = 2_000
@@ -319,7 +319,7 @@ class Transport(Section, frozen=True):
     Enable this setting for long-distance links with packet loss.
     """
     nixl_devices: Annotated[str, text("as UCX_NET_DEVICES")] = ""
-    """Network devices for NIXL, such as `mlx5_0:1`. If empty, the host's [RDMA devices](rdma.md#devices) are detected
+    """Network devices for NIXL, such as `mlx5_0:1`. If empty, the host's [RDMA devices](gpu.md#devices) are detected
     automatically, or `lo` is used if the agent is on a loopback address. An engine worker uses those of the devices
     that it has, or detects its own if it has none of them.
     """
@@ -333,7 +333,7 @@ class Transport(Section, frozen=True):
     """
     nixl_backend: Literal["ucx", "libfabric"] = "ucx"
     """NIXL's backend in the agent and in engine workers, which must be the same on all nodes. NIXL recommends
-    `libfabric` for AWS EFA; it is [untested](rdma.md#what-is-untested).
+    `libfabric` for AWS EFA; it is [untested](gpu.md#what-is-untested).
     """
     quarantine: Annotated[str, size(percent_of="the arena")] = "25%"
     """Maximum amount of arena memory that may be held for abandoned NIXL reads. Such a read may still write to its
@@ -475,8 +475,8 @@ class Router(Section, frozen=True):
     requests_max: Annotated[int, number(1, 1_000_000)] = 8_192
     """Maximum number of in-flight requests. Further requests get HTTP 429."""
     queue_size: Annotated[int, number(0, 100_000)] = 0
-    """Maximum number of requests that [wait in the router](router-queue.md) while the engines are full. 0: requests
-    wait there [only under overload](router-queue.md#the-default), and the queue rejects none.
+    """Maximum number of requests that [wait in the router](router.md#overload) while the engines are full. 0: requests
+    wait there [only under overload](router.md#the-default), and the queue rejects none.
     """
     priorities: Annotated[tuple[str, ...], named_integer("objective", "priority")] = ()
     """The priority of each value of the header `x-llm-d-inference-objective`, as `objective=priority`. Higher goes

@@ -1,7 +1,7 @@
 """Divides the memory budget of the prefix index among the nodes of a cell. This module performs no I/O.
 
 Every node advertises its *room*: the number of peers' entries that fit in its budget. Every node then derives its own
-*share* of the smallest room, and announces only a sample of its blocks if it has more. See docs/prefix-index.md.
+*share* of the smallest room, and announces only a sample of its blocks if it has more. See docs/algorithm.md.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class Discard(Message, frozen=True):
 
 
 class Status(Message, frozen=True, kw_only=True):
-    """The reply to a successful request. docs/keeper.md describes the fields."""
+    """The reply to a successful request. docs/restarts.md describes the fields."""
 
     release: str
     manifest: Manifest | None

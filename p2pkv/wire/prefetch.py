@@ -1,4 +1,4 @@
-"""The message with which a router has an agent load a waiting request's prefix. See ``docs/router-queue.md``."""
+"""The message with which a router has an agent load a waiting request's prefix. See ``docs/router.md``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The message with which a router or peer has an agent keep a prefix for its load. See ``docs/router-queue.md``."""
+"""The message with which a router or peer has an agent keep a prefix for its load. See ``docs/router.md``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that the commands in docs/keys.md rotate the key of a running cell without disconnecting any agent.
+"""Tests that the commands in docs/security.md rotate the key of a running cell without disconnecting any agent.
 
 ``ssh`` and ``kubectl`` are mocked as shell functions, so nothing leaves this machine. Each node is a directory, and a
 Secret is delivered by swapping a symlink, as the kubelet does.
@@ -22,7 +22,7 @@ from tests.unit.docs.fences import blocks
 
 pytestmark = pytest.mark.cluster
 
-PAGE = Path(__file__).parents[2] / "docs" / "keys.md"
+PAGE = Path(__file__).parents[2] / "docs" / "security.md"
 NODES = ("node-a", "node-b", "node-c")
 
 HOSTS = r"""

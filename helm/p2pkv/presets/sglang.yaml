@@ -6,7 +6,7 @@ config:
   store:
     capacity: 256GiB
     leases_max: 262144
-# Enough for 100 Gb/s of TCP in both directions, and for saves (docs/large-nodes.md).
+# Enough for 100 Gb/s of TCP in both directions, and for saves (docs/gpu.md).
 resources:
   requests:
     cpu: "8"

@@ -6,7 +6,7 @@ config:
     capacity: 256GiB
 # 2 GiB, and 1/128 of the capacity for each GPU's driver (docs/guide/planning.md).
 memoryOverhead: 18GiB
-# Enough for 100 Gb/s of TCP in both directions, and for saves (docs/large-nodes.md).
+# Enough for 100 Gb/s of TCP in both directions, and for saves (docs/gpu.md).
 resources:
   requests:
     cpu: "8"

@@ -82,7 +82,7 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
         )
         yield Finding("memory-short", ERROR, text, "Lower store.capacity, or raise the container's limit.")
     if text := plane.tiers.prefaulter.numa_problem:
-        todo = "Prefault the whole arena while every NUMA node has free memory (docs/large-nodes.md)."
+        todo = "Prefault the whole arena while every NUMA node has free memory (docs/gpu.md)."
         yield Finding("numa-uneven", WARNING, text, todo)
     for text in plane.network.files.problems():
         yield Finding("file-not-reloaded", WARNING, text, "Repair the file or its mount. No restart is needed.")
@@ -189,7 +189,7 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
 
 
 def _rdma_paths(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
-    todo = "Check the routes, GIDs and MTU of the RDMA network (docs/rdma.md)."
+    todo = "Check the routes, GIDs and MTU of the RDMA network (docs/gpu.md)."
     if causes := plane.transfers.transports.fallback.causes:
         peers, latest = abbreviate([plane.network.label(node) for node in causes]), next(reversed(causes.values()))
         text = f"RDMA cannot reach {len(causes)} peers, so pulls from them use TCP: {peers}; the latest cause: {latest}"

@@ -1,4 +1,4 @@
-"""Cooperative caching: makes the arenas of a cell work as one cache. See ``docs/pool-internals.md``.
+"""Cooperative caching: makes the arenas of a cell work as one cache. See ``docs/pool.md``.
 
 Each prompt has one *home* node, which owns all its blocks and counts all its uses. Other nodes borrow it
 (:mod:`.borrow`) unless it is hot (:mod:`.hot`). A home that is about to evict a prompt forwards it to a node whose

@@ -37,7 +37,7 @@ VLLM: Final = Engine(
         ("--enable-prompt-tokens-details",),
         ("--kv-transfer-config", '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
-    "Remove that option, or put both connectors into a MultiConnector (docs/hbm.md). Then run this again.",
+    "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",
 )
 SGLANG: Final = Engine(
     "sglang",

@@ -1,4 +1,4 @@
-"""Engine-side code that shares a paged KV cache in GPU memory with peers (``docs/hbm.md``). Requires NumPy.
+"""Engine-side code that shares a paged KV cache in GPU memory with peers (``docs/engines.md``). Requires NumPy.
 
 * ``pool`` runs in the engine's scheduler and reports to the agent which KV block each GPU page holds.
 * ``worker`` runs in each engine worker and transfers that worker's shard of each page.

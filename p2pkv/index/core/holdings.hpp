@@ -1,4 +1,4 @@
-// The blocks of one chain that each node holds, including those inferred from a sample (docs/prefix-index.md).
+// The blocks of one chain that each node holds, including those inferred from a sample (docs/algorithm.md).
 #pragma once
 
 #include <cstdint>

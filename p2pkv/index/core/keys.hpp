@@ -1,4 +1,4 @@
-// The basic types of the index: keys and owners. docs/prefix-index.md describes the overall design.
+// The basic types of the index: keys and owners. docs/algorithm.md describes the overall design.
 #pragma once
 
 #include <bit>

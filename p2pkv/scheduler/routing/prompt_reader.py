@@ -1,5 +1,5 @@
 """Obtains the length and the index keys of a request's prompt: from earlier turns of its conversation where possible,
-and otherwise by tokenizing it. See ``docs/router-conversations.md``.
+and otherwise by tokenizing it. See ``docs/router.md``.
 """
 
 from __future__ import annotations

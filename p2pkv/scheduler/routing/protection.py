@@ -1,4 +1,4 @@
-"""Keeps the prefixes of waiting requests from being evicted. See ``docs/router-queue.md``.
+"""Keeps the prefixes of waiting requests from being evicted. See ``docs/router.md``.
 
 An agent learns of a request only when its engine is about to schedule it. Until then, and during a long prefill, the
 prompt looks idle to the eviction policy.

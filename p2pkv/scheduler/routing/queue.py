@@ -1,4 +1,4 @@
-"""Holds requests while the engines are full, and decides which goes next. See ``docs/router-queue.md``.
+"""Holds requests while the engines are full, and decides which goes next. See ``docs/router.md``.
 
 Higher priorities go first. Within a priority, tenants get equal shares of prefill time (start-time fair queueing).
 Within a tenant, a request with much to compute lets later, cached requests pass for a limited time.

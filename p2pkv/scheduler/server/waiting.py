@@ -1,4 +1,4 @@
-"""Supplies the index keys by which a waiting request's prompts are protected. See ``docs/router-queue.md``."""
+"""Supplies the index keys by which a waiting request's prompts are protected. See ``docs/router.md``."""
 
 from __future__ import annotations
 

@@ -155,7 +155,7 @@ def test_vllm_with_lmcaches_server(cell, launch, llama):
         for agent in (cell.a, cell.b):
             port, http, metrics = free_ports(3)
             server = launch(
-                agent, "-c", "from lmcache.cli.main import main; main()", *command("lmcache.md", 0)[1:],
+                agent, "-c", "from lmcache.cli.main import main; main()", *command("other-engines.md", 0)[1:],
                 "--l1-size-gb=0.25", "--no-l1-use-lazy", "--supported-transfer-mode=engine_driven",
                 "--port", port, "--http-port", http, "--prometheus-port", metrics,
             )  # fmt: skip

@@ -1,5 +1,5 @@
 """``P2PKVConnector``, a vLLM KV connector that shares GPU KV pages with peer engines and uses the agent's shared memory
-as a host cache (``docs/hbm.md``).
+as a host cache (``docs/engines.md``).
 
 * ``connector`` implements vLLM's connector interface, and ``support`` rejects unsupported engine configurations.
 * ``internals`` has every use of vLLM beyond that interface. ``startup_checks`` and ``copy_check`` test the connector's
