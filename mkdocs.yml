@@ -18,13 +18,14 @@ nav:
       - vLLM: engines.md
       - vLLM models: models.md
       - vLLM offloading connector: offloading-connector.md
-      - Running on GPUs: gpu.md
+      - GPUs and RDMA: gpu.md
       - SGLang: sglang.md
       - Other engines: other-engines.md
       - Cache compatibility: sharing.md
   - Deployment:
       - Packages and services: install.md
-      - Restarts and upgrades: restarts.md
+      - Restarts: restarts.md
+      - Upgrading: upgrading.md
       - Helm chart: kubernetes.md
       - Storage tiers: tiers.md
       - Sharing memory: pool.md
@@ -38,7 +39,7 @@ nav:
       - KV events: kv-events.md
   - Operations:
       - Tracing: tracing.md
-      - Miss causes: hit-rate.md
+      - Monitoring: hit-rate.md
       - Troubleshooting: runbook.md
       - Eviction tuning: eviction.md
   - Reference:
@@ -55,12 +56,21 @@ nav:
       - Benchmarking a fleet: fleet-benchmark.md
   - Internals:
       - Architecture: architecture.md
-      - Gossip: algorithm.md
+      - Gossip and index: algorithm.md
       - Wire protocol: protocol.md
+      - Messages: messages.md
       - Deletion log: deletion-log.md
       - Memory format: memory-format.md
       - Storage formats: storage-formats.md
       - Dependencies: dependencies.md
+
+# Messages of released versions name these pages.
+not_in_nav: |
+  /hbm.md
+  /keys.md
+  /kubernetes-engines.md
+  /large-nodes.md
+  /rdma.md
 
 theme:
   name: material

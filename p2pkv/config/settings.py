@@ -75,9 +75,9 @@ class Store(Section, frozen=True):
     """Size of the arena, the shared-memory area that holds this node's blocks. A larger arena raises the hit rate and
     leaves less memory for the rest of the host."""
     keeper: Annotated[str, PATH] = ""
-    """Unix socket of this node's [keeper](restarts.md#the-keeper), which keeps the memory tier across restarts of the agent. The
-    keeper allocates the whole arena before the agent starts, regardless of `prefault`. Empty: the agent creates its own
-    arena, which is lost when it exits."""
+    """Unix socket of this node's [keeper](restarts.md#the-keeper), which keeps the memory tier across restarts of the
+    agent. The keeper allocates the whole arena before the agent starts, regardless of `prefault`. Empty: the agent
+    creates its own arena, which is lost when it exits."""
     extent: Annotated[str, size(4_096, 1 << 40, word="auto")] = "auto"
     """Size of the chunks in which arena memory is assigned to each KV block format (a model's block size and layout).
     `auto` selects 2 MiB to 64 MiB, depending on the arena's capacity.
@@ -217,8 +217,8 @@ class Peer(Section, frozen=True):
     zeroconf: bool = False
     """Use multicast DNS to discover other agents on the local network and join their cluster."""
     keys: Annotated[str, PATH] = ""
-    """Path of the [key file](security.md#keys) with the shared keys that authenticate agents to each other. The file is reloaded
-    when it changes. If empty, no shared key is used.
+    """Path of the [key file](security.md#keys) with the shared keys that authenticate agents to each other. The file
+    is reloaded when it changes. If empty, no shared key is used.
     """
     tls_certificate: Annotated[str, PATH] = ""
     """PEM file with this agent's certificate. Setting it together with `tls_key` and `tls_authority` enables mutual TLS
@@ -273,8 +273,8 @@ class Peer(Section, frozen=True):
     """Maximum number of agents in the cell. Further agents cannot join."""
     index_budget: Annotated[str, size(64 << 10, 64 << 30)] = "4GiB"
     """Memory budget of the prefix index, allocated as needed. If the cell's blocks do not fit, the largest nodes
-    announce [only a sample](algorithm.md#prefix-index), and remote hits get slightly shorter. The smallest budget among the
-    cell's agents and routers applies to all of them.
+    announce [only a sample](algorithm.md#prefix-index), and remote hits get slightly shorter. The smallest budget among
+    the cell's agents and routers applies to all of them.
     """
     handshake_ms: Annotated[int, number(10, 60_000, "ms")] = 2_000
     """Timeout for the handshake of a peer connection, after which the connection is closed."""
