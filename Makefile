@@ -401,7 +401,7 @@ bench-rivals: rivals environments $(ENGINES)/.stamp ## compare reads with five o
 	  --rival mooncake,peercache,kvcr,lmcache,vllm > results/rivals.json.part
 	@mv results/rivals.json.part results/rivals.json
 	@$(BIN)/python scripts/write_benchmarks.py
-	@sed -n '/^<!-- generated/,/^<!-- .generated/p' docs/performance.md | grep -v '^<!--'
+	@sed -n '/^<!-- generated: rivals/,/^<!-- .generated/p' docs/performance.md | grep -v '^<!--'
 
 .PHONY: bench-setup
 bench-setup: ## install what the benchmarks on paced engines need: the newest vLLM, and other caches and routers

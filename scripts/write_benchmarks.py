@@ -1,7 +1,7 @@
 """Publish benchmark results: copy results/*.json to benchmarks/results/, and regenerate the docs' tables and plot.
 
 `make bench` writes results/NAME.json. Benchmarks without a new file keep their published result. Quick runs are
-rejected, because they have too few samples.
+rejected, because they have too few samples. A benchmark that runs once per trace has files named NAME.TRACE.json.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import json
 import re
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +24,8 @@ ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
 PUBLISHED = ROOT / "benchmarks" / "results"
 DOCS = ROOT / "docs"
-PAGES = ("performance.md", "performance.md", "../benchmarks/README.md", "../README.md")
-GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
+PAGES = ("performance.md", "../README.md")
+GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
 FLEET_SYSTEMS = {
     "offload": "Offloading, vllm-router",
     "mooncake": "Mooncake, vllm-router",
@@ -31,7 +33,22 @@ FLEET_SYSTEMS = {
     "p2pkv": "p2pkv, vllm-router",
     "p2pkv-router": "p2pkv, its router",
 }
+SCENARIOS = {
+    "agentic_trace": "A trace of coding agents",
+    "no-hits": "No prompt repeats",
+    "steady": "Steady traffic",
+    "busy": "Busy replicas",
+    "fan-out": "Sub-agents share a context",
+    "two-routers": "Two routers",
+    "join": "A node joins",
+    "death": "A node dies",
+    "restarts": "Rolling restart",
+    "tight-memory": "Tight memory",
+    "large-blocks": "Large blocks",
+}
 BASELINES = {
+    "raw_tcp": "raw TCP",
+    "raw_nixl": "raw NIXL",
     "mooncake": "Mooncake Store",
     "peercache": "PeerCache",
     "kvcr": "KVCR",
@@ -56,18 +73,6 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
     return "\n".join([lines[0], "|" + "---|" * len(head), *lines[1:]])
 
 
-def fetch_table(report: Report) -> str:
-    """Return the latency and throughput of each read, relative to the raw transport."""
-    head = ["Transport", "Call", "Blocks", "p50, ms", "p99, ms", "Throughput, GB/s", "Time relative to raw transport"]
-    rows = [
-        [row["transport"].upper(), f"`{row['way']}`", row["case"], row["p50_us"] / 1e3, row["p99_us"] / 1e3,
-         row["gb_s"], row["over"][f"raw_{row['transport']}"]]
-        for row in report["rows"]
-        if row["over"]
-    ]  # fmt: skip
-    return table(head, rows)
-
-
 def faults_table(report: Report) -> str:
     """Return the time of a fetch from several holders, with and without a faulty one."""
     columns = ("case", "seconds_p50", "seconds_max", "gb_s", "missing_blocks")
@@ -88,76 +93,74 @@ def index_table(report: Report) -> str:
     return table(["Prefixes", "Lookup p50, µs", "Lookup p99, µs", "Insert, ns per key", "Bytes per entry"], rows)
 
 
-def turns_by_source(report: Report, *, real: bool) -> dict[str, list[Report]]:
-    """Return the rows of `bench node` with real or with small blocks, by source and transport."""
-    by_source: dict[str, list[Report]] = {}
-    for row in (row for row in report["rows"] if "source" in row and (row["block_bytes"] >= 1 << 20) == real):
-        name = f"{row['source']}, {row['transport'].upper()}" if row["source"] in ("peer", "pages") else row["source"]
-        by_source.setdefault(name, []).append(row)
-    return by_source
-
-
-def node_bytes_table(report: Report) -> str:
-    """Return the event loop's time for the longest prompt of real blocks, and the rates that would fill the loop."""
-    rows = []
-    for name, turns in turns_by_source(report, real=True).items():
-        row = max(turns, key=lambda each: each["blocks"])
-        total = row["ms_per_gb"]
-        rate = f" ({1000 / total:,.0f} GB/s)" if total and total > 0 else ""
-        rows.append([name, row["loop_ms"], row["us_per_block"], figure(total) + rate, row["marginal_ms_per_gb"]])
-    return table(["Source", "Turn, ms", "Per block, µs", "Total, ms per GB", "Marginal, ms per GB"], rows)
+def gossip_table(report: Report) -> str:
+    """Return how fast a simulated cell learns of changes and crashes, and its traffic."""
+    values = {each.get("id") or each["case"]: each["value"] for each in report["claims"] + report["rows"]}
+    head = ["Change visible on all nodes, p99, ms", "Crash detected, s", "False detections", "Received per node, MB/s"]
+    row = [values[f"sim.{name}"] for name in ("visible_p99", "crash_known", "false_marks")]
+    return table(head, [[*row, values["bytes received by a node"] / 1e6]])
 
 
 def node_table(report: Report) -> str:
-    """Return the event loop's time per turn by source, for each shape of small blocks."""
-    by_source = {
-        name: {f"{row['model']}, {row['block_tokens']} tokens, TP{row['ranks']}, ms": row["loop_ms"] for row in turns}
-        for name, turns in turns_by_source(report, real=False).items()
-    }
-    columns = list(dict.fromkeys(column for each in by_source.values() for column in each))
-    rows = ([name, *(each.get(column, "") for column in columns)] for name, each in by_source.items())
-    return table(["Source", *columns], rows)
+    """Return the event loops' time at TP8 by source: per turn with small blocks, and per GB with real ones."""
+    turns = [row for row in report["rows"] if "source" in row and (row["model"], row["ranks"]) == ("dense", 8)]
+    by_source: dict[str, dict[str, float]] = {}
+    for row in sorted(turns, key=lambda row: row["blocks"]):  # the longest prompt of real blocks counts
+        name = f"{row['source']}, {row['transport'].upper()}" if row["source"] in ("peer", "pages") else row["source"]
+        column, field = ("real", "ms_per_gb") if row["block_bytes"] >= 1 << 20 else (row["block_tokens"], "loop_ms")
+        by_source.setdefault(name, {})[str(column)] = row[field]
+    head = ["Source", "64-token blocks, ms per turn", "16-token blocks, ms per turn", "4 MiB blocks, ms per GB"]
+    return table(head, ([name, *map(by_source[name].get, ("64", "16", "real"))] for name in sorted(by_source)))
 
 
-def scheduler_table(report: Report) -> str:
-    """Return the connector's time on vLLM's scheduler thread, beside vLLM's own."""
-    by_model: dict[str, dict[str, str]] = {}
-    for row in (row for row in report["rows"] if "turn" in row):
-        times = f"{row['connector_ms']:.1f} ({row['vllm_ms']:.1f})"
-        by_model.setdefault(f"{row['model']}, {row['block_tokens']} tokens", {})[row["turn"]] = times
-    rows = ([name, each["prefill"], each["load"], each["hbm_hit"]] for name, each in by_model.items())
-    return table(["Model and block", "Prefill, ms", "Load, ms", "Hit in HBM, ms"], rows)
+def pool_table(report: Report) -> str:
+    """Return the hit rate, traffic and load latency of a half idle cell with and without the pool."""
+    rows = {(row.get("case"), row.get("load")): row for row in report["rows"]}
+    return table(
+        ["Pool", "Hit rate, %", "Blocks sent per block requested", "p99 of a 1 MiB load from a peer, ms"],
+        (
+            [name, 100 * rows[case, None]["hit_rate"], rows[case, None]["sent_per_requested"],
+             rows[case, "probe of 1 MiB"]["p99_us"] / 1e3]
+            for name, case in (("on", "half idle"), ("off", "half idle, pool off"))
+        ),
+    )  # fmt: skip
+
+
+def hit_rate_table(by_trace: dict[str, Report]) -> str:
+    """Return a cell's hit rate beside one large agent's, and beside its prediction for twice the memory."""
+    rows = []
+    for trace, report in by_trace.items():
+        single, *cells, doubled = report["rows"]
+        hits = {row["routing"]: row["hit_percent"] for row in cells}
+        twice = f"{doubled['hit_percent']:.1f} ({cells[0]['curve_percent']['2x']:.1f})"
+        rows.append([trace, single["hit_percent"], hits.get("random"), hits.get("sticky"), twice])
+    return table(["Hit rate, %", "One agent", "Random routing", "Sticky routing", "Twice the memory (predicted)"], rows)
+
+
+def eviction_table(by_trace: dict[str, Report]) -> str:
+    """Return the hit rates of `lru` and `reuse` by trace and cache size."""
+    sizes = [f"{row['share_percent']:.0f} %" for row in next(iter(by_trace.values()))["rows"]]
+    rows = (
+        [trace, *("{lru:.1f} / {reuse:.1f}".format_map(row["hit_percent"]) for row in report["rows"])]
+        for trace, report in by_trace.items()
+    )
+    return table(["`lru` / `reuse`, %", *sizes], rows)
 
 
 def restart_table(report: Report) -> str:
     """Return the time to the first hit after each kind of restart."""
-    head = ["Stopped by", "Blocks", "Blocks kept", "Exit, s", "Start to first hit, s", "Agent's CPU until then, s"]
-    rows = (
-        [
-            row["signal"],
-            f"{row['blocks']:,}",
-            f"{row['kept_blocks']:,}",
-            row["stop_s"],
-            row["first_hit_s"],
-            row["cpu_s"],
-        ]
-        for row in report["rows"]
-    )
-    return table(head, rows)
+    rows = ([row["signal"], f"{row['kept_blocks']:,}", row["stop_s"], row["first_hit_s"]] for row in report["rows"])
+    return table(["Stopped by", "Blocks kept", "Exit, s", "Start to first hit, s"], rows)
 
 
 def baselines_table(report: Report) -> str:
-    """Return other systems' read times beside p2pkv's. Losses are bold."""
-    own = {(row["case"], row["transport"]): row for row in report["rows"] if row["over"]}
+    """Return p2pkv's read times, and their ratios to those of the other systems. Losses are bold."""
     rows = []
-    for row in report["rows"]:
-        if row["way"] in BASELINES:
-            p2pkv = own[row["case"], row["transport"]]
-            ratio = p2pkv["over"][row["way"]]
-            times = (f"{figure(each['p50_us'] / 1e3)} ({figure(each['p90_us'] / 1e3)})" for each in (row, p2pkv))
-            verdict = f"{ratio:.2f}" if ratio <= 1 else f"**{ratio:.2f}**"
-            rows.append([row["transport"].upper(), row["case"], BASELINES[row["way"]], *times, verdict])
-    return table(["Transport", "Blocks", "System", "Its p50 (p90), ms", "p2pkv's p50 (p90), ms", "Time ratio"], rows)
+    for row in (row for row in report["rows"] if row["over"]):
+        ratios = ((name, row["over"][way]) for way, name in BASELINES.items() if way in row["over"])
+        cells = (f"{name} {ratio:.2f}" if ratio <= 1 else f"{name} **{ratio:.2f}**" for name, ratio in ratios)
+        rows.append([row["transport"].upper(), row["case"], row["p50_us"] / 1e3, "; ".join(cells)])
+    return table(["Transport", "Blocks", "p50, ms", "p2pkv's time divided by that of"], rows)
 
 
 def hit_table(report: Report) -> str:
@@ -187,32 +190,12 @@ def hit_table(report: Report) -> str:
     return requests + "\n\n" + table([f"Decode step of {step['requests']} requests", *head], decode)
 
 
-def targets_table(reports: dict[str, Report]) -> str:
-    """Return how many targets were met, and a table of the others. If two reports check a target, the first counts."""
-    first: dict[str, Report] = {}
-    for report in reports.values():
-        for target in report["claims"]:
-            first.setdefault(target["id"], target)
-    targets = list(first.values())
-    missed = [
-        [f"`{each['id']}`", each["value"], f"{each['relation']} {figure(each['limit'])}", each["unit"]]
-        for each in targets
-        if not each["ok"]
-    ]
-    summary = f"The published runs meet {len(targets) - len(missed)} of their {len(targets)} targets."
-    return (
-        f"{summary} These are missed:\n\n{table(['Target', 'Measured', 'Limit', 'Unit'], missed)}"
-        if missed
-        else summary
-    )
-
-
-def overrides_table(reports: dict[str, Report]) -> str:
-    """Return the non-default settings of each published run."""
-    used = {name: report["overrides"] for name, report in reports.items() if report.get("overrides")}
-    return table(
-        ["Run", "Non-default settings"], ([f"`{name}`", describe_overrides(each, "`")] for name, each in used.items())
-    )
+def targets_summary(reports: dict[str, Report]) -> str:
+    """Return how many targets the runs meet, and which runs miss the others."""
+    missed = Counter(name.partition(".")[0] for name, run in reports.items() for c in run["claims"] if not c["ok"])
+    total = sum(len(report["claims"]) for report in reports.values())
+    summary = f"These runs meet {total - missed.total()} of their {total} targets."
+    return f"{summary} Missed: {', '.join(f'{n} in `{name}`' for name, n in missed.items())}." if missed else summary
 
 
 def _by_scenario(report: Report) -> dict[str, list[Report | None]]:
@@ -235,62 +218,66 @@ def fleet_table(report: Report) -> str:
     return f"{table(head, rows)}\n\n{failed} of {requests:,} requests failed."
 
 
-def ratios_table(report: Report, system: str) -> str:
-    """Return a system's ratios to its best rivals, with their intervals and verdicts."""
-    cells: dict[str, list[str]] = {}
-    for row in (row for row in report["rows"] if "verdict" in row and row["system"] == system):
-        text = f"{row['ratio']:.2f} ({row['low']:.2f} to {row['high']:.2f}), {row['verdict']}"
-        cells.setdefault(row["scenario"], []).append(f"**{text}**" if row["verdict"] == "worse" else text)
-    return table(["Scenario", "Mean TTFT", "p95 TTFT", "Requests/s"], ([f"`{n}`", *each] for n, each in cells.items()))
+def headline_table(report: Report) -> str:
+    """Return the mean TTFT of p2pkv and its rivals in every scenario."""
+    shown = [system != "offload+router" for system in FLEET_SYSTEMS]
+    rows = (
+        [SCENARIOS[scenario], *(row and f"{row['ttft_mean_ms'] / 1e3:.2f}" for row in compress(own, shown))]
+        for scenario, own in _by_scenario(report).items()
+    )
+    return table(["Mean TTFT, s", *compress(FLEET_SYSTEMS.values(), shown)], rows)
 
 
-def slowest_table(report: Report) -> str:
-    """Return what the slowest requests of each system and scenario waited for."""
-    parts = ("new_ms", "recomputed_ms", "waiting_ms")
-    slowest = (row for row in report["rows"] if "slowest_of" in row)
-    cells = {(r["slowest_of"], r["system"]): " + ".join(f"{r[part] / 1e3:.1f}" for part in parts) for r in slowest}
-    rows = [[f"`{n}`", *(r and cells[n, r["system"]] for r in own)] for n, own in _by_scenario(report).items()]
-    return table(["New + recomputed + waiting, s", *FLEET_SYSTEMS.values()], rows)
+def ratios_table(report: Report) -> str:
+    """Return p2pkv's ratios to its best rivals, with their intervals. Wins are italic, and losses bold."""
+    columns = {
+        ("p2pkv-router", "ttft_mean"): "Mean TTFT",
+        ("p2pkv-router", "ttft_p95"): "p95 TTFT",
+        ("p2pkv-router", "requests_per_s"): "Requests/s",
+        ("p2pkv", "ttft_mean"): "Mean TTFT behind vllm-router",
+    }
+    cells: dict[str, dict[tuple[str, str], str]] = {}
+    for row in (row for row in report["rows"] if "verdict" in row):
+        mark = {"better": "*", "worse": "**"}.get(row["verdict"], "")
+        text = f"{mark}{row['ratio']:.2f}{mark} ({row['low']:.2f}-{row['high']:.2f})"
+        cells.setdefault(row["scenario"], {})[row["system"], row["figure"]] = text
+    return table(["Scenario", *columns.values()], ([f"`{n}`", *map(own.get, columns)] for n, own in cells.items()))
 
 
 TABLES: dict[str, Callable[[Report], str]] = {
-    "fetch": fetch_table,
     "faults": faults_table,
+    "fleet": fleet_table,
+    "hit": hit_table,
     "index": index_table,
     "node": node_table,
-    "node_bytes": node_bytes_table,
-    "node_scheduler": scheduler_table,
+    "pool": pool_table,
     "restart": restart_table,
     "rivals": baselines_table,
-    "hit": hit_table,
-    "fleet": fleet_table,
-    "fleet_routed": lambda report: ratios_table(report, "p2pkv-router"),
-    "fleet_unrouted": lambda report: ratios_table(report, "p2pkv"),
-    "fleet_noise": lambda report: ratios_table(report, "p2pkv-router.again"),
-    "fleet_slowest": slowest_table,
+    "sim": gossip_table,
 }
-"""The generated sections by name. A name starts with that of its report."""
+"""The sections that show one report, by its name."""
+BY_TRACE = {"hit-rate": hit_rate_table, "eviction": eviction_table}
+OF_FLEET = {"headline": headline_table, "ratios": ratios_table}
+
+
+def section(name: str, reports: dict[str, Report]) -> str:
+    """Return the text of a generated section, with the date, machine and settings of its run."""
+    if name == "targets":
+        return targets_summary(reports)
+    if name in OF_FLEET:
+        return OF_FLEET[name](reports["fleet"])
+    runs = {file.partition(".")[2]: report for file, report in reports.items() if file.partition(".")[0] == name}
+    if not runs:
+        return "Not measured."
+    report = next(iter(runs.values()))
+    text = BY_TRACE[name](runs) if name in BY_TRACE else TABLES[name](report)
+    settings = f" Non-default: {describe_overrides(report['overrides'], '`')}." if report.get("overrides") else ""
+    return f"{text}\n\n*{report['when'][:10]}, {report['cpu']}.{settings}*"
 
 
 def render(page: str, reports: dict[str, Report]) -> str:
-    """Return a page with each generated section rewritten. A section without a report is left as it is."""
-
-    def section(match: re.Match[str]) -> str:
-        if (name := match[2]) == "targets":
-            text = targets_table(reports)
-        elif name == "overrides":
-            text = overrides_table(reports)
-        elif name.startswith("fleet_") and "fleet" in reports:  # the page's first table names the run
-            text = TABLES[name](reports["fleet"])
-        elif report := reports.get(name.partition("_")[0]):
-            text = f"{TABLES[name](report)}\n\n*Measured on {report['when'][:10]}: {report['cpu']}.*"
-            if overrides := report.get("overrides"):
-                text += f" *Non-default settings: {describe_overrides(overrides, '`')}.*"
-        else:
-            return match[0]
-        return f"{match[1]}\n{text}\n\n{match[3]}"
-
-    return GENERATED.sub(section, page)
+    """Return a page with each generated section rewritten."""
+    return GENERATED.sub(lambda match: f"{match[1]}\n{section(match[2], reports)}\n\n{match[3]}", page)
 
 
 def load(directory: Path) -> dict[str, Report]:
@@ -300,7 +287,7 @@ def load(directory: Path) -> dict[str, Report]:
 
 def main() -> int:
     """Publish the new results and regenerate the docs."""
-    new = load(RESULTS)
+    new = {name: report for name, report in load(RESULTS).items() if name.partition(".")[0] in {*TABLES, *BY_TRACE}}
     if quick := [f"{name}.json" for name, report in new.items() if report.get("quick")]:
         print(f"error: quick runs are not published: {', '.join(quick)} in {RESULTS}", file=sys.stderr)
         print("hint: measure without --quick, or remove the file to keep the published result.", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""The speed and sizes of the simulated GPU. ``docs/fleet-benchmark.md`` has the measurements behind them."""
+"""The speed and sizes of the simulated GPU. ``benchmarks/README.md`` has the measurements behind them."""
 
 from __future__ import annotations
 

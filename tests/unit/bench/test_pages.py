@@ -57,11 +57,11 @@ def test_docs_match_published_results():
 
 
 def test_results_without_a_new_file_stay_published(script):
-    publish(script, "targets", fetch=report_with_target("fetch", 4.0), idle=report_with_target("idle", 3.0))
-    (script.RESULTS / "idle.json").unlink()
-    page = publish(script, "targets", fetch=report_with_target("fetch", 1.5))
-    assert "meet 1 of their 2 targets" in page and "| `idle.target` | 3 | <= 2 | x |" in page
-    assert "fetch.target" not in page and "stale" not in page
+    publish(script, "targets", hit=report_with_target("hit", 4.0), index=report_with_target("index", 3.0))
+    (script.RESULTS / "index.json").unlink()
+    page = publish(script, "targets", hit=report_with_target("hit", 1.5))
+    assert "meet 1 of their 2 targets" in page and "1 in `index`" in page
+    assert "hit" not in page and "stale" not in page
 
 
 def test_losses_to_baselines_are_bold(script):
@@ -71,13 +71,10 @@ def test_losses_to_baselines_are_bold(script):
         times(taken, way=way, limits=seconds if way == "get_into" else {}, **case) for way, taken in seconds.items()
     ]
     page = publish(script, "rivals", rivals=make_report("fetch", rows, []))
-    assert [line for line in page.splitlines() if "1MiB" in line] == [
-        "| TCP | 1MiB | Mooncake Store | 1 (1) | 2 (2) | **2.00** |",
-        "| TCP | 1MiB | PeerCache | 4 (4) | 2 (2) | 0.50 |",
-    ]
+    assert "| TCP | 1MiB | 2 | raw TCP **4.00**; Mooncake Store **2.00**; PeerCache 0.50 |" in page
 
 
-def test_node_sections_survive_a_failed_cell(script, monkeypatch):
+def test_node_section_survives_a_failed_cell(script, monkeypatch):
     def measure(cases, disk):
         """Return 10 ms for a turn and 20 us for a block."""
         if cases[0].source == "prefill-to-disk":
@@ -93,14 +90,14 @@ def test_node_sections_survive_a_failed_cell(script, monkeypatch):
     ]
     monkeypatch.setattr(node, "measure", measure)
     monkeypatch.setattr(node, "measure_scheduler", lambda progress: scheduler)
-    assert "| disk | 40.7 | 40.7 | 133 | 40.7 |" in publish(script, "node", node=node.run())
-    assert "| disk | 17.7 | 46 | 11 (91 GB/s) | 4.77 |" in publish(script, "node_bytes")
-    assert "| dense, 64 tokens | 0.0 (9.0) | 1.0 (9.0) | 2.0 (9.0) |" in publish(script, "node_scheduler")
-    assert "| `node.failed_cases` | 1 |" in publish(script, "targets")
+    page = publish(script, "node", node=node.run())
+    assert "| disk | 40.7 | 133 | 11 |" in page and "prefill-to-disk |" not in page
+    claims = script.load(script.PUBLISHED)["node"]["claims"]
+    assert [each["value"] for each in claims if each["id"] == "node.failed_cases"] == [1]
 
 
 def test_quick_runs_are_rejected(script, capsys):
-    (script.RESULTS / "fetch.json").write_text(report_with_target("fetch", 1.0).to_json())
+    (script.RESULTS / "hit.json").write_text(report_with_target("hit", 1.0).to_json())
     (script.RESULTS / "faults.json").write_text(report_with_target("faults", 1.0, quick=True).to_json())
     assert script.main() == 1
     assert "quick runs are not published: faults.json" in capsys.readouterr().err
@@ -120,6 +117,6 @@ def test_run_on_busy_cpus_is_rejected(script, capsys):
 
 
 def test_overrides_are_listed_until_the_run_is_replaced(script):
-    old = make_report("stress", [], [], overrides={"agents": {"store.eviction": "lru"}})
-    assert "| `stress` | `store.eviction=lru` (agents) |" in publish(script, "overrides", stress=old)
-    assert "lru" not in publish(script, "overrides", stress=make_report("stress", [], []))
+    old = make_report("faults", [], [], overrides={"agents": {"store.eviction": "reuse"}})
+    assert "`store.eviction=reuse` (agents)" in publish(script, "faults", faults=old)
+    assert "reuse" not in publish(script, "faults", faults=make_report("faults", [], []))
