@@ -5,6 +5,13 @@ rely on that. This module performs no I/O.
 
 The index shows which nodes hold the known part. They are assumed to hold the later turns too. Engines look up their own
 block hashes, so a wrong estimate costs a fetch or a prefill, and never gives wrong KV.
+
+The estimate has these known errors:
+
+* Some chat templates drop earlier reasoning when the user writes again. Until a tokenization reveals that, the hit is
+  overstated, and a decoder may compute a prompt that a prefiller should have.
+* With several routers, turns that a client wrote itself count as cached.
+* Concurrent branches that add the same new text to a conversation may each compute that text.
 """
 
 from __future__ import annotations

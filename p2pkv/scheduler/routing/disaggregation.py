@@ -2,6 +2,8 @@
 
 The router chooses what delays all requests the least in total. A prefill at the decoder stalls every request that is
 decoding there. A prefiller has its own queue, and its KV blocks must be moved. See ``docs/router-disaggregation.md``.
+
+The costs omit how long a cache read delays other requests.
 """
 
 from __future__ import annotations

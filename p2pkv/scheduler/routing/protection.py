@@ -2,6 +2,9 @@
 
 An agent learns of a request only when its engine is about to schedule it. Until then, and during a long prefill, the
 prompt looks idle to the eviction policy.
+
+The router renews the protection every ``RENEW_S``, so it follows a prompt that moves and survives an agent's restart.
+It expires ``TTL_MS`` after the last renewal. It covers neither borrowed copies nor lower tiers.
 """
 
 from __future__ import annotations

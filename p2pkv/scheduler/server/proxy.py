@@ -125,6 +125,7 @@ class _Forward:
                 routed.admit(request.headers.get("content-length", ""))  # the first read sends "100 Continue"
                 await self._read(parts, routed)
                 # The client's only remaining message is its disconnect, which must also stop the engine.
+                # Behind more than 64 KiB of pipelined requests, it is noticed only when the response is written.
                 disconnect = asyncio.ensure_future(receive())
                 responding = asyncio.create_task(self._respond(request, routed, send))
                 try:

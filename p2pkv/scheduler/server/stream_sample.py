@@ -2,6 +2,8 @@
 
 Every event that the picker reads costs a gRPC round trip. Envoy lets it give up a response's body only at the headers,
 before the first token. So it reads a sample of each engine's streams, for their TTFT, error events and token usage.
+
+For the other streams, the first token is predicted, so the router notices later that a prefill is overdue.
 """
 
 from __future__ import annotations
