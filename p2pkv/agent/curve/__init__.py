@@ -2,4 +2,9 @@
 
 Every agent samples its engines' lookups (``sampler``) and sends them (``service``) to the same two nodes (``members``).
 Those replay them in small caches (``simulation``) on a background thread (``simulator``), and respond with the curve.
+
+Limits: lookups that do not name their prompt's first blocks are left out. Generated tokens count as new if the next
+turn goes to another engine. A prompt of ``P2PKVConnector`` counts once for each shard and full-attention group. Windows
+and recurrent states are not simulated: their share of the stored bytes is taken off each size. "Unlimited" remembers
+at least 32 times the cell's memory.
 """

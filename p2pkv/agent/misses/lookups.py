@@ -1,6 +1,8 @@
 """Infers what a client computes from its lookups and its failed reads, if it does not report that itself.
 
 The client is assumed to load the prefix that a lookup finds, up to the first block that fails, and to compute the rest.
+Only rank 0 and one KV cache group count, with full attention if the model has it. Tokens whose attention blocks are
+cached without their window or state therefore do not count as computed.
 """
 
 from __future__ import annotations
