@@ -1,6 +1,7 @@
 """The keeper's protocol: one JSON object per packet on a Unix socket, with descriptors attached.
 
 Each request gets one reply, in order. Unknown fields are ignored, so adding one needs no new version.
+The socket has mode 0600, and each side checks that the other runs as the same user. Root may also send a query.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Create(Message, frozen=True):
 
 
 class Keep(Message, frozen=True):
-    """A request to keep exactly the attached files."""
+    """A request to keep exactly the attached files. It is refused if the keeper has another arena."""
 
     manifest: Manifest
 
@@ -86,7 +87,20 @@ class Discard(Message, frozen=True):
 
 
 class Status(Message, frozen=True, kw_only=True):
-    """The reply to a successful request. docs/restarts.md describes the fields."""
+    """The reply to a successful request, which ``p2pkv keeper --status --json`` prints.
+
+    Attributes:
+        release: the keeper's p2pkv version.
+        manifest: the kept files, or None until an arena is ready.
+        creating: the label of the arena that is being prefaulted.
+        failure: why the last attempt to create an arena failed.
+        arena_bytes: the arena's size.
+        allocated_bytes: how much of the arena is prefaulted.
+        discarded_bytes: the size of the discarded arenas that are still mapped.
+        available_bytes: the keeper's free memory.
+        limit_bytes: the keeper's memory limit.
+        free_huge_bytes: the size of the free reserved huge pages.
+    """
 
     release: str
     manifest: Manifest | None
