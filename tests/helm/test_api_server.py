@@ -134,7 +134,8 @@ def test_documented_key_rotation(server: ApiServer, tmp_path: Path) -> None:
         assert server.get(f"/api/v1/namespaces/llm/secrets/my-{name}")["data"][name]
 
     before = secrets(server)[0]["keys"]
-    rotation = (ROOT / "docs" / "security.md").read_text().partition("{#rotate-in-kubernetes}")[2].partition("\n### ")[0]
+    security = (ROOT / "docs" / "security.md").read_text()
+    rotation = security.partition("{#rotate-in-kubernetes}")[2].partition("\n##")[0]
     page = tmp_path / "rotation.md"
     page.write_text(rotation)
     run_script(server, tmp_path, "\n".join([take_key.commands(), *(block.commands() for block in blocks(page))]))
