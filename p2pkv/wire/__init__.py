@@ -5,4 +5,6 @@
 * :mod:`.engine` and :mod:`.engine_types`: messages between an engine and its agent.
 * :mod:`.pages`: messages about engines' GPU pages, used both between agents and between an engine and its agent.
 * :mod:`.fields` and :mod:`.limits`: shared field types and size limits.
+
+``scripts/write_messages.py`` generates ``docs/messages.md`` from the messages' fields and docstrings.
 """

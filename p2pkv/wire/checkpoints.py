@@ -19,7 +19,10 @@ GROUPS_MAX: Final = 256
 
 
 class OfferedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
-    """The namespace and blocks of each windowed group at the end of the full-attention block ``anchor``."""
+    """The namespace and blocks of each windowed group at the end of the full-attention block ``anchor``.
+
+    ``branches`` is the number of prompts that have continued from the checkpoint.
+    """
 
     namespace: U64
     anchor: BlockHash
@@ -36,9 +39,9 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
 class Attachment(enum.IntEnum):
     """The receiver's decision on one checkpoint."""
 
-    DECLINED = 0
-    WANTED = 1
-    OWNED = 2
+    DECLINED = 0  # it does not keep the anchor
+    WANTED = 1  # it expects COLLECT
+    OWNED = 2  # it already owns the blocks
 
 
 class Attached(msgspec.Struct, frozen=True, array_like=True):

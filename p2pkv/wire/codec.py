@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from typing import Final, TypeVar
 
 import msgspec
@@ -43,6 +44,11 @@ class Codec:
         self._structs = structs
         self._decoders: dict[int, msgspec.msgpack.Decoder[msgspec.Struct]] = {}  # created on first use
         self._types = {s: t for t, s in structs.items()}
+
+    @property
+    def structs(self) -> Mapping[int, type[msgspec.Struct]]:
+        """The struct class of each frame type number."""
+        return self._structs
 
     def encode(self, message: msgspec.Struct, request_id: int = 0) -> bytes:
         """Encode a message as a complete frame, with the type number of its struct class."""

@@ -64,6 +64,8 @@ class CapacityCurve(msgspec.Struct, frozen=True):
 class Simulate(msgspec.Struct, frozen=True, array_like=True):
     """Request to add lookups, possibly none, to the receiver's simulation. The response is SIMULATED.
 
+    An agent sends it to the two live nodes with the lowest IDs, and keeps the curve of the older simulation.
+
     Attributes:
         sent_at: the time on the sender's clock.
         stride_bytes: the sample has one block in this many bytes.

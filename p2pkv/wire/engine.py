@@ -48,7 +48,10 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True):
-    """Response to ATTACH, with the agent's identity and settings. It carries the arena's read-only descriptor."""
+    """Response to ATTACH, with the agent's identity and settings. It carries the arena's read-only descriptor.
+
+    The descriptors of the block directory (read-only) and of its marks may follow.
+    """
 
     protocol: U32
     node: U64
@@ -70,7 +73,11 @@ class Open(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True):
-    """Response to OPEN, with the namespace ID that identifies the KV cache layout in later requests."""
+    """Response to OPEN, with the namespace ID that identifies the KV cache layout in later requests.
+
+    A client of protocol version 3 gets the ID that 0.1.0 computes (no personalization, no optional fields, all 64
+    bits), and the agent translates it.
+    """
 
     namespace: U64
 
@@ -183,7 +190,7 @@ class Pinned(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True):
-    """The form of PIN up to version 1.1.0. The agent responds with one or more GOT messages."""
+    """The form of PIN for agents without the ``packed-reads`` feature. The response is one or more GOT messages."""
 
     namespace: U64
     keys: Hashes
@@ -239,14 +246,15 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     than to fetch.
 
     An engine may omit the leading blocks of a prompt that it has already cached. ``first`` is then the position of
-    ``keys[0]`` in the prompt, and is used only for statistics. ``before`` optionally lists the keys of the omitted
-    blocks, for eviction policies that track whole prompts.
+    ``keys[0]`` in the prompt, and ``before`` optionally lists the keys of the omitted blocks. Eviction policies and
+    trace recordings need both, and skip a lookup whose ``before`` is incomplete.
 
     ``for_peer`` is true if the engine would load the blocks on another of its nodes. Such a lookup does not affect
     this node's statistics or eviction policy.
 
     ``more`` is true if the engine may look up the prompt's next blocks after a hit on all of these. The batches then
     count as one use. ``unplaced`` is true if blocks that the engine cannot name may precede ``before`` and ``keys``.
+    The agent then looks for them among recent prompts. An unplaced lookup of one key is not a use of a prompt.
 
     ``reported`` is true if REPORT_PREFILL counts this lookup's tokens. ``covered`` is true if they count nowhere,
     because another lookup has the same tokens or the keys are not a prompt. ``synthetic`` is true for a test's prompt,
@@ -403,7 +411,10 @@ class Ok(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EngineError(msgspec.Struct, frozen=True, array_like=True):
-    """An agent's rejection of a request. ``code`` is "layout", "invalid", "busy", "protocol" or "draining"."""
+    """An agent's rejection of a request. ``code`` is "layout", "invalid", "busy", "protocol" or "draining".
+
+    It may replace any response.
+    """
 
     code: Name
     message: Text

@@ -81,7 +81,10 @@ class PrefillRate(NamedTuple):
 
 
 class BlockOrigin(enum.IntEnum):
-    """The origin of a block that an engine requested: none (a miss), this node, or a peer."""
+    """The origin of a block that an engine requested: none (a miss), this node, or a peer.
+
+    Shared storage counts as a peer. This node's disk is a peer in MATCHED, and local in DONE and GOT.
+    """
 
     NONE = 0
     LOCAL = 1

@@ -59,7 +59,8 @@ class Extent(msgspec.Struct, frozen=True, array_like=True):
 class Delete(msgspec.Struct, frozen=True, array_like=True):
     """Request to delete blocks. The response is DELETED.
 
-    An agent that receives this request from an engine adds it to the deletion log.
+    An agent that receives this request from an engine adds it to the deletion log. Between agents, it is sent only to
+    nodes that advertise ``delete`` but not ``deletion-log``.
     """
 
     namespace: U64

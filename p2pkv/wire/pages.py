@@ -1,10 +1,12 @@
-"""Messages about the KV pages in engines' GPU memory (the HBM tier). ``docs/protocol.md`` describes the message
-sequence.
+"""Messages about the KV pages in engines' GPU memory (the HBM tier).
 
 An engine's *pool* is its set of KV pages, numbered from 0. The engine's scheduler reports which block is in which page.
 Each worker process of the engine holds one shard of every page.
 
 An engine sends a request that has a ``node`` field to its local agent, which forwards the request to that node.
+
+To read a remote engine's pages, a worker sends LEASE_RUNS, then DESCRIBE_POOL once for each pool, reads through NIXL,
+and sends RELEASE_PAGES. It may use only the pages that the response reports as intact.
 """
 
 from __future__ import annotations
@@ -110,6 +112,8 @@ class AttachPool(msgspec.Struct, frozen=True, array_like=True):
     ``namespaces`` has one entry per KV cache group. The request carries a sealed memfd with a 64-bit generation counter
     for each page. The scheduler changes a page's counter before the page can be overwritten. If ``save`` is true, every
     block is also copied into the agent's arena.
+
+    In a replica on several hosts, the first worker of each other shard sends this request and UPDATE_PAGES.
     """
 
     files: ClassVar[int] = 1
@@ -239,7 +243,10 @@ class RunsLeased(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeasePages(msgspec.Struct, frozen=True, array_like=True):
-    """The form of LEASE_RUNS up to version 1.1.0. The response is PAGES_LEASED."""
+    """The unpacked form of LEASE_RUNS, which agents accept only from engines. The response is PAGES_LEASED.
+
+    A worker sends it to an agent without the ``packed-reads`` feature.
+    """
 
     namespace: U64
     keys: Chain

@@ -128,7 +128,12 @@ class NixlEndpoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata that a node advertises: its identity, addresses, KV layouts, transports and features."""
+    """The metadata that a node advertises: its identity, addresses, KV layouts, transports and features.
+
+    ``transports`` lists ``tcp``, possibly ``nixl``, and ``rdma`` if a node with NIXL can open an RDMA device.
+    ``layouts`` has those in use, then the most recently used. It is empty in HELLO and WELCOME, because gossip
+    distributes the layouts. A receiver truncates ``name`` and replaces its unprintable characters.
+    """
 
     node: U64
     epoch: U32
@@ -195,6 +200,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True):
 class Bye(msgspec.Struct, frozen=True, array_like=True):
     """A message announcing that the sender is closing an idle control connection, so that the receiver does not treat
     the disconnect as a failure.
+
+    If a control connection breaks without BYE, the other node is unreachable until its next gossip frame arrives.
     """
 
 
@@ -204,7 +211,8 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
     If ``serve`` is true, the owner's NIXL worker process keeps polling while the blocks are pinned. Without RDMA
     hardware, NIXL reads make progress only while the owner polls.
 
-    ``packed`` must be true, or an agent of 1.2.0 responds without offsets.
+    ``packed`` must be true, or an agent of 1.2.0 responds without offsets. A peer without the ``packed-reads`` feature
+    is read over TCP.
     """
 
     namespace: U64
@@ -219,6 +227,9 @@ class Pinned(msgspec.Struct, frozen=True, array_like=True):
 
     ``offsets`` has a little-endian uint64 per block. ``lease`` is 0 if no block was found. ``extents`` and
     ``generations`` are empty.
+
+    A status is OK, MISS or BUSY. A busy block was not looked up, because the lease quota of this reader, or of all
+    readers together, is exhausted.
     """
 
     lease: U64
@@ -248,7 +259,11 @@ class Released(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True):
-    """Request to pin blocks and send them on this data connection. The response is GOT, followed by the payloads."""
+    """Request to pin blocks and send them on this data connection. The response is GOT, followed by the payloads.
+
+    An owner at its limit of data connections closes an idle one that holds no lease, whose reader then reconnects. If
+    there is none, it rejects the new connection as "busy".
+    """
 
     namespace: U64
     hashes: Hashes
@@ -276,7 +291,8 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     """A report that KV blocks read from the receiving node failed checksum verification. It asks the receiver to verify
     its stored copies.
 
-    Sent only to nodes that advertise the ``suspect`` feature. The response is SUSPECTED.
+    Sent only to nodes that advertise the ``suspect`` feature. The response is SUSPECTED, or the error "busy" while the
+    receiver verifies an earlier report.
     """
 
     namespace: U64
@@ -298,6 +314,8 @@ class HotKeysRequest(msgspec.Struct, frozen=True, array_like=True):
 
     Earlier blocks of a prompt are listed before later ones. ``after`` is the pagination cursor: a hash from the
     previous response, or empty for the first page. Sent only to nodes that advertise the ``hot`` feature.
+
+    If the block ``after`` has been evicted, the response is the error "internal", and the sender starts over, once.
     """
 
     namespace: U64
@@ -317,6 +335,8 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
 
     If ``leaving`` is true, the sender is about to shut down and holds the only copies. The receiver may then evict its
     least recently used blocks to make space. Sent only to nodes that advertise the ``hot`` feature.
+
+    Without ``leaving``, which only agents up to 1.1.0 set, the receiver fetches only what fits into its free memory.
     """
 
     namespace: U64
@@ -335,6 +355,9 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True):
     """Request that a node copy blocks from disk or GPU memory into its arena, so that the sender can read them.
 
     The response is PREPARED. Sent only to nodes that have a disk tier or have announced blocks in HBM.
+
+    A reader sends it for blocks on disk, and after a miss in the arena of such a node. The response is the error "busy"
+    if the arena has no space for any of the blocks.
     """
 
     namespace: U64

@@ -56,7 +56,7 @@ class Retain(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Retained(msgspec.Struct, frozen=True, array_like=True):
-    """Response to RETAIN: the node that keeps the blocks, for how long, and how many of them it has so far."""
+    """Response to RETAIN or PLACE_LEASE: the node that keeps the blocks, for how long, and how many it has so far."""
 
     node: U64
     ttl_ms: U32
@@ -71,7 +71,7 @@ class EndRetention(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RetentionEnded(msgspec.Struct, frozen=True, array_like=True):
-    """Response to END_RETENTION: the number of blocks in the lease, and of the nodes that did not respond."""
+    """Response to END_RETENTION or END_LEASE: the number of blocks in the lease, and of nodes that did not respond."""
 
     blocks: U64
     unreachable: U32
