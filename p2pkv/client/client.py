@@ -29,7 +29,8 @@ class AgentClient(Link):
 
     Args:
         socket_path: path of the agent's Unix socket. Defaults to ``$P2PKV_SOCKET``, then to the standard locations.
-        name: the label that the agent shows for this connection.
+        name: the label that the agent shows for this connection. Processes with the same name count as one engine if
+            they differ in their layouts' ``rank``, or in a suffix such as " rank 1".
     """
 
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, *, name: str = "") -> None:

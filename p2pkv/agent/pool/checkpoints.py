@@ -1,6 +1,9 @@
 """Makes each checkpoint follow its anchor: to the node whose policy keeps the anchor, and out of memory with it.
 
 The pool's other rules therefore see only full-attention blocks. :mod:`p2pkv.store.eviction.checkpoints` has the terms.
+
+Periodic checkpoints, and those whose anchors a sampled index omits, are evicted in LRU order until a request resumes
+from them.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ A lease goes to the node that already has most of its blocks, so that retention 
 room, another one takes the lease and fetches the blocks. No node records where a lease is: a release goes to all.
 
 A request is granted whole or refused. Room for its parts is first reserved under a temporary lease ID, which can be
-revoked without touching what the lease has retained before.
+revoked without touching what the lease has retained before. Only a node that fails between its reservation and its
+grant can leave a refused request partly applied.
 """
 
 from __future__ import annotations

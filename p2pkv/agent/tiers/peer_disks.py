@@ -29,6 +29,7 @@ class PeerDisks:
 
     It finds nothing while any node announces only a sample. Skipping a sampled block would hide those before it.
     Nor does it on an idle node, whose disk would stay empty, because senders have written what they forward.
+    Two nodes that own a block in memory at the same time may also both write it.
     """
 
     def __init__(self, index: PrefixIndex, network: PeerNetwork) -> None:

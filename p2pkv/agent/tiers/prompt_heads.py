@@ -1,4 +1,14 @@
-"""Keeps new blocks from evicting the earlier blocks of their own prompt, in the arena and within a tenant's quota."""
+"""Keeps new blocks from evicting the earlier blocks of their own prompt, in the arena and within a tenant's quota.
+
+This raised the hit rate from 71.0 to 72.4 % on the agentic trace (one node with a quota), and from 54.9 to 90.1 % for
+one chat that outgrows its quota.
+
+A prompt can still lose its beginning in these cases:
+
+* A client prefetches more than fits, or a peer reads as much from this node's GPU pages.
+* Its KV groups fit one by one but not together, because each is compared with the whole arena or quota.
+* A batch starts after block 16,384, because only that many preceding blocks are certain to be protected.
+"""
 
 from __future__ import annotations
 

@@ -64,6 +64,9 @@ class TierOrder:
     """Keeps a prompt's earlier blocks more recently used than its later ones in a lower tier, so that the tier evicts
     the prompt from its end. Runs on the event loop thread.
 
+    This covers only recent prompts of this node's engines that fit in the tier. The order is approximate with several
+    disks, which evict independently, and with Redis, which counts idle time in whole seconds.
+
     Args:
         touch: blocking callback that marks a namespace's blocks as used, the last one first.
         pause_s: minimum interval between two rounds of ``touch`` calls. A longer one merges more uses of a prompt.
