@@ -23,6 +23,13 @@ def test_a_config_that_is_shown_is_the_short_line(place: str, text: str) -> None
     assert config == {"kv_connector": connector, "kv_role": "kv_both"}
 
 
+def test_the_first_run_on_gpus_adds_only_valid_options_to_the_short_line() -> None:
+    [text] = re.findall(r"^config='(.*)'$", PAGE.with_name("gpu.md").read_text(), re.MULTILINE)
+    config = json.loads(text)
+    assert not CommonOptions(**config.pop("kv_connector_extra_config")).cost_aware
+    assert config == {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
+
+
 def test_every_common_option_is_on_the_page_with_its_default() -> None:
     section = PAGE.read_text().partition("## Options")[2].partition("\n## ")[0]
     shown = {name: json.loads(default) for name, default in ROW.findall(section)}
