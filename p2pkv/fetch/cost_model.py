@@ -3,7 +3,7 @@ estimates.
 
 * Before a KV load, :meth:`CostModel.plan` decides how much of a prompt to fetch by comparing the fetch time with the
   prefill time. The comparison ignores queueing behind this node's other fetches, because concurrent prompts would also
-  have to queue for prefill.
+  have to queue for prefill. That holds for one engine only: a node's replicas prefill in parallel but share its link.
 * During a KV load, the first missing block has a deadline (:class:`EngineDeadlines`). If the block misses the deadline,
   the engine recomputes the missing blocks, which bounds the cost of a wrong estimate. The deadline is the later of two
   times. The first is about 1.5 times the block's planned arrival time. The second is the time to prefill all earlier
