@@ -7,7 +7,7 @@ request is authoritative.
 A **chain** is the sequence of index keys of a prompt's blocks. A node's **depth** is the number of leading blocks of
 the chain that the node holds in any tier, up to the first missing block. A **slot** is the small integer that
 identifies a node in the index. The caller maps slots to node ids, and may reuse a slot after
-:meth:`PrefixIndex.remove_node`.
+:meth:`PrefixIndex.remove_node`. That call scans every page, because a list of pages per node would cost memory.
 
 A node with more blocks than its share of the budget announces only a sample (:mod:`p2pkv.index.budget`). By default,
 queries return only announced entries. With ``infer=True`` the keys must be in prompt order, and an announced key also
