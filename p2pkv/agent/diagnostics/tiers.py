@@ -135,7 +135,7 @@ def _not_written(name: str, tier: DiskTier | SharedTier, last_hour: Counter[str]
             cause = "it is too slow, or too small for blocks of this size"
             todo = "Check its capacity and throughput (docs/tiers.md)."
         elif any(last_hour[f"{health.name}: errors"] >= ERRORS_IN_A_ROW for health in tier.health):
-            cause, todo = "writes were paused after errors", "Look for the cause in the log: p2pkv logs"
+            cause, todo = "writes were paused after errors", "Look for the cause in the agent's log."
         elif name == DISK:
             cause, todo = "the daily write limit was reached", "Raise disk.write_max_per_day."
         else:
