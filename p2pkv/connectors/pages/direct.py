@@ -282,6 +282,7 @@ class DirectReader:
         return read
 
     def _descriptors(self, runs: Runs, column: int, memory: Memory, device: int) -> Any:
+        """Build one read's descriptors. Prepared lists would need about a million per peer."""
         rows = np.column_stack((runs[:, column], runs[:, 2], np.full(len(runs), device)))
         return self._nixl.get_xfer_descs(rows.astype(np.uint64), memory)
 

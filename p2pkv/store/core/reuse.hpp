@@ -32,8 +32,7 @@ double step_end(size_t step);
 // `chances` holds, for each step, the probability that a block that reaches the step is reused within it.
 BySteps worth_by_age(const BySteps& chances);
 
-// What one cache has seen of a kind in one age step. The caches of a pool exchange these, so that they all learn from the
-// whole traffic and agree on values. This is a wire format (docs/protocol.md).
+// What one cache has seen of a kind in one age step. This is a stored format (docs/memory-format.md).
 struct Observation {
     uint32_t kind_and_step;  // the step is in the low byte
     float used, lasted;
