@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -98,6 +99,7 @@ def test_one_engine_under_two_names_fails(fleet):
 
 def test_third_engine_with_other_weights_under_the_same_revision_fails(fleet, tmp_path):
     other = make_model(fleet.python, tmp_path / "model", arguments=[*SHAPE, "--seed", "1"])
+    shutil.copy(fleet.model / "tokenizer.json", other)  # the seed changes it too, which would change the layout
     start(fleet, 1, "--model", str(other))
     result = verify_last(fleet)
     assert result["why"] == "wrong-kv" and "same weights" in result["cause"]["todo"]
