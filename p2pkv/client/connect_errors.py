@@ -6,7 +6,7 @@ import contextlib
 import grp
 import os
 import stat
-from pathlib import Path
+from itertools import accumulate
 from typing import Final
 
 from p2pkv.errors import AgentUnavailable
@@ -56,10 +56,10 @@ def _is_socket(path: str) -> bool:
 
 def _access_hint(path: str) -> str:
     """Find the first directory or file on the path whose mode excludes this process, and say how to get access."""
-    socket, groups = Path(os.path.realpath(path)), {os.getegid(), *os.getgroups()}
-    for each in (*reversed(socket.parents), socket):
+    socket, groups = os.path.realpath(path), {os.getegid(), *os.getgroups()}
+    for each in accumulate(socket.split("/")[1:], os.path.join, initial="/"):  # pathlib is slow to import
         try:
-            status = each.stat()
+            status = os.stat(each)
         except OSError:
             break
         if each == socket and not stat.S_ISSOCK(status.st_mode):
@@ -79,7 +79,7 @@ def _access_hint(path: str) -> str:
     return POLICY_HINT
 
 
-def _group_hint(path: Path, gid: int) -> str:
+def _group_hint(path: str, gid: int) -> str:
     user, container = _user_name(os.geteuid()), f"In a container, use --group-add {gid} or supplementalGroups."
     try:
         group = grp.getgrgid(gid)
