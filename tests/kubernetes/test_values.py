@@ -106,6 +106,6 @@ def test_llm_d_example_relays_events_and_needs_the_group(kube: Kube, release: Re
     until(lambda: "relayed" in kube.exec(pod, "python3", "-c", consumer, address), "the block is in both tiers")
 
     stranger = "setpriv", "--reuid=2000", "--regid=2000", "--clear-groups"
-    with pytest.raises(AssertionError, match="group 7841 .* supplementalGroups"):
+    with pytest.raises(AssertionError, match=r"group 7841 .* supplementalGroups"):
         kube.exec(pod, *stranger, *in_pod("kv_events"), "serve", "model", "--kv-events-config", "{}")
     kube.kubectl("delete", "pod/llm-d")

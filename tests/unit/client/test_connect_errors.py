@@ -56,7 +56,7 @@ def test_advice_fits_the_path_also_during_the_backoff(sockets: None, path: str, 
 def test_advice_fits_the_permissions(directory: int, mode: int, members: list[str], advice: str) -> None:
     modes = {"/": 0o755, "/d": directory, "/d/s": 0o140000 | mode}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Path, "stat", lambda path: SimpleNamespace(st_mode=modes[str(path)], st_uid=1, st_gid=54322))
+        patch.setattr(os, "stat", lambda path: SimpleNamespace(st_mode=modes[path], st_uid=1, st_gid=54322))
         patch.setattr(os, "geteuid", lambda: 54321)
         patch.setattr(grp, "getgrgid", lambda _: SimpleNamespace(gr_name="engines", gr_mem=members))
         error = explain("/d/s", PermissionError())
