@@ -24,5 +24,10 @@ def test_evict_explain_and_drain_name_blocks_in_hbm(cluster, start, tmp_path):
     assert "in HBM" in command("evict", "--everything", agent=agent, P2PKV_TOKEN=OPERATOR).stderr
     ask(agent, "/v1/drain", OPERATOR)
     assert drained(agent)["left_behind"] == {"hbm": 4}
+    ask(agent, "/v1/drain", OPERATOR, undo=True)
+    agent.open(LAYOUT).put(keys[:1], [bytes(LAYOUT.block_bytes)])
+    ask(agent, "/v1/drain", OPERATOR)
+    state = drained(agent)
+    assert state["left_behind"] == {"hbm": 3, "dram": 1} and "drain again" in state["advice"][-1]
     assert ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model, cell=True)[0] == 200
     assert agent.open(LAYOUT).match(keys).anywhere == 0

@@ -21,7 +21,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from itertools import compress
+from itertools import compress, islice
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
@@ -150,8 +150,8 @@ class OtherCopies:
         return [object_name(*block) for block in believed[:: len(believed) // PROBE_BLOCKS + 1]]
 
     async def count_left_behind(self, counts: Counter[str]) -> None:
-        """Count the KV blocks that exist only on this node, by storage tier. A block that is both in memory and on disk
-        is counted under "ssd".
+        """Count the KV blocks that exist only on this node, by storage tier. A block that is in several tiers is
+        counted under the slowest.
 
         ``counts`` is updated in place. It is initialized with all of the node's blocks, and decremented as copies are
         found elsewhere. If the coroutine is cancelled, the total is therefore an upper bound.
@@ -162,6 +162,7 @@ class OtherCopies:
         counts.update({tier.name.lower(): len(keys) // KEY_BYTES for tier, keys in held})
         await self.check_shared()
         for tier, packed in held:
+            saved = await self._in_arena(set(unpack_keys(packed))) if tier == Tier.HBM else set()
             for start in range(0, len(packed), STEP_BLOCKS * KEY_BYTES):
                 keys = packed[start : start + STEP_BLOCKS * KEY_BYTES]
                 unique = await self._unique(keys)
@@ -173,11 +174,19 @@ class OtherCopies:
                 foreign = set(memoryview(blocks.pages.without(keys)).cast("Q")) if tier == Tier.HBM else set()
                 counts[tier.name.lower()] -= len(unique)
                 counts.update(
-                    "ssd" if on_disk[i] else tier.name.lower()
+                    "ssd" if on_disk[i] else "dram" if key in saved else tier.name.lower()
                     for i, key in enumerate(memoryview(keys).cast("Q"))
                     if unique[i] and not shared[i] and key not in foreign
                 )
                 await asyncio.sleep(0)
+
+    async def _in_arena(self, keys: set[int]) -> set[int]:
+        """Return those of the index keys whose blocks are in the arena."""
+        stored, found = self._service.blocks.store.index_keys(), set[int]()
+        while batch := list(islice(stored, STEP_BLOCKS)):
+            found |= keys.intersection(batch)
+            await asyncio.sleep(0)
+        return found
 
     def _shared_works(self) -> bool:
         shared = self._service.blocks.shared

@@ -53,7 +53,7 @@ def drain(
         print(json.dumps(state))
     elif state["can_go"]:
         left = left_behind(state)
-        verdict = ["The drain has ended. The agent can be stopped.", *left] if left else [COMPLETE]
+        verdict = ["The hand-over has ended. The agent can be stopped.", *left] if left else [COMPLETE]
         print("\n".join([plain(drain_progress(state)), *verdict]))
     else:
         print("This node accepts new blocks.")
