@@ -155,7 +155,7 @@ def gpu_environment() -> Environment:
     except ImportError as error:
         raise SelfTestFailed(f"{sys.executable} cannot import PyTorch: {error}", hint=ENVIRONMENT_HINT) from error
     if not torch.version.cuda and not torch.version.hip:
-        hint = f"{ENVIRONMENT_HINT} Without a GPU, use --host-ranks 2."
+        hint = f"{ENVIRONMENT_HINT} Without a GPU, use --host-ranks 2 instead of --devices."
         raise SelfTestFailed(f"PyTorch {torch.__version__} is built without CUDA", hint=hint)
     if not torch.cuda.is_available():
         hint = "Check nvidia-smi and CUDA_VISIBLE_DEVICES, and that the container was given the GPUs."

@@ -235,7 +235,7 @@ def targets(rows: Sequence[FleetRow], ratios: Sequence[RatioRow]) -> Iterator[Ta
     for row in (row for row in ratios if row.system in (P2PKV, ROUTED)):
         name = f"fleet.{row.scenario}.{row.system}.{row.figure}"
         value = math.nan if row.ratio is None or row.verdict == "invalid" else row.ratio
-        what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over}"
+        what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over} ({row.verdict})"
         if row.figure == THROUGHPUT:
             yield at_least(name, value, 1.0, "x", what)
         else:
