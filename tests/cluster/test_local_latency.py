@@ -18,7 +18,9 @@ def test_local_gets_complete_while_a_peer_hangs_and_after_it_dies(cluster: Clust
     mine, theirs = put(serving, SMALL, 32), put(doomed, SMALL, 2)
     visible(cache, theirs)
     assert Read(cache, theirs[:1], FOREVER_MS).end() == 1
-    serving.pulls()
+    pulls = serving.pulls()
+    assert Read(cache, theirs[:1], FOREVER_MS).end() == 1
+    assert serving.pulls() == pulls, "a local block was fetched from its other holder"
 
     doomed.stop_tree()
     remote = Read(cache, theirs[1:], FOREVER_MS)
