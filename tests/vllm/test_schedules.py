@@ -7,8 +7,9 @@ import pytest
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
-    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    vllm = pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from msgspec.structs import replace
+    from packaging.version import Version
 
     from p2pkv.connectors.pages.worker import PageWorker
     from p2pkv.connectors.vllm.common import workers
@@ -241,7 +242,7 @@ def test_failed_load_before_images_is_synchronous_only_where_vllm_survives_it(ce
     ask = Ask(0, 3, 195, other=OtherLoad(2, valid=1, synchronous=True))
     scenario = Scenario(Settings("none", encoder_tokens=40, other="first"), [ask])
     assert run(cell, scenario)["requests"] == 1
-    if not RECOVERS_IN_FLIGHT:
+    if Version(vllm.__version__).release < (0, 35):  # 0.35 frees images earlier, and survives this scenario
         monkeypatch.setattr("tests.vllm.schedules.run.RECOVERS_IN_FLIGHT", True)
         monkeypatch.setattr(cell, "patience_s", 0.1)
         with pytest.raises(Hang):
