@@ -40,6 +40,8 @@ _KV_POOL, _MAMBA_POOL, _WINDOW_POOL = range(3)
 """The KV cache group numbers of SGLang's memory pools. Each number is the pool's position in SGLang's ``PoolName``
 enum.
 """
+_ONE_ARRANGEMENT: Final = ({"layer-major", "layer_first"}, {"layer-major", "page_first_direct"})
+"""Arrangements that occur in one engine: HiCache's plain pools are layer-major in both of these memory layouts."""
 _USE_HASHES: Final = "Query with the engine's own block hashes."
 
 
@@ -71,20 +73,41 @@ def sglang_caches(layouts: Iterable[Layout]) -> Iterator[Groups]:
     for layout in layouts:
         engines.setdefault(sglang_fields(layout), []).append(layout)
     for pools in engines.values():
-        leads: dict[tuple[str, str, int], list[Layout]] = {}  # the ranks of each main KV pool
+        leads: dict[tuple[str, str, int, str], list[Layout]] = {}  # the ranks of each main KV pool
         for pool in pools:
             if pool.group == _KV_POOL:
-                leads.setdefault((pool.engine_format, pool.kv_dtype, pool.block_tokens), []).append(pool)
+                kind = pool.engine_format, pool.kv_dtype, pool.block_tokens, _arrangement(pool)
+                leads.setdefault(kind, []).append(pool)
         if not leads:
             yield from ((pool,) for pool in pools)
-        for (engine_format, _, _), ranks in leads.items():
-            # The format names the parallelism. It differs within an engine where only MLA is replicated on all ranks.
-            others = [pool for pool in pools if pool.group != _KV_POOL]
-            if len(leads) > 1:
-                others = [pool for pool in others if pool.engine_format == engine_format]
-            counts = Counter((pool.group, pool.rank) for pool in others)
-            ambiguous = {group for (group, _), count in counts.items() if count > 1}
-            yield in_order([*ranks, *(pool for pool in others if pool.group not in ambiguous)])
+        mains = [ranks[0] for ranks in leads.values()]
+        for ranks in leads.values():
+            yield in_order([*ranks, *_other_pools(ranks[0], mains, pools)])
+
+
+def _other_pools(lead: Layout, mains: Sequence[Layout], pools: Sequence[Layout]) -> list[Layout]:
+    """Return the further pools of the engine whose main pool is ``lead``. ``mains`` has those of all engines."""
+    others = [pool for pool in pools if pool.group != _KV_POOL]
+    # The format names the parallelism. It differs within an engine where only MLA is replicated on all ranks.
+    if any(main.engine_format != lead.engine_format for main in mains):
+        others = [pool for pool in others if pool.engine_format == lead.engine_format]
+    own = _arrangement(lead)
+    if any(_arrangement(main) != own for main in mains):
+        others = [pool for pool in others if {own, _arrangement(pool)} in ({own}, *_ONE_ARRANGEMENT)]
+    counts = Counter((pool.group, pool.rank) for pool in others)
+    ambiguous = {group for (group, _), count in counts.items() if count > 1}
+    return [pool for pool in others if pool.group not in ambiguous]
+
+
+def _arrangement(pool: Layout) -> str:
+    """Return the part of an SGLang pool's ``order`` that is equal in all pipeline stages."""
+    match pool.order.split("/"):
+        case ["layer-major", *_]:
+            return "layer-major"
+        case [_pool_class, hicache_layout, _shapes, _first_layer]:
+            return hicache_layout
+        case _:
+            return "linker"
 
 
 def matched_groups(groups: Groups) -> Groups:

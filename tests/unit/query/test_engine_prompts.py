@@ -5,6 +5,7 @@ The vectors were made by the hash functions of SGLang 0.5.23 and LMCache 0.5.7, 
 
 from __future__ import annotations
 
+import itertools
 import json
 from pathlib import Path
 from typing import Any
@@ -104,6 +105,27 @@ def test_engines_with_different_parallelism_keep_their_own_pools() -> None:
     wide = [pool.replace(world=2, engine_format="sglang-0.5.23/(1, 1, 2)/arguments") for pool in (KV, WINDOW)]
     wide += [pool.replace(rank=1) for pool in wide]
     assert select([[KV, *wide, WINDOW]], PromptQuery(model="m"))[0] == [(KV, WINDOW), tuple(wide)]
+
+
+ORDERS = {
+    "linker": ("0a1b", "2c3d"),
+    "layer_first": ("layer-major", "MambaPoolHost/layer_first/4e5f"),
+    "page_first": ("MHATokenToKVPoolHost/page_first/6a7b", "MambaPoolHost/page_first/8c9d"),
+}
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+@pytest.mark.parametrize("names", list(itertools.combinations(ORDERS, 2)), ids="-".join)
+def test_engines_that_differ_only_in_byte_order_keep_their_own_pools(names: tuple[str, str], stages: int) -> None:
+    old, new = (
+        tuple(
+            pool.replace(order=f"{order}/from {16 * rank}", rank=rank, world=stages)
+            for rank in range(stages)
+            for pool, order in zip((KV, MAMBA), ORDERS[name], strict=True)
+        )
+        for name in names
+    )
+    assert select([[*old, *new]], PromptQuery(model="m"))[0] == [old, new]
 
 
 def test_the_served_name_selects_only_the_cache_that_is_served_under_it() -> None:
