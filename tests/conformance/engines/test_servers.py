@@ -45,7 +45,9 @@ def llama(tmp_path_factory):
 
 
 @pytest.fixture
-def launch(tmp_path):
+def launch(tmp_path, monkeypatch):
+    # LMCache sets this to a fixed directory, from which servers would export the gauges of earlier runs.
+    monkeypatch.delenv("PROMETHEUS_MULTIPROC_DIR", raising=False)
     children = []
 
     def launched(agent, *arguments, **variables):
