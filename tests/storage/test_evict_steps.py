@@ -11,6 +11,7 @@ from p2pkv.agent.ops import evict_steps
 from p2pkv.agent.ops.evict import OperatorEviction
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.joining import JoinFailure, UnmetSeed
+from p2pkv.gossip.views import PeerState
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
@@ -123,7 +124,7 @@ async def test_node_that_stopped_before_the_coordinator_joined_is_left_to_the_lo
     await cell.start(2)
     await until(lambda: agent.network.supports(2, "evict"))
     await cell.agents.pop(2).stop()
-    await until(lambda: not agent.network.peer(2).alive)
+    await until(lambda: agent.network.peer(2).state is PeerState.LEFT)
     await cell.start(3)
     if not logged:
         monkeypatch.setattr(cell.agents[3].plane.deletions, "publish", AsyncMock(side_effect=Busy("overloaded")))

@@ -14,6 +14,7 @@ from p2pkv.agent.diagnostics.deletions import deletion_findings
 from p2pkv.client import AgentClient
 from p2pkv.config import Disk, Shared
 from p2pkv.errors import Busy
+from p2pkv.gossip.views import PeerState
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.wire.deletions import Append
@@ -40,7 +41,8 @@ async def evict(node, **selection):
 
 async def stop(node, seen_by):
     await node.stop()
-    await until(lambda: not seen_by.network.peer(node.node).alive)
+    # Its TCP connection may close before its LEAVE datagram is read. It is only unreachable until then.
+    await until(lambda: seen_by.network.peer(node.node).state is PeerState.LEFT)
 
 
 async def start_alone(start, monkeypatch, **settings):
