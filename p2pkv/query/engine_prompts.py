@@ -73,30 +73,39 @@ def sglang_caches(layouts: Iterable[Layout]) -> Iterator[Groups]:
     for layout in layouts:
         engines.setdefault(sglang_fields(layout), []).append(layout)
     for pools in engines.values():
-        leads: dict[tuple[str, str, int, str], list[Layout]] = {}  # the ranks of each main KV pool
-        for pool in pools:
-            if pool.group == _KV_POOL:
-                kind = pool.engine_format, pool.kv_dtype, pool.block_tokens, _arrangement(pool)
-                leads.setdefault(kind, []).append(pool)
+        leads = _variants(pools, _KV_POOL)
         if not leads:
             yield from ((pool,) for pool in pools)
-        mains = [ranks[0] for ranks in leads.values()]
-        for ranks in leads.values():
-            yield in_order([*ranks, *_other_pools(ranks[0], mains, pools)])
+        mains = [ranks[0] for ranks in leads]
+        for ranks in leads:
+            others = [pool for pool in pools if pool.group != _KV_POOL and _may_belong(pool, ranks[0], mains)]
+            groups = [[ranks], *(_variants(others, group) for group in {pool.group for pool in others})]
+            # Engines can share their main pool and differ in another one. Each of them gets a cache.
+            for number in range(max(map(len, groups))):
+                yield in_order(pool for variants in groups for pool in variants[number % len(variants)])
 
 
-def _other_pools(lead: Layout, mains: Sequence[Layout], pools: Sequence[Layout]) -> list[Layout]:
-    """Return the further pools of the engine whose main pool is ``lead``. ``mains`` has those of all engines."""
-    others = [pool for pool in pools if pool.group != _KV_POOL]
-    # The format names the parallelism. It differs within an engine where only MLA is replicated on all ranks.
-    if any(main.engine_format != lead.engine_format for main in mains):
-        others = [pool for pool in others if pool.engine_format == lead.engine_format]
-    own = _arrangement(lead)
-    if any(_arrangement(main) != own for main in mains):
-        others = [pool for pool in others if {own, _arrangement(pool)} in ({own}, *_ONE_ARRANGEMENT)]
-    counts = Counter((pool.group, pool.rank) for pool in others)
-    ambiguous = {group for (group, _), count in counts.items() if count > 1}
-    return [pool for pool in others if pool.group not in ambiguous]
+def _variants(pools: Iterable[Layout], group: int) -> list[list[Layout]]:
+    """Split the pools of one KV cache group by block format. A variant has at most one pool per rank."""
+    variants: dict[tuple[object, ...], list[Layout]] = {}
+    seen = Counter[tuple[object, ...]]()
+    of_group = (pool for pool in pools if pool.group == group)
+    for pool in sorted(of_group, key=lambda pool: (pool.engine_format, pool.order)):  # the same order on every node
+        kind = pool.engine_format, pool.kv_dtype, pool.block_tokens, _arrangement(pool)
+        seen[kind, pool.rank] += 1
+        variants.setdefault((kind, seen[kind, pool.rank]), []).append(pool)
+    return list(variants.values())
+
+
+def _may_belong(pool: Layout, lead: Layout, mains: Sequence[Layout]) -> bool:
+    """Return whether a pool can be in the engine whose main pool is ``lead``. ``mains`` has those of all engines."""
+
+    def fit(main: Layout) -> tuple[bool, bool]:
+        # The format names the parallelism. It differs within an engine where only MLA is replicated on all ranks.
+        arrangements = {_arrangement(main), _arrangement(pool)}
+        return len(arrangements) == 1 or arrangements in _ONE_ARRANGEMENT, main.engine_format == pool.engine_format
+
+    return fit(lead) == max(map(fit, mains))
 
 
 def _arrangement(pool: Layout) -> str:

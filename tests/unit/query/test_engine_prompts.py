@@ -125,7 +125,32 @@ def test_engines_that_differ_only_in_byte_order_keep_their_own_pools(names: tupl
         )
         for name in names
     )
-    assert select([[*old, *new]], PromptQuery(model="m"))[0] == [old, new]
+    assert select([[*old, *new]], PromptQuery(model="m"))[0] in ([old, new], [new, old])
+
+
+def mamba_ranks(world: int) -> list[Layout]:
+    engine_format = f"sglang-0.5.23/(1, 1, {world})/arguments"
+    return [MAMBA.replace(engine_format=engine_format, world=world, rank=rank) for rank in range(world)]
+
+
+@pytest.mark.parametrize(
+    "states",
+    [
+        [[MAMBA.replace(order=f"MambaPoolHost/{name}/4e5f/from 0")] for name in ("layer_first", "page_first_direct")],
+        [[MAMBA.replace(order=f"{shapes}/from 0")] for shapes in ("0a1b", "2c3d")],
+        [mamba_ranks(2), mamba_ranks(4)],
+    ],
+    ids=["memory layout", "shapes", "tensor parallelism"],
+)
+def test_engines_that_share_their_main_pool_keep_their_own_state_pools(states: list[list[Layout]]) -> None:
+    prompts = ask(KV, KV_RECIPE, INDEXER, *itertools.chain(*states)).prompts
+    caches = {frozenset(dict(prompt.stored())) for prompt in prompts}
+    assert caches == {frozenset((KV, INDEXER, *state)) for state in states}
+
+
+def test_a_replicated_main_pool_keeps_its_state_pool_beside_a_pipeline() -> None:
+    stages = [KV.replace(engine_format="sglang-0.5.23/(2, 1, 1)/arguments", world=2, rank=rank) for rank in range(2)]
+    assert (KV, *mamba_ranks(4)) in select([[KV, *mamba_ranks(4), *stages]], PromptQuery(model="m"))[0]
 
 
 def test_the_served_name_selects_only_the_cache_that_is_served_under_it() -> None:
