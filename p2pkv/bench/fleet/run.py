@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import math
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
@@ -23,8 +23,8 @@ from p2pkv.bench.paced.client import Frontend
 from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector
 
-REPEATS_MAX: Final = 16
-"""Number of invalid samples that are measured again. More of them mean that the machine has other work."""
+INVALID_MAX: Final = 16
+"""Number of invalid samples at which the running fleets stop, and the benchmark continues with fewer at a time."""
 
 
 def on_endpoints(
@@ -39,7 +39,8 @@ def on_endpoints(
         if any(each.system == name for each in out.samples):
             Progress().say(f"warning: this run replaces earlier results of {name} in the same scenarios")
         Progress().say(f"{name}: warming up")
-        _collect(endpoints.measure(name, frontend, scenarios, shape), len(scenarios) * shape.runs, out)
+        for number, sample in enumerate(endpoints.measure(name, frontend, scenarios, shape), start=1):
+            _save(sample, number, len(scenarios) * shape.runs, out)
 
 
 def plan(
@@ -67,32 +68,38 @@ def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory) -> None:
     Progress().say(f"fleets to run: {len(jobs)}, up to {at_once} at a time; logs are in {out.path / 'logs'}")
     (out.path / "logs").mkdir(exist_ok=True)
     with engines.launcher(out.path / "logs" / "fork-server.log", variables) as launcher:
-        _run_jobs(jobs, at_once, launcher, out)
-        invalid = {(each.system, each.scenario, each.run) for each in out.samples if not results.is_valid(each)}
-        again = [
-            job._replace(scenarios=[scenario])
-            for job in jobs
-            for scenario in job.scenarios
-            if (job.system.name, scenario.name, job.run) in invalid and not caches.CACHES[job.system.cache].busy_waits
-        ]
-        if 0 < len(again) <= REPEATS_MAX and min(at_once, len(jobs)) > 1:
-            Progress().say("repeating the invalid runs with fewer fleets at a time")
-            _run_jobs(again, at_once // 2, launcher, out)
+        run_jobs(jobs, at_once, launcher, out)
 
 
-def _run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out: ResultDirectory) -> None:
+def run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out: ResultDirectory) -> None:
+    """Measure jobs. Samples that found the CPUs too busy are measured again, with half as many fleets at a time."""
+    fewer, total = min(at_once, len(jobs)) // 2, sum(len(job.scenarios) for job in jobs)
+    alone = {job.system.name for job in jobs if not fewer or caches.CACHES[job.system.cache].busy_waits}
+    done: set[tuple[str, str, int]] = set()
     with contextlib.closing(lanes.measure(jobs, at_once, launcher, out.path)) as samples:
-        _collect(samples, sum(len(job.scenarios) for job in jobs), out)
+        for number, sample in enumerate(samples, start=1):
+            _save(sample, number, total, out)
+            if results.is_valid(sample) or sample.system in alone:
+                done.add((sample.system, sample.scenario, sample.run))
+            elif number - len(done) >= INVALID_MAX:
+                break
+    left = [
+        job._replace(scenarios=scenarios)
+        for job in jobs
+        if (scenarios := [each for each in job.scenarios if (job.system.name, each.name, job.run) not in done])
+    ]
+    if left and fewer:
+        Progress().say(f"the CPUs were too busy; fleets left to run: {len(left)}, up to {fewer} at a time")
+        run_jobs(left, fewer, launcher, out)
 
 
-def _collect(samples: Iterable[Sample], total: int, out: ResultDirectory) -> None:
-    for number, sample in enumerate(samples, start=1):
-        out.save([sample])
-        what, ttft_ms = f"{sample.system}, {sample.scenario}, run {sample.run}", results.FIGURES["ttft_mean"](sample)
-        outcome = "no request served" if math.isnan(ttft_ms) else f"mean TTFT {ttft_ms:.0f} ms"
-        Progress().say(f"{number} of {total} saved: {what}: {outcome}")
-        if not results.is_valid(sample):
-            Progress().say(f"warning: {what} is invalid: the CPUs were {sample.cpu_busy:.0%} busy")
+def _save(sample: Sample, number: int, total: int, out: ResultDirectory) -> None:
+    out.save([sample])
+    what, ttft_ms = f"{sample.system}, {sample.scenario}, run {sample.run}", results.FIGURES["ttft_mean"](sample)
+    outcome = "no request served" if math.isnan(ttft_ms) else f"mean TTFT {ttft_ms:.0f} ms"
+    Progress().say(f"{number} of {total} saved: {what}: {outcome}")
+    if not results.is_valid(sample):
+        Progress().say(f"warning: {what} is invalid: the CPUs were {sample.cpu_busy:.0%} busy")
 
 
 def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report:
