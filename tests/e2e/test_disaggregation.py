@@ -129,6 +129,12 @@ def test_cold_prompt_goes_to_the_prefiller_and_its_follow_up_does_not(fleet, set
     assert (tokens, more_tokens) == (fleet.alone(prompt), fleet.alone(follow_up))
 
 
+def test_cold_prompts_keep_going_to_the_prefiller(fleet):
+    with fleet.router() as router:
+        reasons = [generate(router.url, prompt_of(next(seeds), 1_500))[1] for _ in range(6)]
+    assert [why.get("via") for why in reasons] == ["nixl"] * 6, reasons
+
+
 def test_requests_that_the_handshake_would_corrupt_avoid_it(fleet):
     prompts = [prompt_of(next(seeds), size) for size in (LONG_TOKENS, 300)]
     with fleet.router() as router:

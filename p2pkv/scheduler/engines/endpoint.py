@@ -307,7 +307,8 @@ class Endpoint:
         self.on_scrape()
         if load.node or load.shard_nodes:
             self.shard_nodes = self._reported_shards = load.shard_nodes
-        self.pace.on_metrics(load.prefills, now)
+        if self.is_prefiller or self.mode != "nixl":  # vLLM's decoder counts a prefiller's tokens as computed by itself
+            self.pace.on_metrics(load.prefills, now)
 
     def check_agents(self, is_alive: Callable[[int], bool], now: float) -> None:
         """Correct the agents that the engine last reported, given which nodes are alive according to gossip."""

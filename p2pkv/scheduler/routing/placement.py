@@ -124,7 +124,8 @@ def by_role(engines: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
 
 def place(policy: RoutingPolicy, engines: Engines, request: Request, match: PrefixMatch) -> Placement:
     """Rank the decoders, and decide whether a prefiller computes the prompt for the best of them."""
-    return place_prefill(policy, engines, ordered(policy, engines.decoders, request, match), request, match)
+    order = ordered(policy, engines.decoders, request, match, engines.prefillers)
+    return place_prefill(policy, engines, order, request, match)
 
 
 def place_prefill(
@@ -192,7 +193,8 @@ def place_with_capacity(
         placement = other
     available = {*free.decoders, *free.prefillers}
     busy = [each for each in dict.fromkeys((*engines.decoders, *engines.prefillers)) if each not in available]
-    candidates = predict(_shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy, request, match)
+    busy = _shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy
+    candidates = predict(busy, request, match, engines.prefillers)
     candidates.sort(key=_patient_cost_s)
     computing = placement.order[0] if placement.handoff is None else placement.handoff.prefiller
     for each in candidates:
@@ -215,15 +217,19 @@ def _patient_cost_s(candidate: Candidate) -> float:
 
 
 def ordered(
-    policy: RoutingPolicy, engines: Sequence[Endpoint], request: Request, match: PrefixMatch
+    policy: RoutingPolicy,
+    engines: Sequence[Endpoint],
+    request: Request,
+    match: PrefixMatch,
+    prefillers: Sequence[Endpoint] = (),
 ) -> list[Candidate]:
     """Rank engines with a routing policy, best first. Engines that recently failed, are stalled, or answer probes
-    slowly are ranked last.
+    slowly are ranked last. If no engine has a measured prefill rate, that of ``prefillers`` is assumed.
     """
     engines = policy.keep(request, engines)
     if len(engines) > SHORTLIST_SIZE and policy.by_cache_and_load:
         engines = _shortlist([each for each in engines if not each.paused(request.now)] or engines, match)
-    order = policy.order(request, predict(engines, request, match))
+    order = policy.order(request, predict(engines, request, match, prefillers))
     return sorted(order, key=lambda each: each.endpoint.paused(request.now))
 
 

@@ -100,10 +100,15 @@ class PrefixMatch(NamedTuple):
 NO_MATCH: Final = PrefixMatch(0, (), 1, 0.0, {})
 
 
-def usual_token_s(endpoints: Sequence[Endpoint]) -> float:
-    """Return the median prefill time per token of the engines that have been measured."""
-    known = sorted(each.pace.token_s for each in endpoints if each.pace.token_s)
-    return known[(len(known) - 1) // 2] if known else START_S
+def usual_token_s(endpoints: Sequence[Endpoint], prefillers: Sequence[Endpoint] = ()) -> float:
+    """Return the median prefill time per token of the engines that have been measured, or else of ``prefillers``.
+
+    Decoders that hand off all long prompts are never measured.
+    """
+    for engines in endpoints, prefillers:
+        if known := sorted(each.pace.token_s for each in engines if each.pace.token_s):
+            return known[(len(known) - 1) // 2]
+    return START_S
 
 
 def uncached_tokens(request: Request, match: PrefixMatch) -> int:
@@ -118,9 +123,11 @@ def longest_of(matches: Mapping[int | None, PrefixMatch]) -> PrefixMatch:
     return best._replace(by_layout=matches) if len(matches) > 1 else best
 
 
-def predict(endpoints: Sequence[Endpoint], request: Request, match: PrefixMatch) -> list[Candidate]:
+def predict(
+    endpoints: Sequence[Endpoint], request: Request, match: PrefixMatch, prefillers: Sequence[Endpoint] = ()
+) -> list[Candidate]:
     """Predict a request's TTFT at each engine, and return one :class:`Candidate` per engine."""
-    usual_s = usual_token_s(endpoints)
+    usual_s = usual_token_s(endpoints, prefillers)
     candidates = [_candidate(e, request, match.of(e), e.pace.expected_s(usual_s, request.now)) for e in endpoints]
     return [_in_blocks_of(match, each) for each in candidates] if match.by_layout else candidates
 

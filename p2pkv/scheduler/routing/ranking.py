@@ -245,7 +245,7 @@ class EngineRanker:
             _start_agent_trial(order, now)
         ranked = {each.endpoint for each in order}
         if spare := [*(each for each in engines.decoders if each.draining and each not in ranked), *engines.spare]:
-            last_resort = ordered(self.policy, spare, request, match)[:SHORTLIST_SIZE]
+            last_resort = ordered(self.policy, spare, request, match, engines.prefillers)[:SHORTLIST_SIZE]
             order += sorted(last_resort, key=lambda each: each.endpoint.is_prefiller)
             order[keep_first:] = sorted(order[keep_first:], key=lambda each: each.endpoint.paused(now))
         order = _best_rank_of_each(order)

@@ -154,7 +154,7 @@ class HeldRequest:
         if not self._prepared.prompt.reading.keys or not (engines := self._engines()).decoders:
             return
         request, match = self._chooser.look_up(self._prepared, engines, time.monotonic())
-        best = min(predict(engines.decoders, request, match), key=lambda each: each.ttft_s)
+        best = min(predict(engines.decoders, request, match, engines.prefillers), key=lambda each: each.ttft_s)
         if node := prefetch_node(best, match.of(best.endpoint)):
             self._traffic.prefetches.submit(lambda: self._block_hashes(best.endpoint.layout), node)
 

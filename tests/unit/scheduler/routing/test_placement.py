@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.scheduler.engines.endpoint import RAMP_REQUESTS, WAITING_MAX, Endpoint, ServedModel
-from p2pkv.scheduler.engines.load import EngineLoad
+from p2pkv.scheduler.engines.load import EngineLoad, Prefills
 from p2pkv.scheduler.engines.read_rates import ReadRates, SourceSpeed
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
@@ -52,6 +52,18 @@ def placed(decoder, prefiller, match=COLD, threshold=None):
 def test_prefiller_is_used_if_that_delays_all_requests_less(running, backlog_s, match, hands_off):
     placement = placed(engine(1, running=running), engine(2, backlog_s=backlog_s), match)
     assert (placement.handoff is not None, placement.reason) == (hands_off, Reason.COST)
+
+
+@pytest.mark.parametrize("prefill_s", [1.0, 100.0])
+def test_handoffs_do_not_make_a_decoder_look_faster_than_its_prefiller(prefill_s):
+    decoder, prefiller = engine(1), engine(2)
+    prefiller.listed_as_prefiller = True
+    for count in range(1, 20):
+        for each, seconds in (prefiller, prefill_s), (decoder, 0.02):  # vLLM counts the tokens on both
+            each.take(EngineLoad(prefills=Prefills(count, count * seconds, count * REQUEST.tokens), mode="nixl"), 0.0)
+        placement = placed(decoder, prefiller)
+        assert placement.handoff is not None
+        assert placement.order[0].prefill_s == pytest.approx(prefill_s)
 
 
 @pytest.mark.parametrize(("threshold", "hands_off"), [((512,), True), ((513,), False), ((0, 60_000), False)])
