@@ -37,7 +37,8 @@ from tests.cluster.forked import Forked
 from tests.cluster.keepers import KeeperProcess
 
 READY_S = AGENT_S
-EXIT_S = 20.0
+EXIT_S = 90.0
+"""Even a killed process exits only after its disk I/O, which may wait behind that of other tests."""
 FOREVER_MS = 600_000
 """A timeout in milliseconds that is far longer than any test, so a test that finishes did not wait for it."""
 POLL_S = 0.005

@@ -145,22 +145,23 @@ def test_block_on_a_peers_disk_is_not_written_again(cluster: Cluster, tmp_path: 
         for _ in range(20):
             cache.put(new := new_keys(4), blocks_of(new, SIZE))
 
-    def on_disk() -> bool:
+    def on_disk(observer: AgentProcess) -> bool:
         """Ask over HTTP, because a client's lookup would count as a use."""
         query = {"model": LAYOUT.model, "seq_hashes": [key.hex() for key in keys]}
-        [nodes] = json.loads(reader.http("/query_by_hash", body=json.dumps(query).encode())[1]).values()
-        found = nodes[holder.nodes()["self"]["node"]]
-        return bool(found["DISK"] == 4 * LAYOUT.block_tokens and not found["CPU"])
+        [nodes] = json.loads(observer.http("/query_by_hash", body=json.dumps(query).encode())[1]).values()
+        found = nodes.get(holder.nodes()["self"]["node"])
+        return bool(found and found["DISK"] == 4 * LAYOUT.block_tokens and not found["CPU"])
 
     holder = start("holder")
-    reader = start("reader", seeds=(holder.address,))
-    cluster.connected()
-    at_holder, at_reader, keys = holder.open(LAYOUT), reader.open(LAYOUT), new_keys(4)
+    at_holder, keys = holder.open(LAYOUT), new_keys(4)
     at_holder.put(keys, blocks_of(keys, SIZE))
     holder.wait_for_counter("p2pkv_disk_written_blocks_total", 4)
-    at_reader.put(new := new_keys(16), blocks_of(new, SIZE))  # keeps the copies from turning cold at once
-    eventually(lambda: at_reader.prefetch(keys) == [True] * 4)
-    eventually(lambda: flood(at_holder) or on_disk(), 60)
+    eventually(lambda: flood(at_holder) or on_disk(holder), 60)
+    reader = start("reader", seeds=(holder.address,))  # only now, because the holder would forward the flood to it
+    cluster.connected()
+    at_reader = reader.open(LAYOUT)
+    eventually(lambda: on_disk(reader), 60)
+    eventually(lambda: at_reader.match(keys).anywhere and at_reader.prefetch(keys) == [True] * 4, 60)
     for _ in range(10):  # slowly enough for every cold block to be written
         serve(at_reader, new_keys(8))
         eventually(lambda: not reader.metric("p2pkv_disk_waiting_blocks"))
