@@ -12,6 +12,7 @@ since_1_1 = pytest.mark.parametrize("source", list(RELEASED)[2:], indirect=True)
 since_1_2 = pytest.mark.parametrize("source", list(RELEASED)[3:], indirect=True)
 """1.2.0 added the keeper and cell-wide eviction."""
 before_1_2 = pytest.mark.parametrize("source", ["1.0.0", "1.1.0"], indirect=True)
+before_1_3 = pytest.mark.parametrize("source", ["1.0.0", "1.1.0", "1.2.0"], indirect=True)
 only_1_2 = pytest.mark.parametrize("source", ["1.2.0"], indirect=True)
 only_1_0 = pytest.mark.parametrize("source", ["1.0.0"], indirect=True)
 

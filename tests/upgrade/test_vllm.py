@@ -10,7 +10,7 @@ from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.engine import Connector
 from p2pkv.launch.queries import wait_visible
-from tests.upgrade.conftest import since_1_0
+from tests.upgrade.conftest import before_1_3
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
@@ -39,7 +39,7 @@ def released_config(cluster, socket):
     return common | {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}
 
 
-@since_1_0
+@before_1_3
 @pytest.mark.parametrize("connector", Connector)
 def test_replicas_of_both_versions_cache_without_sharing(released, vllm_python, model, connector):
     """Releases up to 1.2.0 identify a model by fewer of its inputs, so their blocks cannot be trusted."""
