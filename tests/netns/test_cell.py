@@ -6,6 +6,7 @@ import random
 import re
 import statistics
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 import pytest
@@ -120,7 +121,7 @@ def test_stopped_agent_is_unreachable_until_resumed(hosts: Hosts) -> None:
         return len(re.findall(rf"stopped using the index of peer .*{node}", hosts.agent(host).log_path.read_text()))
 
     before = {host: suspicions(host) for host in hosts.up if host != 4}
-    own = hosts.counts(4).get("silent", 0)
+    own = Counter(hosts.counts(4))
     hosts.stop(4)
     began = time.monotonic()
     for host in before:
@@ -128,8 +129,12 @@ def test_stopped_agent_is_unreachable_until_resumed(hosts: Hosts) -> None:
             assert time.monotonic() - began < 6.0
     hosts.resume(4)
     hosts.wait_converged()
-    assert hosts.counts(4).get("silent", 0) == own, "the resumed agent must not suspect its peers"
-    assert {host: suspicions(host) - count for host, count in before.items()} == dict.fromkeys(before, 1)
+    added = [suspicions(host) - count for host, count in before.items()]
+    events = Counter(hosts.counts(4)) - own
+    assert events["silent"] == 0, "the resumed agent must not suspect its peers"
+    assert min(added) == 1
+    # A handshake whose WELCOME was lost times out during the stop. That peer then sees a broken connection.
+    assert sum(added) <= len(added) + events["dial_failures"]
 
 
 def test_partitioned_halves_keep_working_and_rejoin(hosts: Hosts) -> None:
