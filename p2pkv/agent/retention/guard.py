@@ -109,34 +109,51 @@ class Guard:
 
     def tenant_limit(self, tenant: str) -> int:
         """Return how many bytes a tenant may retain. By default, the node's tenants have equal shares."""
+        limit = self._configured_limit(tenant)
+        if self._quotas.limit(tenant) is not None:
+            return limit
+        local = self._tiers.blocks
+        present = local.layouts.present_tenants(local.disk.store.count if local.disk else None)
+        retaining = (blocks.layout.tenant for blocks in self._spaces.values())
+        equal_share = self.capacity_bytes // len({tenant, *present, *retaining})
+        return min(limit, equal_share)
+
+    def _configured_limit(self, tenant: str) -> int:
+        """Return how many bytes the settings let a tenant retain, whichever other tenants are present."""
         limit = self._quotas.limit(tenant)
         if limit is None:
-            local = self._tiers.blocks
-            present = local.layouts.present_tenants(local.disk.store.count if local.disk else None)
-            retaining = (blocks.layout.tenant for blocks in self._spaces.values())
-            limit = self.capacity_bytes // len({tenant, *present, *retaining})
+            limit = self.capacity_bytes
         quota = (self._disk.quotas if self._disk else self._tiers.quotas).limit(tenant)
         return limit if quota is None else min(limit, int(QUOTA_SHARE * quota))
 
-    def check_room(self, layout: Layout, namespace: int, hashes: Sequence[bytes]) -> None:
+    def check_room(self, layout: Layout, namespace: int, hashes: Sequence[bytes], *, resumed: bool = False) -> None:
         """Raise Busy if retaining these blocks too would exceed a limit.
 
         A tenant's limit falls when another tenant arrives. While the tenant is above it, renewals are refused too.
+
+        Args:
+            resumed: whether an earlier run granted the lease. Only the settings limit such a lease, because neither a
+                new tenant nor a paused disk would have ended it without the restart.
         """
         for space, blocks in list(self._spaces.items()):
             if blocks.counts[Place.MEMORY] > self._store.count(space):  # a new layout has replaced it, for example
                 self._settle(space, list(blocks.places))
         known = self._spaces[namespace].places if namespace in self._spaces else {}
-        new, tenant, disk = list(filterfalse(known.__contains__, hashes)), layout.tenant, self._disk
+        new = list(filterfalse(known.__contains__, hashes))
+        disk = self._disk
         size = len(new) * slot_bytes_in(disk.store if disk else self._store, layout)
         if size and self.used_bytes() + size > self.capacity_bytes:
             raise Busy(
                 f"retention.share allows {self.capacity_bytes} bytes on a node, and {self.used_bytes()} are in use"
             )
-        if (used := self.used_bytes(tenant=tenant)) + size > (limit := self.tenant_limit(tenant)):
-            name = tenant or DEFAULT_TENANT
+        used = self.used_bytes(tenant=layout.tenant)
+        limit = self._configured_limit(layout.tenant) if resumed else self.tenant_limit(layout.tenant)
+        if used + size > limit:
+            name = layout.tenant or DEFAULT_TENANT
             raise Busy(f"tenant {name!r} may retain {limit} bytes on a node, and {used} are in use")
-        unwritten = disk.store.present(namespace, new).count(0) if disk and not disk.demotion.writable else 0
+        if resumed or disk is None or disk.demotion.writable:
+            return
+        unwritten = disk.store.present(namespace, new).count(0)
         if unwritten > self._memory_room(layout):
             raise Busy("the disk accepts no writes (p2pkv status says why), and the arena's retention.share is used up")
 

@@ -451,7 +451,7 @@ class Retention:
             try:
                 if self._tiers.store.layout(entry.namespace) is None:
                     self._intake.accept(entry.layout)
-                self.guard.check_room(entry.layout, entry.namespace, hashes)
+                self.guard.check_room(entry.layout, entry.namespace, hashes, resumed=True)
             except P2PKVError as error:
                 dropped, self.last_refusal = dropped + 1, error.problem
                 self.table.discard(entry)

@@ -163,6 +163,28 @@ async def test_lease_beyond_a_lowered_limit_ends(kept):
     assert (node.has(fits), node.has(exceeds), len(node.plane.retention.table)) == (4, 0, 1)
 
 
+async def test_lease_survives_a_restart_after_another_tenant_has_arrived(kept):
+    node = await kept()
+    keys = await node.put(100)  # more than half of retention.share
+    await node.plane.retention.retain(BLUE, keys, "lease", HOUR_MS)
+    await node.put(1, RED)
+    await node.stop()
+    retention = (await kept()).plane.retention
+    await until(lambda: retention.refused or retention.guard.used_bytes())
+    assert all(retention.guard.protected(BLUE.namespace, keys))
+
+
+async def test_lease_survives_the_pause_of_a_replaced_disk_at_startup(kept, tmp_path):
+    node = await kept(disk=Disk(path=(str(tmp_path / "old"),), capacity="64MiB", stop_s=0))
+    keys = await node.put(200)  # more than the arena's retention.share
+    await node.plane.retention.retain(BLUE, keys, "lease", HOUR_MS)
+    await node.stop()
+    node = await kept(disk=Disk(path=(str(tmp_path / "new"),), capacity="64MiB", stop_s=0))
+    retention = node.plane.retention
+    await until(lambda: retention.refused or all(retention.guard.protected(BLUE.namespace, keys)))
+    assert not retention.refused, retention.last_refusal
+
+
 async def test_adopted_blocks_are_demoted_and_retained_on_a_new_disk(kept, tmp_path, monkeypatch):
     monkeypatch.setattr("p2pkv.keeper.room.UNMAP_S", 0)  # a disk tier maps the old arena until this process exits
     node = await kept()
