@@ -8,6 +8,7 @@ import logging
 import os
 import re
 import struct
+from collections.abc import Callable, Mapping
 from typing import Final, Self
 
 import msgspec
@@ -19,7 +20,7 @@ from p2pkv.keeper import protocol
 from p2pkv.keeper.link import Link
 from p2pkv.keeper.locks import lock_memfd
 from p2pkv.keeper.protocol import ARENA, OWNER, QUERY_S, Keep, KeeperUnavailable, Manifest, Query
-from p2pkv.keeper.room import arena_label
+from p2pkv.keeper.room import arena_label, satisfies
 from p2pkv.keeper.startup import OWNED_HINT, Startup, lock_keeper
 from p2pkv.store.arena import Arena
 
@@ -31,6 +32,9 @@ _RECORD: Final = struct.Struct("<8sQQ")
 """The contents of the owner file: the magic number, the last run, and the revision of the set of files."""
 _RUNS_MAX: Final = (1 << 31) - 1
 
+DescribeContents = Callable[[Mapping[str, int]], str]
+"""A function that says what kept files hold, given their descriptors by name."""
+
 
 class KeptMemory:
     """The arena and the named files that outlive this agent. Use :meth:`open`, and only on the event loop.
@@ -38,16 +42,19 @@ class KeptMemory:
     Attributes:
         arena: the arena, with all pages allocated.
         cold_reason: why nothing was adopted, or "" if the memory was adopted.
+        discarded: what the memory held before a cold start, or "" if nothing was discarded.
         kept: whether a responsive keeper has the files, so that they would survive this agent.
     """
 
     arena: Arena
     _manifest: Manifest
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, describe: DescribeContents) -> None:
         self.cold_reason = ""
+        self.discarded = ""
         self.kept = False
         self._store = store
+        self._describe = describe
         self._link = Link(store.keeper)
         self._startup = Startup(store, self._link)
         self._files: dict[str, int] = {}
@@ -55,7 +62,7 @@ class KeptMemory:
         self._ownership = contextlib.ExitStack()  # the owner file's lock, the arena and the task that watches
 
     @classmethod
-    async def open(cls, store: Store) -> Self:
+    async def open(cls, store: Store, describe: DescribeContents = lambda files: "") -> Self:
         """Adopt the memory of the keeper at ``store.keeper``, or have it create an arena for these settings.
 
         Raises:
@@ -63,7 +70,7 @@ class KeptMemory:
             KeeperUnavailable: the wait for the keeper, for the previous agent or for free memory timed out.
         """
         protocol.check_path(store.keeper)
-        memory = cls(store)
+        memory = cls(store, describe)
         try:
             memory._keeper_lock.callback(os.close, await lock_keeper(store.keeper))
             if obstacle := await memory._begin_run():
@@ -106,6 +113,7 @@ class KeptMemory:
 
         The caller must first release its views and descriptors of the arena, or the old arena cannot be freed.
         """
+        self.discarded = self._describe(self._files)
         old_arena = self._files.pop(ARENA)
         self._end_run()
         try:
@@ -125,12 +133,14 @@ class KeptMemory:
 
     def _note_cold_start(self, reason: str, level: int) -> None:
         self.cold_reason = reason
-        log.log(level, "cold start with an empty memory tier: %s", reason)
+        cost = f"; the discarded memory held {self.discarded}" if self.discarded else ""
+        log.log(level, "cold start with an empty memory tier: %s%s", reason, cost)
 
     async def _begin_run(self) -> str:
         """Take the keeper's files and start a run on them. Return why they cannot be used, or ""."""
         manifest, fds = await self._startup.take()
-        self._manifest, self._files = manifest, dict(zip(manifest.names, fds, strict=True))
+        self._manifest = manifest
+        self._files = dict(zip(manifest.names, fds, strict=True))
         try:  # unlike the lock beside the socket, this one cannot be deleted
             self._ownership.callback(os.close, lock_memfd(self._files[OWNER]))
         except BlockingIOError:
@@ -140,8 +150,8 @@ class KeptMemory:
         magic, last_run, revision = _RECORD.unpack(record.ljust(_RECORD.size, b"\0"))
         if magic != _MAGIC or last_run >= _RUNS_MAX:
             return "the kept memory has an unknown format"
-        if manifest.label != (label := arena_label(self._store)):
-            return f"the settings changed from {manifest.label} to {label}"
+        if not satisfies(self._store, manifest, os.fstat(self._files[ARENA]).st_size):
+            return f"the settings changed from {manifest.label} to {arena_label(self._store)}"
         if manifest.revision < revision:
             return "the keeper did not receive all files of the previous agent"
         self.arena = Arena.attach(self._files[ARENA], manifest.backing, last_run + 1)

@@ -9,23 +9,41 @@ import msgspec
 
 from p2pkv.config import Store, parse_size
 from p2pkv.errors import ConfigError
-from p2pkv.keeper.protocol import KeeperUnavailable, Status
+from p2pkv.keeper.protocol import KeeperUnavailable, Manifest, Status
 from p2pkv.store.arena import ArenaPages
 from p2pkv.store.memory import HUGE_PAGE_BYTES
 
 UNMAP_S: Final = 30.0
 UNMAP_BYTES_PER_S: Final = 2e9
 """Engines get :data:`UNMAP_S` to unmap an old arena, plus the time to unregister it from CUDA at this rate."""
+_PREFERRED_PAGES: Final = {
+    "auto": ArenaPages.HUGETLB,
+    "huge": ArenaPages.HUGETLB,
+    "thp": ArenaPages.THP,
+    "none": ArenaPages.SMALL,
+}
 
 
 def arena_label(store: Store) -> str:
-    """Return the settings that an adopted arena must have been created with. The text is part of the memory format.
+    """Return the settings with which an arena is created. The text is part of the memory format.
 
     A percentage stays a percentage, because the available memory differs at each start.
     """
     text = store.capacity.strip()
     capacity = f"{float(text[:-1]):g}%" if text.endswith("%") else parse_size(text, key="store.capacity")
     return f"store.capacity={capacity} store.huge_pages={store.huge_pages}"
+
+
+def satisfies(store: Store, manifest: Manifest, arena_bytes: int) -> bool:
+    """Return whether a kept arena was created with these settings, or already has the size and pages that they name."""
+    old_capacity, _, old_pages = manifest.label.partition(" ")
+    new_capacity, _, new_pages = arena_label(store).partition(" ")
+    has_pages = old_pages == new_pages or manifest.backing.pages is _PREFERRED_PAGES[store.huge_pages]
+    has_size = old_capacity == new_capacity
+    if not has_size and not new_capacity.endswith("%"):
+        shortfall_bytes = parse_size(store.capacity, key="store.capacity") - arena_bytes
+        has_size = 0 <= shortfall_bytes < manifest.backing.page_bytes  # an arena is rounded down to whole pages
+    return has_pages and has_size
 
 
 def wanted_bytes(store: Store, status: Status) -> int:

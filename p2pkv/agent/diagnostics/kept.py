@@ -25,9 +25,11 @@ def kept_findings(adoption: Adoption | None, uptime_s: float) -> Iterator[Findin
         yield Finding("memory-not-kept", WARNING, text, "Start the keeper before you restart the agent.")
     for problem in adoption.problems:
         yield Finding("memory-not-kept", WARNING, problem, "See the runbook for what the file holds.")
-    if (cold := adoption.cold) and cold.cause is not Cause.NEW and uptime_s < RECENT_S:
+    cold = adoption.cold
+    contents = adoption.memory.discarded
+    if cold and (contents or cold.cause is not Cause.NEW) and uptime_s < RECENT_S:
         level = WARNING if cold.cause in (Cause.UNREADABLE, Cause.CRASHES) else NOTE
-        text = f"the agent discarded the kept memory: {cold.reason}"
+        text = f"the agent discarded the kept memory, which held {contents or 'no blocks'}: {cold.reason}"
         yield Finding("cold-start", level, text, "To refill it: p2pkv warm --from-peers --top SIZE")
     slots = adoption.table.fenced_slots
     if slots and uptime_s > (MANY_FENCED_S if 10 * slots >= adoption.store.stats().blocks_live else FENCED_S):

@@ -14,7 +14,9 @@ import msgspec
 
 from p2pkv.agent.kept.accesses import Accesses, AccessRecord
 from p2pkv.agent.kept.epochs import kept_since
+from p2pkv.agent.kept.inventory import describe_contents
 from p2pkv.agent.kept.journal import Journal, Record, UnreadableJournal
+from p2pkv.agent.kept.revocation import why_revoked
 from p2pkv.agent.kept.runs import Cause, ColdStart, Run, why_cold
 from p2pkv.config import Config
 from p2pkv.errors import InvalidArgument, LayoutMismatch, OutOfSpace
@@ -76,10 +78,11 @@ class Adoption:
         Raises:
             ConfigError: the keeper is unavailable, or cannot provide the memory.
         """
-        self.memory = memory = await KeptMemory.open(self._config.store)
+        self.memory = memory = await KeptMemory.open(self._config.store, describe_contents)
         self._exits.callback(memory.close)
         self._exits.enter_context(self._files)
-        self.store, began = create_store(memory.arena), time.monotonic()
+        self.store = create_store(memory.arena)
+        began = time.monotonic()
         self.cold = self._adopt() if memory.adopted else ColdStart(Cause.NEW, memory.cold_reason)
         if self.cold is None:
             text = "adopted %d blocks from the kept memory in %.2f s; %d slots are in quarantine"
@@ -89,19 +92,25 @@ class Adoption:
             self._files.close()
             await memory.discard(self.cold.reason)
             self.store = create_store(memory.arena)
-        self._run.crashes, self._runs = 0, self.journal("run", list[Run])
+        self._run.crashes = 0
+        self._runs = self.journal("run", list[Run])
         self._load()
 
     def _adopt(self) -> ColdStart | None:
         try:
             runs = self.journal("run", list[Run])
-            if not (previous := runs.read()):
+            records = runs.read()
+            if not records:
                 return ColdStart(Cause.NEW, "no agent has used the kept memory")
-            if traceback := os.pread(self.memory.file("crash"), TRACEBACK_BYTES_MAX, 0):
+            previous = records[-1]
+            traceback = os.pread(self.memory.file("crash"), TRACEBACK_BYTES_MAX, 0)
+            if traceback:
                 log.error("the previous agent crashed: %s", traceback.decode(errors="replace").strip())
-            if traceback or previous[-1].starting:
-                self._run.crashes = previous[-1].crashes + 1
-            if cold := why_cold(previous[-1], self._run, self._kept_since):
+            if traceback or previous.starting:
+                self._run.crashes = previous.crashes + 1
+            arena_bytes = self.memory.arena.capacity_bytes
+            cold = why_revoked(previous, self._run) or why_cold(previous, self._run, self._kept_since, arena_bytes)
+            if cold:
                 return cold
             self._runs = runs
             self._load()

@@ -36,12 +36,15 @@ def kept_since(identity: Identity, keeper: str) -> int:
     path = identity.directory / FILE
     with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), open(path, "rb") as file:
         saved = msgspec.json.decode(file.read(BYTES_MAX), type=_File)
-        if identity.kept and saved == _File(FORMAT, str(identity.node), keeper, saved.first):
+        is_own = saved.format == FORMAT and saved.node == str(identity.node)
+        same_keeper = os.path.realpath(saved.keeper) == os.path.realpath(keeper)  # /var/run is a link to /run
+        if identity.kept and is_own and same_keeper:
             return saved.first
     content = msgspec.json.encode(_File(FORMAT, str(identity.node), keeper, identity.epoch))
     try:  # no fsync: the memory does not survive a power failure either
         identity.mark_kept(False)
-        (new := path.with_suffix(".new")).write_bytes(content)
+        new = path.with_suffix(".new")
+        new.write_bytes(content)
         os.replace(new, path)
         identity.mark_kept(True)
     except OSError as error:

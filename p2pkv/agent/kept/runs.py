@@ -7,7 +7,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.config import Config
+from p2pkv.config import Config, parse_size
+from p2pkv.store.base import extent_bytes_for
 
 CRASHES_MAX: Final = 3
 """Number of consecutive crashes after which the kept memory is suspected of causing them."""
@@ -52,22 +53,28 @@ class Run(msgspec.Struct):
         return cls(node, epoch, settings, sorted(config.engine.tenants))
 
 
-def why_cold(previous: Run, run: Run, kept_since: int) -> ColdStart | None:
-    """Return why a run must not adopt the previous one's memory, if there is a reason.
-
-    An engine that loses its access still maps the arena, and the other engines could read its blocks there. So access
-    is revoked only by a new arena.
+def why_cold(previous: Run, run: Run, kept_since: int, arena_bytes: int) -> ColdStart | None:
+    """Return why a run cannot trust the previous one's memory, if there is a reason. See also :mod:`.revocation`.
 
     Args:
         kept_since: the epoch since which every start of this node has used this keeper.
     """
-    for name, value in run.settings.items():
-        if (before := previous.settings.get(name, value)) != value:
-            return ColdStart(Cause.SETTINGS, f"{name} changed from {before!r} to {value!r}")
-    if run.tenants and not (previous.tenants and set(previous.tenants) <= set(run.tenants)):
-        return ColdStart(Cause.SETTINGS, "engine.tenants now excludes users or tenants that had access to the memory")
+    after = run.settings
+    before = after | previous.settings  # another release may not record every setting
+
+    def changed(name: str) -> ColdStart:
+        return ColdStart(Cause.SETTINGS, f"{name} changed from {before[name]!r} to {after[name]!r}")
+
+    if before["peer.cell"] != after["peer.cell"]:
+        return changed("peer.cell")
+    if _extent_bytes(before["store.extent"], arena_bytes) != _extent_bytes(after["store.extent"], arena_bytes):
+        return changed("store.extent")
     if kept_since > (previous.epoch if previous.node == run.node else 1):
         return ColdStart(Cause.STALE, "an agent ran without this keeper in between, and may have deleted kept blocks")
     if run.crashes >= CRASHES_MAX:
         return ColdStart(Cause.CRASHES, f"the agent crashed {run.crashes} times in a row with the kept memory")
     return None
+
+
+def _extent_bytes(setting: str, arena_bytes: int) -> int:
+    return extent_bytes_for(arena_bytes) if setting == "auto" else parse_size(setting, key="store.extent")

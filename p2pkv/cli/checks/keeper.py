@@ -13,8 +13,9 @@ from p2pkv.store.memory import HUGE_PAGE_BYTES
 
 def check_arena(store: Store) -> Check:
     """Check that the keeper has the configured arena, or room for it. Raises P2PKVError if it is unreachable."""
-    status, label = query(store.keeper), room.arena_label(store)
-    if label == (status.manifest.label if status.manifest else status.creating):
+    status = query(store.keeper)
+    is_kept = status.manifest is not None and room.satisfies(store, status.manifest, status.arena_bytes)
+    if is_kept or status.creating == room.arena_label(store):
         wanted = status.arena_bytes
         value = f"{size(wanted)} ({store.capacity}), {'kept' if status.manifest else 'being prefaulted'} by the keeper"
     else:
@@ -37,7 +38,7 @@ def check_huge_pages(store: Store) -> Check:
         status = query(store.keeper)
     except KeeperUnavailable:
         return warn("unknown, because the keeper is unreachable", "See the check of the arena.")
-    if status.manifest and status.manifest.label == room.arena_label(store):
+    if status.manifest and room.satisfies(store, status.manifest, status.arena_bytes):
         backing = status.manifest.backing
         value = f"the kept arena has {backing.pages.value} pages"
         hint = f"{backing.note.rstrip('.')}. For a new, empty arena, stop both the agent and the keeper."

@@ -174,10 +174,11 @@ async def test_lease_survives_a_restart_after_another_tenant_has_arrived(kept):
     assert all(retention.guard.protected(BLUE.namespace, keys))
 
 
-async def test_lease_survives_the_pause_of_a_replaced_disk_at_startup(kept, tmp_path):
+async def test_lease_survives_the_pause_of_a_replaced_disk_at_startup(kept, start, tmp_path):
     node = await kept(disk=Disk(path=(str(tmp_path / "old"),), capacity="64MiB", stop_s=0))
     keys = await node.put(200)  # more than the arena's retention.share
     await node.plane.retention.retain(BLUE, keys, "lease", HOUR_MS)
+    await node.sees(await start())  # the next run writes nothing until it has this peer's deletions
     await node.stop()
     node = await kept(disk=Disk(path=(str(tmp_path / "new"),), capacity="64MiB", stop_s=0))
     retention = node.plane.retention
