@@ -17,7 +17,7 @@ import ssl
 from typing import Final
 
 from p2pkv.config import Peer as PeerSettings
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, HostNotReady
 from p2pkv.gossip.auth.watched import Watched
 from p2pkv.gossip.tasks import Tasks
 
@@ -27,6 +27,8 @@ HANDSHAKE_ROUNDS_MAX: Final = 16
 """Maximum number of rounds in the in-memory TLS handshake that validates this node's certificates. TLS 1.3 needs two
 rounds.
 """
+OUTSIDE_VALIDITY: Final = (9, 10)
+"""OpenSSL's verification codes for a certificate that is not yet valid, and for one that has expired."""
 
 
 class Tls:
@@ -56,7 +58,9 @@ class Tls:
             hint = "The certificate must be unexpired, signed by peer.tls_authority, and valid for server and client."
             if "purpose" in error.verify_message:
                 hint += " Sign one with extendedKeyUsage = serverAuth, clientAuth."
-            raise ConfigError(
+            # After a boot, the clock may not be set yet, or the certificate not renewed, so the start must be retried.
+            kind = HostNotReady if error.verify_code in OUTSIDE_VALIDITY else ConfigError
+            raise kind(
                 f"other agents would reject this node's TLS certificate: {error.verify_message}",
                 certificate=self._paths[0], authority=self._paths[2], hint=hint,
             ) from error  # fmt: skip

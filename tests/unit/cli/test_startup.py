@@ -11,6 +11,7 @@ from p2pkv.cli.process import is_transient
 from p2pkv.cli.startup import check_startup
 from p2pkv.errors import ConfigError, TransportUnavailable
 from p2pkv.store import mounts
+from tests.unit.gossip.certificates import DAY, Authority
 
 
 @pytest.mark.parametrize(
@@ -39,3 +40,21 @@ def test_failed_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings
 def test_names_and_devices_may_appear_but_certificates_stay_invalid() -> None:
     assert is_transient(socket.gaierror(socket.EAI_AGAIN, "")) and is_transient(TransportUnavailable("no device"))
     assert not is_transient(ssl.SSLError(9, "PEM lib"))
+
+
+@pytest.mark.parametrize(("fault", "transient"), [("early", True), ("expired", True), ("foreign", False)])
+def test_start_is_retried_until_the_clock_is_set_or_the_certificate_is_renewed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, transient: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    authority = Authority(tmp_path, "cell")
+    certificate, key = {
+        "early": authority.issue("early", begins=DAY / 2),
+        "expired": authority.issue("expired", ends=-DAY / 2),
+        "foreign": Authority(tmp_path, "other").issue("foreign"),
+    }[fault]
+    given = ["state_dir=:memory:", "http.enabled=false", "peer.port=0", "engine.socket=s"]
+    given += [f"peer.tls_certificate={certificate}", f"peer.tls_key={key}", f"peer.tls_authority={authority.path}"]
+    with pytest.raises(ConfigError, match="would reject") as raised:
+        check_startup(config.load(None, environ={}, overrides=config.pairs(given)))
+    assert is_transient(raised.value) == transient

@@ -27,12 +27,17 @@ class Authority:
         self.path.write_bytes(self._certificate.public_bytes(serialization.Encoding.PEM))
 
     def issue(
-        self, name: str, *, usages: Sequence[x509.ObjectIdentifier] = (), ends: datetime.timedelta = DAY
+        self,
+        name: str,
+        *,
+        usages: Sequence[x509.ObjectIdentifier] = (),
+        begins: datetime.timedelta = -DAY,
+        ends: datetime.timedelta = DAY,
     ) -> tuple[str, str]:
         """Issue a certificate and return its path and its key's path. Empty ``usages`` allows every key usage."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        certificate = self._sign(subject, key.public_key(), authority=False, usages=usages, ends=ends)
+        certificate = self._sign(subject, key.public_key(), authority=False, usages=usages, begins=begins, ends=ends)
         paths = self._directory / f"{name}.crt", self._directory / f"{name}.key"
         paths[0].write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         paths[1].write_bytes(
@@ -44,7 +49,7 @@ class Authority:
 
     def _sign(
         self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *, authority: bool,
-        usages: Sequence[x509.ObjectIdentifier] = (), ends: datetime.timedelta = DAY,
+        usages: Sequence[x509.ObjectIdentifier] = (), begins: datetime.timedelta = -DAY, ends: datetime.timedelta = DAY,
     ) -> x509.Certificate:  # fmt: skip
         builder = (
             x509.CertificateBuilder()
@@ -52,7 +57,7 @@ class Authority:
             .issuer_name(self._name)
             .public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(NOW - DAY)
+            .not_valid_before(NOW + begins)
             .not_valid_after(NOW + ends)
             .add_extension(x509.BasicConstraints(ca=authority, path_length=None), critical=True)
         )
