@@ -30,13 +30,15 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv.store.backoff import Backoff
-from p2pkv.store.base import PAGE_BYTES, LeaseLimits, StoreStats
+from p2pkv.store.base import LeaseLimits, StoreStats
 from p2pkv.store.disk_files import (
     BLOCKS,
+    JOURNAL_BYTES_MIN,
     LOCK,
     MANIFEST,
     POSITION,
     as_config_errors,
+    block_file_bytes,
     check_free_space,
     is_at,
     lock_directory,
@@ -60,12 +62,6 @@ from p2pkv.types import Layout
 
 log = logging.getLogger(__name__)
 
-JOURNAL_SHARE: Final = 128
-"""Divisor for the journal's share of the disk tier: 1/JOURNAL_SHARE of the capacity is reserved for the journal.
-
-The journal is compacted when it holds twice as many records as there are stored blocks.
-"""
-JOURNAL_BYTES_MIN: Final = 64 << 10
 POSITION_BYTES_MAX: Final = 4 << 20
 LEASE_S_MAX: Final = 600.0
 _OPERATIONS: Final = ("read", "write to", "move a retained block in", "write the journal of")
@@ -101,8 +97,7 @@ class DiskStore:
         self._unjournaled_lock = threading.Lock()
         self._lock_fd = lock_fd
         limits = LeaseLimits(ttl_max_s=LEASE_S_MAX)
-        blocks_bytes = capacity_bytes - max(capacity_bytes // JOURNAL_SHARE, 2 * JOURNAL_BYTES_MIN)
-        blocks_bytes = blocks_bytes // PAGE_BYTES * PAGE_BYTES
+        blocks_bytes = block_file_bytes(capacity_bytes)
         self._core = _native.Store(
             capacity_bytes=blocks_bytes,
             extent_bytes=manifest.extent_bytes,
@@ -117,6 +112,7 @@ class DiskStore:
         )
         self._blocks_bytes = blocks_bytes
         self._layouts = DiskLayouts(directory, manifest, self._core)
+        self.discards = self._layouts.discards
         self._journal = Journal(directory)
         self._fd = open_blocks(directory / BLOCKS, blocks_bytes)
         self.file = _native.BlockFile(self._fd, self._core, self._journal.file)
@@ -370,7 +366,8 @@ class DiskStore:
         """Compact and sync the journal, so that no crash restores a removed block. Errors are recorded, not raised."""
         try:
             with self._compaction_lock:
-                self._mount.check()
+                if not is_at(self._lock_fd, self.directory / LOCK):
+                    self._mount.check()
                 self._journal.begin(self._core.records)
         except OSError as error:
             self.backoff.record_failure("write the journal of", error, write=True)

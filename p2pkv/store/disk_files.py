@@ -13,6 +13,7 @@ from typing import Final
 
 from p2pkv.errors import ConfigError, HostNotReady
 from p2pkv.store import journal
+from p2pkv.store.base import PAGE_BYTES
 from p2pkv.store.mounts import NotMounted
 
 MANIFEST: Final = "manifest.json"
@@ -20,6 +21,12 @@ BLOCKS: Final = "blocks"
 LOCK: Final = "lock"
 POSITION: Final = "deletions"
 CAPACITY_MIN: Final = 4 << 20
+JOURNAL_SHARE: Final = 128
+"""Divisor for the journal's share of the disk tier: 1/JOURNAL_SHARE of the capacity is reserved for the journal.
+
+The journal is compacted when it holds twice as many records as there are stored blocks.
+"""
+JOURNAL_BYTES_MIN: Final = 64 << 10
 
 
 @contextlib.contextmanager
@@ -40,6 +47,12 @@ def as_config_errors(directory: Path) -> Iterator[None]:
         raise ConfigError("the disk tier cannot be opened", path=directory, reason=error.strerror, hint=hint) from error
 
 
+def block_file_bytes(capacity_bytes: int) -> int:
+    """Return the size of the block file: the capacity without the journal's share, in whole pages."""
+    journal_bytes = max(capacity_bytes // JOURNAL_SHARE, 2 * JOURNAL_BYTES_MIN)
+    return (capacity_bytes - journal_bytes) // PAGE_BYTES * PAGE_BYTES
+
+
 def check_free_space(directory: Path, nearest_existing: Path, capacity_bytes: int) -> None:
     """Raise ConfigError if the file system cannot hold ``capacity_bytes`` for the disk tier. The space used by the
     tier's existing files counts as available.
@@ -51,9 +64,16 @@ def check_free_space(directory: Path, nearest_existing: Path, capacity_bytes: in
         raise ConfigError("disk.capacity is below the minimum", capacity=capacity_bytes, least=CAPACITY_MIN)
     names = os.listdir(directory) if directory == nearest_existing else ()
     own_files = [name for name in names if name in (BLOCKS, MANIFEST) or journal.NAME.fullmatch(name)]
-    used = sum(os.lstat(directory / name).st_blocks * 512 for name in own_files)
+    allocated = {name: os.lstat(directory / name).st_blocks * 512 for name in own_files}
+    blocks_bytes = allocated.pop(BLOCKS, 0)
+    metadata_bytes = sum(allocated.values())
     system = os.statvfs(nearest_existing)
-    available = used + system.f_bavail * system.f_frsize
+    free_bytes = system.f_bavail * system.f_frsize
+    # Nothing reserves the journal's share, so images or models may have taken it. A restart only rewrites the metadata.
+    is_allocated = blocks_bytes >= block_file_bytes(capacity_bytes)
+    if is_allocated and free_bytes >= metadata_bytes + JOURNAL_BYTES_MIN:
+        return
+    available = blocks_bytes + metadata_bytes + free_bytes
     if capacity_bytes > available:
         hint = "Set a smaller disk.capacity, or free up disk space."
         raise HostNotReady("disk.capacity exceeds the free disk space", path=directory, room=available, hint=hint)

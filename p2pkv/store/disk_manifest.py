@@ -15,6 +15,7 @@ import msgspec
 from p2pkv import _native
 from p2pkv.errors import ConfigError
 from p2pkv.store.base import PAGE_BYTES, extent_bytes_for, slot_bytes_for
+from p2pkv.store.discards import Discards, describe_blocks
 from p2pkv.store.disk_files import MANIFEST
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout
@@ -67,6 +68,7 @@ class DiskLayouts:
     """The layouts of one disk. Each is open in its metadata store, and listed in its manifest. Thread-safe."""
 
     def __init__(self, directory: Path, manifest: DiskManifest, core: _native.Store) -> None:
+        self.discards = Discards()
         self._directory = directory
         self._manifest = manifest
         self._core = core
@@ -98,7 +100,12 @@ class DiskLayouts:
                 return False
             if len(self._layouts) > NAMESPACES_MAX:
                 older = list(self._layouts)[: NAMESPACES_MAX // 2]  # newer ones may await their first write
-                victim = next((each for each in older if not self._core.count(each)), older[0])
+                victim = next((namespace for namespace in older if not self._core.count(namespace)), older[0])
+                count = self._core.count(victim)
+                if count:
+                    blocks = describe_blocks(count, self._layouts[victim])
+                    cause = f"it holds at most {NAMESPACES_MAX} layouts"
+                    self.discards.report(f"dropped {blocks} from the disk tier in {self._directory}: {cause}")
                 delete_blocks(victim)
                 self._drop(victim)
             try:

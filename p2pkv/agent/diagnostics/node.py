@@ -11,7 +11,7 @@ from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.deletions import deletion_findings
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
-from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
+from p2pkv.agent.diagnostics.tiers import discard_findings, tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.peers.link_speed import NO_DEVICE
 from p2pkv.agent.pool.peers import LOWER_TIERS
@@ -57,6 +57,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
             *_blocks(plane, history),
             *_retention(plane, last_hour),
             *tiers,
+            *discard_findings(plane.tiers.blocks),
             *deletion_findings(plane.deletions),
             *kept_findings(plane.tiers.adoption, time.monotonic() - plane.started_at),
         ]

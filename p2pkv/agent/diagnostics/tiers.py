@@ -90,6 +90,16 @@ def tier_findings(blocks: LocalBlocks, last_hour: Counter[str]) -> Iterator[Find
         yield Finding("shared-storage-failing", WARNING, text, "Lower shared.capacity, or use larger blocks.")
 
 
+def discard_findings(blocks: LocalBlocks) -> Iterator[Finding]:
+    """Yield a finding for each recent report of blocks that a limit or a setting has taken out of use."""
+    sources = [blocks.discards, blocks.layouts.discards]
+    if blocks.disk is not None:
+        sources += [disk.discards for disk in blocks.disk.store.all]
+    for source in sources:
+        for text in source.recent():
+            yield Finding("blocks-discarded", NOTE, text, "No action, if this was intended (docs/guards.md).")
+
+
 def _tiers(blocks: LocalBlocks) -> list[tuple[str, DiskTier | SharedTier]]:
     return [(name, tier) for name, tier in ((DISK, blocks.disk), (SHARED, blocks.shared)) if tier is not None]
 

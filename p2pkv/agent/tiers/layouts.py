@@ -20,6 +20,7 @@ from p2pkv.agent.kept.journal import Journal
 from p2pkv.errors import InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, adapter_of, is_adapter_version
 from p2pkv.index.key_recipe import decode_recipe, is_recipe, reference_to
+from p2pkv.store.discards import Discards, describe_blocks
 from p2pkv.store.dram import NAMESPACES_MAX, DramStore
 from p2pkv.types import Layout, namespace_of
 
@@ -61,6 +62,7 @@ class Layouts:
         on_dropped: Callable[[], None],
         tenants: Collection[str] = (),
     ) -> None:
+        self.discards = Discards()
         self._configured = frozenset(tenants)
         self._opened: dict[int, str] = {}  # the tenant of each registered namespace that an engine has opened
         self._store = store
@@ -238,10 +240,10 @@ class Layouts:
         If the maximum number of layouts is reached, a local engine's layout replaces an existing layout. A layout
         adopted from a peer never replaces another layout.
         """
-        if (namespace := layout.namespace) not in self._registered:
+        namespace = layout.namespace
+        if namespace not in self._registered:
             if for_engine and len(self._registered) >= NAMESPACES_MAX:
-                unused = (each for each, other in self._registered.items() if other not in self._open)
-                self._drop(next(unused, next(iter(self._registered))))
+                self._make_room()
             self._registered[self._store.register(layout)] = layout
             self._record(namespace)
             self._on_change()
@@ -250,6 +252,16 @@ class Layouts:
             self._opened[namespace] = layout.tenant
             self._record(namespace)
         return namespace
+
+    def _make_room(self) -> None:
+        """Drop the least recently used layout, preferring those that no engine has open."""
+        unused = (namespace for namespace, layout in self._registered.items() if layout not in self._open)
+        victim = next(unused, next(iter(self._registered)))
+        count = self._store.count(victim)
+        if count:
+            blocks = describe_blocks(count, self._registered[victim])
+            self.discards.report(f"dropped {blocks} from memory: it holds at most {NAMESPACES_MAX} layouts")
+        self._drop(victim)
 
     def _drop(self, namespace: int) -> None:
         del self._registered[namespace]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from array import array
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
@@ -30,14 +29,14 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockRange, PinnedRange
+from p2pkv.store.discards import Discards, describe_blocks
 from p2pkv.store.dram import DramStore
-from p2pkv.types import DEFAULT_TENANT, Tier
+from p2pkv.types import Tier
 
 if TYPE_CHECKING:
     from p2pkv.agent.tiers.disk import DiskTier
     from p2pkv.agent.tiers.shared import SharedTier
 
-log = logging.getLogger(__name__)
 
 OnPublished = Callable[[Sequence[int], Sequence[tuple[Sequence[int], Sequence[int]]]], None]
 """Callback for changes to this node's published KV blocks. The first argument lists the index keys whose tier has
@@ -116,6 +115,7 @@ class LocalBlocks:
         on_published: OnPublished | None = None,
     ) -> None:
         self.store = store
+        self.discards = Discards()
         self._quotas = quotas
         self.heads = PromptHeads(store, prompts or PromptOrder(), quotas, self._kept_below)
         self.arena = arena
@@ -205,20 +205,28 @@ class LocalBlocks:
         """
         assert self.disk is not None
         for layout in self.disk.store.layouts():
+            blocks = describe_blocks(self.disk.store.count(layout.namespace), layout)
             if not self.layouts.allows(layout.tenant):  # a peer's read would stage its blocks in the arena
                 self._foreign.add(layout.namespace)
-                text = "the disk has a cache of %s for tenant %r, which is not in engine.tenants; it is not served"
-                log.warning(text, layout.model, layout.tenant or DEFAULT_TENANT)
+                self.discards.report(f"the disk's {blocks} are not served: the tenant is not in engine.tenants")
                 continue
-            with contextlib.suppress(P2PKVError):  # its blocks do not fit in this arena, or the table is full
+            try:
                 self.layouts.adopt(layout)
+            except P2PKVError as error:  # its blocks do not fit in this arena, or the table is full
+                self.discards.report(f"the disk's {blocks} are not served: {error.problem}")
+        for text in self.disk.quotas.describe_excess(self.disk.store):
+            self.discards.report(text)
         self.publish()
 
     def catch_up(self) -> Coroutine[None, None, None]:
         """Keep :meth:`publish` from applying quotas and demotion to a whole adopted arena at once. Return the work
         that does so in steps, which the caller must run.
         """
-        self._cold_share, self._excess_max = 0.0, CATCH_UP_BLOCKS
+        if self._quotas:
+            for text in self._quotas.describe_excess(self.store):
+                self.discards.report(text)
+        self._cold_share = 0.0
+        self._excess_max = CATCH_UP_BLOCKS
         return self._catch_up()
 
     async def _catch_up(self) -> None:

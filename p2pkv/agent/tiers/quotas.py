@@ -6,7 +6,7 @@ quotas therefore stays available to the tenants that have no quota.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import product
 from typing import Protocol
 
@@ -41,6 +41,7 @@ class Quotas:
     """
 
     def __init__(self, settings: Iterable[str], capacity_bytes: int, *, key: str) -> None:
+        self._key = key
         self._limits: dict[str, int] = {}
         self._checked_commits: int | None = (
             None  # the store's commit count when all tenants were last within their quotas
@@ -57,6 +58,14 @@ class Quotas:
     def limit(self, tenant: str) -> int | None:
         """Return a tenant's quota in bytes, or None if it has none."""
         return self._limits.get(tenant)
+
+    def describe_excess(self, store: QuotaStore) -> Iterator[str]:
+        """Yield a sentence for each tenant that is above its quota."""
+        for tenant, used in used_by_tenant(store).items():
+            limit = self.limit(tenant)
+            if limit is not None and used > limit:
+                name = tenant or DEFAULT_TENANT
+                yield f"tenant {name!r} loses {used - limit} bytes of blocks: {self._key} allows {limit} of its {used}"
 
     def excess(self, store: QuotaStore, most: int | None = None) -> dict[int, list[bytes]]:
         """Return the hashes of the blocks to evict to bring all tenants within their quotas, grouped by namespace. The

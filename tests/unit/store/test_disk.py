@@ -12,6 +12,7 @@ import zipfile
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -193,6 +194,20 @@ def test_capacity_above_free_space_is_rejected(tmp_path: Path) -> None:
         DiskStore.check(tmp_path / "new" / "one", 16 * MIB)
 
 
+def test_restart_on_a_nearly_full_file_system_needs_room_only_for_the_metadata(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    DiskStore.open(tmp_path, 64 * MIB).close()
+    system = SimpleNamespace(f_frsize=1024, f_bavail=256)  # half of the journal's share
+    monkeypatch.setattr(os, "statvfs", lambda path: system)
+    DiskStore.open(tmp_path, 64 * MIB).close()
+    with pytest.raises(ConfigError, match="exceeds the free disk space"):
+        DiskStore.open(tmp_path, 65 * MIB)
+    system.f_bavail = 0
+    with pytest.raises(ConfigError, match="exceeds the free disk space"):
+        DiskStore.open(tmp_path, 64 * MIB)
+
+
 def failing(number: int) -> Callable[..., int]:
     def fail(*args: object) -> int:
         raise OSError(number, os.strerror(number))
@@ -226,8 +241,11 @@ def test_a_new_layout_displaces_an_empty_one_or_else_the_least_recently_written(
     for each in a, empty, b, c:
         assert disk.register(each) and (each is empty or put(disk, each.namespace, key(0), content(0)))
     assert disk.register(d) and disk.layouts() == [a, b, c, d]
+    assert not disk.discards.recent()
     assert disk.register(a) and disk.register(e) and disk.layouts() == [c, d, a, e], "d awaits its first write"
     assert put(disk, d.namespace, key(0), content(0)) and get(disk, b.namespace, key(0)) is None
+    [report] = disk.discards.recent()
+    assert "dropped 1 blocks" in report and "at most 4 layouts" in report
     assert disk.register(b)
     again = reopened(tmp_path)
     assert [each for each in (a, b, c, d, e) if again.count(each.namespace)] == [a, d], "what was dropped stays gone"

@@ -46,8 +46,9 @@ def test_a_first_start_is_refused_only_if_fstab_expects_a_mount(tmp_path: Path, 
     set_table("FSTAB", "xfs", "noauto")
     DiskStore.open(path, 4 * MIB).close()
     set_table("FSTAB", "xfs")
-    with closing(DiskStore.open(path, 4 * MIB)):
-        pass  # a directory that is in use already keeps working
+    with closing(DiskStore.open(path, 4 * MIB)) as disk:  # a directory that is in use already keeps working
+        disk.rewrite_journal()
+        assert not disk.write_failing
 
 
 def test_a_volume_of_another_type_is_refused_until_the_operator_accepts_it(tmp_path: Path, set_table: SetTable) -> None:

@@ -131,6 +131,15 @@ def test_layout_limit_drops_least_recently_used_closed_first() -> None:
     assert len(scene.layouts.advertised) == ADVERTISED_MAX and scene.layouts.advertised[-1] == layouts[-1]
 
 
+def test_limit_on_layouts_is_reported_only_if_it_drops_blocks() -> None:
+    scene = Scene()
+    scene.put(scene.layouts.open(LAYOUT))
+    for number in range(NAMESPACES_MAX + 1):
+        scene.layouts.open(LAYOUT.replace(revision=str(number)))
+    [report] = scene.layouts.discards.recent()
+    assert "dropped 1 blocks of m for tenant 'default' from memory" in report
+
+
 def test_adoption_drops_no_layout() -> None:
     scene = Scene()
     layouts = [LAYOUT.replace(revision=str(number)) for number in range(NAMESPACES_MAX)]
