@@ -159,3 +159,9 @@ def test_lowered_quotas_and_a_removed_tenant_are_reported(cluster, tmp_path):
     assert_reported(agent, f"{loss}: store.quotas", f"{loss}: disk.quotas")
     agent = replace(cluster, agent, disk | {"engine.tenants": f"{os.geteuid()}=blue"})
     assert_reported(agent, f"3 blocks of {LAYOUT.model} for tenant 'red' are not served")
+
+
+def test_unreadable_leases_are_reported(cluster, tmp_path):
+    (tmp_path / "retention.msgpack").write_bytes(b"damaged")
+    [agent] = cluster.start(settings={"state_dir": tmp_path})
+    assert_reported(agent, "cannot read the retention leases")

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -62,10 +62,10 @@ def _replace(path: Path, content: _File) -> None:
     os.replace(new, path)
 
 
-def take(directory: Path, ttl_max_s: float) -> list[Entry]:
+def take(directory: Path, ttl_max_s: float, on_lost: Callable[[str], None] = log.warning) -> list[Entry]:
     """Return the saved leases that have not expired, each limited to ``ttl_max_s`` from now.
 
-    The file is deleted, so a crash cannot revive a released lease.
+    The file is deleted, so a crash cannot revive a released lease. ``on_lost`` is told if it is unreadable.
     """
     path = directory / FILE
     try:
@@ -78,7 +78,7 @@ def take(directory: Path, ttl_max_s: float) -> list[Entry]:
     except FileNotFoundError:
         return []
     except (OSError, ValueError, msgspec.MsgspecError) as error:
-        log.warning("cannot read the retention leases in %s, so their blocks can be evicted: %s", path, error)
+        on_lost(f"cannot read the retention leases in {path}, so their blocks can be evicted: {error}")
         return []
     moment, now, entries = Moment.now(), time.monotonic(), []
     for each in found.leases:

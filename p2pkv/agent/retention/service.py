@@ -432,7 +432,8 @@ class Retention:
 
         Call this before any block can be evicted, and recover the disk tier before the event loop runs again.
         """
-        entries = saved.take(directory, self._ttl_max_ms / 1000) if directory is not None else []
+        on_lost = self._tiers.blocks.discards.report
+        entries = saved.take(directory, self._ttl_max_ms / 1000, on_lost) if directory is not None else []
         adopted = self._tiers.adoption is not None and self._tiers.adoption.cold is None
         if adopted and self._kept is not None:
             entries = self._kept.read(self._ttl_max_ms / 1000) or entries
