@@ -41,6 +41,7 @@ nav:
       - Tracing: tracing.md
       - Monitoring: hit-rate.md
       - Troubleshooting: runbook.md
+      - Guards: guards.md
       - Eviction tuning: eviction.md
   - Reference:
       - Glossary: glossary.md
