@@ -36,8 +36,16 @@ def content_digest(files: Sequence[Path]) -> str:
     """
     try:
         stamps = _stamps(files)
-        digest = (_remembered if all(each.settled for each in stamps) else _read)(stamps)
-        return digest if stamps and stamps == _stamps(files) else ""
+        if not stamps:
+            return ""
+        is_settled = all(stamp.settled for stamp in stamps)
+        digest = _remembered(stamps) if is_settled else _read(stamps)
+        after = _stamps(files)
+        if after == stamps:
+            return digest
+        # A chmod during the read changes only the ctime. So does a write that restores the mtime, so read again.
+        is_same = _read(after) == digest and _without_ctime(_stamps(files)) == _without_ctime(stamps)
+        return digest if is_same else ""
     except OSError:
         return ""
 
@@ -45,6 +53,10 @@ def content_digest(files: Sequence[Path]) -> str:
 def _stamps(files: Sequence[Path]) -> tuple[_Stamp, ...]:
     found = [(file, file.stat()) for file in files]
     return tuple(_Stamp(file, it.st_ino, it.st_size, it.st_mtime_ns, it.st_ctime_ns) for file, it in found)
+
+
+def _without_ctime(stamps: tuple[_Stamp, ...]) -> list[_Stamp]:
+    return [stamp._replace(changed_ns=0) for stamp in stamps]
 
 
 def _read(stamps: tuple[_Stamp, ...]) -> str:

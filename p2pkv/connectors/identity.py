@@ -17,7 +17,7 @@ from p2pkv.connectors.files.record import Record
 from p2pkv.connectors.format_items import format_items
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.errors import ConfigError
 
 
@@ -31,9 +31,6 @@ class ModelIdentity(NamedTuple):
 def identity_from_files(options: StoreOptions, engine: str, files: ModelFiles) -> ModelIdentity:
     """Identify the model of an engine that has read ``files`` since its process started. If they identify nothing,
     report that under the name ``engine``, and return an identity that no other engine has.
-
-    Raises:
-        ConfigError: the engine's settings do not permit identifying the weights.
     """
     record = Record.at_process_start()
     return _identity(options, engine, files.model.model_name, lambda: identify(files, record, options.revision))
@@ -43,11 +40,10 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
     """Return the fields of a KV cache layout that identify the model, for a cache library such as LMCache or AIBrix.
 
     If the library runs inside a vLLM worker, the fields describe that worker. Otherwise they come from the connector
-    options.
+    options. A model that cannot be identified gets fields that no other engine has.
 
     Raises:
-        ConfigError: the model cannot be identified, or vLLM uses a feature that the library's cache keys do not account
-            for, such as LoRA adapters.
+        ConfigError: vLLM uses a feature that the library's cache keys do not account for, such as LoRA adapters.
     """
     if "vllm.config" in sys.modules:
         from p2pkv.connectors.vllm.common.engine_identity import engine_identity
@@ -63,10 +59,12 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
             version = ".".join(sys.modules["vllm"].__version__.split(".")[:2])
             return fields | {"engine_format": format_items(f"in-vllm-{version}", items)}
     if not options.revision or not (options.model or model):
-        raise ConfigError(
-            f"cannot determine which weights the KV cache belongs to: {library} does not report them",
-            hint='Set the p2pkv options "model" and "revision". Use equal values only for replicas with equal KV.',
+        failure = UnknownFiles(
+            "weights_unknown",
+            f"{library} does not report which weights the KV cache belongs to. "
+            'Set the p2pkv options "model" and "revision". Use equal values only for replicas with equal KV.',
         )
+        return _private_identity(options, library, model or "unknown", failure).fields
     return {"model": options.model or model, "revision": options.revision, "tenant": options.tenant}
 
 
@@ -77,11 +75,20 @@ def _identity(
     options: StoreOptions, engine: str, name: str, read: Callable[[], tuple[str, dict[str, str]]]
 ) -> ModelIdentity:
     try:
-        weights, items = read()
+        with checking("files_unknown"):
+            weights, items = read()
     except (UnknownFiles, CheckFailed) as failure:
-        _notice(options.socket, engine).disable(failure.check, failure.detail)
-        weights, items = f"own-{uuid.uuid4().hex}", {}
+        return _private_identity(options, engine, name, failure)
     return ModelIdentity({"model": options.model or name, "revision": weights, "tenant": options.tenant}, items)
+
+
+def _private_identity(
+    options: StoreOptions, engine: str, name: str, failure: UnknownFiles | CheckFailed
+) -> ModelIdentity:
+    """Report why an engine does not share, and return an identity that no other engine has."""
+    _notice(options.socket, engine).disable(failure.check, failure.detail)
+    revision = f"own-{uuid.uuid4().hex}"
+    return ModelIdentity({"model": options.model or name, "revision": revision, "tenant": options.tenant}, {})
 
 
 def _check_keys(config: Any, library: str) -> None:

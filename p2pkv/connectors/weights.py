@@ -18,7 +18,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import mmap
 import os
 import re
 import struct
@@ -46,6 +45,7 @@ EMBEDDINGS: Final = re.compile(r"(emb|wte)[^.]*(\.[^.]*)?$")
 training may change only a few rows.
 """
 ROW_BYTES: Final = 64
+TABLE_READ_BYTES: Final = 4 << 20
 OPAQUE_FILE_PARTS: Final = 2048
 """The number of evenly spaced parts that are sampled from a weight file whose tensor locations are unknown."""
 TENSOR_SAMPLES_MIN: Final = 256
@@ -72,14 +72,24 @@ def weights_fingerprint(files: Mapping[str, Path], unlisted: Collection[str] = (
     """
     with ThreadPoolExecutor(min(READERS, len(files)), thread_name_prefix="p2pkv-weights") as readers:
         contents = list(readers.map(tensors_of, files.values(), files))
-        share = SAMPLED_BYTES // max(1, sum(map(len, contents)))
-        share = max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
+        share = share_bytes(sum(map(len, contents)))
         samples = readers.map(lambda file, tensors: list(_samples(file, tensors, share)), files.values(), contents)
         return "weights-" + _digest(
             (f"{name}/{tensor}" if name in unlisted else tensor, sample)
             for name, pairs in zip(files, samples, strict=True)
             for tensor, sample in pairs
         )
+
+
+def share_bytes(tensor_count: int) -> int:
+    """Return the number of bytes that the fingerprint samples from each of a model's tensors."""
+    share = SAMPLED_BYTES // max(1, tensor_count)
+    return max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
+
+
+def tensors_digest(file: Path, name: str, share: int) -> str:
+    """Return a hash of the bytes that the fingerprint samples from one file, given :func:`share_bytes`."""
+    return _digest(_samples(file, tensors_of(file, name), share))
 
 
 def sampled_digest(file: Path, name: str, samples: int) -> str:
@@ -144,11 +154,7 @@ def _samples(file: Path, tensors: Iterable[TensorRange], share: int) -> Iterator
             if length <= share:
                 sample = os.pread(fd, length, offset)
             elif rows:
-                data = mmap.mmap(fd, 0, access=mmap.ACCESS_READ)
-                table = np.frombuffer(data, np.uint8, length, offset).reshape(rows, -1)
-                part = max(ROW_BYTES, share // rows)
-                begin = max(0, table.shape[1] - part) // 2
-                sample = table[:, begin : begin + part].tobytes()
+                sample = _row_samples(fd, TensorRange(name, offset, length, rows), share)
             else:
                 part = share // sample_count
                 last = length - part
@@ -157,3 +163,20 @@ def _samples(file: Path, tensors: Iterable[TensorRange], share: int) -> Iterator
                 )
                 sample = b"".join(os.pread(fd, part, offset + start_at) for start_at in starts)
             yield name, hashlib.blake2b(sample, digest_size=16).digest()
+
+
+def _row_samples(fd: int, table: TensorRange, share: int) -> bytes:
+    """Return the middle of each row. A mapping would kill the engine with SIGBUS if the file were truncated."""
+    row_bytes, remainder = divmod(table.length, table.rows)
+    if remainder:
+        raise ValueError(f"the size of the tensor {table.name} does not match its shape")
+    part = max(ROW_BYTES, share // table.rows)
+    begin = max(0, row_bytes - part) // 2
+    rows_per_read = max(1, TABLE_READ_BYTES // row_bytes)
+    samples = []
+    for first in range(0, table.rows, rows_per_read):
+        count = min(rows_per_read, table.rows - first)
+        read = os.pread(fd, count * row_bytes, table.offset + first * row_bytes)
+        rows = np.frombuffer(read, np.uint8).reshape(count, row_bytes)
+        samples.append(rows[:, begin : begin + part].tobytes())
+    return b"".join(samples)

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import warnings
 from types import SimpleNamespace
 
@@ -27,6 +28,7 @@ with warnings.catch_warnings():
     from tests.vllm.engine import make_config, make_model
 
 from p2pkv.connectors import plugin
+from p2pkv.connectors.files import content
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from tests.cluster.agents import Cluster, eventually
@@ -84,6 +86,25 @@ def test_weights_that_are_replaced_during_the_start_are_not_shared(fleet, monkey
     monkeypatch.setattr(SharingNotice, "disable", lambda self, check, detail: checks.append(check))
     assert fleet.hit(fleet.copy) == 0
     assert checks == ["files_changed"]
+
+
+def test_a_chmod_during_the_start_does_not_end_sharing(fleet, monkeypatch):
+    identify = engine_identity.identify
+
+    def chmod_and_identify(*arguments):
+        subprocess.run(["chmod", "-R", "a+rX", fleet.copy], check=True)
+        return identify(*arguments)
+
+    monkeypatch.setattr(engine_identity, "identify", chmod_and_identify)
+    assert fleet.hit(fleet.copy) == ALL
+
+
+def test_an_engine_whose_weights_are_not_found_serves_without_sharing(fleet, monkeypatch):
+    checks = []
+    monkeypatch.setattr(content, "_weight_files", lambda listing: (set(), set()))
+    monkeypatch.setattr(SharingNotice, "disable", lambda self, check, detail: checks.append(check))
+    assert fleet.hit(fleet.copy) == 0
+    assert checks == ["weights_unknown"]
 
 
 def test_another_gpu_generation_does_not_share(fleet, monkeypatch):
@@ -261,6 +282,14 @@ def test_a_processor_that_is_read_again_after_a_change_gets_private_hashes(image
     eventually(lambda: file.write_text("{}") and file.stat().st_ctime_ns > written)
     assert one() == other(), "this processor was loaded before the change"
     assert one(size=2) != other(size=2)
+
+
+def test_media_stay_shared_after_changes_that_no_processor_reads(image_hash, tmp_path):
+    one = image_hash(make_model(tmp_path / "a"))
+    other = image_hash(make_model(tmp_path / "b"))
+    subprocess.run(["chmod", "-R", "g+w", tmp_path / "b"], check=True)
+    (tmp_path / "b/model/model.safetensors").unlink()
+    assert one(size=2) == other(size=2)
 
 
 def test_a_front_end_for_other_hosts_adds_its_own_files_to_the_hashes(image_hash, tmp_path):

@@ -4,6 +4,9 @@
 * ``hub`` finds a Hugging Face Hub repository in the local cache.
 * ``source`` locates one path or repository that an engine reads.
 * ``record`` keeps the files' state from before the engine loaded them, and detects changes.
+* ``changes`` tells changes of files from those of their metadata.
+* ``watch`` observes the writes and renames on this host.
+* ``mounts`` determines the type of a file system.
 * ``content`` hashes the files of one source.
 * ``model`` combines all sources of an engine into its identity.
 """

@@ -13,7 +13,15 @@ from typing import Final, NamedTuple
 from p2pkv.connectors.files import hub
 from p2pkv.connectors.files.folder import Listing, UnknownFiles
 from p2pkv.connectors.files.source import INDEX_SUFFIX, Location
-from p2pkv.connectors.weights import READERS, WEIGHT_SUFFIXES, sampled_digest, weights_fingerprint
+from p2pkv.connectors.weights import (
+    READERS,
+    WEIGHT_SUFFIXES,
+    sampled_digest,
+    share_bytes,
+    tensors_digest,
+    tensors_of,
+    weights_fingerprint,
+)
 
 WHOLE_BYTES_MAX: Final = 128 << 20
 """Maximum total size of the files, other than the weights, that are read in full. The smallest files come first."""
@@ -43,6 +51,36 @@ class Content(NamedTuple):
     code: set[str]
 
 
+class Probe(NamedTuple):
+    """A way to hash one file: by ``tensor_bytes`` of each tensor, by a number of ``samples``, or else in full."""
+
+    name: str
+    size: int
+    tensor_bytes: int = 0
+    samples: int = 0
+
+    def digest(self, file: Path) -> str:
+        """Hash the file."""
+        if self.tensor_bytes:
+            return tensors_digest(file, self.name, self.tensor_bytes)
+        if self.samples:
+            return sampled_digest(file, self.name, self.samples)
+        return _object_id(file, self.size)
+
+
+def probes_of(listing: Listing) -> dict[str, Probe]:
+    """Return a probe for each file by name, which reads at least the bytes that :func:`content_of` depends on."""
+    weights, _ = _weight_files(listing)
+    probes = {name: Probe(name, size) for name, size in listing.sizes.items()}
+    probes |= _other_probes(listing, _other_files(listing, weights))
+    if sum(listing.sizes[name] for name in weights) > WHOLE_FILE_BYTES_MAX:
+        with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
+            tensor_count = sum(readers.map(lambda name: len(tensors_of(listing.files[name], name)), weights))
+        for name in weights:
+            probes[name] = Probe(name, listing.sizes[name], tensor_bytes=share_bytes(tensor_count))
+    return probes
+
+
 def content_of(location: Location) -> Content:
     """Hash the files of a location. Equal files give an equal result in any folder, and in any sharding of the weights.
 
@@ -52,7 +90,7 @@ def content_of(location: Location) -> Content:
     """
     listing = location.listing
     weights, unlisted = _weight_files(listing)
-    others = [name for name in listing.files if name not in weights and name != "model.safetensors" + INDEX_SUFFIX]
+    others = _other_files(listing, weights)
     files = _digests(listing, others)
     if location.commit:
         files |= _not_downloaded(location)
@@ -82,8 +120,13 @@ def _weight_files(listing: Listing) -> tuple[set[str], set[str]]:
     return weights, weights - indexed if indexed else set()
 
 
-def _digests(listing: Listing, names: list[str]) -> dict[str, str]:
-    whole, budget = set(), WHOLE_BYTES_MAX
+def _other_files(listing: Listing, weights: set[str]) -> list[str]:
+    return [name for name in listing.files if name not in weights and name != "model.safetensors" + INDEX_SUFFIX]
+
+
+def _other_probes(listing: Listing, names: list[str]) -> dict[str, Probe]:
+    whole = set()
+    budget = WHOLE_BYTES_MAX
     for size, name in sorted((listing.sizes[name], name) for name in names):
         if size <= min(budget, WHOLE_FILE_BYTES_MAX):
             whole.add(name)
@@ -94,14 +137,15 @@ def _digests(listing: Listing, names: list[str]) -> dict[str, str]:
                 f"the model has more than {WHOLE_BYTES_MAX >> 20} MiB of small files, such as {listing.files[name]}. "
                 "Move the model to its own folder.",
             )
-    samples = SAMPLES_MAX // max(1, len(names) - len(whole))
+    samples = max(1, SAMPLES_MAX // max(1, len(names) - len(whole)))
+    return {name: Probe(name, listing.sizes[name], samples=0 if name in whole else samples) for name in names}
 
-    def digest(name: str) -> str:
-        file = listing.files[name]
-        return _object_id(file, listing.sizes[name]) if name in whole else sampled_digest(file, name, samples)
 
+def _digests(listing: Listing, names: list[str]) -> dict[str, str]:
+    probes = _other_probes(listing, names)
     with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
-        return dict(zip(names, readers.map(digest, names), strict=True))
+        digests = readers.map(lambda name: probes[name].digest(listing.files[name]), names)
+        return dict(zip(names, digests, strict=True))
 
 
 def _object_id(file: Path, size: int) -> str:

@@ -1,11 +1,12 @@
 """Lists the files of a model's folder that may affect KV values, and stamps everything that decides what they contain.
 
-A stamp is cheap, because it needs no read. It has no inode number, because FUSE mounts renumber unchanged files.
+A stamp is cheap, because it needs no read.
 """
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import errno
 import os
 import re
@@ -14,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from p2pkv.connectors.files import mounts
 from p2pkv.errors import P2PKVError
 
 HARMLESS: Final = {
@@ -51,12 +53,35 @@ class UnknownFiles(P2PKVError):
         self.check, self.detail = check, detail
 
 
-class Stamp(NamedTuple):
-    """The state of a file, link or directory. ``explained``: the last change of a directory does not matter."""
+class Kind(enum.Enum):
+    """The types of files that get a stamp."""
 
+    FILE = stat.S_IFREG
+    LINK = stat.S_IFLNK
+    DIRECTORY = stat.S_IFDIR
+
+
+class Stamp(NamedTuple):
+    """The state of a file, link or directory.
+
+    Attributes:
+        attributes: the mode, owner, group and link count.
+        detail: a file's size, or a link's target.
+        may_be_renamed: whether the timestamps are as a rename leaves them.
+        explained: whether the last change of a directory does not matter.
+        entries: the names in a listed folder that are not harmless.
+    """
+
+    kind: Kind
     changed_ns: int
-    detail: str = ""
-    explained: bool = False
+    modified_ns: int
+    inode: int
+    attributes: tuple[int, ...]
+    detail: str
+    readable: bool
+    may_be_renamed: bool
+    explained: bool
+    entries: frozenset[str] | None = None
 
 
 def is_harmless(name: str) -> bool:
@@ -76,10 +101,12 @@ class Listing:
         """The files by relative path. If several folders have one, the first is kept."""
         self.sizes: dict[str, int] = {}
         self.stamps: dict[str, Stamp] = {}
-        """The stamps by absolute path, without links in its directory part."""
-        self.folders: set[str] = set()
+        """The stamps by absolute path, without links in its directory part, other than those of ``/proc``."""
+        self.folders: dict[str, str] = {}
+        """The relative paths of the listed folders, by absolute path."""
         self._wanted, self._entries = wanted, 0
         self._statuses: dict[str, os.stat_result] = {}
+        self._file_systems: dict[str, int] = {}
 
     def add(self, path: Path) -> None:
         """Add a file, or a folder with its subfolders. Skip what the engine cannot have read, such as a broken link.
@@ -103,10 +130,17 @@ class Listing:
             elif stat.S_ISDIR(status.st_mode) and os.access(real, os.X_OK) and real not in parents:  # not a cycle
                 pending += [(os.path.join(name, it), (*parents, real), it) for it in self._list(name, real, path)]
 
+    def wants(self, folder: str, entry: str) -> bool:
+        """Return whether a file of some name would count in a listed folder."""
+        return not is_harmless(entry) and bool(self._wanted(os.path.join(self.folders[folder], entry)))
+
     def _list(self, name: str, folder: str, root: Path) -> list[str]:
         """Stamp a folder, and return the names of its entries that count."""
-        self.folders.add(folder)
-        status, counted, explained = self._status(folder), [], False
+        self.folders[folder] = name
+        stamp = self._stamp(folder)
+        names = set()
+        counted = []
+        explained = False
         with os.scandir(folder) as entries:
             for entry in entries:
                 self._entries += 1
@@ -114,41 +148,84 @@ class Listing:
                     raise UnknownFiles(
                         "files_unknown", f"{root} has more than {ENTRIES_MAX} files. Move the model to its own folder."
                     )
-                wanted = self._wanted(os.path.join(name, entry.name))
-                if not is_harmless(entry.name) and (wanted or os.path.isdir(entry)):
+                if not is_harmless(entry.name):
+                    names.add(entry.name)
+                if entry.name in names and (self.wants(folder, entry.name) or os.path.isdir(entry)):
                     counted.append(entry.name)
-                elif not explained and status.st_ctime_ns == status.st_mtime_ns:  # a rename changes only the former
+                elif not explained and stamp.changed_ns == stamp.modified_ns:  # a rename changes only the former
                     with contextlib.suppress(FileNotFoundError):
-                        explained = entry.stat(follow_symlinks=False).st_ctime_ns > status.st_ctime_ns - TICK_NS
-        self.stamps[folder] = Stamp(status.st_ctime_ns, explained=explained)
+                        explained = entry.stat(follow_symlinks=False).st_ctime_ns > stamp.changed_ns - TICK_NS
+        self.stamps[folder] = stamp._replace(explained=explained, entries=frozenset(names))
         return sorted(counted, reverse=True)
 
     def _follow(self, real: str, path: str) -> str:
         """Resolve a path from the directory ``real``, and stamp every component and link on the way."""
-        parts, links = path.split("/")[::-1], 0
+        parts = path.split("/")[::-1]
+        links = 0
         while parts:
             part = parts.pop()
-            if part in ("", ".", ".."):
-                real = os.path.dirname(real) if part == ".." else real
+            if part in ("", "."):
                 continue
-            status = self._status(step := os.path.join(real, part))
-            if stat.S_ISLNK(status.st_mode):
-                if (links := links + 1) > LINKS_MAX:
-                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
-                self.stamps[step] = Stamp(status.st_ctime_ns, target := os.readlink(step))
-                parts += target.split("/")[::-1]
-                real = "/" if os.path.isabs(target) else real
+            if part == "..":
+                real = self._parent(real)
                 continue
-            if stat.S_ISDIR(status.st_mode):
-                # Only a rename matters above the model. It changes the ctime alone, and the parent's mtime.
-                renamed = status.st_mtime_ns != status.st_ctime_ns < self._status(real).st_mtime_ns + TICK_NS
-                self.stamps.setdefault(step, Stamp(status.st_ctime_ns, explained=not renamed))
-            elif stat.S_ISREG(status.st_mode):
-                self.stamps[step] = Stamp(status.st_ctime_ns, f"{status.st_size} bytes at {status.st_mtime_ns}")
-            real = step
+            step = os.path.join(real, part)
+            mode = self._status(step).st_mode
+            # The directories of /proc get new timestamps whenever the kernel recreates their inodes.
+            is_directory = stat.S_ISDIR(mode) and not self._is_proc(real)
+            if step not in self.stamps and (is_directory or stat.S_ISREG(mode) or stat.S_ISLNK(mode)):
+                self.stamps[step] = self._stamp(step)
+            if not stat.S_ISLNK(mode):
+                real = step
+                continue
+            links += 1
+            if links > LINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
+            target = self.stamps[step].detail
+            parts += target.split("/")[::-1]
+            if os.path.isabs(target):
+                real = "/"
         return real
+
+    def _parent(self, directory: str) -> str:
+        parent, name = os.path.split(directory)
+        is_unresolved = name == ".." or self._is_proc(parent)
+        return os.path.join(directory, "..") if is_unresolved else parent
+
+    def _stamp(self, path: str) -> Stamp:
+        status = self._status(path)
+        kind = Kind(stat.S_IFMT(status.st_mode))
+        if kind is Kind.LINK:
+            detail = os.readlink(path)
+            readable = True
+        elif kind is Kind.FILE:
+            detail = str(status.st_size)
+            readable = os.access(path, os.R_OK)
+        else:
+            detail = ""
+            readable = os.access(path, os.X_OK)
+        # A rename changes the ctime alone, and the parent's mtime.
+        parent_modified_ns = self._status(os.path.dirname(path)).st_mtime_ns
+        may_be_renamed = status.st_ctime_ns != status.st_mtime_ns and status.st_ctime_ns < parent_modified_ns + TICK_NS
+        return Stamp(
+            kind=kind,
+            changed_ns=status.st_ctime_ns,
+            modified_ns=status.st_mtime_ns,
+            inode=status.st_ino,
+            attributes=(status.st_mode, status.st_uid, status.st_gid, status.st_nlink),
+            detail=detail,
+            readable=readable,
+            may_be_renamed=may_be_renamed,
+            explained=kind is Kind.DIRECTORY and not may_be_renamed,  # only a rename matters above the model
+        )
 
     def _status(self, path: str) -> os.stat_result:
         if path not in self._statuses:
-            self._statuses[path] = os.lstat(path)
+            # Only the kernel can follow a link such as /proc/PID/root. Its text is a path in another mount namespace.
+            self._statuses[path] = os.stat(path, follow_symlinks=self._is_proc(os.path.dirname(path)))
         return self._statuses[path]
+
+    def _is_proc(self, directory: str) -> bool:
+        if directory not in self._file_systems:
+            self._file_systems[directory] = mounts.file_system_of(directory)
+        return self._file_systems[directory] == mounts.PROC

@@ -12,7 +12,6 @@ from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.record import Record, bounded
 from p2pkv.connectors.files.source import SAFETENSORS_FORMATS, Location, Part, Source
 from p2pkv.connectors.format_items import digest
-from p2pkv.errors import ConfigError
 
 FILE_FORMATS: Final = (
     *SAFETENSORS_FORMATS, "mistral", "pt", "npcache", "gguf", "bitsandbytes", "sharded_state", "runai_streamer_sharded",
@@ -37,6 +36,13 @@ class ModelFiles(NamedTuple):
     code_revision: str | None = None
     code: tuple[str, ...] = ()
 
+    def sources(self, *, has_revision: bool = False) -> list[Source]:
+        """Return the sources to record. ``has_revision`` says that the operator has named the model's weights."""
+        reads_weights = not has_revision and self.model.load_format in FILE_FORMATS
+        model = self.model if reads_weights else self.model._replace(part=Part.NO_WEIGHTS)
+        code = [Source(name, self.code_revision, part=Part.CODE) for name in self.code if self.remote_code]
+        return [model, *self.others.values(), *code]
+
 
 class FilesIdentity(NamedTuple):
     """The identifier of the weights, and short digests of all other files by name, for ``Layout.engine_format``."""
@@ -53,7 +59,6 @@ def identify(files: ModelFiles, record: Record, revision: str | None) -> FilesId
         revision: the operator's name for the weights. If given, the model's weight files are neither read nor checked.
 
     Raises:
-        ConfigError: the engine's settings do not permit identifying the weights.
         UnknownFiles: the files have changed or cannot be read, or the weights came from elsewhere.
     """
     model = files.model._replace(part=Part.NO_WEIGHTS) if revision else files.model
@@ -112,25 +117,24 @@ def _read_other(role: str, source: Source, record: Record, *, vouched: bool) -> 
 
 
 def _require_from_files(model: Source) -> None:
-    cause = f"with load_format={model.load_format}, the weights may differ from the model's files."
-    if model.load_format == "dummy":
-        raise ConfigError(f"cannot identify the weights: {cause}", hint=SET_REVISION)
     if model.load_format not in FILE_FORMATS:
+        cause = f"with load_format={model.load_format}, the weights may differ from the model's files."
         raise UnknownFiles("weights_unknown", f"{cause} {SET_REVISION}")
 
 
 def _commit_for_weights(model: Source) -> str:
     """Return the Hub commit of a model whose weight files were not found."""
     if os.path.exists(model.name):
-        raise ConfigError(f"cannot identify the model: there are no weights in {model.name}", hint=SET_REVISION)
+        raise UnknownFiles("weights_unknown", f"there are no weights in {model.name}. {SET_REVISION}")
     if os.path.isabs(model.name):
         raise UnknownFiles("files_changed", f"{model.name} does not exist, so the loaded model is unknown.")
     if commit := hub.pinned_commit(model.revision):
         return commit
-    raise ConfigError(
+    raise UnknownFiles(
+        "weights_unknown",
         f"cannot identify the weights of {model.name!r}: {str(model.revision or 'main')!r} is not a commit, and is not "
-        "in the local Hub cache",
-        hint='Start the engine with --revision set to a 40-digit commit, or set the p2pkv option "revision".',
+        "in the local Hub cache. "
+        'Start the engine with --revision set to a 40-digit commit, or set the p2pkv option "revision".',
     )
 
 

@@ -1,24 +1,32 @@
 """Records the state of a model's files before an engine loads them, and detects later changes.
 
 A connector starts minutes after its engine has begun to read. Files that changed in between identify nothing.
+A new ctime alone proves no change, because ``chmod``, ``chown`` and ``ln`` cause one too. The content then decides.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from p2pkv.connectors.files.folder import TICK_NS, Listing, UnknownFiles
+from p2pkv.connectors.files.changes import Changes
+from p2pkv.connectors.files.content import Probe, probes_of
+from p2pkv.connectors.files.folder import TICK_NS, Listing, Stamp, UnknownFiles
 from p2pkv.connectors.files.source import Location, Source
+from p2pkv.connectors.files.watch import Watch
+from p2pkv.connectors.weights import READERS
 
 RECORD_TIMEOUT_S: Final = 10.0
+HASH_TIMEOUT_S: Final = 30.0
+"""Maximum time by which hashing one source delays the engine's start."""
 T = TypeVar("T")
 
 
@@ -29,18 +37,32 @@ class Record(NamedTuple):
     """
 
     since_ns: int
-    stamps: dict[str, tuple[int, str]]
+    stamps: dict[str, Stamp]
+    digests: Mapping[str, tuple[Probe, str]] = {}
+    watch: Watch = Watch()
 
     @classmethod
     def take(cls, sources: Iterable[Source]) -> Record:
         """Record the present state of the sources. Those that cannot be listed get no stamps."""
-        since_ns = time.time_ns()
-        stamps: dict[str, tuple[int, str]] = {}
+        record = cls(time.time_ns(), {})
         for source in dict.fromkeys(sources):
             with contextlib.suppress(UnknownFiles):  # the connector reports it when it lists them again
-                found = bounded(RECORD_TIMEOUT_S, source, lambda it: Location(it, beside=True))
-                stamps |= {path: it[:2] for each in (found.listing, found.branches) for path, it in each.stamps.items()}
-        return cls(since_ns, stamps)
+                record = record._including(source, bounded(RECORD_TIMEOUT_S, source, _locate))
+        return record
+
+    def extended(self, sources: Iterable[Source]) -> Record:
+        """Return a record that includes sources which the engine may already have read, if they have not changed."""
+        record = self
+        for source in dict.fromkeys(sources):
+            with contextlib.suppress(UnknownFiles):
+                location = bounded(RECORD_TIMEOUT_S, source, _locate)
+                is_recorded = location.listing.stamps.keys() <= record.stamps.keys()
+                if is_recorded or location.grows:
+                    continue
+                candidate = record._including(source, location)
+                record.check_source(source)
+                record = candidate
+        return record
 
     @classmethod
     def at_process_start(cls, *, with_parent: bool = False) -> Record:
@@ -53,32 +75,75 @@ class Record(NamedTuple):
         # No interpreter reads a model in its first tick, and a launcher may have written the files just before.
         return cls(min(_started_ns(each) for each in (os.getpid(), parent and parent.pid) if each) + TICK_NS, {})
 
+    def check_source(self, source: Source) -> None:
+        """Apply :meth:`check` to a source, within a timeout."""
+        bounded(RECORD_TIMEOUT_S, source, lambda _: self.check(_locate(source)))
+
     def check(self, location: Location) -> None:
         """Raise ``UnknownFiles`` if any file of a location may have changed since the record was taken."""
         changed = self._changed(location.branches, grows=False) or self._changed(location.listing, grows=location.grows)
-        if changed:
-            raise UnknownFiles(
-                "files_changed",
-                f"{changed[-1]} changed after the engine started, so the loaded model is unknown. Restart the engine.",
-            )
+        if not changed:
+            return
+        path = changed[-1]
+        subject = path if path in self.digests else f"{path} or its metadata"
+        raise UnknownFiles(
+            "files_changed",
+            f"{subject} changed after the engine started, so the loaded model is unknown. Restart the engine.",
+        )
 
     def _changed(self, listing: Listing, *, grows: bool) -> list[str]:
-        changed = []
-        for path, stamp in listing.stamps.items():
+        changes = Changes(listing, self.stamps, self.since_ns, self.watch.read(), grows=grows)
+        if changes.changed:
+            return changes.changed
+        # A file that another one of the same name hides has no digest, and is not part of the identity.
+        used = {str(file) for file in listing.files.values()}
+        touched = [path for path in changes.touched if path in used]
+        with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
+            results = readers.map(self._has_same_content, touched)
+            return [path for path, is_same in zip(touched, results, strict=True) if not is_same]
+
+    def _has_same_content(self, path: str) -> bool:
+        if path not in self.digests:
+            return False
+        probe, digest = self.digests[path]
+        return probe.digest(Path(path)) == digest
+
+    def _including(self, source: Source, location: Location) -> Record:
+        """Return a record that also has the paths of a location that this one lacks."""
+        new = {}
+        for path, stamp in (location.branches.stamps | location.listing.stamps).items():
             before = self.stamps.get(path)
-            if stamp.explained or (grows and (before is None or not stamp.detail)):
-                continue
-            if stamp.changed_ns > self.since_ns if before is None else stamp[:2] != before:
-                changed.append(path)
-        missing = (path for path in self.stamps if path not in listing.stamps)
-        return changed + [it for it in missing if os.path.dirname(it) in listing.folders and not os.path.lexists(it)]
+            if before is None or (before.entries is None and stamp.entries is not None):
+                new[path] = stamp
+        watch = bounded(RECORD_TIMEOUT_S, source, lambda _: self.watch.including(new))
+        digests: dict[str, tuple[Probe, str]] = {}
+        deadline = time.monotonic() + HASH_TIMEOUT_S
+
+        def hash_file(listing: Listing, probe: Probe) -> None:
+            file = listing.files[probe.name]
+            if str(file) in new and time.monotonic() < deadline:
+                digests[str(file)] = (probe, probe.digest(file))
+
+        def hash_files(_: Source) -> None:
+            with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
+                for listing in (location.branches, location.listing):
+                    smallest_first = sorted(probes_of(listing).values(), key=lambda probe: probe.size)
+                    list(readers.map(functools.partial(hash_file, listing), smallest_first))
+
+        with contextlib.suppress(UnknownFiles):  # a file without a digest still counts as unchanged until it is touched
+            bounded(HASH_TIMEOUT_S, source, hash_files)
+        return Record(self.since_ns, self.stamps | new, {**self.digests, **digests}, watch)
+
+
+def _locate(source: Source) -> Location:
+    return Location(source, beside=True)
 
 
 def bounded(timeout_s: float, source: Source, read: Callable[[Source], T]) -> T:
     """Return ``read(source)``, which runs on another thread, because a link may lead to a mount that hangs.
 
     Raises:
-        UnknownFiles: the call timed out, or the file system failed.
+        UnknownFiles: the call timed out or failed.
     """
     result: Future[T] = Future()
 
@@ -88,11 +153,14 @@ def bounded(timeout_s: float, source: Source, read: Callable[[Source], T]) -> T:
         except BaseException as error:  # raised again in the caller
             result.set_exception(error)
 
-    threading.Thread(target=run, name="p2pkv-files", daemon=True).start()
     try:
+        threading.Thread(target=run, name="p2pkv-files", daemon=True).start()
         return result.result(timeout_s)
-    except (OSError, ValueError) as error:  # including TimeoutError
-        cause = str(error) or f"no response in {timeout_s:.0f} s"
+    except UnknownFiles:
+        raise
+    except Exception as error:  # a malformed file may cause any type, and the engine must still start
+        timed_out = isinstance(error, TimeoutError) and not result.done()
+        cause = f"no response in {timeout_s:.0f} s" if timed_out else f"{type(error).__name__}: {error}"
         raise UnknownFiles("files_unknown", f"cannot read the files of {source.name}: {cause}") from error
 
 

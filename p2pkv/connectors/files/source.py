@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import os
 import re
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -49,12 +50,15 @@ class Source(NamedTuple):
     @property
     def model_name(self) -> str:
         """The repository's name, also for the path of a snapshot, or else the last component of the path."""
-        if not (path := Path(self.name)).exists():
+        if not os.path.exists(self.name):
             return self.name
-        for found in (hub.SNAPSHOT.fullmatch(str(each)) for each in (path.absolute(), path.resolve())):
+        given = Path(self.name).absolute()
+        resolved = Path(os.path.realpath(given))
+        for path in (given, resolved):
+            found = hub.SNAPSHOT.fullmatch(str(path))
             if found and not found["inner"]:
                 return found["name"].replace("--", "/")
-        return path.resolve().name
+        return resolved.name or given.name or self.name  # another container's root resolves to "/"
 
 
 class Location:

@@ -129,13 +129,15 @@ def test_every_status_code_is_returned(start, cell, monkeypatch):
     assert {name: status.error_code for name, status in met.items()} == StatusCodes.__members__
 
 
-def test_weights_come_from_vllm_or_from_the_options(start, tmp_path):
+def test_weights_come_from_vllm_or_from_the_options(start, tmp_path, caplog):
     def inside(seed):
         with set_current_vllm_config(make_config(make_model(tmp_path, seed=seed))):
             return start(AIBrix, "a", p2pkv_revision="", p2pkv_model="")
 
-    with pytest.raises(ConfigError, match="which weights"):
-        start(AIBrix, "a", p2pkv_revision="")
+    unidentified = new_prompt()
+    start(AIBrix, "a", p2pkv_revision="").store(unidentified)
+    assert start(AIBrix, "a", p2pkv_revision="").load(unidentified) == []
+    assert "which weights" in caplog.text
     inside(0).store(prompt := new_prompt())
     assert (inside(0).load(prompt), inside(1).load(prompt)) == (prompt.blocks, [])
 

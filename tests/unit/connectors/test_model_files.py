@@ -5,25 +5,27 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import random
 import shutil
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from huggingface_hub import constants
 
-from p2pkv.connectors.files import content, folder, model, record
+from p2pkv.connectors import adapter_files, weights
+from p2pkv.connectors.files import content, folder, model, mounts, record, watch
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
 from p2pkv.connectors.files.record import Record
 from p2pkv.connectors.files.source import Part, Source
 from p2pkv.connectors.format_items import FORMAT_MAX, format_items
-from p2pkv.errors import ConfigError
 from tests.cluster.agents import eventually
 from tests.unit.connectors.test_weights import safetensors
 
@@ -71,6 +73,7 @@ def start(name: Path | str, *, stamps: bool = True, revision: str | None = None,
     """Record the files as a starting engine does. Return the function that identifies them afterwards."""
     files = ModelFiles(Source(str(name)), **more)
     before = Record.take([files.model, *files.others.values()] if stamps else [])
+    before = msgspec.convert(msgspec.to_builtins(before), Record)  # as it reaches the engine's other processes
     if isinstance(name, Path):  # later changes must get a later timestamp
         clock = next(each for each in name.parents if each.name.startswith("test_")).with_suffix(".clock")
         eventually(lambda: write(clock).stat().st_ctime_ns > before.since_ns)
@@ -153,10 +156,17 @@ def test_the_revision_option_replaces_only_the_weights(tmp_path: Path) -> None:
     assert finish() != start(make(tmp_path / "c", processor="[]"), revision="v1")()
 
 
-def test_a_folder_without_weights_is_rejected_with_a_hint(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no weights") as error:
-        identity(tmp_path)
-    assert "revision" in error.value.hint
+@pytest.mark.parametrize(("name", "load_format"), [("", "auto"), ("org/absent", "auto"), ("", "dummy")])
+def test_unknown_weights_fail_a_check_with_a_hint(tmp_path: Path, name: str, load_format: str) -> None:
+    with pytest.raises(UnknownFiles, match='option "revision"') as error:
+        identity(name or tmp_path, source={"load_format": load_format})
+    assert error.value.check == "weights_unknown"
+
+
+def test_a_malformed_file_fails_a_check(tmp_path: Path) -> None:
+    write(make(tmp_path / "model") / "generation_config.json", "[" * 1_000_000)
+    with pytest.raises(UnknownFiles, match="RecursionError"):
+        start(tmp_path / "model")()
 
 
 def test_further_sources_count_by_content(tmp_path: Path) -> None:
@@ -275,6 +285,174 @@ def test_harmless_changes_during_the_start_are_ignored(tmp_path: Path, stamps: b
     for name in ("model/README.md", "model/__pycache__/x.pyc", "neighbor/config.json"):
         write(tmp_path / name)
     assert finish() == identity(tmp_path / "model")
+
+
+def hide_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make all changes look like those that another host makes on a network file system."""
+    monkeypatch.setattr(watch.Watch, "read", lambda self: watch.Observed())
+
+
+@pytest.fixture(params=["this host", "another host"])
+def any_host(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "another host":
+        hide_events(monkeypatch)
+
+
+def shell(command: str, directory: Path) -> None:
+    subprocess.run(["sh", "-ec", command], cwd=directory, check=True)
+
+
+@pytest.mark.parametrize("change", sorted(CHANGES.keys() - {"add and remove"}))
+def test_changes_by_another_host_identify_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str) -> None:
+    hide_events(monkeypatch)
+    test_files_that_change_during_the_start_identify_nothing(tmp_path, change, stamps=True)
+
+
+METADATA_CHANGES = {
+    "same mode": "chmod -R u+rX .",
+    "same mode of one file": "chmod u+r current/config.json",
+    "fsGroup": 'chgrp -hR "$(id -g)" .; chmod -R g+rwX .; find . -type d -exec chmod g+s {} +',
+    "hard links": "cp -alL current backup",
+    "temporary hard link": "ln -L current/model.safetensors link; rm link",
+    "lock": "touch current/.lock",
+    "temporary lock": "touch current/.lock; rm current/.lock",
+    "locked chmod": "touch .lock current/.lock; chmod -R u+rX .; rm .lock current/.lock",
+}
+
+
+@pytest.mark.usefixtures("any_host")
+@pytest.mark.parametrize("in_hub", [False, True])
+@pytest.mark.parametrize("change", METADATA_CHANGES)
+def test_changes_of_metadata_are_ignored(tmp_path: Path, cache: Path, change: str, in_hub: bool) -> None:
+    files = make(tmp_path / "model")
+    write(files / "name\udcff")
+    if in_hub:
+        push(cache, FIRST, make(tmp_path / "old", b"old"))
+        files = push(cache, SECOND, files)
+    flip(tmp_path, str(files))
+    engines = [start("org/model" if in_hub else files), start(tmp_path / "current")]
+    expected = identity(files)
+    shell(METADATA_CHANGES[change], tmp_path)
+    assert [finish() for finish in engines] == [expected, expected]
+
+
+def test_a_touch_on_a_local_file_system_is_ignored(tmp_path: Path) -> None:
+    if mounts.file_system_of(str(tmp_path)) not in mounts.LOCAL:
+        pytest.skip("the temporary directory is not on a known local file system")
+    finish = start(make(tmp_path / "model"))
+    shell("touch model/*", tmp_path)
+    assert finish() == identity(tmp_path / "model")
+
+
+@pytest.mark.usefixtures("any_host")
+@pytest.mark.parametrize("sampled", [False, True])
+def test_a_chmod_does_not_hide_new_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sampled: bool) -> None:
+    if sampled:
+        monkeypatch.setattr(content, "WHOLE_FILE_BYTES_MAX", 8)
+    finish = start(make(tmp_path / "v1/model"))
+    shell("chmod -R g+w .", tmp_path)
+    assert finish()
+    overwrite(tmp_path)
+    with pytest.raises(UnknownFiles, match=r"model\.safetensors changed"):
+        finish()
+
+
+def test_a_write_that_is_undone_is_seen_by_the_engines_other_processes(tmp_path: Path) -> None:
+    files = make(tmp_path / "model")
+    before = Record.take([Source(str(files))])
+    shell("cp -p model/config.json saved; echo new > model/config.json; cp -p saved model/config.json", tmp_path)
+    code = f"from {watch.__name__} import Watch; print(*{before.watch!r}.read().changed)"
+    eventually(lambda: b"config.json" in subprocess.check_output([sys.executable, "-c", code]), 60)
+    with pytest.raises(UnknownFiles, match=r"config\.json changed"):
+        before.check_source(Source(str(files)))
+
+
+def test_a_file_that_was_not_hashed_in_time_must_stay_untouched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(record, "HASH_TIMEOUT_S", 0)
+    finish = start(make(tmp_path / "model"))
+    assert finish()
+    shell("chmod -R g+w .", tmp_path)
+    with pytest.raises(UnknownFiles, match="or its metadata"):
+        finish()
+
+
+def test_a_source_that_is_found_later_is_recorded_unless_it_has_changed(tmp_path: Path) -> None:
+    kept = Source(str(make(tmp_path / "kept")))
+    changed = Source(str(make(tmp_path / "v1/model")))
+    before = Record.take([])
+    start(tmp_path / "kept")
+    overwrite(tmp_path)
+    before = before.extended([kept, changed])
+    shell("chmod -R g+w .", tmp_path)
+    before.check_source(kept)
+    with pytest.raises(UnknownFiles):
+        before.check_source(changed)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_known"), [("chmod g+w a", True), ("cp -p a b; printf y > a; touch -r b a", False)]
+)
+def test_only_a_write_during_its_read_makes_an_adapter_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, is_known: bool
+) -> None:
+    expected = adapter_files.content_digest([write(tmp_path / "copy/a")])
+    start(write(tmp_path / "a"))
+    file_digest = hashlib.file_digest
+
+    def read_and_change(stream: Any, algorithm: str) -> Any:
+        digest = file_digest(stream, algorithm)
+        shell(command, tmp_path)
+        return digest
+
+    monkeypatch.setattr(hashlib, "file_digest", read_and_change)
+    assert adapter_files.content_digest([tmp_path / "a"]) == (expected if is_known else "")
+
+
+@pytest.fixture
+def sidecar(tmp_path: Path) -> Iterator[Path]:
+    """The path of ``v1`` through a process that has mounted it in a namespace of its own, as KServe's modelcar does."""
+    make(tmp_path / "v1/model")
+    make(tmp_path / "image/model", b"what the link's text names")
+    script = "mount --bind v1 image && echo mounted && exec cat"
+    command = ["unshare", "-Urm" if os.geteuid() else "-m", "sh", "-c", script]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        if not process.stdout.readline():
+            pytest.skip("cannot create a mount namespace")
+        yield Path(f"/proc/{process.pid}/root{tmp_path}/image")
+
+
+@pytest.mark.parametrize("stamps", [True, False])
+def test_a_model_in_another_mount_namespace_is_read_there(tmp_path: Path, sidecar: Path, stamps: bool) -> None:
+    flip(tmp_path, str(sidecar / "model"))
+    finish = start(tmp_path / "current", stamps=stamps)
+    assert finish() == identity(tmp_path / "v1/model")
+    assert Source(str(tmp_path / "current")).model_name == "model"
+    overwrite(tmp_path)
+    with pytest.raises(UnknownFiles):
+        finish()
+
+
+def test_a_descriptor_leads_to_a_hub_snapshot(tmp_path: Path, cache: Path) -> None:
+    descriptor = os.open(push(cache, FIRST, make(tmp_path / "model")), os.O_RDONLY)
+    try:
+        assert start(f"/dev/fd/{descriptor}")() == identity(tmp_path / "model")
+    finally:
+        os.close(descriptor)
+
+
+def test_the_identity_equals_that_of_earlier_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(weights, "TABLE_READ_BYTES", 7000)
+    header = b'{"embed.weight": {"dtype": "U8", "shape": [1000, 300], "data_offsets": [0, 300000]}}'
+    table = random.Random(0).randbytes(300_000)
+    (make(tmp_path) / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + table)
+    os.truncate(write(tmp_path / "large.dat"), 1 << 30)
+    assert identity(tmp_path) == (
+        "weights-8253feeae174dcf6ed4023817f8d2587",
+        {"config.json": "797aba37c82e", "preprocessor_config.json": "f4882b8d2ec9", "large.dat": "9982ebacc04b"},
+    )
 
 
 def test_a_harmless_change_does_not_hide_a_removal(tmp_path: Path) -> None:

@@ -12,8 +12,9 @@ from typing import Any, Final
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 
+from p2pkv.connectors.files.model import ModelFiles
 from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.files.source import Source
+from p2pkv.connectors.files.source import Part, Source
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
 from p2pkv.connectors.vllm.common.media_hashes import replace_path
@@ -28,8 +29,7 @@ def install() -> None:
     _hook_configuration()
     config = find_in_callers("vllm_config", lambda it: isinstance(it, VllmConfig))  # in an engine core or a worker
     if config is not None and MAY_USE_P2PKV.search(repr(config.kv_transfer_config)) and not has_record(config):
-        files = model_files(config)
-        keep_record(config, Record.take([files.model, *files.others.values()]))
+        keep_record(config, Record.take(_sources(model_files(config), config.kv_transfer_config)))
 
 
 @functools.cache
@@ -41,9 +41,11 @@ def _hook_configuration() -> None:
         record = None
         with _logged("record the model's files"):
             if MAY_USE_P2PKV.search(repr(given.kv_transfer_config)):
-                record = Record.take(_sources(given))
+                record = Record.take(_sources(_named_files(given), given.kv_transfer_config))
         config = create(given, *arguments, **named)
         if record is not None:
+            with _logged("record the files that vLLM has found"):
+                record = record.extended(_sources(model_files(config), config.kv_transfer_config))
             with _logged("prepare this engine's identity"):
                 keep_record(config, record)
                 for options in _connector_options(vars(config.kv_transfer_config)):
@@ -53,16 +55,27 @@ def _hook_configuration() -> None:
     EngineArgs.create_engine_config = create_with_record
 
 
-def _sources(given: Any) -> list[Source]:
-    """Return the sources that vLLM's arguments name. Those that vLLM finds later are judged by their timestamps."""
+def _named_files(given: Any) -> ModelFiles:
+    """Return the sources that vLLM's arguments name."""
+    model = Source(str(given.model), given.revision, given.download_dir, str(given.load_format).lower())
     draft = given.speculative_config if isinstance(given.speculative_config, Mapping) else {}
-    named = [
-        (given.model, given.revision),
-        (given.tokenizer, given.tokenizer_revision or given.revision),
-        (given.hf_config_path, given.revision),
-        (draft.get("model"), draft.get("revision")),
-    ]
-    return [Source(str(name), revision, given.download_dir) for name, revision in named if name]
+    named = {
+        "draft_model": (draft.get("model"), draft.get("revision"), Part.ALL),
+        "tokenizer": (given.tokenizer, given.tokenizer_revision or given.revision, Part.NO_WEIGHTS),
+        "hf_config_path": (given.hf_config_path, given.revision, Part.NO_WEIGHTS),
+    }
+    others = {}
+    for role, (name, revision, part) in named.items():
+        if name:
+            download_dir = given.download_dir if part is Part.ALL else None
+            others[role] = Source(str(name), revision, download_dir, part=part)
+    return ModelFiles(model, others)
+
+
+def _sources(files: ModelFiles, transfer: Any) -> list[Source]:
+    """Return the sources to record, given the ``--kv-transfer-config``."""
+    settings = transfer if isinstance(transfer, Mapping) else vars(transfer)
+    return files.sources(has_revision=any(options.get("revision") for options in _connector_options(settings)))
 
 
 def _connector_options(transfer: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

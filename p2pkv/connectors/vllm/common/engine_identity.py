@@ -23,7 +23,6 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
 from p2pkv.connectors.vllm.common.environment import kv_affecting_variables
 from p2pkv.connectors.vllm.common.loaded_files import file_view, model_files, record_of
-from p2pkv.errors import ConfigError
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -57,8 +56,7 @@ def engine_identity(config: Any, call: Call | None, revision: str | None) -> Eng
         revision: the operator's name for the weights.
 
     Raises:
-        ConfigError: the engine's settings do not permit identifying the weights.
-        CheckFailed: the files have changed or cannot be read, or a worker cannot describe itself.
+        CheckFailed: the files do not identify what the engine loaded, or a worker cannot describe itself.
     """
     with checking("worker_facts"):
         workers: list[WorkerFacts] = _results(call(describe_worker)) if call else [_facts(config, None)]
@@ -100,8 +98,6 @@ def identify_files(
             return _identify(worker.vllm_config, files, revision)
     except CheckFailed as failure:
         return CheckFailed(failure.check, f"on {os.uname().nodename}: {failure.detail}")
-    except ConfigError as error:
-        return CheckFailed("weights_unknown", f"on {os.uname().nodename}: {error.message}")
 
 
 def _architecture() -> str:

@@ -26,6 +26,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadingSpec
 
 from p2pkv.connectors.format_items import format_items
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.engine_identity import engine_identity
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
@@ -75,7 +76,8 @@ def build_layouts(
         tenant: tenant name. Engines of different tenants never share blocks.
 
     Raises:
-        ConfigError: a layout field cannot be determined, or this engine's KV cache cannot be shared.
+        ConfigError: this engine's KV cache cannot be shared.
+        CheckFailed: a layout field cannot be determined.
     """
     if vllm_config is None:
         raise ConfigError(
@@ -273,5 +275,5 @@ def _order(spec: OffloadingSpec) -> str:
 
 def _required(value: Any, what: str) -> Any:
     if value is None or value == "":
-        raise ConfigError(f"cannot share KV blocks: {what} is unknown")
+        raise CheckFailed("engine_config", f"{what} is unknown")
     return value

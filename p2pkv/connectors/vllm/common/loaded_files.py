@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from p2pkv.connectors.files.content import code_repositories
 from p2pkv.connectors.files.model import ModelFiles
 from p2pkv.connectors.files.record import Record
@@ -32,8 +34,8 @@ def file_view() -> str:
 
 
 def keep_record(config: Any, record: Record) -> None:
-    """Attach this host's record to a ``VllmConfig``. It is a plain tuple, which any process can unpickle."""
-    vars(config.model_config).setdefault(_RECORDS, {})[file_view()] = tuple(record)
+    """Attach this host's record to a ``VllmConfig``. It has only built-in types, which any process can unpickle."""
+    vars(config.model_config).setdefault(_RECORDS, {})[file_view()] = msgspec.to_builtins(record)
 
 
 def has_record(config: Any) -> bool:
@@ -44,7 +46,7 @@ def has_record(config: Any) -> bool:
 def record_of(config: Any) -> Record:
     """Return the state of the files before the engine read them, also if vLLM has not loaded p2pkv's plugin."""
     if has_record(config):
-        return Record(*getattr(config.model_config, _RECORDS)[file_view()])
+        return msgspec.convert(getattr(config.model_config, _RECORDS)[file_view()], Record)
     return Record.at_process_start(with_parent=True)
 
 

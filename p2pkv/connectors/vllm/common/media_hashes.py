@@ -22,8 +22,7 @@ from typing import Any, Final
 
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import identify
-from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded
-from p2pkv.connectors.files.source import Location, Part
+from p2pkv.connectors.files.source import Part
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.vllm.common.config_fields import has_media, uses_rust_front_end
 from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
@@ -60,7 +59,7 @@ class _MediaName:
         kind = repr((sorted(inputs.mm_data_items), inputs.hf_processor_mm_kwargs))
         if (loaded := self._loaded) is not None and kind not in loaded:
             try:
-                bounded(RECORD_TIMEOUT_S, self._source, lambda it: self._record.check(Location(it, beside=True)))
+                self._record.check_source(self._source)
             except UnknownFiles as error:
                 self._make_private(error)
             if len(loaded) >= KINDS_MAX:
