@@ -43,7 +43,7 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
     options. A model that cannot be identified gets fields that no other engine has.
 
     Raises:
-        ConfigError: vLLM uses a feature that the library's cache keys do not account for, such as LoRA adapters.
+        ConfigError: the engine uses a feature that the library does not account for, such as LoRA adapters.
     """
     if "vllm.config" in sys.modules:
         from p2pkv.connectors.vllm.common.engine_identity import engine_identity
@@ -54,10 +54,11 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
         if (config := find_vllm_config()) is not None:
             require_prefix_reuse(config)
             _check_keys(config, library)
+            record_items = _token_record_items(config, library)
             name = source_of(config.model_config, None).model_name
             fields, items = _identity(options, library, name, lambda: engine_identity(config, None, options.revision))
             version = ".".join(sys.modules["vllm"].__version__.split(".")[:2])
-            return fields | {"engine_format": format_items(f"in-vllm-{version}", items)}
+            return fields | {"engine_format": format_items(f"in-vllm-{version}", items | record_items)}
     if not options.revision or not (options.model or model):
         failure = UnknownFiles(
             "weights_unknown",
@@ -65,7 +66,47 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
             'Set the p2pkv options "model" and "revision". Use equal values only for replicas with equal KV.',
         )
         return _private_identity(options, library, model or "unknown", failure).fields
+    if "sglang.srt.managers.scheduler" in sys.modules:
+        return _fields_in_sglang(options, library, model, options.revision)
     return {"model": options.model or model, "revision": options.revision, "tenant": options.tenant}
+
+
+def _fields_in_sglang(options: StoreOptions, library: str, model: str, revision: str) -> dict[str, Any]:
+    """Return the fields for a library inside an SGLang scheduler. The operator's ``revision`` stands for all files."""
+    from p2pkv.connectors.sglang.arguments import current_arguments, engine_items, require_no_hooks, slot_record_flags
+
+    def read() -> tuple[str, dict[str, str]]:
+        arguments = current_arguments()
+        record_flags = slot_record_flags(arguments)
+        if record_flags:
+            raise _records_error(library, record_flags[0])
+        require_no_hooks(arguments)
+        return revision, engine_items()
+
+    fields, items = _identity(options, library, model, read)
+    return fields | {"engine_format": format_items("in-sglang", items)}
+
+
+def _token_record_items(config: Any, library: str) -> dict[str, str]:
+    """Return the items for vLLM's routed experts. Raise ``ConfigError`` if a hit would lack its own."""
+    from p2pkv.connectors.vllm.common.token_records import token_record_items
+
+    error = _records_error(library, "--enable-return-routed-experts")
+    if not hasattr(config, "aux_output_config"):  # older versions keep the experts by KV slot
+        if getattr(config.model_config, "enable_return_routed_experts", False):
+            raise error
+        return {}
+    try:
+        return token_record_items(config)
+    except CheckFailed as failure:
+        raise error from failure
+
+
+def _records_error(library: str, flag: str) -> ConfigError:
+    return ConfigError(
+        f"with {flag}, the engine returns per-token records that {library} does not store with the KV cache",
+        hint="Remove that flag, or use p2pkv's own connector for this engine instead.",
+    )
 
 
 _notice = functools.cache(SharingNotice)  # the loaded model stays unknown for as long as the process lives

@@ -81,6 +81,10 @@ FAULTS = {
     "removed field": ("scheduler_fields", fixed(Request, "kv_hints", None)),
     "logprobs may load": ("scheduler_fields", fixed(Request, "skip_reading_external_kv", lambda _: False)),
     "new manager": ("cache_managers", lambda patch: patch.setattr(support, "MANAGERS", ())),
+    "first worker elsewhere": (
+        "worker_placement",
+        lambda patch: patch.setattr("p2pkv.connectors.vllm.paged.scheduler.host_id", lambda: "the head node"),
+    ),
     "allocation": ("block_pool", bypassed(BlockPool, "get_new_blocks")),
     "hashing": ("block_pool", bypassed(BlockPool, "cache_full_blocks")),
     "eviction": ("block_pool", bypassed(BlockPool, "_remove_cached_block_hashes")),

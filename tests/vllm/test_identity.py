@@ -1,6 +1,7 @@
 """An engine's identity covers its files as vLLM loaded them, and what its workers run on, with both connectors."""
 
 import copy
+import functools
 import hashlib
 import json
 import os
@@ -16,8 +17,10 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from PIL import Image
-    from vllm.config import SpeculativeConfig
+    from vllm import EngineArgs, SamplingParams
+    from vllm.config import AuxOutputConfig, SpeculativeConfig
     from vllm.config.multimodal import MultiModalConfig
+    from vllm.distributed.aux_output_connector import connector as aux
     from vllm.multimodal.media import MediaWithBytes
     from vllm.multimodal.parse import MultiModalDataParser
     from vllm.multimodal.processing.inputs import ProcessorInputs
@@ -109,6 +112,35 @@ def test_an_engine_whose_weights_are_not_found_serves_without_sharing(fleet, mon
 
 def test_another_gpu_generation_does_not_share(fleet, monkeypatch):
     monkeypatch.setattr(engine_identity, "_architecture", lambda: "sm100")
+    assert fleet.hit(fleet.copy) == 0
+
+
+@pytest.mark.parametrize("delivery", [{}, {"object_key_prefix": "run"}])
+def test_an_engine_that_returns_routed_experts_loads_no_block_without_them(fleet, monkeypatch, delivery):
+    if not all(hasattr(AuxOutputConfig, name) for name in delivery):
+        pytest.skip("this vLLM returns routed experts only inline")
+    create = EngineArgs.create_engine_config
+
+    def create_with_experts(given):
+        config = create(given)
+        config.aux_output_config = AuxOutputConfig(enable_return_routed_experts=True, **delivery)
+        return config
+
+    # The simulated workers have no experts, so only vLLM's scheduler takes part.
+    monkeypatch.setattr(EngineArgs, "create_engine_config", create_with_experts)
+    monkeypatch.setattr(aux, "retained_objects", lambda *_: (64, 0), raising=False)
+    for kind in (aux.AuxOutputSchedulerConnector, *aux.AuxOutputSchedulerConnector.__subclasses__()):
+        monkeypatch.setattr(kind, "take_output", lambda *_: None)
+    checks = []
+    monkeypatch.setattr(SharingNotice, "disable", lambda self, check, detail: checks.append(check))
+    assert fleet.hit(fleet.copy) == 0
+    assert checks == (["token_records"] if engine_identity.vllm_version.startswith("0.32") else [])
+
+
+def test_a_request_for_prompt_logprobs_loads_nothing(fleet, monkeypatch):
+    monkeypatch.setattr(
+        "tests.vllm.adapter_engine.SamplingParams", functools.partial(SamplingParams, prompt_logprobs=1)
+    )
     assert fleet.hit(fleet.copy) == 0
 
 
@@ -290,6 +322,9 @@ def test_media_stay_shared_after_changes_that_no_processor_reads(image_hash, tmp
     subprocess.run(["chmod", "-R", "g+w", tmp_path / "b"], check=True)
     (tmp_path / "b/model/model.safetensors").unlink()
     assert one(size=2) == other(size=2)
+    shutil.rmtree(tmp_path / "b")
+    make_model(tmp_path / "b", seed=1)
+    assert one(size=3) == other(size=3)
 
 
 def test_a_front_end_for_other_hosts_adds_its_own_files_to_the_hashes(image_hash, tmp_path):

@@ -220,7 +220,7 @@ def test_tenants_are_separate_without_conflict(tmp_path: Path) -> None:
 
 def test_dummy_weights_require_a_revision(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path), load_format="dummy")
-    with pytest.raises(CheckFailed, match="weights_unknown.*dummy"):
+    with pytest.raises(CheckFailed, match=r"weights_unknown.*dummy"):
         layouts(config)
     found = layouts(config, model="chat", revision="v7")[0]
     assert (found.model, found.revision) == ("chat", "v7")

@@ -54,9 +54,9 @@ class Changes:
             return False
         if now.kind is Kind.FILE and now.inode != before.inode:
             return True
-        if path in self._observed.complete:
-            return False
         is_written = now.kind is not Kind.DIRECTORY and now.modified_ns != before.modified_ns
+        if path in self._observed.complete:
+            return is_written and now.kind is Kind.LINK  # a new link, which may have led elsewhere in between
         return is_written or self._seems_renamed(path)
 
     def _seems_renamed(self, path: str) -> bool:

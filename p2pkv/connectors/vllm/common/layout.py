@@ -32,6 +32,7 @@ from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
 from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 from p2pkv.connectors.vllm.common.sizes import require_chunk_fits
+from p2pkv.connectors.vllm.common.token_records import token_record_items
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.errors import ConfigError
 from p2pkv.index.vllm_hashes import VllmHasher
@@ -122,13 +123,14 @@ def common_fields(
 
     Raises:
         ConfigError: the engine's settings do not permit sharing.
-        CheckFailed: the model's files do not identify what the engine loaded, or a worker cannot describe itself.
+        CheckFailed: the engine cannot be identified, or cannot use the blocks of other engines.
     """
     name = _required(
         vllm_config.model_config.model and source_of(vllm_config.model_config, None).model_name, "the model"
     )
     algorithm, seed = hash_identity(vllm_config)
     weights, items = engine_identity(vllm_config, workers.call if workers else None, revision)
+    items = token_record_items(vllm_config) | items
     logger.info("p2pkv: replicas share with this engine if they also have %s and %s", weights, items)
     warn_if_path_remains(vllm_config)
     # Replicas beside one agent may differ in max_model_len. Where that affects KV values, they get separate caches.

@@ -20,9 +20,11 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any, Final
 
+from p2pkv.connectors.files.content import Content, content_of
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import identify
-from p2pkv.connectors.files.source import Part
+from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded
+from p2pkv.connectors.files.source import Location, Part
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.vllm.common.config_fields import has_media, uses_rust_front_end
 from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
@@ -46,6 +48,7 @@ class _MediaName:
         self._source = files.model._replace(part=Part.NO_WEIGHTS)
         self._name = name or self._source.model_name
         self._loaded: set[str] | None = set()  # None once the name is private
+        self._content: Content | None = None  # of the files at the first request
         parallel = config.parallel_config
         serves_others = not (parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb)
         if serves_others and parallel.data_parallel_size_local < parallel.data_parallel_size:
@@ -59,13 +62,29 @@ class _MediaName:
         kind = repr((sorted(inputs.mm_data_items), inputs.hf_processor_mm_kwargs))
         if (loaded := self._loaded) is not None and kind not in loaded:
             try:
-                self._record.check_source(self._source)
+                self._check_files()
             except UnknownFiles as error:
                 self._make_private(error)
             if len(loaded) >= KINDS_MAX:
                 loaded.clear()
             loaded.add(kind)
         return self._name
+
+    def _check_files(self) -> None:
+        """Raise ``UnknownFiles`` unless a processor that vLLM loads now equals those that it has loaded."""
+        if self._content is None:
+            self._content = self._read_content()
+            self._record.check_source(self._source)  # vLLM has loaded a processor at some time since its start
+            return
+        try:
+            self._record.check_source(self._source)
+        except UnknownFiles:
+            # A model store may replace files or links with equal ones, as a restarted sidecar does.
+            if self._read_content() != self._content:
+                raise
+
+    def _read_content(self) -> Content:
+        return bounded(RECORD_TIMEOUT_S, self._source, lambda source: content_of(Location(source, beside=True)))
 
     def _make_private(self, error: UnknownFiles) -> None:
         self._name, self._loaded = uuid.uuid4().hex, None

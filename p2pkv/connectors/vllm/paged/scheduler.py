@@ -84,9 +84,11 @@ def _attach_workers(config: VllmConfig, workers: EngineWorkers) -> tuple[list[Sh
         raise ConfigError("P2PKVConnector cannot reach all of this engine's workers", hint=USE_OFFLOADING)
     shards = shards_of(described, parallelism_of(config))
     if shards[0].workers[0].host != host_id():
-        raise ConfigError(
-            "P2PKVConnector requires vLLM's scheduler and its first worker to run in the same container",
-            hint="Start the server on the node that has the first GPU.",
+        # Ray places the workers anew at each start, so this is no error in the settings.
+        raise CheckFailed(
+            "worker_placement",
+            "vLLM's scheduler and its first worker do not run in the same container. "
+            "Start the server on the node that has the first GPU.",
         )
     shapes = dict(_call_checked(workers, rpc.attach, shards))
     if any(shapes[rank] != shapes[shard.ranks[0]] for shard in shards for rank in shard.ranks):
