@@ -13,7 +13,11 @@ import pytest
 import yaml
 
 import p2pkv
+from p2pkv.agent.deletions import files as deletion_files
+from p2pkv.agent.retention import saved
 from p2pkv.config import Config, Peer, load, parse_size
+from p2pkv.fetch import estimates_file
+from p2pkv.gossip import identity, roster
 from p2pkv.gossip.auth import keyfile
 from p2pkv.transport.nixl.supervisor import REGISTER_BYTES_PER_S
 from tests.helm.charts import (
@@ -166,6 +170,13 @@ def test_disk_tier_uses_host_path_or_disk_volume() -> None:
         ["/nvme/p2pkv"] * 2,
     )
     assert disk_volume(**nvme, diskVolume={"emptyDir": {}}) == ({"emptyDir": {}}, ["/nvme/p2pkv"] * 2)
+
+
+def test_state_files_follow_a_change_of_the_agents_user() -> None:
+    agents = next(manifest for manifest in render({"memlock": True}) if manifest["kind"] == "DaemonSet")
+    [directories] = agents["spec"]["template"]["spec"]["initContainers"]
+    for module in deletion_files, saved, estimates_file, identity, roster:
+        assert f"/var/lib/p2pkv/{module.FILE}" in directories["command"]
 
 
 def test_cloud_role_affinity_and_parent_chart_values() -> None:

@@ -92,8 +92,9 @@ spec:
             - {{ .Values.engines.directory | quote }}
             - {{ .Values.stateDirectory | quote }}
             - {{ printf "%s/agent.sock" .Values.engines.directory | quote }}
-            - {{ printf "%s/identity.json" .Values.stateDirectory | quote }}
-            - {{ printf "%s/lock" .Values.stateDirectory | quote }}
+            {{- range list "identity.json" "lock" "deletions.log" "retention.msgpack" "roster.json" "estimates.json" }}
+            - {{ printf "%s/%s" $.Values.stateDirectory . | quote }}
+            {{- end }}
           securityContext:
             runAsUser: 0
             runAsNonRoot: false
