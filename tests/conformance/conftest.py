@@ -6,6 +6,7 @@ import uuid
 import pytest
 
 from p2pkv.testing import Cell, Setup
+from tests.conformance.replicas.common import new_prompt
 
 os.environ |= {"DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false", "VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
 os.environ |= {"VLLM_CPU_KVCACHE_SPACE": "1", "OMP_NUM_THREADS": "1"}
@@ -31,3 +32,16 @@ def start(cell):
     yield started
     for replica in replicas:
         replica.close()
+
+
+@pytest.fixture
+def computed(cell):
+    """Have a replica compute a new prompt, and return the prompt once both agents know its blocks."""
+
+    def by(replica, blocks=6, **namespace):
+        prompt = new_prompt(blocks)
+        assert replica.prefill(prompt, **namespace) == []
+        cell.wait_for_gossip()
+        return prompt
+
+    return by

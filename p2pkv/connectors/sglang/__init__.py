@@ -6,7 +6,8 @@
 * ``pool_groups`` describes the GPU pools of each kind of model for ``linker``.
 * ``ranks`` identifies a rank's shard, and lets the linkers of a replica agree on a prefix.
 * ``pools`` derives the KV block layouts for both connectors.
-* ``arguments`` determines which SGLang server arguments affect the KV cache.
+* ``arguments``, ``environment`` and ``loaded_files`` determine what affects the KV cache.
+* ``weights_watch`` detects changes of the weights.
 """
 
 from p2pkv.connectors.sglang.hicache import P2PKVStorage

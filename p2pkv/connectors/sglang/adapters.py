@@ -14,31 +14,32 @@ from array import array
 from pathlib import Path
 from typing import Any, Final
 
-import psutil  # type: ignore[import-untyped]  # comes with SGLang
-
 from p2pkv.connectors.adapter_files import content_digest
+from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.hub import hub_snapshot
-from p2pkv.connectors.sglang.arguments import SUPPORTED, argument
+from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.sglang.arguments import SUPPORTED, Arguments
+from p2pkv.connectors.sglang.loaded_files import adapter_source
 from p2pkv.connectors.store import log
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.weights import WEIGHT_SUFFIXES
-from p2pkv.errors import ConfigError
 
 CONFIG_FILES: Final = ("adapter_config.json", "added_tokens.json")
 
 _suffixes: dict[str, str] = {}  # by adapter ID
 
 
-def identify_adapters() -> list[tuple[str, str, str]]:
+def identify_adapters(arguments: Arguments, record: Record) -> list[tuple[str, str, str]]:
     """Make the keys of future requests depend on their adapter's content. Return the name, path and content digest of
     each adapter that could be identified. The others get keys that no other engine has.
 
     Raises:
-        ConfigError: this SGLang derives its keys in an unknown way.
+        CheckFailed: this SGLang derives its keys in an unknown way.
     """
-    adapters: Any = argument("lora.lora_paths") or ()
     found = []
-    for adapter in adapters:
-        if content := _loaded_content(adapter.lora_path):
+    for adapter in arguments["lora_paths"] or ():
+        content = _loaded_content(adapter.lora_path, record)
+        if content:
             found.append((adapter.lora_name, adapter.lora_path, content))
         else:
             log.warning(
@@ -51,25 +52,21 @@ def identify_adapters() -> list[tuple[str, str, str]]:
     return found
 
 
-def _loaded_content(name: str) -> str:
+def _loaded_content(name: str, record: Record) -> str:
     """Return the digest of the files that SGLang has loaded for an adapter, or "" if they may have changed since."""
-    local = Path(name).is_dir()
-    if (folder := Path(name).absolute() if local else hub_snapshot(name, "main")) is None:
-        return ""
     try:
-        weights = sorted(folder.glob("*.safetensors")) or sorted(
-            f for f in folder.iterdir() if f.suffix in WEIGHT_SUFFIXES
-        )
-        files = [*weights, *filter(Path.exists, (folder / each for each in CONFIG_FILES))]
-        content = content_digest(files) if weights else ""
-        if local:
-            watched = [*files, *(each.resolve() for each in files), folder, *filter(Path.is_symlink, folder.parents)]
-        else:  # a snapshot never changes, but the branch may have moved to another one
-            watched = [folder.parents[1] / "refs" / "main"] if len(list(folder.parent.iterdir())) > 1 else []
-        started = psutil.Process().create_time()
-        return content if all(each.lstat().st_ctime < started for each in watched) else ""
-    except OSError:
+        folder = Path(name).absolute() if Path(name).is_dir() else hub_snapshot(name, "main")
+        if folder is None:
+            return ""
+        weights = sorted(folder.glob("*.safetensors"))
+        if not weights:
+            weights = sorted(file for file in folder.iterdir() if file.suffix in WEIGHT_SUFFIXES)
+        configurations = [folder / file for file in CONFIG_FILES if (folder / file).exists()]
+        content = content_digest(weights + configurations) if weights else ""
+        record.check_source(adapter_source(name))
+    except (OSError, UnknownFiles):
         return ""
+    return content
 
 
 def _check_key(adapter_id: str) -> None:
@@ -80,9 +77,10 @@ def _check_key(adapter_id: str) -> None:
     except Exception as error:  # a changed SGLang may raise any type
         key = repr(error)
     if key != adapter_id + _suffixes[adapter_id]:
-        raise ConfigError(
-            f"p2pkv cannot add the content of LoRA adapters to the cache keys of this SGLang: got {key}",
-            hint=f"Run SGLang {SUPPORTED}, or load the adapters at run time instead of with --lora-paths.",
+        raise CheckFailed(
+            "adapter_keys",
+            f"p2pkv cannot add the content of LoRA adapters to the cache keys of this SGLang: got {key}. "
+            f"Run SGLang {SUPPORTED}, or load the adapters at run time instead of with --lora-paths.",
         )
 
 

@@ -184,12 +184,18 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def _transfer(
         self, name: str, keys: list[str], indices: torch.Tensor | None, *, stores: bool, prefix: Sequence[str] = ()
     ) -> list[bool]:
-        pool, layout, store = self.registered_pools[name], self._pools.layouts.get(name), self._pools.store
-        if not keys or layout is None or not self._pools.shares:
-            return [self._pools.shares] * len(keys)
+        pool = self.registered_pools[name]
+        layout = self._pools.layouts.get(name)
+        store = self._pools.store
+        is_enabled = self._pools.stores if stores else self._pools.loads
+        if not is_enabled:
+            return [stores] * len(keys)  # SGLang would log a warning for each store that fails
+        if not keys or layout is None:
+            return [True] * len(keys)
         if indices is None or len(indices) != len(keys) * pool.page_size:
             return [False] * len(keys)
-        started, pages = time.perf_counter(), _pages(pool, indices)
+        started = time.perf_counter()
+        pages = _pages(pool, indices)
         if stores:
             statuses = store.put(
                 layout, keys_of(keys), lambda at, block: gather(pages[at], block), keys_of(prefix[-1:])

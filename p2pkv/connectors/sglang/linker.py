@@ -266,9 +266,12 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """Start storing GPU KV pages in p2pkv in the background, and return whether the offload was started. SGLang
         does not free the pages until it has collected the result of the offload.
         """
-        if not self._cell.shares or not (pools := self._group.resolve_transfers(transfers, allow_partial=True)):
+        pools = self._group.resolve_transfers(transfers, allow_partial=True)
+        if not pools:
             return False
-        self._offloads.append(self._offloader.submit(self._offload, pools * self._stores, self._ready_events()))
+        # SGLang pairs the offloads of all ranks, so a rank that stores nothing must complete one too.
+        stored = pools if self._stores and self._cell.stores else []
+        self._offloads.append(self._offloader.submit(self._offload, stored, self._ready_events()))
         return True
 
     def _offload(self, pools: list[PoolTransfer], ready_events: list[Any]) -> bool:

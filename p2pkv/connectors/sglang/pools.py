@@ -4,27 +4,39 @@ restored from the cached pages of each pool.
 
 from __future__ import annotations
 
-import functools
-import sys
 import traceback
+import uuid
 import weakref
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
-from sglang.srt.runtime_context import get_serving
 from sglang.version import __version__
 
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
 from p2pkv.connectors.agent_metric import AgentMetric
+from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.model import identify
+from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.files.source import Source
 from p2pkv.connectors.format_items import digest, format_items
-from p2pkv.connectors.identity import identity_from_files
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
 from p2pkv.connectors.sglang.adapters import identify_adapters
-from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, engine_items, key_recipe, model_files
+from p2pkv.connectors.sglang.arguments import (
+    Arguments,
+    check_engine,
+    current_arguments,
+    engine_items,
+    key_recipe,
+    require_no_hooks,
+    slot_record_flags,
+)
+from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
 from p2pkv.connectors.sglang.ranks import ParallelRank
+from p2pkv.connectors.sglang.weights_watch import watch_weights
 from p2pkv.connectors.store import LazyKeys, Store, count_leading, key_of
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
@@ -36,43 +48,67 @@ LAYER_MAJOR: Final = "layer-major"
 """Identifier of the data ordering within a KV block of a plain MHA or MLA pool. The K tensors of all layers come first,
 followed by the V tensors of all layers. Each tensor is ordered by token.
 """
-UPDATES: Final = (
-    ("managers.scheduler_components", "SchedulerWeightUpdaterManager", "_observe_weight_load"),
-    ("model_executor.model_runner_components", "WeightUpdater", "begin_weight_update"),
-)
-"""The SGLang methods that start a weight update, whether SGLang loads the weights or a trainer writes them by RDMA."""
 
 _instances: weakref.WeakSet[RankPools] = weakref.WeakSet()
+
+
+class _Identity(NamedTuple):
+    revision: str
+    items: dict[str, str]
+    adapters: list[tuple[str, str, str]]
 
 
 class RankPools:
     """Connects the KV pools of one SGLang rank to the p2pkv agent. Each pool is registered with its own block layout.
 
+    If the engine cannot be identified, it serves without sharing.
+
     Raises:
-        ConfigError: the model weights cannot be identified, or p2pkv does not support this engine's arguments.
+        ConfigError: p2pkv does not support this engine's arguments, or is attached to it too late.
     """
 
     def __init__(self, options: StoreOptions, place: ParallelRank) -> None:
         check_engine(__version__)
-        _watch_weights()
-        if not options.revision and any(
-            frame.f_code.co_name == ATTACH_METHOD for frame, _ in traceback.walk_stack(None)
-        ):
+        is_running = any(frame.f_code.co_name == ATTACH_METHOD for frame, _ in traceback.walk_stack(None))
+        if is_running and not options.revision:
             hint = 'Set the p2pkv option "revision", or attach p2pkv when SGLang starts.'
             raise ConfigError("cannot identify the weights of a running SGLang: they may have been updated", hint=hint)
+        arguments = current_arguments()
         name = f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}"
-        self._fields, items = identity_from_files(options, name, model_files())
-        self._place, self._items = place, engine_items() | items
-        self._fields["revision"] += f"@{get_serving().weight_version}"
-        self._socket, self._adapters = options.socket, identify_adapters()
+        self._options = options
+        self._place = place
+        self._first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
+        self._model = options.model or Source(arguments["model_path"]).model_name
         self._publisher: AdapterPublisher | None = None
         self.layouts: dict[str, Layout] = {}
-        self._first_rank = first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
-        metric = AgentMetric("sglang", self._fields["model"], options.tenant) if first_rank else None
-        self.store, self.notice = Store(options, name, metric), SharingNotice(options.socket, name)
-        self.shares = True
-        """Whether this engine loads and stores blocks. False once its weights have been updated in place."""
+        metric = AgentMetric("sglang", self._model, options.tenant) if self._first_rank else None
+        self.store = Store(options, name, metric)
+        self.notice = SharingNotice(options.socket, name)
+        self.loads = True
+        self.stores = True
+        try:
+            with checking("engine_unknown"):
+                self._identity = _identify(arguments, options.revision)
+        except (CheckFailed, UnknownFiles) as failure:
+            self._identity = _Identity(f"own-{uuid.uuid4().hex}", {}, [])
+            self.stop_sharing(failure.check, failure.detail)
+        record_flags = slot_record_flags(arguments)
+        if record_flags and self.loads:
+            # This applies to all requests: SGLang's own prefix cache would pass a loaded page on to any later one.
+            self.loads = False
+            self.notice.disable(
+                "token_records",
+                f"with {record_flags[0]}, SGLang returns per-token records that loaded blocks lack. "
+                "The engine loads no blocks, but still stores them for other replicas.",
+            )
         _instances.add(self)
+
+    def stop_sharing(self, check: str, detail: str) -> None:
+        """Stop loading and storing blocks, and report the failed check."""
+        self.loads = False
+        self.stores = False
+        self.notice.disable(check, detail)
+        self.store.withdraw()
 
     def add(self, name: str, *, replicated: bool, dtype: object, page_tokens: int, page_bytes: int, order: str) -> None:
         """Register the block layout of one SGLang KV pool with the agent.
@@ -84,10 +120,10 @@ class RankPools:
             InvalidArgument: the agent rejects the layout.
         """
         at = self._place.shard(replicated=replicated)
-        described = format_items(f"sglang-{__version__}/{at.sizes}", self._items)
+        described = format_items(f"sglang-{__version__}/{at.sizes}", self._identity.items)
         layout = Layout(
             engine="sglang",
-            engine_format=f"{described}/all={digest(self._items)}",  # routers group pools by the last item
+            engine_format=f"{described}/all={digest(self._identity.items)}",  # routers group pools by the last item
             rank=(at.pp_rank * at.cp_size + at.cp_rank) * at.tp_size + at.tp_rank,
             world=at.pp_size * at.cp_size * at.tp_size,
             kv_dtype=str(dtype).removeprefix("torch."),
@@ -95,14 +131,18 @@ class RankPools:
             block_bytes=page_bytes,
             order=order,
             group=_group(name),
-            **self._fields,
+            model=self._model,
+            revision=self._identity.revision,
+            tenant=self._options.tenant,
         )
         if name == PoolName.KV and layout.rank == 0:
             self.store.describe(layout, key_recipe(page_tokens))
         self.layouts[name] = self.store.open(layout)
+        if not self.loads:
+            self.store.withdraw()
         if layout.rank == 0 and self._publisher is None:
-            self._publisher = AdapterPublisher(self._socket, layout)
-            for adapter in self._adapters:
+            self._publisher = AdapterPublisher(self._options.socket, layout)
+            for adapter in self._identity.adapters:
                 self._publisher.publish(*adapter)
 
     def close(self) -> None:
@@ -121,8 +161,8 @@ class RankPools:
         there is nothing to load. ``prefix`` has the prompt's earlier pages, and ``more`` says that a batch may follow.
         ``repeated`` says that the same request has been looked up before.
         """
-        if not self.shares or name not in self.layouts:
-            return [self.shares and name == PoolName.KV] * len(keys)
+        if not self.loads or name not in self.layouts:
+            return [self.loads and name == PoolName.KV] * len(keys)
         attributed = self._first_rank and not repeated  # the ranks of a replicated pool use the same layout
         return self.store.present(
             self.layouts[name], keys_of(keys), before=LazyKeys(prefix), more=more, attributed=attributed
@@ -158,29 +198,23 @@ def restorable(transfer: PoolTransfer, present: Sequence[bool]) -> set[int]:
     return lengths
 
 
-def _watch_weights() -> None:
-    """Patch SGLang's weight update methods so that a weight update disables KV cache sharing.
+def _identify(arguments: Arguments, revision: str | None) -> _Identity:
+    """Identify the weights, settings and adapters of an engine that has loaded them.
 
-    The patch is needed because SGLang neither notifies storage backends of a weight update nor changes its cache keys
-    afterwards.
+    Raises:
+        CheckFailed, UnknownFiles: they cannot be identified.
     """
-    for package, kind, method in UPDATES:
-        updater = getattr(sys.modules.get(f"sglang.srt.{package}.weight_updater"), kind, None)
-        if hasattr(updater, method):
-            _hook_updates(updater, method)
-        elif "sglang.srt.managers.scheduler" in sys.modules:
-            raise ConfigError("p2pkv cannot detect weight updates in this SGLang", hint=f"Run SGLang {SUPPORTED}.")
+    watch_weights(_on_weights_changed)
+    require_no_hooks(arguments)
+    record = launch_record()
+    files = model_files(arguments, is_recorded=record is not None)
+    if record is None:
+        record = Record.at_process_start()
+    weights, file_items = identify(files, record, revision)
+    adapters = identify_adapters(arguments, record)
+    return _Identity(f"{weights}@{arguments['weight_version']}", engine_items() | file_items, adapters)
 
 
-@functools.cache
-def _hook_updates(updater: type, method: str) -> None:
-    update: Callable[..., Any] = getattr(updater, method)
-
-    def hooked(*arguments: Any, **kwargs: Any) -> Any:
-        for pools in _instances:
-            pools.notice.disable("weights_unknown", "the weights were updated in place. Restart the engine.")
-            pools.shares = False
-            pools.store.withdraw()
-        return update(*arguments, **kwargs)
-
-    setattr(updater, method, hooked)
+def _on_weights_changed(cause: str) -> None:
+    for pools in _instances:
+        pools.stop_sharing("weights_unknown", f"{cause}. Restart the engine.")

@@ -4,14 +4,12 @@ import contextlib
 import json
 import random
 import threading
-import time
 from array import array
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
 import prometheus_client
-import psutil
 import pytest
 import requests
 
@@ -95,14 +93,14 @@ def test_sglangs_keys_are_computed(start, cell, kind, stored, asked):
 
 
 @pytest.mark.parametrize("kind", [HiCache, Linker])
-def test_sglang_identifies_an_adapter_by_its_content(start, cell, kind, tmp_path, monkeypatch):
+def test_sglang_identifies_an_adapter_by_its_content(start, cell, kind, tmp_path):
     path, prompt = str(tmp_path), long_prompt()
     adapter = LoRARef(lora_id=LoRARef.deterministic_id("sql", path), lora_name="sql", lora_path=path)
 
     def hits_after_restart(weights, *, written_after_load=False):
         (tmp_path / "adapter_model.safetensors").write_bytes(weights)
-        monkeypatch.setattr(psutil.Process, "create_time", lambda _: 0 if written_after_load else time.time())
-        replica = start(kind, "a", lora_paths=[adapter])
+        written_ns = (tmp_path / "adapter_model.safetensors").stat().st_ctime_ns
+        replica = start(kind, "a", lora_paths=[adapter], started_ns=written_ns - 1 if written_after_load else None)
         request = request_class()("r", "", array("q", [0]), SamplingParams(), lora_id=adapter.lora_id)
         hits = len(replica.prefill(prompt, extra_key=request.extra_key))
         assert_found(cell, model_of(replica), prompt, lora_name="sql", lora_path=path)

@@ -13,10 +13,8 @@ import torch
 from p2pkv.errors import ConfigError
 from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, HiCache, Linker
-from tests.conformance.replicas.tensors import model_folder, process_starts
 
 # isort: split
-from sglang.srt.arg_groups.fields.model import Model
 from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
 from sglang.srt.mem_cache.cache_init_params import CacheInitParams
 from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
@@ -29,40 +27,13 @@ from sglang.srt.model_executor.model_runner_components import weight_updater
 from sglang.srt.runtime_context import get_context, get_model, get_parallel
 from sglang.srt.server_args import ServerArgs
 
-from p2pkv.connectors.identity import identity_from_files
-from p2pkv.connectors.options import StoreOptions
 from p2pkv.connectors.sglang import pools
-from p2pkv.connectors.sglang.arguments import AFFECTS_KV, AFFECTS_KV_IF_SET, engine_items, model_files
+from p2pkv.connectors.sglang.arguments import AFFECTS_KV_IF_SET, engine_items
 from p2pkv.connectors.sglang.pool_groups import pool_group
 from p2pkv.connectors.sglang.ranks import AttentionGroup, ParallelRank
 
 both = pytest.mark.parametrize("kind", [HiCache, Linker])
 since_1_0 = pytest.mark.skipif(BEFORE_1_0, reason="needs SGLang 1.0")
-
-NAME_THE_WEIGHTS = ("model_path", "revision", "load_format", "download_dir", "quantization_param_path")
-CHANGE_NO_KV = (
-    "model_loader_extra_config", "trust_remote_code", "model_config_parser", "modelopt_checkpoint_save_path",
-    "modelopt_export_path", "quantize_and_serve", "startup_weight_load_mode", "custom_weight_loader", "weight_loader_",
-    "remote_instance_weight_loader_", "engine_info_bootstrap_port", "modelexpress_config", "model_checksum",
-    "delete_ckpt_after_loading", "decrypted_draft_config_file", "checkpoint_engine_wait_", "weight_cache_",
-    "disable_normalize_embedding", "inkling2_tool_call_author_name_mode",
-)  # fmt: skip
-
-
-@pytest.fixture
-def computed(cell):
-    def by(replica, blocks=6, **namespace):
-        prompt = new_prompt(blocks)
-        assert replica.prefill(prompt, **namespace) == []
-        cell.wait_for_gossip()
-        return prompt
-
-    return by
-
-
-def test_every_argument_of_the_model_is_classified():
-    names = {name for name in Model.__annotations__ if not name.startswith(CHANGE_NO_KV)}
-    assert {name for name in names if f"model.{name}" not in AFFECTS_KV_IF_SET} == {*AFFECTS_KV, *NAME_THE_WEIGHTS}
 
 
 @pytest.mark.parametrize("path", AFFECTS_KV_IF_SET)
@@ -106,22 +77,6 @@ def test_files_that_changed_during_the_start_are_not_shared(start, computed, cap
     assert "files_changed" in caplog.text
 
 
-def test_the_content_of_a_draft_model_counts(tmp_path):
-    def identity(draft):
-        with (
-            get_context().override_server_args(
-                device="cpu", model_path=model_folder("target", "1"), speculative_draft_model_path=str(draft)
-            ),
-            process_starts(),
-        ):
-            return identity_from_files(StoreOptions(), "test", model_files())
-
-    draft = model_folder("draft", "1")
-    assert (
-        identity(draft) == identity(shutil.copytree(draft, tmp_path / "copy")) != identity(model_folder("draft", "2"))
-    )
-
-
 @both
 @pytest.mark.parametrize("version", [None, "1.0.2"])
 def test_untested_version_logs_a_warning(start, monkeypatch, caplog, kind, version):
@@ -131,11 +86,13 @@ def test_untested_version_logs_a_warning(start, monkeypatch, caplog, kind, versi
     assert ("tested with SGLang" in caplog.text) == bool(version)
 
 
-def test_sglang_without_weight_update_hooks_is_rejected(start, monkeypatch):
+def test_sglang_without_weight_update_hooks_does_not_share(start, computed, monkeypatch, caplog):
+    plain = start(Linker, "b")
     monkeypatch.setitem(sys.modules, "sglang.srt.managers.scheduler", SimpleNamespace())
     monkeypatch.delattr(weight_updater.WeightUpdater, "begin_weight_update")
-    with pytest.raises(ConfigError, match="cannot detect weight updates"):
-        start(Linker, "a")
+    unwatched = start(Linker, "a")
+    assert unwatched.prefill(computed(plain)) == plain.prefill(computed(unwatched)) == []
+    assert "cannot detect weight updates" in caplog.text
 
 
 @pytest.mark.parametrize("mla", [False, True], ids=["mha", "mla"])
