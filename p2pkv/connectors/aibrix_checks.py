@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import torch
 
+from p2pkv.connectors.aibrix_requests import skip_forbidden_loads
 from p2pkv.errors import ConfigError
 
 PACKAGE: Final = "aibrix_kvcache.integration.vllm.kv_connector"
@@ -39,6 +40,7 @@ def _patch(worker_class: Any) -> None:
         _check_layout(kv_caches)
         _check_model_runner()
         register(worker, kv_caches)
+        skip_forbidden_loads(worker)
 
     worker_class.register_kv_caches = checked
 

@@ -13,10 +13,10 @@ import torch
 from aibrix_kvcache.l2.connectors import Connector, ConnectorConfig
 from aibrix_kvcache.memory import ExternalMemoryRegion
 from aibrix_kvcache.status import StatusCodes
-from vllm import envs
+from vllm import SamplingParams, envs
 from vllm.config import LoRAConfig, MultiModalConfig, WeightTransferConfig, set_current_vllm_config
 
-from p2pkv.connectors import aibrix, aibrix_checks, priskv
+from p2pkv.connectors import aibrix, aibrix_checks, aibrix_requests, priskv
 from p2pkv.errors import ConfigError
 from p2pkv.testing import BLOCK_BYTES, check
 from p2pkv.testing.cell import metric, wait_until
@@ -161,10 +161,14 @@ def test_settings_of_vllm_0_14_are_understood(start, tmp_path, monkeypatch):
     config = make_config(make_model(tmp_path))
     config.cache_config.enable_prefix_caching = False
     remove(config, "mamba_config")
+    remove(config, "aux_output_config")
     remove(config, "weight_transfer_config")
     monkeypatch.delitem(envs.environment_variables, "VLLM_BATCH_INVARIANT")
     with set_current_vllm_config(config):
         assert start(AIBrix, "a").store(new_prompt()).is_ok()
+        config.model_config.enable_return_routed_experts = True
+        with pytest.raises(ConfigError, match="per-token records"):
+            start(AIBrix, "a")
         config.model_config.multimodal_config = MultiModalConfig()
         remove(config.model_config.multimodal_config, "language_model_only")
         with pytest.raises(ConfigError, match="images apart"):
@@ -177,7 +181,7 @@ def test_settings_of_vllm_0_14_are_understood(start, tmp_path, monkeypatch):
 @pytest.mark.parametrize(("module", "name"), aibrix_checks.WORKERS.items())
 def test_engines_that_aibrix_cannot_serve_are_rejected(start, tmp_path, monkeypatch, module, name):
     def register(layer):
-        worker = SimpleNamespace(no_compile_layers={})
+        worker = SimpleNamespace(no_compile_layers={}, start_load_kv_before_update=None)
         with set_current_vllm_config(config):
             worker_class.register_kv_caches(worker, {"layer": layer})
         assert worker.kv_caches["layer"] is layer
@@ -198,6 +202,32 @@ def test_engines_that_aibrix_cannot_serve_are_rejected(start, tmp_path, monkeypa
     monkeypatch.setenv("VLLM_USE_V2_MODEL_RUNNER", "1")
     with pytest.raises(ConfigError, match="V2 model runner"):
         register(nhd)
+
+
+def test_routed_experts_that_a_hit_would_lack_are_rejected(start, tmp_path):
+    config = make_config(make_model(tmp_path))
+    config.aux_output_config.enable_return_routed_experts = True
+    with set_current_vllm_config(config), pytest.raises(ConfigError, match="per-token records"):
+        start(AIBrix, "a")
+
+
+@pytest.mark.parametrize("method", aibrix_requests.LOAD_METHODS)
+def test_only_requests_for_prompt_logprobs_load_nothing(method):
+    def load_both():
+        return [getattr(worker, method)(SimpleNamespace(req_id=name)) for name in ("plain", "logprobs")]
+
+    def execute(scheduler_output):
+        return worker.start_load_kv_before_update()
+
+    def step(new=(), finished=()):
+        return execute(SimpleNamespace(scheduled_new_reqs=new, finished_req_ids=finished))
+
+    worker = SimpleNamespace(start_load_kv_before_update=load_both, **{method: lambda request: 64})
+    aibrix_requests.skip_forbidden_loads(worker)
+    plain = SimpleNamespace(req_id="plain", sampling_params=SamplingParams())
+    logprobs = SimpleNamespace(req_id="logprobs", sampling_params=SamplingParams(prompt_logprobs=0))
+    assert step(new=[plain, logprobs]) == step() == [64, 0]
+    assert step(finished=["logprobs"]) == [64, 64]
 
 
 @pytest.mark.parametrize("uses", ["NOTHING", "MPUT_MGET", "ZERO_COPY"])

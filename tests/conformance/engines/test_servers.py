@@ -19,6 +19,7 @@ from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing.cell import metric, wait_until
+from tests.conformance.replicas.sglang_server import ON_CPU
 
 pytestmark = pytest.mark.timeout(900)
 DOCS = Path(__file__).parents[3] / "docs"
@@ -26,11 +27,6 @@ HICACHE, LINKER, TOKENS = 0, 1, 1024
 PROMPT = prompt_of(1, TOKENS + 8)
 ADMIN = {"headers": {"Authorization": "Bearer test"}, "timeout": 300}
 SGLANG = ("-m", "tests.conformance.replicas.sglang_on_cpu")
-ON_CPU = (
-    "--device cpu --dtype float32 --attention-backend torch_native --sampling-backend pytorch --grammar-backend none "
-    "--max-total-tokens 8192 --context-length 2048 --skip-tokenizer-init --skip-server-warmup --sleep-on-idle "
-    "--hicache-io-backend direct --hicache-mem-layout layer_first --hicache-storage-prefetch-policy wait_complete"
-)
 
 
 def command(page, number):
@@ -203,10 +199,11 @@ def aibrix_replica(launch, agent, model, *more, **variables):
         **variables,
     )  # fmt: skip
 
-    def completed():
+    def completed(ask=lambda url: complete(url, PROMPT).tokens):
         """Return the output and the tokens that each rank reused, which AIBrix reports only in its log."""
         server.wait_until(lambda: responds_ok(f"{url}/health"), 600)
-        before, tokens = len(server.log.read_text()), complete(url, PROMPT).tokens
+        before = len(server.log.read_text())
+        tokens = ask(url)
         return tokens, [int(each) for each in re.findall(r"reused (\d+) tokens", server.log.read_text()[before:])]
 
     return completed
@@ -221,6 +218,18 @@ def test_vllm_with_aibrix_pulls_from_a_peer(cell, launch, llama):
     assert (reused, b()) == ([], (tokens, [TOKENS]))
     assert metric(cell.b, "p2pkv_pulled_blocks_total") == before + 16
     assert a() == (tokens, [TOKENS])
+
+
+@pytest.mark.long
+def test_vllm_with_aibrix_computes_all_prompt_logprobs(cell, launch, llama):
+    def logprobs(url):
+        answer = post(f"{url}/v1/completions", model="demo", prompt=PROMPT, max_tokens=1, prompt_logprobs=0)
+        return answer["choices"][0]["prompt_logprobs"]
+
+    replica = aibrix_replica(launch, cell.a, llama, **IN_PROCESS_WORKER, AIBRIX_KV_CACHE_OL_P2PKV_MODEL="logprobs")
+    expected, _ = stores(cell, 16, replica, logprobs)
+    assert replica(logprobs) == (expected, [])
+    assert replica()[1] == [TOKENS]
 
 
 @pytest.mark.long
