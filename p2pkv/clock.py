@@ -18,13 +18,18 @@ class Moment(msgspec.Struct, frozen=True):
     @classmethod
     def now(cls) -> Moment:
         """Return the current time."""
-        return cls(time.time(), _boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME))
+        return cls(time.time(), _boot_id(), boot_s())
 
     def since(self, earlier: Moment) -> float:
         """Return the seconds since ``earlier``. Across a reboot, this uses the wall clock and can be negative."""
         if self.boot_id and self.boot_id == earlier.boot_id:
             return self.boot_s - earlier.boot_s
         return self.unix_s - earlier.unix_s
+
+
+def boot_s() -> float:
+    """Return the seconds since the host booted, including any suspension."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def _boot_id() -> str:

@@ -14,6 +14,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.curve.service import CurveService
 from p2pkv.agent.dashboard.prefixes import PrefixCounter
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions.absent_keys import AbsentKeys
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.engine.prompts import PromptListeners
 from p2pkv.agent.engine.server import EngineServer
@@ -37,6 +38,7 @@ from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import open_tiers
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
+from p2pkv.clock import Moment
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
@@ -98,8 +100,10 @@ class Assembly:
         blocks = tiers.blocks
         events = self._build_kv_events(index, blocks)
         pages = PagesTransport(Pools(blocks.pages, blocks.on_pages_changed), blocks, tiers.io)
-        deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random())
-        await asyncio.to_thread(deletions.file.load)
+        boot_id = Moment.now().boot_id
+        deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random(), boot_id)
+        await asyncio.to_thread(deletions.load)
+        self.absent_keys = AbsentKeys(network, self._roster)
         transfers = Transfers(
             config,
             exits,
@@ -142,7 +146,7 @@ class Assembly:
             order=tiers.prompts,
             listeners=PromptListeners(self._record_lookup, self._record_store),
             hbm=hbm,
-            deletes=Deletes(blocks, deletions, network),
+            deletes=Deletes(blocks, deletions, network, self.absent_keys),
             misses=misses,
             unreported=unreported,
             prefetcher=prefetcher,
@@ -226,6 +230,7 @@ class Assembly:
         report_peer(self.plane.pool, self.plane.network, peer)
         self.plane.curve.members.on_peer_change(peer)
         self.plane.deletions.on_peer_change(peer)
+        self.absent_keys.on_peer_change(peer)
 
     def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
         assert self.plane.events is not None

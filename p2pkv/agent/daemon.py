@@ -182,6 +182,7 @@ class Agent:
         await transfers.transports.start()
 
         restored = self.ops.eraser.restored(plane.deletions.log.position)
+        plane.deletions.restore(restored)
         exits.push_async_callback(self.ops.eraser.stop)
         exits.push_async_callback(plane.deletions.stop)
         await network.start(announce=False)
@@ -286,10 +287,8 @@ class Agent:
                 await self.ops.drain.hand_over(hand_over_s)
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
-        if (shared := self.plane.tiers.blocks.shared) is not None:
-            await self.plane.deletions.refresh()
-            self.ops.eraser.resume_writes()
-            await shared.flush()  # while deletions still reach this node
+        await self.ops.eraser.flush_to_shared()
+        await self._assembly.absent_keys.announce(self.plane.tiers.blocks)
         self._update_roster()
         self.plane.network.leave()
         deadline = time.monotonic() + DRAIN_S

@@ -26,6 +26,7 @@ from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.wire.checkpoints import FEATURE as CHECKPOINTS
 from p2pkv.wire.curve import FEATURE as CURVE
 from p2pkv.wire.deletions import FEATURE as DELETION_LOG
+from p2pkv.wire.deletions import OVERWRITES_FEATURE as OVERWRITES
 from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
@@ -54,6 +55,7 @@ def initial_metadata(config: Config, identity: Identity, adoption: Adoption | No
             VITALS,
             legacy.FEATURE,
             DELETION_LOG,
+            OVERWRITES,
             EVICT,
             DISTINCT,
             CURVE,

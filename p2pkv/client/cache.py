@@ -232,7 +232,13 @@ class Cache:
             Busy: shared storage failed, and may keep the blocks.
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
-        request = Delete(self.namespace, block_keys(keys))
+        return self._delete(Delete(self.namespace, block_keys(keys)), deadline_ms)
+
+    def delete_before_store(self, keys: Sequence[bytes], *, deadline_ms: int) -> None:
+        """Delete any earlier values of PrisKV keys that seem to be new. Only the PrisKV connector should call this."""
+        self._delete(Delete(self.namespace, block_keys(keys), before_store=True), deadline_ms)
+
+    def _delete(self, request: Delete, deadline_ms: int) -> list[bool]:
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         deleted = set(self._client.connection(deadline).request(request, Deleted, deadline=deadline).keys)
         return [key in deleted for key in request.keys]

@@ -206,6 +206,15 @@ class Store:
 
         return self._in_batches(layout, keys, KEYS_MAX, delete, lambda status: status)
 
+    def delete_before_store(self, layout: Layout, keys: Sequence[bytes]) -> None:
+        """Delete any earlier values of keys that seem to be new, without filling the deletion log."""
+
+        def delete(cache: Cache, batch: Sequence[bytes], first: int) -> list[Status]:
+            cache.delete_before_store(batch, deadline_ms=self._deadline_ms)
+            return [Status.OK] * len(batch)
+
+        self._in_batches(layout, keys, KEYS_MAX, delete, lambda status: status)
+
     def prefetch(self, layout: Layout, keys: Sequence[bytes]) -> None:
         """Ask the agent to fetch blocks in the background."""
         try:

@@ -86,6 +86,12 @@ class Roster:
         """Whether no other agent is known."""
         return not self._agents
 
+    def unreachable(self, within_s: float) -> list[KnownAgent]:
+        """Return the agents that have fallen silent within this many seconds, without announcing their shutdown."""
+        since = time.monotonic() + self._unix_offset_s - within_s
+        silent = (agent for agent in self._agents if not agent.left)
+        return [agent for agent in silent if agent.absent_since is not None and agent.absent_since > since]
+
     def update(self, peers: Iterable[PeerView], now: float | None = None) -> list[KnownAgent]:
         """Merge the member table into the roster at Unix time ``now``, and return all known agents."""
         now = time.monotonic() + self._unix_offset_s if now is None else now

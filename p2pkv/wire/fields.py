@@ -59,12 +59,16 @@ class Extent(msgspec.Struct, frozen=True, array_like=True):
 class Delete(msgspec.Struct, frozen=True, array_like=True):
     """Request to delete blocks. The response is DELETED.
 
-    An agent that receives this request from an engine adds it to the deletion log. Between agents, it is sent only to
+    An agent that receives this request from an engine adds it to the deletion log. Between agents, it is sent to
     nodes that advertise ``delete`` but not ``deletion-log``.
+
+    With ``before_store``, these are PrisKV keys that seem to be new. The agent first sends the request to all agents,
+    which also list the keys that an absent agent may hold. It logs only the listed keys.
     """
 
     namespace: U64
     keys: Hashes
+    before_store: bool = False
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True):

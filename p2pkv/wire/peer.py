@@ -109,6 +109,7 @@ class PeerType(enum.IntEnum):
     APPENDED = 77
     SYNC_LOG = 78
     LOG_SYNCED = 79
+    HELD_KEYS = 80
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -154,6 +155,8 @@ class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
     index_stride: Annotated[float, Meta(ge=1, le=1 << 32)] = 1.0  # it announces one key in this many
     samples_memory: bool = False  # the stride also applies to HBM and DRAM
     arena_bytes: U64 = 0  # 0 from agents of 1.1.0 and earlier
+    # The agents' starts that bound the age of its blocks; empty from agents of 1.3.0 and earlier.
+    oldest_starts: Annotated[list[U32], Meta(max_length=deletions.STARTS_MAX)] = []
 
 
 PAD_BYTES_MAX: Final = 16 << 10
@@ -553,6 +556,7 @@ CODEC: Final = Codec(
         PeerType.APPENDED: deletions.Appended,
         PeerType.SYNC_LOG: deletions.SyncLog,
         PeerType.LOG_SYNCED: deletions.LogSynced,
+        PeerType.HELD_KEYS: deletions.HeldKeys,
         PeerType.ERROR: PeerError,
         PeerType.LEASE_RUNS: pages.LeaseRuns,
         PeerType.RUNS_LEASED: pages.RunsLeased,

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import Layout
-from p2pkv.wire.fields import U32, U64, Hashes, Name
+from p2pkv.wire.fields import U32, U64, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NAME_CHARS_MAX
 
 FEATURE: Final = "retention"
@@ -91,7 +91,7 @@ class PlaceLease(msgspec.Struct, frozen=True, array_like=True):
 class EndLease(msgspec.Struct, frozen=True, array_like=True):
     """A router's request to end a lease everywhere. The response is RETENTION_ENDED."""
 
-    tenant: Name
+    tenant: Text
     lease_id: LeaseId
 
 
@@ -131,7 +131,7 @@ class Revoke(msgspec.Struct, frozen=True, array_like=True):
     that the other node has granted. A grant with more time left stays, so that a wrong clock cannot shorten a lease.
     """
 
-    tenant: Name
+    tenant: Text
     lease_id: LeaseId
     namespace: U64 = 0
     keys: Hashes = []

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.deletions.replica import Deletions
+from p2pkv.agent.deletions import legacy
+from p2pkv.agent.deletions.absent_keys import AbsentKeys, is_overwritable
+from p2pkv.agent.deletions.replica import APPEND_S, Deletions
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import SharedTier
-from p2pkv.errors import Busy
+from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.wire.deletions import DeleteBlocks
 from p2pkv.wire.fields import Delete, Deleted
@@ -25,6 +27,8 @@ WRITE_WAIT_S: Final = 10.0
 after the deletion would restore the block.
 """
 POLL_S: Final = 0.01
+ASK_S: Final = APPEND_S / 2
+"""Time in seconds that agents have to say whether keys existed. The client's deadline must also cover an APPEND."""
 
 
 async def delete_local(
@@ -57,11 +61,13 @@ async def delete_local(
 
 
 class Deletes:
-    """Handles DELETE requests from engines, and from agents of 1.2.0 and earlier."""
+    """Handles DELETE requests from engines and from agents."""
 
-    def __init__(self, blocks: LocalBlocks, deletions: Deletions, network: PeerNetwork) -> None:
+    def __init__(self, blocks: LocalBlocks, deletions: Deletions, network: PeerNetwork, absent: AbsentKeys) -> None:
         self._blocks = blocks
         self._deletions = deletions
+        self._network = network
+        self._absent = absent
         network.on(Delete, self._on_delete)
 
     async def delete_everywhere(self, message: Delete) -> Deleted:
@@ -71,15 +77,36 @@ class Deletes:
             Busy: shared storage may still have the blocks, or too many deletions are in flight.
         """
         errors_before = self._shared_errors()
-        results = await self._deletions.publish(DeleteBlocks(message.namespace, message.keys)) if message.keys else []
+        keys = await self._possibly_stored(message) if message.before_store else message.keys
+        results = await self._deletions.publish(DeleteBlocks(message.namespace, keys)) if keys else []
         if self._shared_errors() > errors_before:
             hint = "Check the storage (p2pkv status), then delete again."
             raise Busy("the blocks were deleted on the nodes, but shared storage failed and may keep them", hint=hint)
         deleted = {key for each in results if each is not None for key in each.keys}
         return Deleted([key for key in message.keys if key in deleted])
 
+    async def _possibly_stored(self, message: Delete) -> list[bytes]:
+        """Delete keys on the live agents without the log, and return those that existed or may exist elsewhere."""
+        layout = self._blocks.store.layout(message.namespace)
+        if layout is None or not is_overwritable(layout) or not self._network.synced:
+            return message.keys
+
+        async def found_by(request: Awaitable[Deleted]) -> list[bytes]:
+            try:
+                return (await asyncio.wait_for(request, ASK_S)).keys
+            except (P2PKVError, TimeoutError):
+                return message.keys
+
+        requests = [self._on_delete(None, message)]
+        for peer in self._network.live_with(legacy.FEATURE):
+            requests.append(self._network.call(int(peer.node), message, Deleted, ASK_S))
+        found = set[bytes]().union(*await asyncio.gather(*map(found_by, requests)))
+        return [key for key in message.keys if key in found]
+
     def _shared_errors(self) -> int:
         return self._blocks.shared.store.backoff.health.write_errors if self._blocks.shared else 0
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
-        return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))
+        found = self._absent.may_hold(message.namespace, message.keys) if message.before_store else set()
+        found |= await delete_local(self._blocks, message.namespace, message.keys)
+        return Deleted(list(found))

@@ -14,14 +14,15 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from p2pkv.agent.deletions.log import Change, Gap, Stream, cost_bytes, stream_of
+from p2pkv.agent.deletions.changes import Change, Eviction, Gap, evictions_in, stream_of
+from p2pkv.agent.deletions.log import cost_bytes
 from p2pkv.errors import P2PKVError
 from p2pkv.fetch.plan import SHARED_NODE
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_map import KeyMap
 from p2pkv.transport.base import PullRequest, PullResult, Transport, is_timeout
 from p2pkv.types import Layout, Status
-from p2pkv.wire.deletions import DeleteBlocks, Entry, EvictCaches, Position, RetireOrigins
+from p2pkv.wire.deletions import DeleteBlocks, Entry, Position, RetireOrigins, Stream
 
 RECENT_BYTES_MAX: Final = 1 << 20
 """Size of the latest entries, whose blocks are tracked. A peer that may lack an older one is synced before any pull."""
@@ -43,22 +44,26 @@ class PullGate:
     Args:
         layout: returns a namespace's layout, if it is registered.
         sync: syncs the log with a peer, and reports the result to :meth:`on_synced`. Raises P2PKVError.
+        on_pull: callback invoked with a peer before each pull from it.
     """
 
     def __init__(
-        self, layout: Callable[[int], Layout | None], sync: Callable[[int], Coroutine[object, None, object]]
+        self,
+        layout: Callable[[int], Layout | None],
+        sync: Callable[[int], Coroutine[object, None, object]],
+        on_pull: Callable[[int], None] = lambda node: None,
     ) -> None:
         self._layout = layout
         self._sync = sync
         self._open = asyncio.Event()
-        self.has_pulled_from_peers = False
+        self._on_pull = on_pull
         self._serial = 0
         self._untracked = 0  # the last arrival that may have deleted any block
         self._arrivals = deque[_Arrival]()
         self._arrivals_bytes = 0
         self._by_entry: dict[tuple[int, int], int] = {}
         self._by_key = KeyMap[_Arrival]()
-        self._evictions = deque[tuple[int, EvictCaches]]()
+        self._evictions = deque[tuple[int, Eviction]]()
         self._confirmed: dict[int, int] = {}  # by peer, the arrival up to which it has applied all
         self._pulls: dict[asyncio.Future[None], PullRequest] = {}
 
@@ -69,18 +74,22 @@ class PullGate:
 
     def on_learned(self, entries: Sequence[Entry], changes: Sequence[Change]) -> None:
         """Record new entries, and the changes that they cause."""
-        entries, gap = [each for each in entries if stream_of(each.origin) is Stream.BLOCKS], Gap(Stream.BLOCKS)
-        if not entries and gap not in changes:
+        entries = [entry for entry in entries if stream_of(entry.origin) is Stream.BLOCKS]
+        evictions = evictions_in(changes)
+        has_gap = any(isinstance(eviction, Gap) for eviction in evictions)
+        if not entries and not has_gap:
             return
         self._serial = serial = self._serial + 1
-        keys = b"".join(index_keys(each.namespace, each.keys) for each in changes if isinstance(each, DeleteBlocks))
-        self._arrivals.append(arrival := _Arrival(serial, entries, keys))
+        deletions = (change for change in changes if isinstance(change, DeleteBlocks))
+        keys = b"".join(index_keys(deletion.namespace, deletion.keys) for deletion in deletions)
+        arrival = _Arrival(serial, entries, keys)
+        self._arrivals.append(arrival)
         self._arrivals_bytes += sum(map(cost_bytes, entries))
-        self._by_entry.update(((each.origin, each.number), serial) for each in entries)
+        self._by_entry.update(((entry.origin, entry.number), serial) for entry in entries)
         self._by_key.assign(keys, arrival)
-        self._evictions.extend((serial, each) for each in changes if isinstance(each, EvictCaches))
+        self._evictions.extend((serial, eviction) for eviction in evictions)
         # After a retirement, a peer's position no longer shows which of the earlier entries it lacks.
-        untracks = gap in changes or any(isinstance(each, RetireOrigins) for each in changes)
+        untracks = has_gap or any(isinstance(change, RetireOrigins) for change in changes)
         while self._arrivals and (self._arrivals_bytes > RECENT_BYTES_MAX or untracks):
             self._untrack(self._arrivals.popleft())
 
@@ -119,8 +128,10 @@ class PullGate:
                 return PullResult(bytes([refusal[0]]) * len(request.hashes), 0, refusal[1])
             waited_s = time.monotonic() - began
             request = request._replace(deadline_s=max(0.001, request.deadline_s - waited_s))
-        self.has_pulled_from_peers |= request.node > SHARED_NODE
-        self._pulls[ended := asyncio.get_running_loop().create_future()] = request
+        if request.node > SHARED_NODE:
+            self._on_pull(request.node)
+        ended = asyncio.get_running_loop().create_future()
+        self._pulls[ended] = request
         try:
             result = await transport.pull(request)
             return result._replace(setup_s=result.setup_s + waited_s) if waited_s else result
@@ -164,6 +175,5 @@ class PullGate:
     def _deletes(self, change: Change, pull: PullRequest) -> bool:
         if isinstance(change, DeleteBlocks):
             return change.namespace == pull.namespace and not set(change.keys).isdisjoint(pull.hashes)
-        if isinstance(change, EvictCaches):
-            return (layout := self._layout(pull.namespace)) is not None and change.covers(layout)
-        return change == Gap(Stream.BLOCKS)
+        layout = self._layout(pull.namespace)
+        return isinstance(change, Eviction) and layout is not None and change.covers(layout)

@@ -10,8 +10,9 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.agent.deletions.changes import decode
 from p2pkv.agent.deletions.files import LogFile, Record
-from p2pkv.agent.deletions.log import DeletionLog, decode
+from p2pkv.agent.deletions.log import DeletionLog
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork

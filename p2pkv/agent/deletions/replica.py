@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import logging
 import math
 import random
-import time
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -19,10 +19,16 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Final, Protocol
 
+from p2pkv.agent.deletions.age_gossip import AgeGossip
+from p2pkv.agent.deletions.ages import CLOCK_DRIFT, BlockAge
+from p2pkv.agent.deletions.changes import Change, ends_leases
 from p2pkv.agent.deletions.files import FORMAT, LogFile, Mark, Record
 from p2pkv.agent.deletions.gate import PullGate
 from p2pkv.agent.deletions.legacy import LegacyPeers
-from p2pkv.agent.deletions.log import Change, DeletionLog, Gap, Stream
+from p2pkv.agent.deletions.log import Dated, DeletionLog, changes_since
+from p2pkv.agent.deletions.removals import Removals
+from p2pkv.agent.deletions.shared_writes import SharedWrites
+from p2pkv.clock import boot_s
 from p2pkv.errors import Busy, P2PKVError, PeerUnavailable
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.roster import Roster
@@ -39,7 +45,6 @@ from p2pkv.wire.deletions import (
     Entry,
     LogSynced,
     Position,
-    ReleaseLease,
     SyncLog,
 )
 
@@ -52,9 +57,12 @@ APPLY_S: Final = 0.25
 SYNC_S: Final = 3.0
 SAVE_S: Final = 2.5
 """Additional time in seconds to wait for a write that no peer can make up for."""
-YOUNG_S: Final = 10.0
-"""Uptime in seconds until which a node that started empty skips older entries. Peers find a restarted seed by then."""
+SAVE_AGES_S: Final = 600.0
+"""Interval in seconds at which the log's file records the time. After a reboot, entries are as old as it last said."""
+REMOVED_S: Final = 3_600.0
+"""Time in seconds after which a node assumes that peers that do not respond were removed."""
 BATCH_BYTES: Final = 512 << 10
+REFRESH_PEERS_MAX: Final = 2
 ROUNDS_MAX: Final = 256
 """Number of requests in one sync, which is enough for a full log."""
 APPLYING_MAX: Final = 4_096
@@ -66,21 +74,28 @@ RECORD_DELAY_S: Final = 50e-6
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """Memory, a disk or leases that an earlier run has left, with the position in the log that it had reached."""
+    """Memory, a disk, leases or shared objects that an earlier run has left, with their position in the log."""
 
-    name: str
-    stream: Stream
     mark: Mark
     is_empty: bool
     apply: Callable[[Sequence[Change]], Awaitable[object]]
     has_applied: Callable[[Change], bool] = lambda change: False  # although the change follows the position
+    is_served: bool = True  # whether this node serves it, and must therefore catch up first
+
+
+class Arrival(enum.Enum):
+    """How entries have reached a node. Unless they come directly, other nodes may have stored the blocks again."""
+
+    DIRECT = enum.auto()
+    RECENT = enum.auto()  # in a sync that may only have overtaken their APPEND
+    MISSED = enum.auto()
 
 
 class Target(Protocol):
     """This node's blocks and leases."""
 
-    def apply(self, changes: Sequence[Change], *, late: bool) -> Awaitable[Appended]:
-        """Apply changes in bounded time. If they arrive ``late``, other nodes may have stored the blocks again."""
+    def apply(self, changes: Sequence[Change], arrival: Arrival) -> Awaitable[Appended]:
+        """Apply changes in bounded time."""
 
     def record(self, mark: Mark) -> None:
         """Record in kept memory and on the disks that all entries up to a position are applied."""
@@ -93,10 +108,15 @@ class Target(Protocol):
 
 
 class Deletions:
-    """This node's replica of the deletion log. Load ``file``, then call :meth:`catch_up`. Used on the event loop.
+    """This node's replica of the deletion log. Used on the event loop.
+
+    Call :meth:`load`, then :meth:`restore` before the network starts, and then :meth:`catch_up`.
+
+    Args:
+        clock: a monotonic clock that all runs with the same ``boot_id`` share.
 
     Attributes:
-        emptied: how often this node's blocks or leases were dropped, because the log no longer had what they missed.
+        in_contact_at: when the latest sync began that succeeded while no agent was unreachable.
         unconfirmed: whether this node serves restored blocks, although none of its earlier peers has responded yet.
     """
 
@@ -107,20 +127,27 @@ class Deletions:
         directory: Path | None,
         layout: Callable[[int], Layout | None],
         rng: random.Random,
-        clock: Callable[[], float] = time.monotonic,
+        boot_id: str,
+        clock: Callable[[], float] = boot_s,
     ) -> None:
-        self.log = DeletionLog(rng)
-        self.file = LogFile(directory, network.cell.name, self.log)
-        self.gate = PullGate(layout, self.sync)
-        self.emptied = Counter[Stream]()
-        self.emptied_at: dict[str, float] = {}
+        self.log = DeletionLog(rng, clock)
+        self.file = LogFile(directory, network.cell.name, self.log, boot_id)
+        self.shared_writes = SharedWrites(directory, network.cell.name, clock)
+        self._age = BlockAge(rng, clock)
+        self.age_gossip = AgeGossip(self._age, network, clock, self._record, self._sync_later)
+        self.gate = PullGate(layout, self.sync, self.age_gossip.receive_from)
+        self.removals = Removals()
+        self.in_contact_at = -math.inf
         self.unconfirmed = False
         self._network = network
         self._roster = roster
         self._rng = rng
         self._clock = clock
         self._grown_at = clock()
-        self._empty_at = -math.inf  # when this node had no blocks and no leases
+        self._ages_saved_at = clock()
+        self._boot_id = boot_id
+        self._layout = layout
+        self._mark_rows = 0
         self._marked_peers = False
         self._is_saved = directory is not None
         self._recording: asyncio.TimerHandle | None = None
@@ -135,6 +162,19 @@ class Deletions:
 
     # --- startup
 
+    def load(self) -> None:
+        """Read the files in the state directory. Blocks."""
+        self.file.load()
+        self.shared_writes.load()
+
+    def restore(self, restored: Sequence[Restored]) -> None:
+        """Take over the age of what earlier runs have left, and advertise it."""
+        for part in restored:
+            if not part.is_empty:
+                same_boot = bool(self._boot_id) and part.mark.boot_id == self._boot_id
+                self._age.restore(part.mark.starts, same_boot=same_boot)
+        self.age_gossip.publish()
+
     async def catch_up(
         self, target: Target, restored: Sequence[Restored], keep_waiting: Callable[[bool, bool], bool]
     ) -> None:
@@ -143,46 +183,63 @@ class Deletions:
         The caller must not announce or serve blocks before this returns. Once ``keep_waiting`` returns False, the node
         continues with the entries that it has. Its arguments are whether the node had peers, and has restored state.
         """
-        has_state = not all(each.is_empty for each in restored)
-        had_peers = self._roster.had_peers or any(each.mark.had_peers for each in restored)
-        self._empty_at = -math.inf if has_state else self._clock()
-        if not await self._sync_with_any(lambda: keep_waiting(had_peers, has_state), caught_up=has_state):
-            for each in (
-                () if self._is_saved else restored
-            ):  # the entries may be lost, so whatever lacks them is emptied
-                self._merge(Batch(dropped=each.mark.position))
-            self.unconfirmed = has_state and had_peers and self._network.is_alone()
+        parts = [part for part in restored if not part.is_empty]
+        is_served = any(part.is_served for part in parts)
+        had_peers = self._roster.had_peers or any(part.mark.had_peers for part in restored)
+        has_synced = await self._sync_with_any(lambda: keep_waiting(had_peers, is_served), caught_up=is_served)
+        if not has_synced:
+            if not self._is_saved:  # the entries may be lost, so they become a gap for the tiers that lack them
+                for part in restored:
+                    self._merge(Batch(dropped=part.mark.position, summary=part.mark.summary))
+            self.unconfirmed = is_served and had_peers and self._network.is_alone()
             if self.unconfirmed:
                 log.warning("no agent has responded: restored blocks are served, and may include deleted ones")
+
         position = self.log.position
-        for each, later in [
-            (each, self.log.changes_after(each.mark.position)) for each in restored if not each.is_empty
-        ]:
-            changes = list(filterfalse(each.has_applied, later))
-            self._report_gap(changes, each.stream, each.name)
-            await each.apply(changes)
+        missed = [self._missed_by(part) for part in parts]  # at once, because entries arrive while they are applied
+        for part, changes in zip(parts, missed, strict=True):
+            await part.apply(changes)
+        self.removals.report()
         self._target = target
         self.gate.open(self.log.position)
-        if has_state and (changes := self.log.changes_after(position)):
-            await self._start_applying(changes, {origin: position.get(origin, 0) for origin in self.log.position})
+
+        arrived = self.log.dated_changes_after(position)
+        if parts and arrived:
+            before = {origin: position.get(origin, 0) for origin in self.log.position}
+            await self._start_applying(arrived, before, Arrival.MISSED)
         self._record()
         if self.file.is_missing:
             self.file.append(Record(Batch()))
 
+    def _missed_by(self, part: Restored) -> list[Change]:
+        stored_since = self._age.stored_since([start.id for start in part.mark.starts])
+        changes = self.log.changes_after(part.mark.position, stored_since)
+        return list(filterfalse(part.has_applied, changes))
+
     async def _sync_with_any(self, keep_waiting: Callable[[], bool], *, caught_up: bool) -> bool:
         """Sync with one peer. With ``caught_up``, one that is starting counts only if all known agents are."""
-        tries, synced, earlier = Counter[int](), set[int](), {each.node for each in self._roster.agents}
+        tries = Counter[int]()
+        synced = set[int]()
+        earlier = {agent.node for agent in self._roster.agents}
+
+        def preference(peer: PeerView) -> tuple[int, ...]:
+            # A new node may not have the log either, and an agent of 1.3.0 knows neither ages nor scopes.
+            return -tries[peer.node], peer.alive, peer.node in earlier, bool(peer.card.oldest_starts)
+
         while keep_waiting():
-            peers = [each for each in self._network.peers() if each.state is not PeerState.LEFT]
-            if agents := [each for each in peers if FEATURE in each.card.features]:
-                self._rng.shuffle(agents)  # a new node comes last, because it may not have the log either
-                node = int(max(agents, key=lambda each: (-tries[each.node], each.alive, each.node in earlier)).node)
+            peers = (peer for peer in self._network.peers() if peer.state is not PeerState.LEFT)
+            agents = [peer for peer in peers if FEATURE in peer.card.features]
+            if agents:
+                self._rng.shuffle(agents)
+                node = int(max(agents, key=preference).node)
                 tries[node] += 1
                 with contextlib.suppress(P2PKVError):
                     if await self.sync(node) or not caught_up:
+                        # A cell then agrees on its oldest start, so that pulls change no metadata.
+                        self.age_gossip.receive_from(node)
                         return True
                     synced.add(node)
-                if earlier and synced >= earlier | {each.node for each in agents}:
+                if earlier and synced >= earlier | {agent.node for agent in agents}:
                     break
             await asyncio.sleep(POLL_S)
         return False
@@ -194,13 +251,16 @@ class Deletions:
 
         Raises:
             Busy: this node is starting, too many deletions are in flight, or absent nodes may never get the entry.
+            InvalidArgument: the deletion exceeds the limits of an entry.
         """
         if self._target is None:
             raise Busy("cannot delete while the agent is starting", hint="Retry when it is ready.")
-        excess, entries = self.log.excess_origins(), []
+        layout = self._layout(deletion.namespace) if isinstance(deletion, DeleteBlocks) else None
+        excess = self.log.excess_origins()
+        entries = []
         for content in (deletion,) if excess is None else (excess, deletion):
-            entries.append(self.log.next_entry(content))
-            self._merge(Batch(entries[-1:]), late=False)
+            entries.append(self.log.next_entry(content, layout))
+            self._merge(Batch(entries[-1:]), direct=True)
         entry = entries[-1]
         here = asyncio.shield(self._results[entry.origin, entry.number])
         asked = asyncio.gather(
@@ -229,8 +289,10 @@ class Deletions:
         return None
 
     def _on_append(self, request: Append) -> Awaitable[Appended] | Appended:
-        self._merge(Batch([entry := request.entry]), late=False)
-        if (applying := self._results.get((entry.origin, entry.number))) is not None:
+        entry = request.entry
+        self._merge(Batch([entry]), direct=True)
+        applying = self._results.get((entry.origin, entry.number))
+        if applying is not None:
             return asyncio.shield(applying)
         return Appended(behind=entry.number > self.log.last(entry.origin))
 
@@ -243,18 +305,42 @@ class Deletions:
             running.add_done_callback(lambda task: task.cancelled() or task.exception())  # callers may have given up
         return await asyncio.shield(running)
 
-    async def refresh(self) -> None:
-        """Try to sync with one peer, before this node passes on blocks or leases that may have been deleted."""
-        if peers := self._network.live_with(FEATURE):
+    async def refresh(self) -> bool:
+        """Try to sync with one peer, before this node passes on blocks or leases that may have been deleted.
+
+        Return whether a peer has responded.
+        """
+        peers = self._network.live_with(FEATURE)
+        for peer in self._rng.sample(peers, min(len(peers), REFRESH_PEERS_MAX)):
             with contextlib.suppress(P2PKVError, TimeoutError):
-                await asyncio.wait_for(self.sync(int(self._rng.choice(peers).node)), APPEND_S)
+                await asyncio.wait_for(self.sync(int(peer.node)), APPEND_S)
+                return True
+        return False
+
+    async def is_cut_off(self) -> bool:
+        """Return whether no agent responds, although some have not announced their shutdown."""
+        has_responded = await self.refresh()
+        self._roster.update(self._network.peers())
+        expects_response = bool(self._network.live_with(FEATURE)) or self._has_unreachable_agents()
+        return expects_response and not has_responded
+
+    @property
+    def is_standalone(self) -> bool:
+        """Whether this node knows no agent with a deletion log, and is not looking for one."""
+        return self._network.synced and not any(FEATURE in agent.features for agent in self._roster.agents)
+
+    def _has_unreachable_agents(self) -> bool:
+        return any(FEATURE in agent.features for agent in self._roster.unreachable(REMOVED_S))
 
     async def _sync(self, node: int) -> bool:
+        began_at = self._clock()
         try:
             if (card := self._network.card_of(node)) is None or not card.transports:
                 raise PeerUnavailable("the peer's metadata has not arrived")
             if FEATURE in card.features:
                 applied = await self._exchange(node)
+                if applied is not None and not self._has_unreachable_agents():
+                    self.in_contact_at = max(self.in_contact_at, began_at)
             else:
                 await self._legacy.repeat(node, self.publish_again)
                 applied = self.log.position
@@ -267,10 +353,14 @@ class Deletions:
 
     async def _exchange(self, node: int) -> Position | None:
         """Sync until each side has what the other had at first, and return the position that the peer has applied."""
-        batch, own, theirs = Batch(), self.log.position, None
+        batch = Batch()
+        own = self.log.position
+        theirs = None
         for _ in range(ROUNDS_MAX):
-            request = SyncLog(self.log.position, batch, self._clock() - self._grown_at)
+            asked_at = self._clock()
+            request = SyncLog(self.log.position, batch, asked_at - self._grown_at, sorted(self._age.oldest))
             response = await self._network.call(node, request, LogSynced, SYNC_S)
+            self.age_gossip.on_synced(response, asked_at)
             self._merge(response.batch, age_s=response.age_s)
             theirs = response.position if theirs is None else theirs
             batch = self.log.after(response.position, BATCH_BYTES)
@@ -285,11 +375,15 @@ class Deletions:
             await asyncio.wait(self._applying, timeout=APPLY_S)
         applied = None if self._target is None else self._applied()
         batch = self.log.after(request.position, BATCH_BYTES)
-        return LogSynced(self.log.position, batch, self._clock() - self._grown_at, applied)
+        starts = self._age.times_of(self._age.oldest.union(request.starts))
+        now = self._clock()
+        return LogSynced(self.log.position, batch, now - self._grown_at, applied, starts, now)
 
     def on_peer_change(self, peer: PeerView) -> None:
         """Sync with a peer that may have been away, unless other syncs are running."""
-        self.gate.forget(node := int(peer.node))
+        node = int(peer.node)
+        self.gate.forget(node)
+        self.age_gossip.on_peer_change(peer)
         if not self._marked_peers:
             self._record()
         if peer.alive and self._wants_syncs and not self._tasks and self._rng.random() * len(self._roster.agents) < 3:
@@ -298,6 +392,10 @@ class Deletions:
     def tick(self) -> None:
         """Sync with a random peer, and retry what has failed. Called about once a second."""
         self.file.writer.tick()
+        self.shared_writes.writer.tick()
+        self.age_gossip.tick()
+        if self._clock() - self._ages_saved_at > SAVE_AGES_S:
+            self._save_ages()
         if self._wants_syncs and (peers := self._network.live_with(FEATURE)):
             self._sync_later(int(self._rng.choice(peers).node))
         for node in self._legacy.behind():
@@ -305,8 +403,9 @@ class Deletions:
 
     @property
     def _wants_syncs(self) -> bool:
-        """Whether this node starts syncs. A cell that has never deleted anything needs none."""
-        return self._target is not None and (bool(self.log) or self.unconfirmed)
+        """Whether this node starts syncs. An idle cell that has never deleted anything needs none."""
+        awaits_peers = self.unconfirmed or bool(self.shared_writes) or self._age.lacks_times
+        return self._target is not None and (bool(self.log) or awaits_peers)
 
     def _sync_later(self, node: int) -> None:
         async def sync() -> None:
@@ -320,42 +419,59 @@ class Deletions:
 
     # --- applying
 
-    def _merge(self, batch: Batch, *, late: bool = True, age_s: float = 0.0) -> None:
+    def _merge(self, batch: Batch, *, direct: bool = False, age_s: float = 0.0) -> None:
+        """Add a batch to the log, and start to apply it. ``age_s`` is the one age that an agent of 1.3.0 reports."""
         if len(self._applying) >= APPLYING_MAX:
             raise Busy(f"{APPLYING_MAX} deletions are in flight on this node", hint="Check its tiers: p2pkv status.")
-        before = {each: self.log.last(each) for each in (*batch.dropped, *(entry.origin for entry in batch.entries))}
-        new, changes = self.log.merge(batch)
+        origins = (*batch.dropped, *(entry.origin for entry in batch.entries))
+        before = {origin: self.log.last(origin) for origin in origins}
+        has_ages = batch.summary is not None
+        new, changes, dated = self.log.merge(batch, 0.0 if has_ages else age_s * (1 - CLOCK_DRIFT))
         if not new:
             return
         self.file.append(Record(new))
-        self._grown_at = now = self._clock()
-        if self._target is not None:
-            self.gate.on_learned(new.entries, changes)
-            if now - self._empty_at < min(age_s, YOUNG_S) and not self.gate.has_pulled_from_peers:
-                changes = []  # all that this node has was stored after them
-            applying = self._start_applying(changes, before, late=late)
-            self._results.update(((each.origin, each.number), applying) for each in new.entries[-RESULTS_MAX:])
-            while len(self._results) > RESULTS_MAX:
-                self._results.popitem(last=False)
+        self._grown_at = self._clock()
+        if self._target is None:
+            return
+        self.gate.on_learned(new.entries, changes)
+        if direct:
+            arrival = Arrival.DIRECT
+        elif all(entry.age_s < APPEND_S for entry in new.entries):
+            arrival = Arrival.RECENT
+        else:
+            arrival = Arrival.MISSED
+        applying = self._start_applying(dated, before, arrival)
+        self._results.update(((entry.origin, entry.number), applying) for entry in new.entries[-RESULTS_MAX:])
+        while len(self._results) > RESULTS_MAX:
+            self._results.popitem(last=False)
 
-    def _start_applying(self, changes: Sequence[Change], before: Position, late: bool = True) -> asyncio.Task[Appended]:
+    def _start_applying(self, dated: Sequence[Dated], before: Position, arrival: Arrival) -> asyncio.Task[Appended]:
         target = self._target
         assert target is not None
-        self._report_gap(changes, Stream.BLOCKS, "this node's memory and disks")
-        self._report_gap(changes, Stream.LEASES, "this node's retention leases")
-        pulls, first = self.gate.pulls_of(changes), asyncio.ensure_future(target.apply(changes, late=late))
+        changes = changes_since(dated, -math.inf)
+        applicable = changes_since(dated, self.age_gossip.stored_since)
+        if len(applicable) < len(changes):
+            text = "skipped %d entries of the deletion log, which are older than all blocks and leases of this node"
+            log.info(text, len(changes) - len(applicable))
+        earlier_pulls = self.gate.pulls_of(changes)
+        first_pass = asyncio.ensure_future(target.apply(applicable, arrival))
 
         async def finish() -> Appended:
-            result = await first
-            if running := pulls | self.gate.pulls_of(changes):
-                await asyncio.wait(running)  # each has a deadline
-                await target.apply([each for each in changes if not _ends_leases(each)], late=late)
+            result = await first_pass
+            pulls = earlier_pulls | self.gate.pulls_of(changes)
+            if pulls:
+                await asyncio.wait(pulls)  # each has a deadline
+                again = changes_since(dated, self.age_gossip.stored_since)
+                await target.apply(list(filterfalse(ends_leases, again)), arrival)
+            self.removals.report()
             del self._applying[task]
-            delay_s = RECORD_DELAY_S * (len(self.log) + len(self._applying))
-            self._recording = self._recording or asyncio.get_running_loop().call_later(delay_s, self._record)
+            if self._recording is None:
+                delay_s = RECORD_DELAY_S * (len(self.log) + self._mark_rows + len(self._applying))
+                self._recording = asyncio.get_running_loop().call_later(delay_s, self._record)
             return result
 
-        self._applying[task := asyncio.create_task(finish(), name="p2pkv-apply-deletions")] = before
+        task = asyncio.create_task(finish(), name="p2pkv-apply-deletions")
+        self._applying[task] = before
         task.add_done_callback(log_failure)  # its entries then stay unapplied until the next start
         return task
 
@@ -363,9 +479,15 @@ class Deletions:
         if self._recording is not None:
             self._recording.cancel()
             self._recording = None
-        if self._target is not None:
-            self._marked_peers = not self._roster.is_empty
-            self._target.record(Mark(FORMAT, self._network.cell.name, self._applied(), self._marked_peers))
+        if self._target is None:
+            return
+        self._marked_peers = not self._roster.is_empty
+        position = self._applied()
+        starts = self._age.times_of(self._age.oldest)
+        summary = None if self._is_saved else self.log.summary_until(position)
+        self._mark_rows = len(summary or ())
+        cell = self._network.cell.name
+        self._target.record(Mark(FORMAT, cell, position, self._marked_peers, starts, self._boot_id, summary))
 
     def _applied(self) -> Position:
         position = self.log.position
@@ -373,15 +495,17 @@ class Deletions:
             position |= {origin: min(number, position.get(origin, number)) for origin, number in before.items()}
         return position
 
-    def _report_gap(self, changes: Sequence[Change], stream: Stream, name: str) -> None:
-        if Gap(stream) in changes:
-            self.emptied[stream] += 1
-            self.emptied_at[name] = self._clock()
-            log.warning("emptying %s: the deletion log no longer has the entries that were missed", name)
+    def _save_ages(self) -> None:
+        self._ages_saved_at = self._clock()
+        if self.log:
+            self.file.append(Record(Batch()))
 
     def problems(self) -> list[str]:
         """Describe the files that cannot be written."""
-        return list(filter(None, [self.file.writer.problem, *(self._target.problems() if self._target else ())]))
+        problems = [self.file.writer.problem, self.shared_writes.writer.problem]
+        if self._target is not None:
+            problems += self._target.problems()
+        return list(filter(None, problems))
 
     async def stop(self) -> None:
         """Cancel the work in flight, and save the log. The next start applies what this run has not."""
@@ -390,8 +514,5 @@ class Deletions:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
         self._record()
+        self._save_ages()
         await self.file.writer.flush(SAVE_S)
-
-
-def _ends_leases(change: Change) -> bool:
-    return isinstance(change, ReleaseLease) or change == Gap(Stream.LEASES)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
+from p2pkv.agent.deletions.removals import Cause
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.diagnostics.kept import RECENT_S
 from p2pkv.monitor.findings import NOTE, WARNING, Finding
@@ -15,9 +16,19 @@ def deletion_findings(deletions: Deletions) -> Iterator[Finding]:
     if deletions.unconfirmed:
         text = "no agent has responded, so restored blocks may include deleted ones, and writes to shared storage wait"
         yield Finding("deletions-unconfirmed", NOTE, text, "Start the cell's other agents, if it still has any.")
-    for name, at in deletions.emptied_at.items():
-        if time.monotonic() - at < RECENT_S:
-            text = f"the agent emptied {name}, which had missed more than the deletion log holds"
-            yield Finding("deletions-missed", WARNING, text, "Keep restarts short, or delete in fewer, larger calls.")
+    for text in _recent_reports(deletions, Cause.GAP):
+        yield Finding("deletions-missed", WARNING, text, "Keep restarts short, or delete in fewer, larger calls.")
     for problem in deletions.problems():
         yield Finding("deletions-not-saved", WARNING, problem, "Check that file system.")
+
+
+def catch_up_findings(deletions: Deletions) -> Iterator[Finding]:
+    """Yield notes on what this node has removed for entries that reached it late."""
+    for cause in Cause.EVICTION, Cause.CLIENT:
+        for text in _recent_reports(deletions, cause):
+            yield Finding("deletions-applied", NOTE, text, "No action is needed if the deletion was intended.")
+
+
+def _recent_reports(deletions: Deletions, cause: Cause) -> list[str]:
+    since = time.monotonic() - RECENT_S
+    return [report.text for report in deletions.removals.recent[cause] if report.at > since]

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.diagnostics.deletions import deletion_findings
+from p2pkv.agent.diagnostics.deletions import catch_up_findings, deletion_findings
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.diagnostics.tiers import discard_findings, tier_faults, tier_findings
@@ -59,6 +59,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
             *tiers,
             *discard_findings(plane.tiers.blocks),
             *deletion_findings(plane.deletions),
+            *catch_up_findings(plane.deletions),
             *kept_findings(plane.tiers.adoption, time.monotonic() - plane.started_at),
         ]
     )

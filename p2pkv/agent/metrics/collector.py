@@ -13,7 +13,6 @@ from prometheus_client.registry import Collector
 import p2pkv
 from p2pkv import _native
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.deletions.log import Stream
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.layouts import LayoutFindings
@@ -30,6 +29,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.memory import available_memory
 from p2pkv.tracing.tracer import SPANS_HELP
 from p2pkv.web.prometheus import counter, gauge, unknown
+from p2pkv.wire.deletions import Stream
 from p2pkv.wire.peer import PoolUsage
 
 
@@ -109,8 +109,11 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
 def _deletions(deletions: Deletions) -> Iterator[Metric]:
     yield gauge("p2pkv_deletion_log_bytes", "Memory that the deletion log uses.", deletions.log.size_bytes)
     text = "Times that `blocks` or `leases` were emptied, because they had missed more than the deletion log holds."
-    gaps = {stream.name.lower(): deletions.emptied[stream] for stream in Stream}
+    gaps = {stream.name.lower(): deletions.removals.gaps[stream] for stream in Stream}
     yield counter("p2pkv_deletion_log_gaps", text, gaps, by="emptied")
+    text = "The `blocks` and `leases` that this node removed when it caught up with the deletion log."
+    removed = {stream.name.lower(): deletions.removals.totals[stream] for stream in Stream}
+    yield counter("p2pkv_deletion_log_removed", text, removed, by="kind")
     text = "Files of the deletion log that cannot be written."
     yield gauge("p2pkv_deletion_log_unsaved_files", text, len(deletions.problems()))
     text = "1 while restored blocks are served, although no peer has supplied the deletion log."

@@ -5,30 +5,42 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import compress
-from operator import not_, or_
+from operator import not_
 from typing import Final
 
 import msgspec
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions.changes import (
+    Change,
+    Eviction,
+    Gap,
+    covering,
+    deleted_keys,
+    evicted_index_keys,
+    evictions_in,
+    stream_of,
+)
 from p2pkv.agent.deletions.files import FORMAT, Mark, frame, read_mark
-from p2pkv.agent.deletions.log import Change, Gap, Stream, stream_of
-from p2pkv.agent.deletions.replica import SAVE_S, Restored
+from p2pkv.agent.deletions.removals import Cause
+from p2pkv.agent.deletions.replica import REMOVED_S, SAVE_S, Arrival, Restored
+from p2pkv.agent.ops.erase_shared import PLACE as SHARED_STORAGE
+from p2pkv.agent.ops.erase_shared import SharedEraser
 from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted, withdraw_pages
 from p2pkv.file_threads import FileWriter
 from p2pkv.gossip.tasks import Tasks
-from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.hashing import index_keys
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_files import POSITION
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
-from p2pkv.wire.deletions import Appended, DeleteBlocks, EvictCaches, Position, ReleaseLease
+from p2pkv.wire.deletions import Appended, DeleteBlocks, EvictCaches, Position, ReleaseLease, Stream, name_digest
 from p2pkv.wire.eviction import Selection
 from p2pkv.wire.limits import KEYS_MAX
 
@@ -36,9 +48,7 @@ KEPT_FILE: Final = "deletions"
 SHARED_S: Final = 10.0
 """Maximum time in seconds that a deletion waits for shared storage. The request continues afterwards."""
 SHARED_DELETES_MAX: Final = 256
-UNCONFIRMED_S: Final = 3_600.0
-"""Uptime in seconds after which a node without peers assumes that they were removed."""
-_EVERYTHING: Final = EvictCaches(0, Selection())
+NODE: Final = "this node"
 
 
 class Eraser:
@@ -51,6 +61,7 @@ class Eraser:
     def __init__(self, plane: DataPlane) -> None:
         self.completed_jobs = deque[int](maxlen=64)
         self._plane = plane
+        self._removals = plane.deletions.removals
         self._blocks = blocks = plane.tiers.blocks
         self._cell = plane.config.peer.cell
         self._kept = plane.tiers.adoption.journal(KEPT_FILE, list[Mark]) if plane.tiers.adoption else None
@@ -59,31 +70,40 @@ class Eraser:
             disk: FileWriter(disk.directory / POSITION, partial(self._prepare_save, disk))
             for disk in (blocks.disk.store.all if blocks.disk else ())
         }
+        self._shared = SharedEraser(plane, blocks.shared) if blocks.shared else None
         self._shared_deletes = Tasks(SHARED_DELETES_MAX)
         self._overdue: asyncio.Task[None] | None = None  # while it runs, no deletion waits for shared storage
+        self._is_flushing = False
 
     # --- positions
 
     def restored(self, saved_log: Position) -> list[Restored]:
         """Return what earlier runs have left. Leases that were saved at a shutdown are as old as the saved log."""
-        adoption, mark = self._plane.tiers.adoption, Mark(FORMAT, self._cell, saved_log)
+        disk_marks = {disk: read_mark(disk.position, self._cell) for disk in self._disks}
+        adoption = self._plane.tiers.adoption
         if adoption is not None and adoption.cold is None and self._kept is not None:
-            mark = marks[-1].in_cell(self._cell) if (marks := self._kept.read_or_reset()) else Mark(FORMAT, self._cell)
+            marks = self._kept.read_or_reset()
+            mark = marks[-1].in_cell(self._cell) if marks else Mark(FORMAT, self._cell)
+        else:  # leases are saved only with a disk, whose mark has their age
+            disk_mark = next(iter(disk_marks.values()), Mark(FORMAT, self._cell))
+            mark = Mark(FORMAT, self._cell, saved_log, starts=disk_mark.starts, boot_id=disk_mark.boot_id)
 
         async def release(changes: Sequence[Change]) -> None:
-            self._release(changes)
+            self._release(changes, Arrival.MISSED)
 
-        no_blocks, no_leases = not self._blocks.store.stats().blocks_live, not len(self._plane.retention.table)
+        arena = self._blocks.store
         parts = [
-            Restored("the retention leases", Stream.LEASES, mark, no_leases, release),
-            Restored("the kept memory", Stream.BLOCKS, mark, no_blocks, partial(self._erase, self._blocks.store)),
+            Restored(mark, not len(self._plane.retention.table), release),
+            Restored(mark, not arena.stats().blocks_live, partial(self._erase, arena, "the kept memory")),
         ]
-        for disk in self._disks:
-            name, mark = f"the disk tier in {disk.directory}", read_mark(disk.position, self._cell)
-            parts.append(Restored(name, Stream.BLOCKS, mark, not disk.restored_blocks, partial(self._erase, disk)))
+        for disk, disk_mark in disk_marks.items():
+            erase = partial(self._erase, disk, f"the disk tier in {disk.directory}")
+            parts.append(Restored(disk_mark, not disk.restored_blocks, erase))
+        if self._shared is not None:
+            parts.append(self._shared.restored())
         if self._plane.deletions.file.is_missing and self._plane.identity.epoch > 1:  # the first start after an upgrade
             return [
-                each if each.mark.position else replace(each, has_applied=self._applied_without_log) for each in parts
+                part if part.mark.position else replace(part, has_applied=self._applied_without_log) for part in parts
             ]
         return parts
 
@@ -96,8 +116,12 @@ class Eraser:
         if self._kept is not None:
             self._kept.replace([mark])
         of_blocks = {origin: number for origin, number in mark.position.items() if stream_of(origin) is Stream.BLOCKS}
-        if (mark := msgspec.structs.replace(mark, position=of_blocks)) != self._disk_mark:
+        summary = mark.summary and [row for row in mark.summary if row.origin in of_blocks]
+        mark = msgspec.structs.replace(mark, position=of_blocks, summary=summary)
+        if mark != self._disk_mark:
             self._disk_mark = mark
+            if self._shared is not None:
+                self._shared.record(mark)
             for writer in self._disks.values():
                 writer.on_changed()
 
@@ -111,134 +135,194 @@ class Eraser:
     def tick(self) -> None:
         """Retry failed writes, and resume suspended ones. Called about once a second."""
         self.resume_writes()
+        if self._shared is not None:
+            self._shared.tick()
         for writer in self._disks.values():
             writer.tick()
 
+    async def flush_to_shared(self) -> None:
+        """Flush the arena to shared storage at shutdown. Call this while deletions still reach this node."""
+        if self._shared is None:
+            return
+        is_cut_off = await self._plane.deletions.is_cut_off()
+        self.resume_writes()
+        self._is_flushing = True
+        await self._shared.flush_at_shutdown(is_cut_off=is_cut_off)
+
     async def stop(self) -> None:
         """Finish recording the position, within a timeout."""
-        await asyncio.gather(self._shared_deletes.stop(), *(writer.flush(SAVE_S) for writer in self._disks.values()))
+        stopping = [self._shared_deletes.stop(), *(writer.flush(SAVE_S) for writer in self._disks.values())]
+        if self._shared is not None:
+            stopping.append(self._shared.stop())
+        await asyncio.gather(*stopping)
 
     # --- at startup
 
     def resume_writes(self) -> None:
         """Let the lower tiers write. Shared storage cannot catch up later, so it waits until a peer has responded."""
-        waits = self._plane.deletions.unconfirmed and time.monotonic() - self._plane.started_at < UNCONFIRMED_S
+        if self._is_flushing:
+            return
+        waits = self._plane.deletions.unconfirmed and time.monotonic() - self._plane.started_at < REMOVED_S
         for tier in self._blocks.below:
             if tier.demotion.suspended and not (waits and tier is self._blocks.shared):
                 tier.demotion.resume()
 
-    async def _erase(self, store: DramStore | DiskStore, changes: Sequence[Change]) -> None:
+    async def _erase(self, store: DramStore | DiskStore, place: str, changes: Sequence[Change]) -> None:
         """Apply changes to kept memory or one disk. No block moves between tiers yet."""
-        evictions = _evictions(changes)
-        for layout in store.layouts():
-            async for keys in _evicted_keys(store, layout, evictions):
-                await self._erase_keys(store, layout.namespace, keys)
-        for namespace, keys in _deleted_keys(changes):
-            await self._erase_keys(store, namespace, keys)
+        layouts = {layout.namespace: layout for layout in store.layouts()}
 
-    async def _erase_keys(self, store: DramStore | DiskStore, namespace: int, keys: Sequence[bytes]) -> None:
-        store.delete_range(namespace, keys)
-        self._plane.retention.guard.on_blocks_deleted(namespace, keys)
-        self._blocks.publish()
-        await asyncio.sleep(0)
+        async def erase_keys(namespace: int, keys: Sequence[bytes], cause: Cause) -> None:
+            count_before = store.count(namespace)
+            store.delete_range(namespace, keys)
+            self._removals.add_blocks(count_before - store.count(namespace), layouts.get(namespace), place, cause)
+            self._plane.retention.guard.on_blocks_deleted(namespace, keys)
+            self._blocks.publish()
+            await asyncio.sleep(0)
+
+        evictions = evictions_in(changes)
+        for namespace, layout in layouts.items():
+            own_evictions = covering(evictions, layout)
+            async for keys in _evicted_keys(store, layout, own_evictions):
+                await erase_keys(namespace, keys, Cause.of(own_evictions))
+        for namespace, keys in deleted_keys(changes):
+            await erase_keys(namespace, keys, Cause.CLIENT)
 
     # --- while serving
 
-    def apply(self, changes: Sequence[Change], *, late: bool) -> Awaitable[Appended]:
+    def apply(self, changes: Sequence[Change], arrival: Arrival) -> Awaitable[Appended]:
         """Apply changes to all tiers. Leases end before this returns, so a GRANT that follows is not affected."""
-        return self._apply_to_blocks(changes, late, self._release(changes))
+        changes = [change for change in changes if not self._has_completed(change)]
+        if self._shared is not None:  # at once, before the sync that brought the changes confirms any write
+            self._shared.select(evictions_in(changes) if arrival is Arrival.DIRECT else changes)
+        return self._apply_to_blocks(changes, arrival, self._release(changes, arrival))
+
+    def _has_completed(self, change: Change) -> bool:
+        return isinstance(change, EvictCaches) and change.job in self.completed_jobs
 
     def not_stored(self, deletion: DeleteBlocks) -> DeleteBlocks:
         """Return a deletion without the blocks that this node has."""
         stored = self._blocks.present(deletion.namespace, deletion.keys)
         return DeleteBlocks(deletion.namespace, list(compress(deletion.keys, map(not_, stored))))
 
-    def _release(self, changes: Sequence[Change]) -> int:
+    def _release(self, changes: Sequence[Change], arrival: Arrival) -> int:
+        """End the leases that these changes release, and return their number of blocks."""
         retention = self._plane.retention
-        leases = {(each.tenant, each.lease_id) for each in changes if isinstance(each, ReleaseLease)}
-        if Gap(Stream.LEASES) in changes:
-            leases.update((each.layout.tenant, each.lease_id) for each in retention.table)
-        return sum(retention.release_here(*lease) for lease in leases)
+        causes: dict[tuple[str, str], Cause] = {}
+        in_gap = {change.tenant for change in changes if isinstance(change, Gap) and change.stream is Stream.LEASES}
+        if in_gap:
+            for entry in retention.table:
+                if None in in_gap or name_digest(entry.layout.tenant) in in_gap:
+                    causes[entry.layout.tenant, entry.lease_id] = Cause.GAP
+        for change in changes:
+            if isinstance(change, ReleaseLease):
+                causes[change.owner, change.lease_id] = Cause.CLIENT
 
-    async def _apply_to_blocks(self, changes: Sequence[Change], late: bool, released_blocks: int) -> Appended:
-        found = set[bytes]().union(
-            *await asyncio.gather(*(self._delete(*each, late) for each in _deleted_keys(changes)))
-        )
-        if evictions := [each for each in _evictions(changes) if each.job not in self.completed_jobs]:
+        released_blocks = 0
+        for (tenant, lease_id), cause in causes.items():
+            was_missed = cause is Cause.GAP or arrival is Arrival.MISSED
+            if was_missed and retention.table.has(tenant, lease_id):
+                self._removals.add_leases(1, tenant, cause)
+            released_blocks += retention.release_here(tenant, lease_id)
+        return released_blocks
+
+    async def _apply_to_blocks(self, changes: Sequence[Change], arrival: Arrival, released_blocks: int) -> Appended:
+        deleting = (self._delete(namespace, keys, arrival) for namespace, keys in deleted_keys(changes))
+        found = set[bytes]().union(*await asyncio.gather(*deleting))
+        evictions = evictions_in(changes)
+        if evictions:
             await self._evict(evictions)
+        if self._shared is not None and (evictions or arrival is not Arrival.DIRECT):
+            await self._shared.apply(evictions)  # again, because writes continue during an eviction
         return Appended(list(found)[:KEYS_MAX], released_blocks)
 
-    async def _evict(self, evictions: Sequence[EvictCaches]) -> None:
-        blocks, whole = self._blocks, [each.selection for each in evictions if each.selection.prompt is None]
-        blocks.store.fences[id(evictions)] = lambda layout: any(each.covers(layout) for each in evictions)
+    async def _delete(self, namespace: int, keys: Sequence[bytes], arrival: Arrival) -> set[bytes]:
+        """Apply a client's deletion. In shared storage, a late one covers only what this node had or announces."""
+        on_node = await self._delete_on_node(namespace, keys)
+        shared = self._blocks.shared
+        if shared is not None and arrival is not Arrival.DIRECT:
+            announced = shared.has(index_keys(namespace, keys))
+            keys = [key for key, is_announced in zip(keys, announced, strict=True) if is_announced or key in on_node]
+        in_shared = await self._delete_shared(namespace, keys)
+        if arrival is Arrival.MISSED:
+            layout = self._blocks.store.layout(namespace)
+            self._removals.add_blocks(len(on_node), layout, NODE, Cause.CLIENT)
+            self._removals.add_blocks(len(in_shared), layout, SHARED_STORAGE, Cause.CLIENT)
+        return on_node | in_shared
+
+    async def _evict(self, evictions: Sequence[Eviction]) -> None:
+        blocks = self._blocks
+        blocks.store.fences[id(evictions)] = lambda layout: any(eviction.covers(layout) for eviction in evictions)
         try:
-            for selection in whole:
-                await withdraw_pages(self._plane, selection)
+            for layout in list(blocks.layouts.in_use):
+                if any(map(_is_whole_cache, covering(evictions, layout))):
+                    await withdraw_pages(self._plane, Selection(namespace=layout.namespace))
             stores: list[DramStore | Disks] = [blocks.store, blocks.disk.store] if blocks.disk else [blocks.store]
             for store in stores:
                 for layout in store.layouts():
-                    if any(each.matches(layout) for each in whole):
-                        self._plane.retention.table.release_namespace(layout.namespace)
-                    async for keys in _evicted_keys(store, layout, evictions):
-                        await self._delete(layout.namespace, keys, True, in_shared=_EVERYTHING not in evictions)
-                        await asyncio.sleep(0)
+                    await self._evict_cache(store, layout, covering(evictions, layout))
         finally:
             del blocks.store.fences[id(evictions)]
 
-    async def _delete(self, namespace: int, keys: Sequence[bytes], late: bool, *, in_shared: bool = True) -> set[bytes]:
-        """Delete blocks. In shared storage, a late deletion covers only those that this node had or announces."""
-        blocks, shared = self._blocks, self._blocks.shared
+    async def _evict_cache(self, store: DramStore | Disks, layout: Layout, evictions: Sequence[Eviction]) -> None:
+        """Evict a cache's blocks in one tier, their copies in the others, and the objects that this node wrote."""
+        namespace = layout.namespace
+        cause = Cause.of(evictions)
+        if any(map(_is_whole_cache, evictions)):
+            leases = self._plane.retention.table
+            count_before = len(leases)
+            leases.release_namespace(namespace)
+            self._removals.add_leases(count_before - len(leases), layout.tenant, cause)
+        async for keys in _evicted_keys(store, layout, evictions):
+            on_node = await self._delete_on_node(namespace, keys)
+            self._removals.add_blocks(len(on_node), layout, NODE, cause)
+            if self._shared is not None and cause is Cause.EVICTION:
+                in_shared = await self._delete_shared(namespace, self._shared.written_among(namespace, keys))
+                self._removals.add_blocks(len(in_shared), layout, SHARED_STORAGE, cause)
+            await asyncio.sleep(0)
+
+    async def _delete_on_node(self, namespace: int, keys: Sequence[bytes]) -> set[bytes]:
+        blocks = self._blocks
         found = await delete_local(blocks, namespace, keys, [blocks.disk] if blocks.disk else [])
         self._plane.retention.guard.on_blocks_deleted(namespace, keys)
-        if shared is None or not in_shared:
+        return found
+
+    async def _delete_shared(self, namespace: int, keys: Sequence[bytes]) -> set[bytes]:
+        shared = self._blocks.shared
+        found = set[bytes]()
+        if shared is None:
             return found
-        if late:
-            keys = list(
-                compress(keys, map(or_, map(found.__contains__, keys), shared.has(index_keys(namespace, keys))))
-            )
 
         async def delete_shared() -> None:
-            found.update(await delete_local(blocks, namespace, keys, [shared]))
+            found.update(await delete_local(self._blocks, namespace, keys, [shared]))
 
         if self._shared_deletes.full:
             shared.store.backoff.record_failure("delete from", "too many deletions are in flight", write=True)
         elif keys:
             deleting = self._shared_deletes.start(delete_shared(), "p2pkv-delete-shared")
             responds = self._overdue is None or self._overdue.done()
-            if responds and not (await asyncio.wait([deleting], timeout=SHARED_S))[0]:
-                self._overdue = deleting
+            if responds:
+                await asyncio.wait([deleting], timeout=SHARED_S)
             if not deleting.done():
                 shared.store.backoff.record_failure("delete from", "timed out", write=True)
+                if responds:
+                    self._overdue = deleting
         return found
 
 
-def _evictions(changes: Sequence[Change]) -> list[EvictCaches]:
-    return (
-        [_EVERYTHING] if Gap(Stream.BLOCKS) in changes else [each for each in changes if isinstance(each, EvictCaches)]
-    )
-
-
-def _deleted_keys(changes: Iterable[Change]) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield the namespace and the hashes of deleted blocks, in as few batches as possible."""
-    merged: dict[int, list[bytes]] = {}
-    for change in changes:
-        if isinstance(change, DeleteBlocks):
-            merged.setdefault(change.namespace, []).extend(change.keys)
-    for namespace, keys in merged.items():
-        yield from ((namespace, keys[at : at + KEYS_MAX]) for at in range(0, len(keys), KEYS_MAX))
+def _is_whole_cache(eviction: Eviction) -> bool:
+    return isinstance(eviction, Gap) or eviction.selection.prompt is None
 
 
 async def _evicted_keys(
-    store: DramStore | DiskStore | Disks, layout: Layout, evictions: Sequence[EvictCaches]
+    store: DramStore | DiskStore | Disks, layout: Layout, evictions: Sequence[Eviction]
 ) -> AsyncIterator[list[bytes]]:
     """Yield the hashes of a cache's evicted blocks in batches. The caller must delete each before it takes the next."""
-    namespace, wanted = layout.namespace, set[int]()
-    for eviction in (each for each in evictions if each.covers(layout)):
-        if not (parts := [packed for each, packed in eviction.selection.prompt or () if each == layout]):
-            while keys := store.keys(namespace, STEP_BLOCKS):
-                yield keys
-            return
-        wanted.update(*map(unpack_keys, parts))
-    stored = await asyncio.to_thread(store.keys, namespace, store.count(namespace)) if wanted else []
-    for at in range(0, len(stored), KEYS_MAX):
-        yield take_wanted(namespace, stored[at : at + KEYS_MAX], wanted)
+    namespace = layout.namespace
+    wanted = evicted_index_keys(evictions, layout)
+    if wanted is None:
+        while keys := store.keys(namespace, STEP_BLOCKS):
+            yield keys
+    elif wanted:
+        stored = await asyncio.to_thread(store.keys, namespace, store.count(namespace))
+        for start in range(0, len(stored), KEYS_MAX):
+            yield take_wanted(namespace, stored[start : start + KEYS_MAX], wanted)

@@ -142,7 +142,7 @@ class _Coordinator:
         older = [each.node for each in self._agents() if each.node in self._progress and LOG not in each.features]
         try:
             await self._plane.deletions.publish(EvictCaches(self._request.job, self._request.selection, older))
-        except Busy as error:
+        except (Busy, InvalidArgument) as error:
             log.warning("cannot add the cell-wide eviction %s to the deletion log: %s", self.result.job, error.message)
             self._request = msgspec.structs.replace(self._request, logged=False)
 

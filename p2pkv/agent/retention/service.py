@@ -119,7 +119,7 @@ class Retention:
         self._releases = RecentReleases()
         self._handed_over: set[Entry] = set()
         self._latest: dict[tuple[str, str], asyncio.Event] = {}  # set when a lease's latest request has ended
-        network.on(Grant, lambda _, grant: self._on_grant(grant))
+        network.on(Grant, lambda link, grant: self._on_peer_grant(int(link.node_id), grant))
         network.on(Revoke, lambda _, revoke: self._on_revoke(revoke))
         network.on(
             PlaceLease,
@@ -208,7 +208,7 @@ class Retention:
             peers = [peer for peer in self._network.peers() if FEATURE in peer.card.features]
             older = [int(peer.node) for peer in peers if peer.alive and LOG not in peer.card.features]
             results, counts = await asyncio.gather(
-                self._deletions.publish(ReleaseLease(tenant, lease_id)),
+                self._deletions.publish(ReleaseLease.of(tenant, lease_id)),
                 self._revoke_on(older, Revoke(tenant, lease_id)),
             )
         counts += (None if each is None else each.released_blocks for each in results)
@@ -309,6 +309,10 @@ class Retention:
         )
 
     # --- the leases that this node holds
+
+    def _on_peer_grant(self, sender: int, grant: Grant) -> Awaitable[Granted]:
+        self._deletions.age_gossip.receive_from(sender)  # a draining node hands over old leases
+        return self._on_grant(grant)
 
     def _on_grant(self, grant: Grant) -> Awaitable[Granted]:
         """Take a lease before returning, so that a REVOKE that follows on the connection cannot overtake it."""

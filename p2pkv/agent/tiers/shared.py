@@ -47,7 +47,7 @@ from p2pkv.store.shared.objects import Touchable
 from p2pkv.store.shared.reader import SharedReader
 from p2pkv.store.shared.urls import open_backend
 from p2pkv.transport.io_workers import IoWorkers
-from p2pkv.types import NodeId, Tier
+from p2pkv.types import Layout, NodeId, Tier
 
 log = logging.getLogger(__name__)
 
@@ -179,6 +179,14 @@ class SharedTier:
             announcements.wrote(index_keys(namespace, keys))
             self._recent.add(namespace, keys)
 
+        def on_writing(namespace: int, key: bytes) -> None:
+            layout = store.layout(namespace)
+            if layout is not None:
+                with contextlib.suppress(RuntimeError):  # the event loop has closed
+                    for watcher in self._write_watchers:
+                        self._loop.call_soon_threadsafe(watcher, layout, [key])
+
+        self._write_watchers: list[Callable[[Layout, list[bytes]], None]] = []
         self._announcements = announcements = SharedAnnouncements()
         self._recent = RecentWrites(announcements.has)
         self._allowance = AllowanceRequests()
@@ -189,6 +197,7 @@ class SharedTier:
             block_bytes=store.block_bytes,
             bounded=self.capacity_bytes > 0,
             present=present,
+            on_writing=on_writing,
             on_written=on_written,
             on_deleted=lambda namespace, keys: announcements.deleted(index_keys(namespace, keys)),
             on_missing=self._on_missing,
@@ -288,6 +297,10 @@ class SharedTier:
                 )
                 return
             await asyncio.sleep(READY_POLL_S)
+
+    def watch_writes(self, watcher: Callable[[Layout, list[bytes]], None]) -> None:
+        """Register a callback that receives the hashes of blocks whose writes begin, on the event loop."""
+        self._write_watchers.append(watcher)
 
     def report_deleted(self, namespace: int, keys: Iterable[bytes]) -> None:
         """Report blocks deleted from shared storage to the peers that announce them, so that those peers withdraw their

@@ -188,9 +188,19 @@ class KeyValueClient:
 
     def mdel(self, keys: Sequence[Key]) -> Results:
         """Delete several keys and their values from every node."""
-        for layout, positions in self._by_size(*(found := self._find(keys))).items():
-            self._store.delete(layout, [found[1][at].body for at in positions])
+        self._delete_bodies(*self._find(keys))
         return _results(_codes(self._store.delete(self._heads, [key_of(key) for key in keys])))
+
+    def _delete_bodies(self, codes: list[int], heads: dict[int, _Head]) -> None:
+        for layout, positions in self._by_size(codes, heads).items():
+            self._store.delete(layout, [heads[at].body for at in positions])
+
+    def _delete_earlier_values(self, keys: Sequence[Key]) -> None:
+        """Make way for new values. A key that a read does not find may still be unannounced, or on an absent node."""
+        codes, heads = self._find(keys)
+        self._delete_bodies(codes, heads)
+        self._store.delete(self._heads, [key_of(keys[at]) for at in heads])
+        self._store.delete_before_store(self._heads, [key_of(key) for at, key in enumerate(keys) if at not in heads])
 
     def _segments(self, sgl: Scatter) -> Segments:
         """Return the (address, length) of each scatter-gather entry, or an empty list if an entry is outside its
@@ -224,7 +234,7 @@ class KeyValueClient:
 
         self._transfer_bodies(self._store.put, codes, heads, write)
         last = {keys[at]: at for at, code in enumerate(codes) if not code}
-        self.mdel(list(last))
+        self._delete_earlier_values(list(last))
         packed = [HEAD.pack(*heads[at]) for at in last.values()]
         stored = self._store.put(self._heads, [key_of(key) for key in last], lambda n, to: _native.copy(to, packed[n]))
         by_key = dict(zip(last, _codes(stored), strict=True))

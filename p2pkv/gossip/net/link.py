@@ -91,6 +91,7 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     Delete: Deleted,
     deletions.Append: deletions.Appended,
     deletions.SyncLog: deletions.LogSynced,
+    deletions.HeldKeys: Deleted,
     NodeStatsRequest: NodeStats,
     curve.Simulate: curve.Simulated,
     pages.LeaseRuns: pages.RunsLeased,

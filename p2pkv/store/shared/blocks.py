@@ -135,6 +135,8 @@ class SharedStore:
             node has announced that the block is in shared storage.
         on_written, on_deleted: callbacks that receive the namespace and hashes of written or deleted blocks. They run
             in the thread that made the change.
+        on_writing: callback that receives the namespace and hash of a block whose object is about to be created. It
+            runs in the writing thread.
         on_missing: callback that receives the namespace and hash of a block that a read found to be missing or corrupt.
             It runs in the reading thread.
     """
@@ -148,6 +150,7 @@ class SharedStore:
         present: Callable[[int, Sequence[bytes]], bytes] = lambda namespace, keys: bytes(len(keys)),
         on_written: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
         on_deleted: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
+        on_writing: Callable[[int, bytes], None] = lambda namespace, key: None,
         on_missing: Callable[[int, bytes], None] = lambda namespace, key: None,
     ) -> None:
         self.objects = objects
@@ -165,6 +168,7 @@ class SharedStore:
         self._missing: dict[tuple[int, bytes], bool] = {}  # whether a bad object may still be there; oldest first
         self._missing_lock = threading.Lock()
         self._block_bytes = block_bytes
+        self._on_writing = on_writing
         self._on_written = on_written
         self._on_deleted = on_deleted
         self._layouts: set[int] = set()
@@ -365,6 +369,7 @@ class SharedStore:
 
     def _write(self, block: SharedBlock, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
         name = object_name(block.namespace, block.key)
+        self._on_writing(block.namespace, block.key)
         if self._allowance is None:
             return self.objects.write(name, head, body, still_good)
         size, stored = len(head) + len(body), False

@@ -175,6 +175,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(prefetch.PrefetchBlocks, layouts, hashes),
         st.builds(prefetch.BlocksPrefetched, u32),
         st.builds(deletions.Append, entries),
+        st.builds(deletions.HeldKeys, st.binary(max_size=16)),
         st.builds(deletions.Appended, hashes, u64, st.booleans()),
         st.builds(deletions.SyncLog, positions, batches, amounts),
         st.builds(deletions.LogSynced, positions, batches, amounts, st.none() | positions),

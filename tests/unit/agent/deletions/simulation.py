@@ -10,8 +10,11 @@ from dataclasses import dataclass, field
 from itertools import product
 from types import SimpleNamespace
 
+import msgspec
+
+from p2pkv.agent.deletions.ages import CLOCK_DRIFT
+from p2pkv.agent.deletions.changes import Eviction, Gap
 from p2pkv.agent.deletions.files import FILE, Mark
-from p2pkv.agent.deletions.log import Gap, Stream
 from p2pkv.agent.deletions.replica import Deletions, Restored
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.gossip.roster import Roster
@@ -20,15 +23,24 @@ from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.wire.deletions import FEATURE, Appended, DeleteBlocks, EvictCaches, ReleaseLease
 from p2pkv.wire.eviction import Selection
 from p2pkv.wire.peer import Address, NodeMetadata
-from tests.unit.agent.nodes import BLUE
+from tests.unit.agent.nodes import BLUE, RED
 
 NODES, STEPS = 4, 200
-KEYS = [bytes([n]) * 16 for n in range(6)]
-NAMESPACE = BLUE.namespace
+# Clients delete in the first two caches. Only an eviction of everything names the last two.
+CACHES = [BLUE] * 4 + [RED] * 2 + [BLUE.replace(model="other"), BLUE.replace(tenant="green")]
+CACHE_OF = {bytes([n]) * 16: cache for n, cache in enumerate(CACHES)}
+KEYS = list(CACHE_OF)
+DELETED_KEYS = KEYS[:-2]
+FAULTS = ["pause", "partition", "heal", "clock", "keeper", "no keeper", "disk", "address", "state", "reboot", "empty"]
+LAYOUTS = {cache.namespace: cache for cache in CACHES}
 
 
 class Resurrected(AssertionError):
     """A node that has caught up has a deleted block."""
+
+
+class RemovedUnnamed(AssertionError):
+    """A node has removed a block of a tenant and model that no deletion has named."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
@@ -56,21 +68,23 @@ class Medium:
     """Memory or a disk. Each block has the number of deletions that the cell had issued when it was computed."""
 
     blocks: dict = field(default_factory=dict)
-    position: dict = field(default_factory=dict)
+    mark: Mark = field(default_factory=lambda: Mark(1, "cell"))
     must_keep: set = field(default_factory=set)  # stored here after this node had applied all deletions
+    removed: set = field(default_factory=set)  # the caches that have lost blocks
 
     async def erase(self, changes):
         for change in changes:
-            if change == Gap(Stream.BLOCKS):
-                self.must_keep.clear()
+            if isinstance(change, Gap):
+                self.must_keep -= set(keys_of(change))
             for key in keys_of(change):
-                self.blocks.pop(key, None)
+                if self.blocks.pop(key, None) is not None:
+                    self.removed.add(CACHE_OF[key])
 
 
 def keys_of(change):
     if isinstance(change, DeleteBlocks):
         return change.keys
-    return KEYS if isinstance(change, EvictCaches) or change == Gap(Stream.BLOCKS) else []
+    return [key for key in KEYS if isinstance(change, Eviction) and change.covers(CACHE_OF[key])]
 
 
 class Node:
@@ -81,7 +95,16 @@ class Node:
         self.memory, self.disk, self.spare_disk = Medium(), Medium(), Medium()
         self.cell, self.port, self.side = SimpleNamespace(name="cell"), number, 0
         self.agent, self.serving, self.paused_until, self.tasks, self.handlers = None, False, 0.0, [], {}
+        self.card = NodeMetadata(number, 1, Address("", 0), "", "", [], ["tcp"], features=[FEATURE])
+        self.boot()
         directory.mkdir()
+
+    def boot(self):
+        """Start a new monotonic clock, with its own offset and rate."""
+        offset = self.rng.uniform(0, 1e6)
+        rate = 1 + self.rng.uniform(-0.49, 0.49) * CLOCK_DRIFT
+        self.boot_id = str(offset)
+        self.clock = lambda: offset + rate * self.world.now()
 
     def spawn(self, work):
         self.tasks.append(task := asyncio.ensure_future(work))
@@ -93,13 +116,11 @@ class Node:
 
     async def run(self):
         roster = Roster(None, restarted=False)
-        self.agent = agent = Deletions(self, roster, self.directory, lambda _: BLUE, self.rng, self.world.now)
-        agent.file.load()
+        self.agent = agent = Deletions(self, roster, self.directory, LAYOUTS.get, self.rng, self.boot_id, self.clock)
+        agent.load()
+        media = [Restored(medium.mark, not medium.blocks, medium.erase) for medium in (self.memory, self.disk)]
+        agent.restore(media)
         self.world.on_change(self)
-        media = [
-            Restored("", Stream.BLOCKS, Mark(1, "cell", m.position), not m.blocks, m.erase)
-            for m in (self.memory, self.disk)
-        ]
         until, faults, peers = self.world.now() + 5, self.world.faults, self.reachable()
         known = [each.applied() for each in peers] if all(each.serving for each in peers) else []
         await agent.catch_up(self, media, lambda *_: self.world.now() < until)
@@ -125,12 +146,14 @@ class Node:
         self.world.on_change(self)
 
     def applied(self):
-        position = self.memory.position
+        position = self.memory.mark.position
         return {n for n, (entry, _) in enumerate(self.world.issued) if position.get(entry.origin, 0) >= entry.number}
 
     def check(self, deletions):
         for medium in self.memory, self.disk:
             assert medium.must_keep <= medium.blocks.keys(), "a block that was stored again is lost"
+            if unnamed := medium.removed - self.world.named:
+                raise RemovedUnnamed(f"node {self.number} has removed blocks of {unnamed}")
             for key, born in medium.blocks.items():
                 if any(n >= born and key in self.world.issued[n][1] for n in deletions):
                     raise Resurrected(f"node {self.number} has block {key[0]}")
@@ -145,17 +168,18 @@ class Node:
                 self.world.counts["fetched"] += 1
             return PullResult(b"\0", 0)
 
-        request = PullRequest(source.number, NAMESPACE, [key], None, 10.0, None, CancelToken())
+        request = PullRequest(source.number, CACHE_OF[key].namespace, [key], None, 10.0, None, CancelToken())
         await self.agent.gate.pull(SimpleNamespace(pull=pull), request)
 
     async def delete(self, deletion):
         log, next_entry = self.agent.log, type(self.agent.log).next_entry
 
-        def record(content):
-            self.world.issued.append((entry := next_entry(log, content), keys_of(content)))
+        def record(content, layout):
+            self.world.issued.append((entry := next_entry(log, content, layout), keys_of(content)))
             return entry
 
         log.next_entry = record
+        self.world.named.update(CACHE_OF[key] for key in keys_of(deletion))
         for node in self.world.nodes.values():
             for medium in node.memory, node.disk, node.spare_disk:
                 medium.must_keep -= set(keys_of(deletion))
@@ -163,15 +187,15 @@ class Node:
 
     # --- as the target
 
-    async def apply(self, changes, *, late):
+    async def apply(self, changes, arrival):
         await self.delay()
         await self.memory.erase(changes)
         await self.disk.erase(changes)
-        self.world.counts["emptied"] += Gap(Stream.BLOCKS) in changes
+        self.world.counts["emptied"] += any(isinstance(change, Gap) and keys_of(change) for change in changes)
         return Appended()
 
     def record(self, mark):
-        self.memory.position = self.disk.position = mark.position
+        self.memory.mark = self.disk.mark = mark
 
     # --- as the network
 
@@ -181,9 +205,19 @@ class Node:
         return [each for each in nodes if self.side == each.side or self.side + each.side < 3]
 
     def view(self):
-        card = NodeMetadata(self.number, 1, Address("127.0.0.1", self.port), "", "", [], ["tcp"], features=[FEATURE])
+        card = msgspec.structs.replace(self.card, address=Address("127.0.0.1", self.port))
         state = PeerState.ALIVE if self.agent else PeerState.LEFT
         return PeerView(self.number, 1, card.address, state, 0, 0, 0, card, None, 0)
+
+    def set_card(self, card):
+        if card != self.card:
+            self.card = card
+            for other in self.world.nodes.values():
+                if other is not self and other.agent:
+                    other.agent.on_peer_change(self.view())
+
+    def is_alone(self):
+        return not self.reachable()
 
     def peers(self):
         return [each.view() for each in self.reachable()]
@@ -224,6 +258,7 @@ class World:
     def __init__(self, seed, directory, step_clock):
         self.rng, self.issued, self.counts, self.faults = random.Random(seed), [], Counter(), 0
         self.step_clock = step_clock
+        self.named = set()
         self.nodes = {n: Node(self, n, directory / f"{seed}.{n}") for n in range(10, 10 + NODES)}
 
     def now(self):
@@ -276,13 +311,20 @@ class World:
             for source, key in product(node.reachable(), rng.sample(KEYS, 3)):
                 node.spawn(node.fetch(source, key))
         else:
-            kinds = DeleteBlocks(NAMESPACE, [key]), ReleaseLease("", "a"), EvictCaches(1, Selection())
-            node.spawn(node.delete(rng.choices(kinds, [12, 3, 1])[0]))
+            key = rng.choice(DELETED_KEYS)
+            cache = CACHE_OF[key]
+            kinds = (
+                DeleteBlocks(cache.namespace, [key]),
+                ReleaseLease("", "a"),
+                EvictCaches(1, Selection(cache.tenant, cache.model)),
+                EvictCaches(1, Selection()),
+            )
+            node.spawn(node.delete(rng.choices(kinds, [12, 3, 1, 0.3])[0]))
 
     async def inject_fault(self, node):
         """Return the deletions whose only copy the fault may have destroyed."""
         rng, self.faults = self.rng, self.faults + 1
-        fault = rng.choice(["pause", "partition", "heal", "clock", "keeper", "no keeper", "disk", "address", "state"])
+        fault = rng.choice(FAULTS)
         self.counts[fault] += 1
         if fault == "pause":
             node.paused_until = self.now() + rng.uniform(0, 8)
@@ -294,6 +336,13 @@ class World:
             await node.kill()
         if fault == "no keeper":
             node.memory = Medium()
+        elif fault == "reboot":
+            node.memory = Medium()
+            node.boot()
+        elif fault == "empty":  # it returns younger than the deletions, and may not reach a peer at first
+            node.memory = Medium()
+            node.disk = Medium()
+            node.side = rng.randrange(4)
         elif fault == "disk":
             node.disk, node.spare_disk = node.spare_disk, node.disk
         elif fault == "address":

@@ -1,8 +1,6 @@
 """Deleted blocks do not return with a node, its kept memory or a disk, on real agents."""
 
-import asyncio
 import threading
-import time
 from functools import partial
 from unittest.mock import Mock
 
@@ -10,73 +8,17 @@ import msgspec
 import pytest
 
 from p2pkv.agent.deletions import log
-from p2pkv.agent.diagnostics.deletions import deletion_findings
-from p2pkv.client import AgentClient
-from p2pkv.config import Disk, Shared
+from p2pkv.config import Shared
 from p2pkv.errors import Busy
-from p2pkv.gossip.views import PeerState
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.wire.deletions import Append
-from p2pkv.wire.eviction import Selection
 from tests.cluster.keepers import keeper_thread
 from tests.cluster.test_tier_commands import objects
-from tests.unit.agent.nodes import BLOCK, BLUE, PATIENCE_S, RED, until
+from tests.unit.agent.deletions.actions import age_entries, call, disk_in, evict, findings, held, start_alone, stop
+from tests.unit.agent.nodes import BLUE, PATIENCE_S, RED, until
 
-
-async def call(node, method, keys):
-    def run():
-        with AgentClient(str(node.config.socket_path)) as client:
-            buffers = [[bytearray(BLOCK) for _ in keys]] * (method != "delete")
-            return sum(getattr(client.open(BLUE), method)(keys, *buffers, deadline_ms=PATIENCE_S * 1000))
-
-    return await asyncio.to_thread(run)
-
-
-async def evict(node, **selection):
-    await until(lambda: node.state.ready)
-    evictions = node.ops.evictions
-    return await evictions.result(evictions.start(Selection(**selection), "alice", dry_run=False), PATIENCE_S)
-
-
-async def stop(node, seen_by):
-    await node.stop()
-    # Its TCP connection may close before its LEAVE datagram is read. It is only unreachable until then.
-    await until(lambda: seen_by.network.peer(node.node).state is PeerState.LEFT)
-
-
-async def start_alone(start, monkeypatch, **settings):
-    with monkeypatch.context() as patch:
-        patch.setattr("p2pkv.gossip.catch_up.REJOIN_S", 0)
-        return await start(**settings)
-
-
-def held(node, keys, layout=BLUE):
-    return sum(node.plane.tiers.blocks.present(layout.namespace, keys))
-
-
-def disk_in(directory):
-    return Disk(path=(str(directory),), capacity="8MiB", write="through", stop_s=PATIENCE_S)
-
-
-def findings(node):
-    return [each.name for each in deletion_findings(node.plane.deletions)]
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    for name in "REJOIN_S", "JOIN_S":
-        monkeypatch.setattr(f"p2pkv.gossip.catch_up.{name}", PATIENCE_S)
-    monkeypatch.setattr("p2pkv.file_threads.SLOW_S", PATIENCE_S)
-    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPLY_S", PATIENCE_S)
-
-
-@pytest.fixture(params=["keeper", "disk"])
-async def returning(request, start, tmp_path):
-    """Start the agent of a node whose blocks outlive it. It gets a new address each time."""
-    with keeper_thread() as keeper:
-        tier = {"keeper": keeper} if request.param == "keeper" else {"disk": disk_in(tmp_path / "disk")}
-        yield partial(start, state_dir=str(tmp_path / "state"), **tier)
+pytestmark = pytest.mark.usefixtures("patient_agents")
 
 
 async def test_node_learns_from_any_peer_before_it_announces_blocks(start, returning, monkeypatch):
@@ -236,10 +178,9 @@ async def test_missed_release_is_not_undone_by_a_hand_over(start, monkeypatch):
     assert not len(asked.plane.retention.table)
 
 
-async def test_restarted_seed_keeps_what_it_stores_before_its_peers_find_it(start, monkeypatch):
-    monkeypatch.setattr("p2pkv.agent.deletions.replica.YOUNG_S", PATIENCE_S)
+async def test_restarted_seed_keeps_what_it_stores_before_its_peers_find_it(start):
     await evict(peer := await start())
-    monkeypatch.setattr(peer.plane.deletions, "_clock", lambda: time.monotonic() + PATIENCE_S)
+    age_entries(peer)
     keys = await (seed := await start(peer=peer.config.peer)).put(1)
     peer.network.greet([f"127.0.0.1:{seed.network.port}"])
     await peer.sees(seed)

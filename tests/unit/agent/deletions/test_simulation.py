@@ -1,4 +1,7 @@
-"""No node that has caught up has a deleted block, whatever was away. DELETION_SEEDS=1000 searches longer."""
+"""No node that has caught up has a deleted block, whatever was away, and none removes what no deletion has named.
+
+DELETION_SEEDS=1000 searches longer.
+"""
 
 import os
 import time
@@ -7,8 +10,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from p2pkv.agent.deletions import gate, log, replica
-from tests.unit.agent.deletions.simulation import Resurrected, simulate
+from p2pkv.agent.deletions import changes, gate, log, replica
+from tests.unit.agent.deletions.simulation import RemovedUnnamed, Resurrected, simulate
 
 SEEDS = int(os.environ.get("DELETION_SEEDS", "12"))
 
@@ -56,3 +59,9 @@ def test_each_guard_is_needed(run, monkeypatch, owner, guard, without):
     monkeypatch.setattr(owner, guard, without)
     with pytest.raises(Resurrected):
         run(200, tight=False)
+
+
+def test_gap_without_a_scope_removes_unnamed_blocks(run, monkeypatch):
+    monkeypatch.setattr(changes.Gap, "within", lambda scope: changes.Gap(scope.stream))
+    with pytest.raises(RemovedUnnamed):
+        run(200, tight=True)

@@ -1,0 +1,85 @@
+"""Counts and logs what a node removes when it catches up with the deletion log."""
+
+from __future__ import annotations
+
+import enum
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from p2pkv.agent.deletions.changes import Eviction, Gap
+from p2pkv.monitor.findings import abbreviate
+from p2pkv.types import DEFAULT_TENANT, Layout
+from p2pkv.wire.deletions import Stream
+
+log = logging.getLogger(__name__)
+
+RECENT_MAX: Final = 4
+"""Number of reports of each cause that ``p2pkv status`` shows."""
+
+
+class Cause(enum.Enum):
+    """What a node had missed."""
+
+    CLIENT = "clients' deletions or releases"
+    EVICTION = "a cell-wide eviction"
+    GAP = "entries that the deletion log no longer has, or that this version cannot read"
+
+    @classmethod
+    def of(cls, evictions: Iterable[Eviction]) -> Cause:
+        """Return the cause to report for the evictions of one cache."""
+        has_gap = any(isinstance(eviction, Gap) for eviction in evictions)
+        return cls.GAP if has_gap else cls.EVICTION
+
+
+class Report(NamedTuple):
+    """A description of one removal, and its monotonic time."""
+
+    text: str
+    at: float
+
+
+class Removals:
+    """Collects removals, and reports those of one place and cause together. Used on the event loop.
+
+    Attributes:
+        totals: the numbers of removed blocks and ended leases.
+        gaps: how often a gap has removed any.
+        recent: the latest reports of each cause.
+    """
+
+    def __init__(self) -> None:
+        self.totals = Counter[Stream]()
+        self.gaps = Counter[Stream]()
+        self.recent = {cause: deque[Report](maxlen=RECENT_MAX) for cause in Cause}
+        self._unreported: dict[tuple[Stream, str, Cause], Counter[str]] = {}
+
+    def add_blocks(self, count: int, layout: Layout | None, place: str, cause: Cause) -> None:
+        """Record that blocks of a cache were removed from a tier."""
+        owner = "an unused cache"
+        if layout is not None:
+            owner = f"model {layout.model!r} (tenant {layout.tenant or DEFAULT_TENANT!r})"
+        self._add((Stream.BLOCKS, place, cause), owner, count)
+
+    def add_leases(self, count: int, tenant: str, cause: Cause) -> None:
+        """Record that leases of a tenant were ended."""
+        self._add((Stream.LEASES, "this node", cause), f"tenant {tenant or DEFAULT_TENANT!r}", count)
+
+    def _add(self, kind: tuple[Stream, str, Cause], owner: str, count: int) -> None:
+        if count:
+            self._unreported.setdefault(kind, Counter())[owner] += count
+
+    def report(self) -> None:
+        """Log and count what was added since the last call."""
+        for (stream, place, cause), by_owner in self._unreported.items():
+            owners = abbreviate([owner for owner, _ in by_owner.most_common()])
+            removed = f"{by_owner.total()} {stream.name.lower()} of {owners}"
+            text = f"the agent deleted {removed} from {place}, because it had missed {cause.value}"
+            log.log(logging.INFO if cause is Cause.CLIENT else logging.WARNING, "%s", text)
+            self.totals[stream] += by_owner.total()
+            if cause is Cause.GAP:
+                self.gaps[stream] += 1
+            self.recent[cause].append(Report(text, time.monotonic()))
+        self._unreported.clear()

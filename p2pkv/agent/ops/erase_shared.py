@@ -1,0 +1,205 @@
+"""Deletes the objects that this node wrote to shared storage before it learned that their blocks were deleted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import compress
+from typing import Final
+
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions.changes import Change, covering, deleted_keys, evicted_index_keys, evictions_in
+from p2pkv.agent.deletions.files import Mark
+from p2pkv.agent.deletions.removals import Cause
+from p2pkv.agent.deletions.replica import SAVE_S, Restored
+from p2pkv.agent.deletions.shared_writes import BLOCKS_MAX
+from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted
+from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.clock import boot_s
+from p2pkv.gossip.tasks import Tasks
+from p2pkv.index.hashing import index_keys
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.types import Layout, Tier, namespace_of
+
+log = logging.getLogger(__name__)
+
+PLACE: Final = "shared storage"
+WAIT_S: Final = 10.0
+"""Maximum time in seconds that catching up waits for shared storage. The deletion continues afterwards."""
+CONFIRM_SILENCES: Final = 3
+"""Failure detection timeouts that must pass between a write and the sync that confirms it. By then, this node has
+noticed a partition that began before the write.
+"""
+WRITTEN_MAX: Final = 1 << 20
+"""Number of this run's writes that are tracked. Beyond it, this node may have written any object."""
+
+
+@dataclass(slots=True)
+class _Pending:
+    """The objects of one cache that must be deleted. Those with ``listed`` index keys need a listing; None is all."""
+
+    cause: Cause
+    keys: set[bytes] = field(default_factory=set)
+    listed: set[int] | None = field(default_factory=set)
+
+
+class SharedEraser:
+    """Applies missed deletions to this node's unconfirmed writes, and retries on failures. Used on the event loop."""
+
+    def __init__(self, plane: DataPlane, shared: SharedTier) -> None:
+        self._shared = shared
+        self._deletions = plane.deletions
+        self._writes = plane.deletions.shared_writes
+        self._confirm_s = CONFIRM_SILENCES * plane.config.peer.silence_ms / 1000
+        self._written = PrefixIndex(max_nodes=1)
+        self._applied = self._writes.mark
+        self._queued: dict[Layout, _Pending] = {}
+        self._started: dict[Layout, _Pending] = {}
+        self._deleting = Tasks()
+        shared.watch_writes(self._on_writing)
+
+    def restored(self) -> Restored:
+        """Return the earlier run's unconfirmed writes."""
+        return Restored(self._writes.mark, not self._writes, self.apply, is_served=False)
+
+    def written_among(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the blocks whose objects this run may have written, or be writing."""
+        if self._written.count(0) >= WRITTEN_MAX:
+            return list(keys)
+        return list(compress(keys, self._written.contains_any(index_keys(namespace, keys))))
+
+    def _on_writing(self, layout: Layout, keys: list[bytes]) -> None:
+        if self._written.count(0) < WRITTEN_MAX:
+            self._written.apply(0, index_keys(namespace_of(layout), keys), Tier.SHARED)
+        self._writes.add(layout, keys)
+
+    # --- missed deletions
+
+    async def apply(self, changes: Sequence[Change]) -> None:
+        """Delete the unconfirmed writes that these changes concern."""
+        self.select(changes)
+        if self._start_deleting():
+            await self._deleting.wait(WAIT_S)
+
+    def select(self, changes: Sequence[Change]) -> None:
+        """Queue the unconfirmed writes that these changes concern. None is confirmed until they are deleted."""
+        evictions = evictions_in(changes)
+        deleted: dict[int, set[bytes]] = {}
+        for namespace, keys in deleted_keys(changes):
+            deleted.setdefault(namespace, set()).update(keys)
+        if not evictions and not deleted:
+            return
+        for layout, written in self._writes.by_cache().items():
+            namespace = namespace_of(layout)
+            own_evictions = covering(evictions, layout)
+            cause = Cause.of(own_evictions) if own_evictions else Cause.CLIENT
+            evicted = evicted_index_keys(own_evictions, layout)
+            named = deleted.get(namespace, set())
+            if written is None:
+                self._queue(layout, _Pending(cause, named, evicted))
+            elif evicted is None:
+                self._queue(layout, _Pending(cause, set(written)))
+            elif named or evicted:
+                of_prompts = take_wanted(namespace, written, evicted) if evicted else []
+                self._queue(layout, _Pending(cause, named.intersection(written).union(of_prompts)))
+
+    def _queue(self, layout: Layout, new: _Pending) -> None:
+        if not new.keys and new.listed == set():
+            return
+        pending = self._queued.setdefault(layout, _Pending(new.cause))
+        is_too_long = len(pending.keys) + len(pending.listed or ()) > BLOCKS_MAX  # after a long outage
+        if pending.listed is None or new.listed is None or is_too_long:
+            pending.keys.clear()
+            pending.listed = None
+        else:
+            pending.keys |= new.keys
+            pending.listed |= new.listed
+
+    @property
+    def _has_pending(self) -> bool:
+        return bool(self._queued or self._started)
+
+    def _start_deleting(self) -> bool:
+        if self._deleting or not self._has_pending or self._shared.store.backoff.writes_paused:
+            return False
+        self._deleting.start(self._delete_pending(), "p2pkv-delete-shared-writes")
+        return True
+
+    async def _delete_pending(self) -> None:
+        while self._has_pending:
+            if not self._started:
+                self._started, self._queued = self._queued, {}
+            layout, pending = next(iter(self._started.items()))
+            if not await self._delete(layout, pending):
+                break  # the tier reports the error, and the next tick retries
+            del self._started[layout]
+        self._deletions.removals.report()
+        self._shared.on_vanished()
+
+    async def _delete(self, layout: Layout, pending: _Pending) -> bool:
+        """Delete one cache's objects, and return whether that has succeeded."""
+        shared = self._shared
+        namespace = namespace_of(layout)
+        if pending.listed != set():
+            errors_before = shared.store.backoff.errors
+            stored = await shared.threads.run(shared.store.keys, namespace)
+            if shared.store.backoff.errors > errors_before:
+                return False
+            if pending.listed is not None:
+                stored = await asyncio.to_thread(take_wanted, namespace, stored, pending.listed)
+            pending.keys.update(stored)
+            pending.listed = set()
+        keys = list(pending.keys)
+        for start in range(0, len(keys), STEP_BLOCKS):
+            batch = keys[start : start + STEP_BLOCKS]
+            errors_before = shared.store.backoff.errors
+            existed = await shared.threads.run(shared.store.delete, namespace, batch)
+            shared.report_deleted(namespace, existed)
+            self._deletions.removals.add_blocks(len(existed), layout, PLACE, pending.cause)
+            if shared.store.backoff.errors > errors_before:
+                return False
+            pending.keys.difference_update(batch)
+        return True
+
+    # --- confirming writes
+
+    def record(self, mark: Mark) -> None:
+        """Record that :meth:`apply` has seen all entries up to a position."""
+        self._applied = mark
+        if not self._has_pending:
+            self._writes.advance(mark)
+
+    def tick(self) -> None:
+        """Retry failed deletions, and confirm writes. Called about once a second."""
+        self._start_deleting()
+        self.record(self._applied)
+        if self._writes:
+            in_contact_at = boot_s() if self._deletions.is_standalone else self._deletions.in_contact_at
+            self._confirm(in_contact_at - self._confirm_s)
+
+    def _confirm(self, until: float) -> None:
+        if not self._has_pending:
+            self._writes.confirm(until)
+
+    async def flush_at_shutdown(self, *, is_cut_off: bool) -> None:
+        """Write the arena's blocks to shared storage, unless this node cannot know which of them were deleted."""
+        if is_cut_off and not self._shared.read_only:
+            log.warning("skipping the flush to shared storage: no agent responds, so blocks may have been deleted")
+            self._shared.demotion.suspended = True
+        await self._shared.flush()
+        flushed_at = boot_s()
+        if is_cut_off or not self._writes:
+            return
+        await self._deletions.refresh()
+        if self._deletions.in_contact_at < flushed_at:  # that sync may have begun during the flush
+            await self._deletions.refresh()
+        if self._deletions.is_standalone or self._deletions.in_contact_at >= flushed_at:
+            self._confirm(math.inf)
+
+    async def stop(self) -> None:
+        """Cancel the deletions, which the next run repeats, and save the unconfirmed writes."""
+        await self._deleting.stop()
+        await self._writes.writer.flush(SAVE_S)
