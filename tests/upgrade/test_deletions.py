@@ -12,7 +12,7 @@ from tests.cluster.test_admin import OPERATOR, settings  # noqa: F401
 from tests.cluster.test_adoption import LAYOUT, WAIT, assert_served, restart, store
 from tests.cluster.test_evict_cell import wait_until_ready
 from tests.cluster.test_operator_commands import command
-from tests.upgrade.conftest import only_1_2, since_1_2
+from tests.upgrade.conftest import only_1_2, since_1_2, since_1_3
 from tests.upgrade.releases import ROOT, agent_of, running_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -97,3 +97,38 @@ def test_eviction_fails_for_a_stopped_node_that_the_log_does_not_cover(cluster, 
     assert not cache.match(keys, **WAIT).local and other.terminate() == 0
     ended = command("evict", "--everything", "--cell", agent=coordinator, P2PKV_TOKEN=OPERATOR)
     assert ended.returncode > 1 and other.address in ended.stdout, ended
+
+
+@since_1_3
+def test_log_in_the_state_directory_opens_whole_after_an_upgrade_and_a_rollback(cluster, released, tmp_path):
+    [deleter] = cluster.start(program=agent_of(released), settings={"state_dir": tmp_path / "a"})
+    [away] = cluster.start(keeper=True, seeds=(deleter.address,), settings={"state_dir": tmp_path / "b"})
+    cluster.connected()
+    keys = store(away.open(LAYOUT), 10)
+    assert away.terminate() == 0
+    cache = deleter.open(LAYOUT)
+    for key, site in zip(keys[7:], (ROOT, released, ROOT), strict=True):
+        cache.delete([key], **WAIT)
+        deleter.program = agent_of(site)
+        cache = restart(deleter, signal.SIGTERM)
+        assert "cannot read" not in deleter.log()
+    away.arguments += ["--seed", deleter.address]
+    away.launch()
+    own = away.ready().open(LAYOUT)
+    eventually(lambda: [own.match([key], **WAIT).local for key in keys] == [1] * 7 + [0] * 3, 60)
+
+
+@since_1_3
+def test_no_new_entry_is_a_gap_for_a_released_agent(cluster, released, settings):  # noqa: F811
+    [new] = cluster.start(settings=settings)
+    [old] = cluster.start(program=agent_of(released), seeds=(new.address,))
+    cluster.connected()
+    wait_until_ready(new)
+    cache = old.open(LAYOUT)
+    keys = store(cache, 4)
+    cache.retain(keys[:3], lease_id="a", ttl_s=3600)
+    new.open(LAYOUT.replace(tenant="t" * 300)).release("a")
+    assert command("evict", "--tenant", "other", "--cell", agent=new, P2PKV_TOKEN=OPERATOR).returncode == 0
+    new.open(LAYOUT).delete(keys[3:], **WAIT)
+    eventually(lambda: cache.match(keys, **WAIT).local == 3, 60)
+    assert cache.release("a").blocks == 3 and "emptying" not in old.log()
