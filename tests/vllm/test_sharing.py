@@ -106,12 +106,12 @@ def test_branch_resolves_to_its_weights_at_startup(tmp_path: Path, revision: str
     assert after[0].namespace != before[0].namespace
 
 
-def test_uncached_branch_is_rejected_but_a_commit_is_accepted(tmp_path: Path) -> None:
+def test_uncached_branch_fails_a_check_but_a_commit_is_accepted(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path))
     config.model_config.model, config.load_config.download_dir = "org/model", str(tmp_path / "hub")
-    with pytest.raises(ConfigError, match="main") as error:
+    with pytest.raises(CheckFailed, match="main") as error:
         layouts(config)
-    assert "--revision" in error.value.hint
+    assert "--revision" in error.value.detail
     config.model_config.revision = "3" * 40
     assert layouts(config)[0].revision == "3" * 40
     assert layouts(config, revision="v7")[0].revision == "v7"
