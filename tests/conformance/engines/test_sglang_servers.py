@@ -67,7 +67,7 @@ def test_replicas_with_ordinary_differences_share(cell, serve, model, tmp_path):
     holder = serve(cell.a, model, *HICACHE, "--enable-return-hidden-states")
     flags = ["--enable-return-hidden-states", "--random-seed=7", "--max-total-tokens=4096", "--enable-metrics"]
     links = {"SGLANG_B_SERVICE_HOST": "127.0.0.1", "SGLANG_B_PORT_80_TCP_PROTO": "tcp"}
-    reader = serve(cell.b, copy, *LINKER, *flags, env=links)
+    reader = serve(cell.b, copy, *LINKER, *flags, "--admin-api-key=test", env=links)
     reader.wait_until(
         lambda: responds_ok(f"{reader.url}/model_info"), 600, tick=lambda: (copy / "model.safetensors").chmod(0o644)
     )
@@ -87,7 +87,7 @@ def test_replicas_with_ordinary_differences_share(cell, serve, model, tmp_path):
     assert loaded["cached_tokens"] == TOKENS // 2
     expected_logprobs = [entry[0] for entry in expected["input_token_logprobs"]]
     assert [entry[0] for entry in loaded["input_token_logprobs"]] == pytest.approx(expected_logprobs, abs=1e-3)
-    reader.post("/weights_checker", action="reset_tensors")
+    reader.post("/weights_checker", key="test", action="reset_tensors")
     assert "weights_unknown" in reader.log.read_text()
 
 

@@ -79,7 +79,10 @@ class SGLangServer(Child):
             "PYTHONPATH": os.pathsep.join(map(str, [*PACKAGES[version], ROOT, *modules])),
             "PATH": os.pathsep.join([os.environ["PATH"], str(ROOT / ".venv/bin")]),  # SGLang compiles with ninja
         }
-        super().__init__(f"SGLang {version}", list(map(str, command)), log, variables | (env or {}))
+        # The watchdog ends SGLang's subprocesses too if the test run is killed.
+        super().__init__(
+            f"SGLang {version}", list(map(str, command)), log, variables | (env or {}), may_be_stopped=True
+        )
 
     def __exit__(self, *_):
         self.kill()
@@ -89,9 +92,11 @@ class SGLangServer(Child):
         self.wait_until(lambda: responds_ok(f"{self.url}/model_info"), TIMEOUT_S)
         return self
 
-    def post(self, route, **body):
+    def post(self, route, *, key=None, **body):
         """Send a JSON request, and return the response's body as text."""
         headers = {"Content-Type": "application/json"}
+        if key:
+            headers["Authorization"] = f"Bearer {key}"
         request = urllib.request.Request(self.url + route, json.dumps(body).encode(), headers)
         with _without_proxy.open(request, timeout=TIMEOUT_S) as response:
             return response.read().decode()
