@@ -147,6 +147,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             if health is not None:
                 await health.stop(None)
             await fleet.stop()
+            await traffic.shutdown_checks.stop()
             await traffic.prefetches.stop()
             await traffic.leases.finish()
             await chooser.prompts.stop()

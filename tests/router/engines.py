@@ -84,7 +84,14 @@ class Engine:
                     while line := self.rfile.readline():  # an echo, without WebSocket's framing
                         self.wfile.write(line)
                 elif self.path == "/is_paused":
-                    self.answer_guarded({"is_paused": engine.paused}, 404 if engine.paused is None else 200)
+                    if engine.paused is None or engine.kind == "sglang":
+                        self.answer_guarded({"detail": "Not Found"}, 404)
+                    elif engine.stopping:
+                        self.answer_guarded({"error": "Failed to fetch pause status: Server shutting down"}, 500)
+                    else:
+                        self.answer_guarded({"is_paused": engine.paused})
+                elif self.path == "/ready" and engine.kind == "sglang":
+                    self.answer(b"", 503 if engine.paused or engine.stopping else 200)
                 elif self.path == "/moved/":
                     self.answer(b"", 307, location=f"http://{self.headers['host']}/moved")
                 elif self.path != "/metrics":
@@ -145,7 +152,22 @@ class Engine:
                 if (peer := engine.needs_room_of) and not self.wait_for_room(peer, body):
                     self.close_connection = True
                     return
-                self.generate(body)
+                if engine.recorded is not None:
+                    self.replay(*engine.recorded)
+                elif self.path in ("/resume", "/wake_up", "/continue_generation") or self.wait_for_resume():
+                    self.generate(body)
+
+            def wait_for_resume(self) -> bool:
+                """Queue the request while the engine is paused. Return False if the router hangs up."""
+                while engine.paused:
+                    if select.select([self.connection], [], [], 0.01)[0]:
+                        self.close_connection = True
+                        return False
+                return True
+
+            def replay(self, status: int, body: str) -> None:
+                content_type = "application/json" if body.startswith("{") else "text/event-stream; charset=utf-8"
+                self.answer(body.encode(), status, **{"content-type": content_type})
 
             def wait_for_room(self, prefiller: Engine, body: dict[str, Any]) -> bool:
                 """Wait until the prefiller has the same request, as an SGLang decoder does, or the router hangs up."""
@@ -168,7 +190,7 @@ class Engine:
                 elif engine.context_tokens and tokens + body.get("max_tokens", 0) > engine.context_tokens:
                     self.answer_guarded(result, 400)
                 elif body.get("stream"):
-                    self.stream(int(body["max_tokens"]))
+                    self.stream(int(body.get("max_tokens", 1)))
                 elif self.path == "/v1/responses":
                     engine.stored.append(f"resp_{uuid.uuid4().hex}")
                     self.answer_guarded({"id": engine.stored[-1], **result})
@@ -225,6 +247,10 @@ class Engine:
         """Make the engine idle and healthy."""
         self.waiting, self.status, self.dead, self.holds, self.hung_up = 0, 200, False, False, 0
         self.paused: bool | None = None
+        """Whether the engine queues its requests, or None for a vLLM without the route ``/pause``."""
+        self.stopping = False
+        self.recorded: tuple[int, str] | None = None
+        """The status and body of a real engine's response, which answers every inference request."""
         self.drops = 0
         """The number of upcoming requests whose connection the engine closes."""
         self.answers_probes.set()

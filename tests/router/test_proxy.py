@@ -209,7 +209,7 @@ def test_engines_with_a_key_and_without_metrics_are_used(tmp_path: Path) -> None
             assert by(ask(f"{router.url}/v1/completions", PROMPT, right)) == "a", "the router needs no key for this"
             assert [ask(f"{router.url}/v1/models", None, headers)[0] for headers in (right, {})] == [200, 401]
             key.write_text("right\r\n", encoding="utf-8-sig")
-            eventually(lambda: b'"m"' in ask(f"{router.url}/v1/models")[1])
+            eventually(lambda: a.authorizations >= {("/metrics", "Bearer right")})
             status, _, headers = ask(f"{router.url}/v1/completions", PROMPT)
             assert status == 401 and "x-p2pkv-why" not in headers, "the router's key is not lent to clients"
 

@@ -111,7 +111,7 @@ def test_streams_have_status_200_and_say_how_they_ended(collector):
         for fronts, events, expected in [
             ((router, envoy), ["data: 0"], None),
             ((router, envoy), ["data: 0", *endless], "cancelled"),
-            ((router, envoy), ["data: [DONE]", *endless], None),
+            ((router, envoy), ["data: 0", "data: [DONE]", *endless], None),
             ((router, envoy), ["data: 0", error % 400], "400"),
             ((router,), ["data: 0", error % 500, *endless], "mid_response"),
             ((router,), [error % 500], "500"),

@@ -51,6 +51,8 @@ def test_a_redirect_does_not_lead_past_the_router(router: Running) -> None:
         "/pause",
         "/%70ause",
         "/pause/",
+        "/plugin_weight_update",
+        "/unified-cache/external-linker",
         "/metrics/",
         "/prefix/sleep?level=2",
         "/v1/load_lora_adapter",

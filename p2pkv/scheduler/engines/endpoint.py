@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from enum import IntEnum, auto
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -64,6 +65,16 @@ class ServedModel(NamedTuple):
     max_model_len: int | None = None
 
 
+class Availability(IntEnum):
+    """How soon an engine is likely to serve a request, best first."""
+
+    SERVING = auto()
+    FAILING = auto()
+    PAUSED = auto()
+    ASLEEP = auto()  # a standby replica may sleep for hours
+    GONE = auto()
+
+
 class Endpoint:
     """One engine, or one :class:`Rank` of it, that the router can send requests to. Plugins may read its attributes.
 
@@ -96,9 +107,15 @@ class Endpoint:
         self.pausable = True
         """False for a vLLM without ``POST /pause``, which aborts requests on purpose."""
         self.generation_paused = False
-        """Whether the engine is paused by ``POST /pause``. ``load.asleep`` is then also True."""
+        """Whether the engine is paused, so that requests wait until it resumes. ``load.asleep`` is then also True."""
+        self.in_sleep_mode = False
+        """Whether the engine needs ``POST /wake_up`` to resume."""
+        self.seen_paused_at = -math.inf
+        self.stopping_until = -math.inf
+        """The time until which the engine counts as shutting down, although it passes its probes."""
         self.models: dict[str, ServedModel] = {}
         """The models in the engine's last ``/v1/models`` response. Empty until the first response."""
+        self._first_name = ""  # of the base model, since the process started
         self.listed_at = -math.inf
         self.needs_key = False
         """Whether the engine rejected the router's ``/v1/models`` request as unauthorized."""
@@ -223,10 +240,32 @@ class Endpoint:
         self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
         self.pace.unstreamed_s, self._ended_since_scrape = 0.0, 0
 
+    @property
+    def takes_requests(self) -> bool:
+        """False for a sleeping engine that is not known to queue requests. An old vLLM crashes on them."""
+        return not self.load.asleep or self.engine.generation_paused
+
+    def paused_since(self, at: float) -> bool:
+        """Return whether the engine has been seen paused or asleep at any time from ``at`` until now."""
+        return self.engine.generation_paused or self.engine.seen_paused_at >= at
+
+    def availability(self, now: float) -> Availability:
+        """Return how soon the engine is likely to serve a request."""
+        engine = self.engine
+        if engine.down or now < engine.stopping_until:
+            return Availability.GONE
+        if engine.generation_paused:
+            return Availability.ASLEEP if engine.in_sleep_mode else Availability.PAUSED
+        return Availability.FAILING if self.paused(now) else Availability.SERVING
+
     def paused(self, now: float) -> bool:
-        """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""
+        """Return whether the engine is ranked last: it is paused, stopping or stalled, fails requests, or answers
+        probes slowly.
+        """
         return (
-            now < self.paused_until
+            self.generation_paused
+            or now < self.paused_until
+            or now < self.stopping_until
             or now - self.probe_started_at >= SLOW_PROBE_S
             or self.health.ranked_last(now, self.active)
         )
@@ -235,7 +274,8 @@ class Endpoint:
         """Return whether the engine is healthy, or is ranked last only because a trial request has not ended yet."""
         engine = self.engine
         return not (
-            now < max(self.paused_until, engine.paused_until)
+            engine.generation_paused
+            or now < max(self.paused_until, engine.paused_until, engine.stopping_until)
             or now - engine.probe_started_at >= SLOW_PROBE_S
             or engine.health.ranked_last(now, 0)
         )
@@ -250,7 +290,33 @@ class Endpoint:
         """Whether the engine rejects requests for unknown model names. This is False for SGLang and TensorRT-LLM, which
         accept any name.
         """
+        return self.may_be_vllm
+
+    @property
+    def may_be_vllm(self) -> bool:
+        """Whether the engine is vLLM, or has not named its type."""
         return self.kind in ("vllm", "")
+
+    def set_models(self, models: dict[str, ServedModel]) -> None:
+        """Record the engine's model list. After a weight update from disk, SGLang lists the new path in place of its
+        model's name. It still answers to that name, which therefore stays in the list.
+        """
+        self.models = models
+        name = self.base_model
+        if self.kind != "sglang" or not name:
+            return
+        self._first_name = self._first_name or name
+        self.models = {self._first_name: models[name]} | models
+
+    def on_down(self) -> None:
+        """Forget the penalties and missing routes of a process that has exited, so that its successor starts clean."""
+        self.health.reset()
+        self._first_name = ""
+        self.lacks_route_until.clear()
+        self.stopping_until = -math.inf
+        self._rankless_until = -math.inf
+        for endpoint in (self, *self.ranks):
+            endpoint.paused_until = -math.inf
 
     def failed(self, now: float, *, pause_s: float = PAUSE_S) -> None:
         """Record that the engine failed a request. The router ranks the engine last for the next
@@ -294,7 +360,7 @@ class Endpoint:
         """Record the load from a successful metrics scrape, and detect whether the engine has stalled."""
         if load != self.load or load.waiting or load.running:
             self._busy_at = now
-        if load != self.load or load.generated is None:
+        if load != self.load or load.generated is None or self.engine.generation_paused:
             if self.stalled:
                 self.stalled, self.paused_until = False, now
             self._progress_at = now

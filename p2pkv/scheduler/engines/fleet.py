@@ -24,6 +24,7 @@ from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason, status_of
 from p2pkv.scheduler.engines.endpoint import PAUSE_S, SLOW_PROBE_S, Endpoint, ServedModel, parse_endpoint
 from p2pkv.scheduler.engines.load import EngineLoad, read_load
+from p2pkv.scheduler.engines.pauses import probe_paused
 from p2pkv.scheduler.engines.read_rates import reads_of
 from p2pkv.wire.peer import Address, NodeStats
 
@@ -41,13 +42,6 @@ MODELS_INTERVAL_S: Final = 10.0
 DNS_INTERVAL_S: Final = 5.0
 MODELS_TIMEOUT_S: Final = 30.0
 METRICS_TIMEOUT_S: Final = 5.0
-IS_PAUSED: Final = "/is_paused"
-IS_PAUSED_TIMEOUT_S: Final = 1.0
-"""Timeout in seconds for ``/is_paused``. It is short because vLLM answers only between steps, and the scrape waits."""
-IS_PAUSED_RETRY_S: Final = 5.0
-"""Seconds before ``/is_paused`` is requested again after a timeout or a server error."""
-NO_ROUTE_RETRY_S: Final = 600.0
-"""Seconds before ``/is_paused`` is requested again from an engine that lacks the route, unless the engine restarts."""
 RELIST_TIMEOUT_S: Final = 2.0
 """Timeout in seconds for refreshing an engine's ``/v1/models`` list while a request for an unknown model is waiting."""
 NAMES_MAX: Final = 1_024
@@ -73,10 +67,6 @@ class _Model(msgspec.Struct):
 
 class _Models(msgspec.Struct):
     data: list[_Model]
-
-
-class _PauseState(msgspec.Struct):
-    is_paused: bool
 
 
 class Candidates(NamedTuple):
@@ -154,8 +144,8 @@ class Fleet:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     def usable(self, model: str = "") -> list[Endpoint]:
-        """Return the engines that serve ``model``, are not in sleep mode, and have responded recently. An empty
-        ``model`` matches all engines.
+        """Return the engines that serve ``model``, take requests, and have responded recently. They may be paused.
+        An empty ``model`` matches all engines.
 
         The returned list is cached and must not be modified.
         """
@@ -185,7 +175,7 @@ class Fleet:
             or model in self._base_models
             or (self.starting is not None and model not in self._unlisted_served)
         )
-        engines = [each for each in self.all if not each.down and not each.load.asleep]
+        engines = [engine for engine in self.all if not engine.down and engine.takes_requests]
         unlisted = [each for each in engines if not each.models]
         others = [each for each in engines if each.models and (each.checks_model_name or not other_model)]
         return Candidates(unlisted, others) if unlisted else Candidates(others, [])
@@ -195,7 +185,7 @@ class Fleet:
         return model in self._base_models or model in self.models
 
     def _listing_with_adapter(self, model: str) -> Candidates:
-        """Return the engines that serve ``model`` and are not in sleep mode. ``model`` may also name a LoRA adapter in
+        """Return the engines that serve ``model`` and take requests. ``model`` may also name a LoRA adapter in
         SGLang's ``base:adapter`` form.
         """
         found = self._listing(model)
@@ -216,7 +206,7 @@ class Fleet:
         self._unlisted_served.add(model)
 
     def _listing(self, model: str) -> Candidates:
-        """Return the engines whose model list contains ``model`` and that are not in sleep mode. The result is cached
+        """Return the engines whose model list contains ``model`` and that take requests. The result is cached
         for up to ``LISTING_CACHE_S`` seconds.
         """
         now = time.monotonic()
@@ -227,7 +217,7 @@ class Fleet:
             stale_at = now - max(STALE_S, 3 * self._scrape_interval_s)
             found = Candidates([], [])
             for each in self.all:
-                if not each.load.asleep and (not model or model in each.models):
+                if each.takes_requests and (not model or model in each.models):
                     (found.preferred if each.seen_at > stale_at else found.spare).append(each)
             if not found.preferred:
                 return found  # clients choose the names, so only those that are served take memory
@@ -246,8 +236,8 @@ class Fleet:
 
     @property
     def reachable(self) -> bool:
-        """Whether at least one engine is reachable and not in sleep mode."""
-        return any(not each.down and not each.load.asleep for each in self.all)
+        """Whether at least one engine is reachable and takes requests, even if it is paused."""
+        return any(not engine.down and engine.takes_requests for engine in self.all)
 
     @property
     def starting(self) -> Endpoint | None:
@@ -376,12 +366,10 @@ class Fleet:
                 for each in (endpoint, *endpoint.ranks):
                     each.on_scrape()
                 endpoint.down = isinstance(error, NOT_CONNECTED) or not isinstance(error, TimeoutError)
-                if endpoint.down:  # its replacement must not inherit the backoff
-                    endpoint.health.reset()
-                    endpoint.paused_until = -math.inf
+                if endpoint.down:
+                    endpoint.on_down()
                 pause_s = max(PAUSE_S, 2 * self._scrape_interval_s)  # beyond the next try
                 endpoint.failed(time.monotonic(), pause_s=pause_s)
-                endpoint.lacks_route_until.pop(IS_PAUSED, None)  # it may restart with other routes
                 fault = f"does not respond ({reason(error)})"
             if fault != endpoint.fault:
                 log.log(logging.WARNING if fault else logging.INFO, "engine %s %s", endpoint.url, fault or "is healthy")
@@ -445,21 +433,24 @@ class Fleet:
             endpoint.check_agents(self._is_alive, time.monotonic())
             if isinstance(error, TimeoutError):
                 return slow
+            endpoint.probe_started_at = math.inf
+            if await self._update_pause(endpoint, in_sleep_mode=False):
+                return _describe_pause(endpoint)
             return f"has no {path} ({reason(error)}), so only this router's requests count as its load"
         endpoint.failed_scrapes, endpoint.probe_started_at = 0, math.inf
         # The lower threshold for recovery keeps an engine near the limit from filling the log.
         is_slow = time.monotonic() - began >= (SLOW_PROBE_S / 2 if endpoint.fault == slow else SLOW_PROBE_S)
         load = read_load(data.decode("utf-8", "replace"))
-        endpoint.generation_paused = (
-            endpoint.kind in ("vllm", "") and not load.asleep and await self._probe_paused(endpoint)
-        )
-        endpoint.take(load._replace(asleep=load.asleep or endpoint.generation_paused), time.monotonic())
+        is_paused = await self._update_pause(endpoint, in_sleep_mode=load.asleep)
+        endpoint.take(load._replace(asleep=is_paused), time.monotonic())
         if self._ranks:
             endpoint.update_ranks(time.monotonic())
         for each in (endpoint, *endpoint.ranks):
             each.check_agents(self._is_alive, time.monotonic())
-        if endpoint.load.asleep:
-            return "is paused" if endpoint.generation_paused else "is asleep"
+        if is_paused:
+            return _describe_pause(endpoint)
+        if time.monotonic() < endpoint.stopping_until:
+            return "is shutting down, so it is the last choice"
         if endpoint.stalled:
             return "has requests but makes no progress, so it is the last choice"
         if stalled := [str(each.rank) for each in endpoint.ranks if each.stalled]:
@@ -468,30 +459,37 @@ class Fleet:
             return f"has no agent for shard {endpoint.shard_nodes.index(0)}, so it cannot load cached blocks"
         return slow if is_slow else ""
 
-    async def _probe_paused(self, endpoint: Endpoint) -> bool:
-        """Return whether a vLLM engine is paused. Its metrics do not show this."""
-        if time.monotonic() < endpoint.lacks_route_until.get(IS_PAUSED, -math.inf):
-            return endpoint.generation_paused
-        try:
-            answer = await self._client.get(endpoint.url + IS_PAUSED, within_s=IS_PAUSED_TIMEOUT_S)
-            endpoint.pausable = True
-            return msgspec.json.decode(answer, type=_PauseState).is_paused
-        except FAILURES as error:
-            no_route = isinstance(error, msgspec.DecodeError) or 400 <= status_of(error) < 500
-            endpoint.pausable = status_of(error) != 404
-            retry_s = NO_ROUTE_RETRY_S if no_route else IS_PAUSED_RETRY_S
-            endpoint.lacks_route_until[IS_PAUSED] = time.monotonic() + retry_s
-            return endpoint.generation_paused and not no_route
+    async def _update_pause(self, endpoint: Endpoint, *, in_sleep_mode: bool) -> bool:
+        """Record and return whether an engine is paused or asleep."""
+        reported = await probe_paused(self._client, endpoint)
+        if in_sleep_mode:  # vLLM pauses before it sleeps, but answers no probe while it moves its weights
+            endpoint.generation_paused = endpoint.pausable
+        elif reported is not None:
+            endpoint.generation_paused = reported
+        elif endpoint.in_sleep_mode:  # it has woken up
+            endpoint.generation_paused = False
+        endpoint.in_sleep_mode = in_sleep_mode
+        is_paused = in_sleep_mode or endpoint.generation_paused
+        endpoint.load = endpoint.load._replace(asleep=is_paused)
+        if is_paused:
+            endpoint.seen_paused_at = time.monotonic()
+        return is_paused
 
     async def _fetch_models(self, endpoint: Endpoint, timeout_s: float, authorization: str = "") -> None:
         data = await self._client.get(f"{endpoint.url}/v1/models", authorization, within_s=timeout_s)
         listed = msgspec.json.decode(data, type=_Models).data
-        endpoint.models = {
-            each.id: ServedModel(each.root or each.id, each.parent or "", each.max_model_len) for each in listed
-        }
+        endpoint.kind = (listed[0].owned_by or "") if listed else ""
+        endpoint.set_models(
+            {model.id: ServedModel(model.root or model.id, model.parent or "", model.max_model_len) for model in listed}
+        )
         if len(self._base_models) >= NAMES_MAX:
             self._base_models.clear()
         self._base_models.update([endpoint.base_model] if endpoint.base_model else ())
         endpoint.listed_at = time.monotonic()
-        endpoint.kind = (listed[0].owned_by or "") if listed else ""
         endpoint.context_tokens = max((each.max_model_len or 0 for each in listed), default=0) or math.inf
+
+
+def _describe_pause(endpoint: Endpoint) -> str:
+    if endpoint.in_sleep_mode:
+        return "is asleep"
+    return "is paused" if endpoint.may_be_vllm else "is paused, starting or stopping (its /ready answers 503)"

@@ -13,7 +13,7 @@ COMPLETIONS: Final = "/v1/completions"
 CHAT: Final = "/v1/chat/completions"
 MESSAGES: Final = "/v1/messages"
 RESPONSES: Final = "/v1/responses"
-RESUME: Final = "/resume"
+RESUME_ROUTES: Final = ("/resume", "/continue_generation")
 WAKE_UP: Final = "/wake_up"
 
 
@@ -45,6 +45,7 @@ PROMPT_ROUTES: Final = {
     "/api/chat": PromptRoute(("messages",)),
     "/api/generate": PromptRoute(("prompt",)),
 }
+GENERATING_ROUTES: Final = frozenset({*PROMPT_ROUTES, "/v1/audio/transcriptions", "/v1/audio/translations"})
 
 _ADMIN_VERBS: Final = (
     "abort", "add", "begin", "clear", "configure", "continue", "destroy", "dump", "end", "finish", "flush", "freeze",
@@ -57,6 +58,7 @@ matching on the verb also covers most routes that they add in the future.
 _ADMIN_NAMES: Final = (
     "adapters", "checkpoint", "close_session", "collective_rpc", "dumper", "fault_tolerance", "hicache", "open_session",
     "pause", "pd_role_switch", "resume", "sleep", "slow_down", "wake_up", "weight_checker", "weights_checker",
+    "plugin_weight_update", "unified-cache",
     # These change nothing, but expose weights, API keys or internal addresses.
     "get_hicache_l3_cache_layout", "get_remote_instance_transfer_engine_info", "get_server_info", "get_weights_by_name",
     "kv_event_sources", "list_external_corpora", "metrics.*", "remote_instance_transfer_engine_info", "server_info",

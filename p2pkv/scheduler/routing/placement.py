@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.query.coverage import Held
-from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.endpoint import Availability, Endpoint
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.routing.disaggregation import (
@@ -63,6 +63,18 @@ class Engines(NamedTuple):
             return self
         unpaired = {d for d in dependent if not any(same_weights((p, d), model) for p in self.prefillers)}
         return self._replace(decoders=[each for each in self.decoders if each not in unpaired] or self.decoders)
+
+    def avoiding_paused(self, context_tokens: float, now: float) -> Engines:
+        """Move paused decoders to the spare engines, unless no other engine would serve the request sooner."""
+        if not any(decoder.generation_paused for decoder in self.decoders):
+            return self
+        best = min(decoder.availability(now) for decoder in self.decoders)
+        acceptable = max(best, Availability.FAILING)
+        decoders = [decoder for decoder in self.decoders if decoder.availability(now) <= acceptable]
+        # A spare engine is tried before a paused one, so it must not reject the request as too long.
+        spare = [engine for engine in self.spare if engine.context_tokens >= context_tokens]
+        spare += [decoder for decoder in self.decoders if decoder.availability(now) > acceptable]
+        return self._replace(decoders=decoders, spare=spare)
 
     def eligible(self, policy: RoutingPolicy, request: Request) -> Engines:
         """Return the engines that a request may wait for: those that pass the policy's filters and may be healthy. If
@@ -137,6 +149,8 @@ def place_prefill(
     decoder, reason = order[0], Reason.UNSUPPORTED
     for transfer in (each for each in engines.transfers if engines.supports(decoder.endpoint, each, match)):
         required, reason = transfer is Transfer.BOOTSTRAP, Reason.UNAVAILABLE
+        if decoder.endpoint.engine.generation_paused and not required:
+            break  # it may resume with other weights than those that computed the prompt
         usable = [
             each
             for each in engines.prefillers
@@ -230,7 +244,7 @@ def ordered(
     if len(engines) > SHORTLIST_SIZE and policy.by_cache_and_load:
         engines = _shortlist([each for each in engines if not each.paused(request.now)] or engines, match)
     order = policy.order(request, predict(engines, request, match, prefillers))
-    return sorted(order, key=lambda each: each.endpoint.paused(request.now))
+    return sorted(order, key=lambda candidate: candidate.endpoint.availability(request.now))
 
 
 def _shortlist(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint]:

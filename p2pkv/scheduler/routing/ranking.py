@@ -81,8 +81,10 @@ class PreparedRequest(NamedTuple):
         prefillers = [each for each in engines.prefillers if each.context_tokens > self.request.tokens and not too_long]
         # SGLang needs a prefiller even to reject a prompt as too long.
         prefillers = prefillers or [each for each in engines.prefillers if each.kind == "sglang"]
+        engines = engines._replace(decoders=decoders, spare=spare)
+        engines = engines.avoiding_paused(needed if counted else 0, time.monotonic())
         return engines._replace(
-            decoders=with_ranks(decoders), prefillers=with_ranks(prefillers), spare=with_ranks(spare)
+            decoders=with_ranks(engines.decoders), prefillers=with_ranks(prefillers), spare=with_ranks(engines.spare)
         )
 
 
@@ -119,6 +121,8 @@ class RoutingDecision(NamedTuple):
         """Return the number of tokens that an engine computes, or 0 if the TTFT does not show its prefill rate because
         the request waits, reads blocks, or has a hit of unknown length.
         """
+        if at.endpoint.paused_since(self.request.now):
+            return 0
         exact = not at.queue_s and not at.read_s and self.match.of(at.endpoint).keys and not self.match.history
         return self.request.tokens - at.local if exact and not self.prepared.prompt.estimated else 0
 
@@ -247,7 +251,7 @@ class EngineRanker:
         if spare := [*(each for each in engines.decoders if each.draining and each not in ranked), *engines.spare]:
             last_resort = ordered(self.policy, spare, request, match, engines.prefillers)[:SHORTLIST_SIZE]
             order += sorted(last_resort, key=lambda each: each.endpoint.is_prefiller)
-            order[keep_first:] = sorted(order[keep_first:], key=lambda each: each.endpoint.paused(now))
+            order[keep_first:] = sorted(order[keep_first:], key=lambda candidate: candidate.endpoint.availability(now))
         order = _best_rank_of_each(order)
         if order[0] is not placement.order[0]:
             placement = place_prefill(self.policy, engines, order, request, match)

@@ -298,6 +298,8 @@ class _Stream:
         first, *others = (each.endpoint for each in routed.order)
         others = [each for each in others if not routed.rank or routed.rank < len(each.engine.ranks)]
         others = [each for each in others if not each.is_prefiller]
+        if not first.engine.generation_paused:  # a retry there could wait for hours
+            others = [other for other in others if not other.engine.generation_paused]
         if prefill is not None and prefill.delegated:  # a fallback's sidecar would use the same prefiller
             prefiller, model = prefill.handoff.prefiller.endpoint, routed.fields.string("model")
             others = [each for each in others if each.mode == first.mode and same_weights((prefiller, each), model)]

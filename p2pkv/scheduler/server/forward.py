@@ -7,21 +7,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import time
 from typing import Final
 
 import aiohttp
 from starlette.requests import Request
 from starlette.types import Send
 
-from p2pkv.scheduler.engines.aborts import is_aborted, is_stopping
-from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, reason
+from p2pkv.scheduler.engines.abort_detector import names_abort
+from p2pkv.scheduler.engines.aborts import STOPPING
+from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, read_limited, reason
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.engines.relay import read_chunk, relay_body
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.handoff import SIDECAR_HEADERS
-from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS
 from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.retry import (
@@ -52,8 +51,8 @@ ROLE_LAG_S: Final = 0.1
 """Time for which a chat stream's role event waits for the next event, which shows whether the request has failed."""
 ROLE_BYTES_MAX: Final = 8 << 20
 """Size up to which role events are held. With ``return_token_ids`` or ``return_prompt_text``, they have the prompt."""
-STOPPING_S: Final = 30.0
-"""Time for which an engine that is shutting down is ranked last, unless it exits earlier. It still passes probes."""
+WHOLE_BYTES_MAX: Final = 8 << 20
+"""Size up to which an unstreamed response is read before it is relayed. An abort shows only near its end."""
 HOP_HEADERS: Final = frozenset({
     "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "transfer-encoding",
     "upgrade", "http2-settings", "host", "expect", "date",
@@ -67,7 +66,7 @@ def is_end_to_end(header: str) -> bool:
 
 
 class _Reply:
-    """An engine's response, of which at most the first chunk has been read."""
+    """An engine's response, of which only ``first_chunk`` has been read."""
 
     def __init__(self, candidate: Candidate, response: aiohttp.ClientResponse) -> None:
         self.candidate = candidate
@@ -132,30 +131,36 @@ class Exchange:
         """Send the request to the ranked engines in order, and return the first response that does not call for a
         retry. If the final attempt produces no response, return the error response from an earlier attempt.
         """
-        routed, kept = self._routed, None
+        routed = self._routed
         retries = Retries(routed.order, stateful=routed.stateful)
-        candidate, sent, relisted = routed.order[0], False, False
+        candidate = routed.order[0]
+        kept = None
+        dropped = False
+        relisted = False
         handshake = await self._prefill_first()
         while True:
             reply = None
+            stopping = False
             try:
                 if routed.needs_prefiller(candidate):
                     reply = await self._attempt_with_prefiller(candidate)
                 else:
                     reply = await self._attempt(candidate, handshake or routed.body)
-                outcome, cause = reply.outcome, f"status {reply.outcome}"
-                if await self._is_stopping(reply):
-                    outcome, cause = 503, "it aborted the request, as vLLM does while it shuts down"
-                    candidate.endpoint.engine.failed(time.monotonic(), pause_s=STOPPING_S)
+                shutdown_check = routed.check_abort(reply.first_chunk)
+                stopping = shutdown_check is not None and await shutdown_check
+                outcome = 503 if stopping else reply.outcome
+                cause = STOPPING if stopping else f"status {outcome}"
             except aiohttp.SocketTimeoutError:
                 routed.on_failure(Failure.TIMEOUT, "no response within router.silence_s")
                 routed.abandon()
                 raise self._traffic.refuse(504, "the engine did not respond within router.silence_s") from None
             except FAILURES as error:
-                outcome, cause = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN, reason(error)
+                outcome = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN
+                cause = reason(error)
             routed.spans.on_outcome(outcome, is_stream=reply is not None and reply.is_stream)
             # A prefiller's offer is valid for one read. Its blocks may hold another prompt's KV afterwards.
-            load_failed, handshake = handshake is not None and outcome == 500, None
+            load_failed = handshake is not None and outcome == 500
+            handshake = None
             if load_failed and routed.prefill is not None:
                 routed.prefill.record(
                     HandoffResult.LOAD_FAILED, f"offered blocks that {candidate.endpoint.url} did not load"
@@ -168,12 +173,15 @@ class Exchange:
                 continue
             if is_failure(outcome):
                 routed.on_failure(Failure.CONNECTION if reply is None else Failure.STATUS, cause)
-            sent |= outcome != NOT_SENT
-            following = retries.after(outcome) if self._can_retry else None
+            if stopping and reply is not None and not names_abort(reply.first_chunk):
+                reply = None  # the client would take it for a complete answer
+            dropped |= outcome == BROKEN
+            following = retries.after(outcome, stopping=stopping) if self._can_retry else None
             if following is None and outcome == 404 and self._can_retry and not relisted:
                 relisted = True
                 if moved := await routed.moved_adapter():
-                    retries, following = Retries(moved, stateful=False), moved[0]
+                    retries = Retries(moved, stateful=False)
+                    following = moved[0]
             # A 404 from another engine is less informative than the failure of the one with the model or response.
             if reply is not None and (kept is None or outcome != 404):
                 kept = reply
@@ -185,16 +193,9 @@ class Exchange:
             candidate = await routed.retry(retries.options or [following])
             retries.take(candidate.endpoint.engine)
         if kept is None:
-            raise self._traffic.refuse(502 if sent else 503, f"no engine took the request: {cause}")
+            raise self._traffic.refuse(502 if dropped else 503, f"no engine took the request: {cause}")
         routed.go_to(kept.candidate)
         return kept
-
-    async def _is_stopping(self, reply: _Reply) -> bool:
-        """Return whether the engine has aborted the request because it is shutting down."""
-        if self._request.scope["path"] not in (CHAT, COMPLETIONS) or not is_aborted(reply.first_chunk):
-            return False
-        authorization = self._request.headers.get("authorization", "")
-        return await is_stopping(self._traffic.client, reply.candidate.endpoint.engine, authorization)
 
     async def _prefill_first(self) -> bytes | None:
         """Run the request's prefill if it precedes the decode. Return the first decoder's body if that differs."""
@@ -214,9 +215,11 @@ class Exchange:
             Refused: no prefiller computed the prompt.
             aiohttp.ClientError, OSError: the decoder did not respond.
         """
-        routed, failed = self._routed, list[Endpoint]()
+        routed = self._routed
+        failed: list[Endpoint] = []
         while len(failed) < ATTEMPTS_MAX and self._can_retry:
-            if (prefill := routed.prefill or routed.pair_with(candidate, failed)) is None:
+            prefill = routed.prefill or await routed.pair_with(candidate, failed)
+            if prefill is None:
                 break
             body = prefill.bootstrap_body(routed.fields)
             with contextlib.ExitStack() as decoder_side:
@@ -281,6 +284,8 @@ class Exchange:
             reply.first_chunk, reply.output_at = await first
         elif reply.is_stream:
             reply.first_chunk, reply.output_at = await _first_event(response)
+        elif self._routed.may_be_aborted and 0 < (response.content_length or 0) <= WHOLE_BYTES_MAX:
+            reply.first_chunk = await read_limited(response)
         else:
             reply.first_chunk = await read_chunk(response)
         # Another engine's stream can still follow keep-alives.
@@ -288,8 +293,10 @@ class Exchange:
             await self._send_head(reply, self._routed.headers())
             await self._send({"type": "http.response.body", "body": reply.first_chunk, "more_body": True})
             reply.first_chunk, reply.output_at = await _first_event(response)
-        if reply.is_stream and not reply.first_chunk and scope["method"] == "POST":
-            raise aiohttp.ClientPayloadError("the engine's response stream ended before the first event")
+        # A paused vLLM ends a stream of the Responses API after its announcements, without an error.
+        is_empty = reply.output_at == len(reply.first_chunk) and response.content.at_eof()
+        if reply.is_stream and is_empty and scope["method"] == "POST":
+            raise aiohttp.ClientPayloadError("the engine's response stream ended before any output")
         return reply
 
     async def _send_head(self, reply: _Reply, added: list[tuple[str, str]], grown_bytes: int = 0) -> None:
@@ -347,16 +354,25 @@ async def _first_event(response: aiohttp.ClientResponse) -> tuple[bytes, int]:
 
     vLLM sends a role event for each choice of a chat right before the engine's first output, which may be a failure.
     """
-    held, has_role, rest = bytearray(), False, await read_chunk(response)
+    held = bytearray()
+    has_role = False
+    rest = await read_chunk(response)
     while rest and len(held) + len(rest) < ROLE_BYTES_MAX:
         is_role = starts_with_role(rest)
         has_role |= is_role
-        if length := end.end() if is_role and (end := _EVENT_END.search(rest)) else keep_alive_bytes(rest):
-            held += rest[:length]
-            if not (rest := rest[length:]) and has_role:
+        event_end = _EVENT_END.search(rest)
+        skipped_bytes = event_end.end() if is_role and event_end else keep_alive_bytes(rest)
+        if skipped_bytes:
+            held += rest[:skipped_bytes]
+            rest = rest[skipped_bytes:]
+            if has_role and not rest:
                 rest = await read_chunk(response, within_s=ROLE_LAG_S)
-        elif (is_role or is_partial_event(rest)) and (more := await read_chunk(response)):
-            rest += more
-        else:
+            continue
+        # An event that echoes the prompt or the tools can be large.
+        ends_within_json = b"data: {" in rest and not rest.endswith(b"\n")
+        is_incomplete = event_end is None and (is_role or ends_within_json or is_partial_event(rest))
+        more = await read_chunk(response) if is_incomplete else b""
+        if not more:
             break
+        rest += more
     return bytes(held) + rest, len(held)

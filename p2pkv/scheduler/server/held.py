@@ -112,11 +112,8 @@ class HeldRequest:
     def _release(self, reason: ReleaseReason) -> None:
         """Place the request on the best engine, although that may be busy."""
         traffic, engines = self._traffic, self._selection.current()
-        if not engines.decoders:  # a paused engine queues a request, but a sleeping one may crash on it
-            paused = [each for each in self._selection.found.decoders if each.generation_paused]
-            if not paused:
-                raise traffic.refuse(503, self._chooser.fleet.why_none)
-            engines = Engines(paused)
+        if not engines.decoders:
+            raise traffic.refuse(503, self._chooser.fleet.why_none)
         traffic.released[reason] += 1
         traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
         self._start(self._chooser.rank(self._prepared, engines))

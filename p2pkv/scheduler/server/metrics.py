@@ -74,7 +74,10 @@ class _RouterCollector(Collector):
 
     def _engines(self) -> Iterator[Metric]:
         fleet = self._traffic.chooser.fleet
-        engines, usable, by = fleet.all, set(fleet.usable()), "endpoint"
+        engines = fleet.all
+        now = time.monotonic()
+        usable = {engine for engine in fleet.usable() if not engine.generation_paused and now >= engine.stopping_until}
+        by = "endpoint"
         text = "Requests answered by each engine."
         yield counter("p2pkv_router_requests", text, {each.url: each.answered for each in engines}, by=by)
         text = "Requests answered by each data-parallel rank."
@@ -83,7 +86,7 @@ class _RouterCollector(Collector):
         text = "Requests that each engine failed, by cause."
         failures = {(each.url, cause.value): count for each in engines for cause, count in each.failures.items()}
         yield counter("p2pkv_router_engine_failures", text, failures, by=(by, "cause"))
-        text, now = "1 if the engine is responsive, awake, not stalled and not failing its requests.", time.monotonic()
+        text = "1 if the engine is responsive, awake, not stalled and not failing its requests."
         up = {each.url: each in usable and not each.stalled and not each.health.failing(now) for each in engines}
         yield gauge("p2pkv_router_engine_up", text, up, by=by)
         text = "1 if the engine's agent is draining."

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from p2pkv.scheduler.engines.abort_detector import AbortDetector
 from p2pkv.scheduler.engines.client import FAILURES, read_limited, reason
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER
 from p2pkv.scheduler.engines.health import Failure
@@ -114,6 +115,8 @@ class RemotePrefill:
         if not nixl:
             await self._wait_until_published()
             return None
+        if self.handoff.decoder.endpoint.paused_since(self._chosen.request.now):
+            return self._give_up("computed a prompt for a decoder that paused, and may resume with other weights")
         if (body := decode_request(fields, response)) is None:
             problem = "returned no kv_transfer_params; give it NixlConnector, or set router.handoff to cell"
             self.record(HandoffResult.INCOMPLETE, problem)
@@ -138,9 +141,12 @@ class RemotePrefill:
         ]
         sent += self._trace_headers.items()
         sent += [] if endpoint.rank is None else [(RANK_HEADER, str(endpoint.rank))]
+        is_optional = self.handoff.transfer is not Transfer.BOOTSTRAP
         posting = asyncio.ensure_future(self._post(endpoint.url + path, body, sent))
         try:
             while not (await asyncio.wait([posting], timeout=WATCH_S))[0]:
+                if endpoint.engine.generation_paused and is_optional:
+                    return self._give_up("was paused during a prefill")
                 if endpoint.unresponsive(time.monotonic()):
                     return self._fail(Failure.TIMEOUT, "it has stopped responding")
             status, response = posting.result()
@@ -156,6 +162,9 @@ class RemotePrefill:
             self.result, self.rejection = HandoffResult.REJECTED, (status, response)
             self.end()
             return None
+        if endpoint.may_be_vllm and AbortDetector().is_in(response):
+            self._traffic.shutdown_checks.after_abort(endpoint.engine, dict(sent).get("authorization", ""))
+            return self._give_up("aborted a prefill")
         for each in {endpoint, endpoint.engine}:
             each.answered += 1
         self._traffic.on_engine_success(endpoint.engine)
@@ -167,6 +176,12 @@ class RemotePrefill:
             data = await read_limited(response)
         in_stream = response.content_type == "text/event-stream" and error_in_stream(data)
         return in_stream or response.status, data
+
+    def _give_up(self, problem: str) -> bytes | None:
+        """Leave the prompt to the decoder, without counting a failure of the prefiller."""
+        self.record(HandoffResult.FAILED, problem)
+        self.end()
+        return None
 
     def _fail(self, failure: Failure, detail: str) -> bytes | None:
         self.result = HandoffResult.FAILED

@@ -6,23 +6,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from p2pkv.scheduler.engines.client import FAILURES
 from p2pkv.scheduler.requests.routes import is_admin
 from p2pkv.scheduler.server.forward import Exchange
 from p2pkv.scheduler.server.metrics import render
+from p2pkv.scheduler.server.models import ModelList
 from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.retry import ATTEMPTS_MAX
 from p2pkv.scheduler.server.traffic import Refused, Traffic
 
 READY: Final = "ready"
@@ -31,7 +29,6 @@ DISCARD_S: Final = 5.0
 """Maximum number of seconds spent reading and discarding the body of a rejected request. The body is drained because
 many clients do not read the error response until they have finished sending.
 """
-CORS_HEADERS: Final = ("access-control-allow-origin", "access-control-allow-credentials", "vary")
 
 
 def application(traffic: Traffic, state: Callable[[], str]) -> Starlette:
@@ -60,48 +57,10 @@ def application(traffic: Traffic, state: Callable[[], str]) -> Starlette:
         return Response(refused.body, refused.status, refused.headers)
 
     own = {"/healthz": alive, "/readyz": ready, "/health": ready, "/metrics": metrics}
-    routes = [*(Route(*each) for each in own.items()), Route("/v1/models", _Models(traffic, forward))]
+    routes = [*(Route(*each) for each in own.items()), Route("/v1/models", ModelList(traffic, forward))]
     app = Starlette(routes=routes, exception_handlers={HTTPException: on_error, Exception: on_error})
     app.router.default, app.router.redirect_slashes = forward, False
     return app
-
-
-class _Models:
-    """An ASGI application that serves ``/v1/models`` by merging the model lists of all engines."""
-
-    def __init__(self, traffic: Traffic, forward: _Forward) -> None:
-        self._fleet = traffic.chooser.fleet
-        self._client = traffic.client
-        self._forward = forward
-        self._started = int(time.time())
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        models = self._fleet.models
-        engines = self._fleet.usable()
-        # Without router.api_key_file, the listings came from clients' keys: an engine must check this client's.
-        guarded = engines and (not models or any(each.needs_key for each in engines))
-        if guarded or scope["method"] not in ("GET", "HEAD"):
-            await self._forward(scope, receive, send)
-            return
-        common = {"object": "model", "owned_by": "p2pkv", "created": self._started}
-        listed = [
-            {"id": name, **common, "parent": served.parent or None, "max_model_len": served.max_model_len}
-            for name, served in sorted(models.items())
-        ]
-        origin = Request(scope).headers.get("origin")
-        headers = await self._cors_headers(origin) if origin else {}
-        await JSONResponse({"object": "list", "data": listed}, headers=headers)(scope, receive, send)
-
-    async def _cors_headers(self, origin: str) -> dict[str, str]:
-        """Return the CORS headers for a ``/v1/models`` response to ``origin``. They are obtained by sending a preflight
-        request to an engine.
-        """
-        preflight, now = {"origin": origin, "access-control-request-method": "GET"}, time.monotonic()
-        for engine in sorted(self._fleet.usable(), key=lambda each: each.paused(now))[:ATTEMPTS_MAX]:
-            with contextlib.suppress(*FAILURES):
-                headers = await self._client.preflight(f"{engine.url}/v1/models", preflight.items())
-                return {name: headers[name] for name in CORS_HEADERS if name in headers}
-        return {}
 
 
 class _Forward:

@@ -10,11 +10,12 @@ from typing import Final
 
 from starlette.requests import ClientDisconnect
 
+from p2pkv.scheduler.engines.abort_detector import AbortDetector
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.body import JsonObject, RequestBody
-from p2pkv.scheduler.requests.routes import RESPONSES, only_tokenizes
+from p2pkv.scheduler.requests.routes import GENERATING_ROUTES, RESPONSES, only_tokenizes
 from p2pkv.scheduler.requests.tokens import THREAD_BYTES
 from p2pkv.scheduler.requests.usage import CacheUsage, UsageCorrection
 from p2pkv.scheduler.routing.disaggregation import Handoff, Reason, Transfer
@@ -26,7 +27,7 @@ from p2pkv.scheduler.routing.ranking import RoutingDecision
 from p2pkv.scheduler.server.accounting import ReportedUsage, ServedRequest
 from p2pkv.scheduler.server.first_token import FirstToken
 from p2pkv.scheduler.server.held import HeldRequest
-from p2pkv.scheduler.server.prefill import RemotePrefill
+from p2pkv.scheduler.server.prefill import WATCH_S, RemotePrefill
 from p2pkv.scheduler.server.retry import EVENT_BYTES_MAX, error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.selection import EngineSelection, unavailable
 from p2pkv.scheduler.server.spans import RequestSpans
@@ -48,6 +49,7 @@ class RoutedRequest:
         order: the engines to try, best first.
         prefill: the request's prefill on another engine than the first, until :meth:`end_prefill`.
         stateful: True if the request refers to a stored Responses API response, which exists on only one engine.
+        may_be_aborted: True if the current engine's response may show an abort that has not been checked yet.
     """
 
     def __init__(self, traffic: Traffic) -> None:
@@ -77,6 +79,8 @@ class RoutedRequest:
         self._has_response_id = False
         self._history_keys: Sequence[int] = ()
         self._succeeded = False
+        self.may_be_aborted = False
+        self._abort = AbortDetector()
         self._partial_line = b""  # of the response body
         self._usage = ReportedUsage()
 
@@ -265,11 +269,26 @@ class RoutedRequest:
         if not prefill.succeeded:
             self._chosen = self._chosen._replace(handoff=None, reason=Reason.FAILED)
 
-    def pair_with(self, decoder: Candidate, avoided: Collection[Endpoint]) -> RemotePrefill | None:
-        """Choose a prefiller for another attempt at a decoder that needs one. Return None if none is left."""
-        chosen, policy = self._chosen, self._traffic.chooser.policy
+    async def pair_with(self, decoder: Candidate, avoided: Collection[Endpoint]) -> RemotePrefill | None:
+        """Choose a prefiller for another attempt at a decoder that needs one. Return None if none is left.
+
+        Paused engines load new weights at different times, so wait for a matching prefiller while they are paused.
+        """
+        assert self._chosen is not None
+        prefillers = [engine for engine in self._chosen.engines.prefillers if engine not in avoided]
+        deadline = time.monotonic() + self._traffic.settings.silence_s
+        while self._try_pairing(decoder, prefillers) is None and prefillers and time.monotonic() < deadline:
+            paused = {engine for engine in self._traffic.chooser.fleet.usable() if engine.generation_paused}
+            if paused.isdisjoint([decoder.endpoint, *prefillers]):
+                break
+            await asyncio.sleep(WATCH_S)
+        return self.prefill
+
+    def _try_pairing(self, decoder: Candidate, prefillers: Sequence[Endpoint]) -> RemotePrefill | None:
+        chosen = self._chosen
+        policy = self._traffic.chooser.policy
         assert chosen is not None and self.prefill is None
-        engines = chosen.engines._replace(prefillers=[e for e in chosen.engines.prefillers if e not in avoided])
+        engines = chosen.engines._replace(prefillers=prefillers)
         request = chosen.request._replace(now=time.monotonic())
         placement = place_prefill(policy, engines, [decoder], request, chosen.match)
         if placement.handoff is not None:
@@ -323,6 +342,8 @@ class RoutedRequest:
         chooser, engine, now = self._traffic.chooser, candidate.endpoint, time.monotonic()
         self._stop_expecting()
         self._current = candidate
+        self.may_be_aborted = engine.may_be_vllm and self._path in GENERATING_ROUTES
+        self._abort = AbortDetector()
         self._in_flight = chooser.picked(self._chosen, candidate)
         if not self._chosen.indexed_at(engine) or not engine.has_agents:
             self._history_keys = chooser.history.add(self._chosen.prepared.prefixes, engine, now)
@@ -388,6 +409,15 @@ class RoutedRequest:
             return
         self._failed_at.add(engine := self._current.endpoint.engine)
         self._traffic.on_engine_failure(engine, failure, detail, inference=self._is_inference)
+
+    def check_abort(self, body: bytes) -> asyncio.Future[bool] | None:
+        """Start to check whether the engine is shutting down, if a part of its response shows an abort."""
+        if not self.may_be_aborted or not self._abort.is_in(body):
+            return None
+        assert self._current is not None and self._chosen is not None
+        self.may_be_aborted = False
+        authorization = self._chosen.request.headers.get("authorization", "")
+        return self._traffic.shutdown_checks.after_abort(self._current.endpoint.engine, authorization)
 
     def on_end(self) -> None:
         """Record that the response has ended normally. A successful inference shows that the engine is healthy."""
@@ -493,6 +523,7 @@ class RoutedRequest:
             else:
                 self.spans.on_error(status)
             return
+        self.check_abort(chunk)  # too late for a retry, but further requests avoid the engine
         self.spans.on_chunk(chunk)
         if self._path == RESPONSES and self._queue_number is not None and not self._has_response_id:
             self._has_response_id = self._traffic.responses.created(chunk, at.endpoint)

@@ -22,10 +22,18 @@ OVERLOADED: Final = frozenset({429, 502, 503, 504})
 EVENT_BYTES_MAX: Final = 8 << 10
 """Size up to which an event that arrives in parts is reassembled for inspection."""
 # Generated text cannot match these, because its quotes are escaped.
-_ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
-_ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
+_ERROR_EVENT: Final = re.compile(
+    rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error"'
+    rb'|type": ?"message-end", ?"delta": ?\{"error"'  # Cohere
+    rb'|(?:text|output_ids)"[^\n]*"finish_reason": ?\{"type": ?"abort"[^\n]*"status_code": ?[45])',  # SGLang's own API
+    re.MULTILINE,
+)
+_ERROR_CODE: Final = re.compile(rb'"(?:status_)?code": ?([45][0-9][0-9])\b')
+_ANTHROPIC_CODES: Final = {b'"overloaded_error"': 503, b'"rate_limit_error"': 429, b'"invalid_request_error"': 400}
 _ROLE_EVENT: Final = re.compile(
-    rb'event: ?message_start\r?\n|data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}'
+    rb"event: ?(?:message_start|response\.created|response\.in_progress)\r?\n"
+    rb'|data:[^\n]*"type": ?"message-start"'
+    rb'|data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}'
 )
 _KEEP_ALIVES: Final = re.compile(rb"(?::[^\n]*\n|\r?\n|event: ?ping\r?\ndata:[^\n]*\n\r?\n)++")
 _RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out of range')
@@ -42,7 +50,7 @@ def keep_alive_bytes(start: bytes) -> int:
 
 
 def starts_with_role(start: bytes) -> bool:
-    """Return whether a stream's next event, which may be incomplete, announces the assistant's role without output."""
+    """Return whether a stream's next event, which may be incomplete, announces the response without any output."""
     return _ROLE_EVENT.match(start, 0, EVENT_BYTES_MAX) is not None
 
 
@@ -56,13 +64,15 @@ def error_in_stream(chunk: bytes, *, first_event_only: bool = False) -> int | No
     """Return the status code of an error event in a chunk of a stream, 500 if the error has none, or None if there is
     no error event. vLLM reports failures in this way once it has sent status 200.
     """
-    if b'"error"' not in chunk:
+    if b'"error"' not in chunk and b'"abort"' not in chunk:
         return None
     event = _ERROR_EVENT.match(chunk) if first_event_only else _ERROR_EVENT.search(chunk)
     if event is None:
         return None
     code = _ERROR_CODE.search(chunk, event.start())
-    return int(code[1]) if code else 500
+    if code is not None:
+        return int(code[1])
+    return next((status for name, status in _ANTHROPIC_CODES.items() if name in chunk), 500)
 
 
 def is_failure(outcome: int) -> bool:
@@ -83,23 +93,25 @@ class Retries:
     def __init__(self, order: Sequence[Candidate], *, stateful: bool) -> None:
         self._current, *self._untried = order
         self._stateful = stateful
-        self._alone = len(order) == 1
+        self._alone = all(candidate.endpoint.engine.generation_paused for candidate in self._untried)
         self._failures = 0
+        self._has_live_engine = False
         self._outcomes: list[int] = []
         self._base_models: set[str] = set()
         self.options: list[Candidate] = []
         """The engines that may take the retry that :meth:`after` has last proposed, best first."""
 
-    def after(self, outcome: int) -> Candidate | None:
+    def after(self, outcome: int, *, stopping: bool = False) -> Candidate | None:
         """Record the outcome of the latest attempt, and return the engine to retry on, or None if the request should
-        not be retried.
+        not be retried. ``stopping`` says that the engine is shutting down.
         """
-        engine, untried = self._current.endpoint, self._untried
+        engine = self._current.endpoint
+        untried = self._untried
         self._outcomes.append(outcome)
         self._base_models.add(engine.base_model)
-        if self._alone:  # it may have closed an idle connection just as the request was sent
+        if self._alone and self._outcomes == [BROKEN]:  # it may have closed an idle connection as the request was sent
             self.options = [self._current]
-            return self._current if self._outcomes == [BROKEN] else None
+            return self._current
         if outcome == 404 and not self._stateful:
             # An engine of another or an unknown model may have the route or the adapter. Or a listing is outdated.
             others = [each for each in untried if each.endpoint.base_model not in self._base_models - {""}]
@@ -107,9 +119,13 @@ class Retries:
         elif outcome in (400, 413):  # the prompt may be too long for this engine only
             untried = [each for each in untried if each.endpoint.context_tokens > engine.context_tokens]
         elif is_failure(outcome):
-            self._failures += outcome != NOT_SENT
+            self._failures += outcome != NOT_SENT and not stopping
             if self._failures >= ATTEMPTS_MAX or self._outcomes.count(500) > 1:
                 return None
+            is_gone = stopping or outcome in (NOT_SENT, BROKEN)
+            self._has_live_engine |= not is_gone and not engine.engine.generation_paused
+            if self._has_live_engine:  # its error is better than a wait of unknown length
+                untried = [candidate for candidate in untried if not candidate.endpoint.engine.generation_paused]
         elif outcome != 404:
             return None
         if not untried:

@@ -8,7 +8,7 @@ from typing import Final
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.handoff import can_prefill_ahead, is_one_sequence, own_handshake
-from p2pkv.scheduler.requests.routes import RESUME, WAKE_UP, stored_response_id
+from p2pkv.scheduler.requests.routes import RESUME_ROUTES, WAKE_UP, stored_response_id
 from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.routing.placement import Engines, by_role, same_weights
 from p2pkv.scheduler.routing.predict import NO_MATCH
@@ -63,9 +63,11 @@ class EngineSelection:
             await fleet.list_with_key(authorization)
         listed, spare = await fleet.candidates(None if body.unreadable else body.model)
         engines = self._narrow(listed, spare)
-        if body.path in (WAKE_UP, RESUME):
-            asleep = [e for e in fleet.all if e.load.asleep and e.generation_paused == (body.path == RESUME)]
-            engines = self._within_subset(engines._replace(decoders=asleep)) if asleep else engines
+        if body.path == WAKE_UP or body.path in RESUME_ROUTES:
+            wakes = body.path == WAKE_UP
+            suspended = [engine for engine in fleet.all if engine.load.asleep and engine.in_sleep_mode == wakes]
+            if suspended:
+                engines = self._within_subset(Engines(suspended))
         if not engines.decoders:
             if body.unreadable and fleet.reachable:
                 raise traffic.refuse(400, f"cannot read the request's model: {UNREADABLE}")
@@ -88,7 +90,7 @@ class EngineSelection:
             listed, spare = self._fleet.known_candidates(self._body.model)
             if listed and (engines := self._narrow(listed, spare)).decoders:
                 return engines
-        return self.found._replace(decoders=[each for each in self.found.decoders if not each.load.asleep])
+        return self.found._replace(decoders=[engine for engine in self.found.decoders if engine.takes_requests])
 
     def _narrow(self, listed: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
         engines = self._within_subset(by_role(listed, spare))

@@ -13,6 +13,7 @@ import msgspec
 from p2pkv.config import Router as Settings
 from p2pkv.config import parse_size
 from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.scheduler.engines.aborts import ShutdownChecks
 from p2pkv.scheduler.engines.client import EngineClient
 from p2pkv.scheduler.engines.endpoint import Endpoint, with_ranks
 from p2pkv.scheduler.engines.health import WIDESPREAD_S, Failure
@@ -72,6 +73,7 @@ class Traffic:
         self.chooser = chooser
         self.client = client
         self.responses = StoredResponses(client)
+        self.shutdown_checks = ShutdownChecks(client)
         self.leases = Leases(observer)
         self.prefetches = Prefetches(observer)
         self.protections = Protections(
@@ -117,13 +119,16 @@ class Traffic:
 
     def on_engine_failure(self, engine: Endpoint, failure: Failure, detail: str, *, inference: bool) -> None:
         """Record that an engine has failed a request, and rank it last for a while."""
+        if failure is Failure.STATUS and engine.generation_paused:  # some of vLLM's pause modes reject requests
+            return
         now = time.monotonic()
         engine.failures[failure] += 1
         engine.failed(now)  # an engine that fails at once must not look like the least loaded one
         if not engine.health.problem(now):
             self.log.emit(failure, engine.url, f"engine {engine.url} failed a request: {detail}", logging.WARNING)
         if inference:
-            others = [each for each in self.chooser.fleet.usable(engine.base_model) if each is not engine]
+            replicas = self.chooser.fleet.usable(engine.base_model)
+            others = [other for other in replicas if other is not engine and not other.generation_paused]
             also_failed = sum(now - each.health.failed_at < WIDESPREAD_S for each in others)
             engine.health.failed(detail, now, widespread=2 * also_failed >= len(others))
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.endpoint import STALL_S, Endpoint
 from p2pkv.scheduler.engines.health import BACKOFF_MAX_S, BACKOFF_MIN_S, REPORT_S
+from p2pkv.scheduler.engines.load import EngineLoad
 
 
 def fail_trials(engine: Endpoint, count: int, *, widespread: bool = False) -> list[int]:
@@ -16,6 +17,25 @@ def fail_trials(engine: Endpoint, count: int, *, widespread: bool = False) -> li
             times.append(now)
         now += 1
     return times
+
+
+def test_pause_is_no_stall() -> None:
+    for is_paused in False, True:
+        engine = Endpoint("http://a:1")
+        engine.generation_paused = is_paused
+        for now in 0.0, STALL_S:
+            engine.take(EngineLoad(running=1, generated=5), now)
+        assert engine.stalled != is_paused
+
+
+def test_restarted_engine_gets_its_rejected_ranks_back() -> None:
+    engine = Endpoint("http://a:1")
+    engine.take(EngineLoad(ranks=(EngineLoad(), EngineLoad())), 0.0)
+    engine.update_ranks(0.0)
+    engine.reject_rank(engine.ranks[1], 0.0)
+    assert engine.ranks[1].paused(1.0)
+    engine.on_down()
+    assert not engine.ranks[1].paused(1.0)
 
 
 def test_backoff_doubles_up_to_its_limit_and_ends_with_a_success() -> None:

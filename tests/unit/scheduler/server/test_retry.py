@@ -9,7 +9,7 @@ import pytest
 from p2pkv.scheduler.engines.endpoint import Endpoint, ServedModel
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.routing.predict import NO_MATCH, predict
-from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries
+from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries, error_in_stream
 
 
 def reached(outcome: int, models: Sequence[str] = "mmmmmm", *, stateful: bool = False) -> list[int]:
@@ -45,3 +45,9 @@ def test_an_only_engine_is_tried_again_only_after_a_broken_connection(outcome: i
 
 def test_a_404_is_retried_at_every_engine_whose_model_is_unknown() -> None:
     assert reached(404, [""] * 6) == list(range(6))
+
+
+@pytest.mark.parametrize(("code", "status"), [(b"503", 503), (b"null", None)])
+def test_sglang_abort_is_an_error_only_with_a_status(code: bytes, status: int | None) -> None:
+    event = b'data: {"text":"","meta_info":{"finish_reason":{"type":"abort","status_code":%s}}}\n\n' % code
+    assert error_in_stream(event) == status
