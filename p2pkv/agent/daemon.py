@@ -288,7 +288,7 @@ class Agent:
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
         await self.ops.eraser.flush_to_shared()
-        await self._assembly.absent_keys.announce(self.plane.tiers.blocks)
+        await self._assembly.absent_keys.list_to_peers(self.plane.tiers.blocks)
         self._update_roster()
         self.plane.network.leave()
         deadline = time.monotonic() + DRAIN_S

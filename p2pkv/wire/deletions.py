@@ -60,10 +60,15 @@ class Scope(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class DeleteBlocks(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """A client's deletion."""
+    """A client's deletion.
+
+    With ``checked``, the origin announces that it will store further PrisKV keys without an entry, if the listed
+    agents do not have them: live ones by instance, and absent ones by node ID. For any other agent, this is a gap.
+    """
 
     namespace: U64
     keys: Hashes
+    checked: Annotated[list[U64], Meta(max_length=NODES_MAX)] | None = None
 
 
 class EvictCaches(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -128,11 +133,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SummaryRow(msgspec.Struct, frozen=True, array_like=True):
-    """The last of an origin's dropped entries in a scope, and a lower bound of its age."""
+    """The last of an origin's dropped entries in a scope, and a lower bound of its age.
+
+    Rows with the number 0 form a pool of scopes. A stream in place of a scope stands for its pooled scopes.
+    """
 
     origin: U64
     number: U64
-    scope: Scope
+    scope: Scope | Stream
     age_s: float = 0.0
 
 

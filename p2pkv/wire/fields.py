@@ -63,7 +63,7 @@ class Delete(msgspec.Struct, frozen=True, array_like=True):
     nodes that advertise ``delete`` but not ``deletion-log``.
 
     With ``before_store``, these are PrisKV keys that seem to be new. The agent first sends the request to all agents,
-    which also list the keys that an absent agent may hold. It logs only the listed keys.
+    and logs only the keys that existed, or that an absent agent may hold.
     """
 
     namespace: U64

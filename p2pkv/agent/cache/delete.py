@@ -77,19 +77,26 @@ class Deletes:
             Busy: shared storage may still have the blocks, or too many deletions are in flight.
         """
         errors_before = self._shared_errors()
-        keys = await self._possibly_stored(message) if message.before_store else message.keys
-        results = await self._deletions.publish(DeleteBlocks(message.namespace, keys)) if keys else []
+        entry = await self._entry_for(message)
+        with self._absent.publishing(entry):
+            results = await self._deletions.publish(entry) if entry.keys else []
         if self._shared_errors() > errors_before:
             hint = "Check the storage (p2pkv status), then delete again."
             raise Busy("the blocks were deleted on the nodes, but shared storage failed and may keep them", hint=hint)
         deleted = {key for each in results if each is not None for key in each.keys}
         return Deleted([key for key in message.keys if key in deleted])
 
+    async def _entry_for(self, message: Delete) -> DeleteBlocks:
+        """Return the part of a request that must go into the log."""
+        layout = self._blocks.store.layout(message.namespace)
+        may_skip_log = message.before_store and layout is not None and is_overwritable(layout)
+        if not may_skip_log or not message.keys:
+            return DeleteBlocks(message.namespace, message.keys)
+        required = self._absent.required_entry(message.namespace, message.keys)
+        return required or DeleteBlocks(message.namespace, await self._possibly_stored(message))
+
     async def _possibly_stored(self, message: Delete) -> list[bytes]:
         """Delete keys on the live agents without the log, and return those that existed or may exist elsewhere."""
-        layout = self._blocks.store.layout(message.namespace)
-        if layout is None or not is_overwritable(layout) or not self._network.synced:
-            return message.keys
 
         async def found_by(request: Awaitable[Deleted]) -> list[bytes]:
             try:
@@ -100,13 +107,12 @@ class Deletes:
         requests = [self._on_delete(None, message)]
         for peer in self._network.live_with(legacy.FEATURE):
             requests.append(self._network.call(int(peer.node), message, Deleted, ASK_S))
-        found = set[bytes]().union(*await asyncio.gather(*map(found_by, requests)))
+        found = self._absent.listed_among(message.namespace, message.keys)
+        found.update(*await asyncio.gather(*map(found_by, requests)))
         return [key for key in message.keys if key in found]
 
     def _shared_errors(self) -> int:
         return self._blocks.shared.store.backoff.health.write_errors if self._blocks.shared else 0
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
-        found = self._absent.may_hold(message.namespace, message.keys) if message.before_store else set()
-        found |= await delete_local(self._blocks, message.namespace, message.keys)
-        return Deleted(list(found))
+        return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))

@@ -80,13 +80,16 @@ class PullGate:
         if not entries and not has_gap:
             return
         self._serial = serial = self._serial + 1
-        deletions = (change for change in changes if isinstance(change, DeleteBlocks))
+        deletions = [change for change in changes if isinstance(change, DeleteBlocks)]
         keys = b"".join(index_keys(deletion.namespace, deletion.keys) for deletion in deletions)
         arrival = _Arrival(serial, entries, keys)
         self._arrivals.append(arrival)
         self._arrivals_bytes += sum(map(cost_bytes, entries))
         self._by_entry.update(((entry.origin, entry.number), serial) for entry in entries)
         self._by_key.assign(keys, arrival)
+        # A peer that an announcement of unlogged stores does not list may have old values of any key.
+        announcements = (deletion for deletion in deletions if deletion.checked is not None)
+        evictions += (Gap(Stream.BLOCKS, namespace=announcement.namespace) for announcement in announcements)
         self._evictions.extend((serial, eviction) for eviction in evictions)
         # After a retirement, a peer's position no longer shows which of the earlier entries it lacks.
         untracks = has_gap or any(isinstance(change, RetireOrigins) for change in changes)

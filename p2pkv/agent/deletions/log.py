@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import random
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -67,6 +67,8 @@ class DeletionLog:
 
     def __init__(self, rng: random.Random, clock: Callable[[], float] = boot_s) -> None:
         self.clock = clock
+        self.turnover = 0.0
+        """How often the deletions of blocks since startup would have filled their stream."""
         self._own = [rng.getrandbits(62) << 1 | stream for stream in Stream]
         self._last: Position = {}  # idlest origin first
         self._dropped: Position = {}  # an origin's entries after this number are in the log
@@ -145,17 +147,22 @@ class DeletionLog:
         """Advance origins past the entries that the sender no longer has, and return the gaps."""
         if summary is None:  # an agent of 1.3.0 keeps none
             summary = [SummaryRow(origin, number, Scope(stream_of(origin))) for origin, number in dropped.items()]
-        missed = [row for row in summary if row.origin in dropped and row.number > self.last(row.origin)]
+        known = {origin: self.last(origin) for origin in dropped}
         for origin, number in dropped.items():
             self._activate(origin)
             self._drop_entries(origin)
             self._last[origin] = self._dropped[origin] = number
-        gaps = []
-        for row in missed:
-            latest = Latest(row.number, taken_by - row.age_s)
-            self._summarize_dropped(row.origin, [row.scope], latest)
-            gaps.append(Dated(Gap.within(row.scope), latest.logged_by))
-        return gaps
+        pool = [row.scope for row in summary if not row.number and isinstance(row.scope, Scope)]
+        self._dropped_summary.add_to_pool(pool)
+        self._whole_summary.add_to_pool(pool)
+        for row in summary:
+            if row.origin in known and row.number > known[row.origin]:
+                self._summarize_dropped(row.origin, [row.scope], Latest(row.number, taken_by - row.age_s))
+        return self._gaps_after(known)
+
+    def _gaps_after(self, position: Position) -> list[Dated]:
+        missed = self._dropped_summary.after(position)
+        return [Dated(Gap.within(scope), logged_by) for scope, logged_by in missed.items()]
 
     def _with_scopes(self, entry: Entry, content: Deletion | RetireOrigins | None) -> Entry:
         """Return an entry with its scopes, which an agent of 1.3.0 neither writes nor passes on."""
@@ -180,6 +187,8 @@ class DeletionLog:
         self._last[entry.origin] = entry.number
         self._entries[stream][entry.origin, entry.number] = stored
         self._bytes[stream] += cost_bytes(entry)
+        if stream is Stream.BLOCKS:
+            self.turnover += cost_bytes(entry) / STREAM_BYTES_MAX
         self._whole_summary.add(entry.origin, entry.scopes or (), Latest(entry.number, stored.logged_by))
         if isinstance(content, RetireOrigins):
             self._retirements[entry.origin, entry.number] = content.last
@@ -198,7 +207,7 @@ class DeletionLog:
             self._summarize_dropped(origin, self._whole_summary.scopes(self._last), Latest(number, self.clock()))
         self._last[origin] = self._dropped[origin] = number
 
-    def _summarize_dropped(self, origin: int, scopes: set[Scope] | list[Scope], latest: Latest) -> None:
+    def _summarize_dropped(self, origin: int, scopes: Collection[Scope | Stream], latest: Latest) -> None:
         self._dropped_summary.add(origin, scopes, latest)
         self._whole_summary.add(origin, scopes, latest)
 
@@ -253,11 +262,12 @@ class DeletionLog:
 
     def summary_until(self, position: Position) -> list[SummaryRow]:
         """Return the scopes of all entries up to a position, without ages."""
-        return [
+        rows = [
             SummaryRow(origin, min(number, latest.number), scope)
             for origin, number in position.items()
-            for scope, latest in self._whole_summary.after(origin, 0).items()
+            for scope, latest in self._whole_summary.rows(origin).items()
         ]
+        return _with_pool(rows, self._whole_summary)
 
     def changes_after(self, position: Position, stored_since: float = -math.inf) -> list[Change]:
         """Return the changes that bring memory or a disk from a position to the end of the log.
@@ -269,11 +279,7 @@ class DeletionLog:
     def dated_changes_after(self, position: Position) -> list[Dated]:
         """Return all changes that follow a position, with their times."""
         applied = self._retired_at(position) | position
-        dated = [
-            Dated(Gap.within(scope), latest.logged_by)
-            for origin in self._last
-            for scope, latest in self._dropped_summary.after(origin, applied.get(origin, 0)).items()
-        ]
+        dated = self._gaps_after({origin: applied.get(origin, 0) for origin in self._last})
         for stored in self._entries_after(applied):
             dated += _changes_of(stored, decode(stored.entry), lambda origin: applied.get(origin, 0))
         return dated
@@ -300,17 +306,25 @@ class DeletionLog:
                     yield self._entries[origin & 1][origin, number]
 
     def _summary_rows(self, dropped: Position, drift: float = 0.0) -> list[SummaryRow]:
-        return [
+        rows = [
             SummaryRow(origin, latest.number, scope, self._age_s(latest.logged_by, drift))
             for origin in dropped
-            for scope, latest in self._dropped_summary.after(origin, 0).items()
+            for scope, latest in self._dropped_summary.rows(origin).items()
         ]
+        return _with_pool(rows, self._dropped_summary)
 
     def _with_age(self, stored: _Stored, drift: float = 0.0) -> Entry:
         return msgspec.structs.replace(stored.entry, age_s=self._age_s(stored.logged_by, drift))
 
     def _age_s(self, logged_by: float, drift: float) -> float:
         return (self.clock() - logged_by) * (1 - drift)
+
+
+def _with_pool(rows: list[SummaryRow], summary: Summary) -> list[SummaryRow]:
+    """Append a summary's pooled scopes, if a row refers to them."""
+    if any(isinstance(row.scope, Stream) for row in rows):
+        rows += (SummaryRow(0, 0, scope) for scope in summary.pool)
+    return rows
 
 
 def _changes_of(stored: _Stored, content: Deletion | RetireOrigins | None, last: Callable[[int], int]) -> list[Dated]:

@@ -25,7 +25,7 @@ class Cause(enum.Enum):
 
     CLIENT = "clients' deletions or releases"
     EVICTION = "a cell-wide eviction"
-    GAP = "entries that the deletion log no longer has, or that this version cannot read"
+    GAP = "deletions that the log does not have, or that this version cannot read"
 
     @classmethod
     def of(cls, evictions: Iterable[Eviction]) -> Cause:

@@ -329,6 +329,12 @@ class Deletions:
         """Whether this node knows no agent with a deletion log, and is not looking for one."""
         return self._network.synced and not any(FEATURE in agent.features for agent in self._roster.agents)
 
+    @property
+    def is_in_minority(self) -> bool:
+        """Whether at least half of the cell's agents are unreachable."""
+        reachable = 1 + sum(agent.absent_since is None for agent in self._roster.agents)
+        return len(self._roster.unreachable(REMOVED_S)) >= reachable
+
     def _has_unreachable_agents(self) -> bool:
         return any(FEATURE in agent.features for agent in self._roster.unreachable(REMOVED_S))
 

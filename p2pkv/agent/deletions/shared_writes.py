@@ -8,8 +8,8 @@ directory, so that the next run can delete exactly those objects. See ``docs/del
 from __future__ import annotations
 
 import logging
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, KeysView, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 FILE: Final = "shared-writes.log"
 BLOCKS_MAX: Final = 1 << 18
-"""Number of hashes that are remembered: nine minutes of 2 MiB blocks at 1 GB/s. Of older writes, only the cache is."""
+"""Number of hashes that are remembered: nine minutes of 2 MiB blocks at 1 GB/s."""
 GROUP_S: Final = 1.0
 """Writes within this many seconds are confirmed together."""
 CACHES_MAX: Final = 4_096
@@ -54,6 +54,7 @@ class SharedWrites:
         self.mark = Mark(FORMAT, cell)
         self._clock = clock
         self._groups = deque[_Group]()  # oldest first
+        self._counts: dict[Layout, Counter[bytes]] = {}  # the hashes of all groups
         self._blocks = 0
         self._forgotten: dict[Layout, float] = {}  # with the time of the last forgotten write
         self.writer = self._file.writer
@@ -74,19 +75,27 @@ class SharedWrites:
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             log.warning("cannot read all of %s, so shared storage may keep deleted blocks: %s", self._file.path, error)
 
-    def by_cache(self) -> dict[Layout, list[bytes] | None]:
+    def by_cache(self) -> dict[Layout, KeysView[bytes] | None]:
         """Return the hashes of each cache's unconfirmed writes, or None where any of its blocks may be one."""
-        known: dict[Layout, list[bytes]] = {}
-        for group in self._groups:
-            for layout, keys in group.keys.items():
-                known.setdefault(layout, []).extend(keys)
+        known = {layout: counts.keys() for layout, counts in self._counts.items()}
         return {**known, **dict.fromkeys(self._forgotten)}
 
-    def add(self, layout: Layout, keys: list[bytes]) -> None:
-        """Record writes."""
+    def add(self, layout: Layout, keys: list[bytes], *, in_minority: bool) -> None:
+        """Record writes. Beyond the limit, the oldest count as confirmed, unless this node is ``in_minority``.
+
+        A large cell often has an unreachable node. That alone must not put other nodes' objects in doubt.
+        """
         is_first = not self
         self._remember(layout, keys)
-        self._file.append(Record([(layout, keys)], mark=self.mark if is_first else None))
+        forgotten: dict[Layout, float] = {}
+        while self._blocks > BLOCKS_MAX:
+            oldest = self._pop_oldest()
+            if in_minority:
+                forgotten |= dict.fromkeys(oldest.keys, oldest.ends_at)
+        self._forgotten |= forgotten
+        while len(self._forgotten) > CACHES_MAX:
+            del self._forgotten[next(iter(self._forgotten))]
+        self._file.append(Record([(layout, keys)], list(forgotten), self.mark if is_first else None))
 
     def advance(self, mark: Mark) -> None:
         """Record that the log has been applied to these writes up to a position."""
@@ -112,18 +121,22 @@ class SharedWrites:
         if not self._groups or self._groups[-1].ends_at < now:
             self._groups.append(_Group(now + GROUP_S))
         self._groups[-1].keys.setdefault(layout, []).extend(keys)
+        self._counts.setdefault(layout, Counter()).update(keys)
         self._blocks += len(keys)
-        while self._blocks > BLOCKS_MAX:
-            oldest = self._pop_oldest()
-            self._forgotten |= dict.fromkeys(oldest.keys, oldest.ends_at)
-        while len(self._forgotten) > CACHES_MAX:
-            del self._forgotten[next(iter(self._forgotten))]
 
     def _pop_oldest(self) -> _Group:
         group = self._groups.popleft()
-        self._blocks -= sum(map(len, group.keys.values()))
+        for layout, keys in group.keys.items():
+            self._blocks -= len(keys)
+            counts = self._counts[layout]
+            for key in keys:
+                counts[key] -= 1
+                if not counts[key]:
+                    del counts[key]
+            if not counts:
+                del self._counts[layout]
         return group
 
     def _snapshot(self) -> Record:
-        writes = [(layout, keys) for layout, keys in self.by_cache().items() if keys is not None]
+        writes = [(layout, list(counts)) for layout, counts in self._counts.items()]
         return Record(writes, list(self._forgotten), self.mark)

@@ -16,6 +16,7 @@ import msgspec
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.deletions.absent_keys import with_unlogged_stores
 from p2pkv.agent.deletions.changes import (
     Change,
     Eviction,
@@ -116,7 +117,7 @@ class Eraser:
         if self._kept is not None:
             self._kept.replace([mark])
         of_blocks = {origin: number for origin, number in mark.position.items() if stream_of(origin) is Stream.BLOCKS}
-        summary = mark.summary and [row for row in mark.summary if row.origin in of_blocks]
+        summary = mark.summary and [row for row in mark.summary if stream_of(row.origin) is Stream.BLOCKS]
         mark = msgspec.structs.replace(mark, position=of_blocks, summary=summary)
         if mark != self._disk_mark:
             self._disk_mark = mark
@@ -179,7 +180,7 @@ class Eraser:
             self._blocks.publish()
             await asyncio.sleep(0)
 
-        evictions = evictions_in(changes)
+        evictions = evictions_in(with_unlogged_stores(changes, self._plane.network.card))
         for namespace, layout in layouts.items():
             own_evictions = covering(evictions, layout)
             async for keys in _evicted_keys(store, layout, own_evictions):
@@ -192,6 +193,7 @@ class Eraser:
     def apply(self, changes: Sequence[Change], arrival: Arrival) -> Awaitable[Appended]:
         """Apply changes to all tiers. Leases end before this returns, so a GRANT that follows is not affected."""
         changes = [change for change in changes if not self._has_completed(change)]
+        changes = with_unlogged_stores(changes, self._plane.network.card)
         if self._shared is not None:  # at once, before the sync that brought the changes confirms any write
             self._shared.select(evictions_in(changes) if arrival is Arrival.DIRECT else changes)
         return self._apply_to_blocks(changes, arrival, self._release(changes, arrival))
@@ -276,7 +278,7 @@ class Eraser:
             on_node = await self._delete_on_node(namespace, keys)
             self._removals.add_blocks(len(on_node), layout, NODE, cause)
             if self._shared is not None and cause is Cause.EVICTION:
-                in_shared = await self._delete_shared(namespace, self._shared.written_among(namespace, keys))
+                in_shared = await self._delete_shared(namespace, self._shared.own_among(namespace, keys))
                 self._removals.add_blocks(len(in_shared), layout, SHARED_STORAGE, cause)
             await asyncio.sleep(0)
 

@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import compress
+from functools import partial
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
@@ -33,8 +33,8 @@ CONFIRM_SILENCES: Final = 3
 """Failure detection timeouts that must pass between a write and the sync that confirms it. By then, this node has
 noticed a partition that began before the write.
 """
-WRITTEN_MAX: Final = 1 << 20
-"""Number of this run's writes that are tracked. Beyond it, this node may have written any object."""
+TRACKED_MAX: Final = 1 << 20
+"""Number of this run's writes, and of its reads, that are tracked. Beyond it, this node may have written any object."""
 
 
 @dataclass(slots=True)
@@ -55,26 +55,29 @@ class SharedEraser:
         self._writes = plane.deletions.shared_writes
         self._confirm_s = CONFIRM_SILENCES * plane.config.peer.silence_ms / 1000
         self._written = PrefixIndex(max_nodes=1)
+        self._read = PrefixIndex(max_nodes=1)
         self._applied = self._writes.mark
         self._queued: dict[Layout, _Pending] = {}
         self._started: dict[Layout, _Pending] = {}
         self._deleting = Tasks()
-        shared.watch_writes(self._on_writing)
+        self._in_minority = plane.deletions.is_in_minority
+        shared.watch(self._on_writing, partial(_track, self._read))
 
     def restored(self) -> Restored:
         """Return the earlier run's unconfirmed writes."""
         return Restored(self._writes.mark, not self._writes, self.apply, is_served=False)
 
-    def written_among(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the blocks whose objects this run may have written, or be writing."""
-        if self._written.count(0) >= WRITTEN_MAX:
+    def own_among(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those of this node's blocks whose objects it may have written: all that it has not merely read."""
+        if self._written.count(0) >= TRACKED_MAX:
             return list(keys)
-        return list(compress(keys, self._written.contains_any(index_keys(namespace, keys))))
+        packed = index_keys(namespace, keys)
+        flags = zip(keys, self._written.contains_any(packed), self._read.contains_any(packed), strict=True)
+        return [key for key, was_written, was_read in flags if was_written or not was_read]
 
     def _on_writing(self, layout: Layout, keys: list[bytes]) -> None:
-        if self._written.count(0) < WRITTEN_MAX:
-            self._written.apply(0, index_keys(namespace_of(layout), keys), Tier.SHARED)
-        self._writes.add(layout, keys)
+        _track(self._written, namespace_of(layout), keys)
+        self._writes.add(layout, keys, in_minority=self._in_minority)
 
     # --- missed deletions
 
@@ -103,8 +106,8 @@ class SharedEraser:
             elif evicted is None:
                 self._queue(layout, _Pending(cause, set(written)))
             elif named or evicted:
-                of_prompts = take_wanted(namespace, written, evicted) if evicted else []
-                self._queue(layout, _Pending(cause, named.intersection(written).union(of_prompts)))
+                of_prompts = take_wanted(namespace, list(written), evicted) if evicted else []
+                self._queue(layout, _Pending(cause, (written & named).union(of_prompts)))
 
     def _queue(self, layout: Layout, new: _Pending) -> None:
         if not new.keys and new.listed == set():
@@ -176,6 +179,7 @@ class SharedEraser:
         """Retry failed deletions, and confirm writes. Called about once a second."""
         self._start_deleting()
         self.record(self._applied)
+        self._in_minority = self._deletions.is_in_minority
         if self._writes:
             in_contact_at = boot_s() if self._deletions.is_standalone else self._deletions.in_contact_at
             self._confirm(in_contact_at - self._confirm_s)
@@ -203,3 +207,8 @@ class SharedEraser:
         """Cancel the deletions, which the next run repeats, and save the unconfirmed writes."""
         await self._deleting.stop()
         await self._writes.writer.flush(SAVE_S)
+
+
+def _track(tracked: PrefixIndex, namespace: int, keys: Sequence[bytes]) -> None:
+    if tracked.count(0) < TRACKED_MAX:
+        tracked.apply(0, index_keys(namespace, keys), Tier.SHARED)

@@ -106,6 +106,9 @@ ANNOUNCE_PAUSE_S: Final = 0.01
 REORDER_S: Final = 1.0
 """Minimum interval in seconds between updates of the timestamps of recently written or read prompts."""
 
+OnWriting = Callable[[Layout, list[bytes]], None]
+OnRead = Callable[[int, Sequence[bytes]], None]
+
 
 class Sharing(NamedTuple):
     """This node's view of the live nodes that use shared storage, including which node is the leader."""
@@ -186,7 +189,7 @@ class SharedTier:
                     for watcher in self._write_watchers:
                         self._loop.call_soon_threadsafe(watcher, layout, [key])
 
-        self._write_watchers: list[Callable[[Layout, list[bytes]], None]] = []
+        self._write_watchers: list[OnWriting] = []
         self._announcements = announcements = SharedAnnouncements()
         self._recent = RecentWrites(announcements.has)
         self._allowance = AllowanceRequests()
@@ -204,13 +207,14 @@ class SharedTier:
         )
         reorders = isinstance(self.store.objects, Touchable) and settings.write != "none"
         order = TierOrder(prompts, self.store.touch, REORDER_S) if reorders else None
+        self._read_watchers: list[OnRead] = [order.on_used] if order else []
         self.transport = TierTransport(
             "shared",
             self.store,
             SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads),
             io,
             on_clear=on_clear,
-            on_read=order.on_used if order else lambda namespace, keys: None,
+            on_read=self._on_read,
         )
         self.demotion = Demotion(
             store,
@@ -298,9 +302,14 @@ class SharedTier:
                 return
             await asyncio.sleep(READY_POLL_S)
 
-    def watch_writes(self, watcher: Callable[[Layout, list[bytes]], None]) -> None:
-        """Register a callback that receives the hashes of blocks whose writes begin, on the event loop."""
-        self._write_watchers.append(watcher)
+    def watch(self, on_writing: OnWriting, on_read: OnRead) -> None:
+        """Register callbacks for the blocks whose writes begin, and for those that were read. Both run on the loop."""
+        self._write_watchers.append(on_writing)
+        self._read_watchers.append(on_read)
+
+    def _on_read(self, namespace: int, keys: Sequence[bytes]) -> None:
+        for watcher in self._read_watchers:
+            watcher(namespace, keys)
 
     def report_deleted(self, namespace: int, keys: Iterable[bytes]) -> None:
         """Report blocks deleted from shared storage to the peers that announce them, so that those peers withdraw their

@@ -259,6 +259,7 @@ class World:
         self.rng, self.issued, self.counts, self.faults = random.Random(seed), [], Counter(), 0
         self.step_clock = step_clock
         self.named = set()
+        self.evicts_everything = seed % 2  # which names every cache
         self.nodes = {n: Node(self, n, directory / f"{seed}.{n}") for n in range(10, 10 + NODES)}
 
     def now(self):
@@ -319,7 +320,7 @@ class World:
                 EvictCaches(1, Selection(cache.tenant, cache.model)),
                 EvictCaches(1, Selection()),
             )
-            node.spawn(node.delete(rng.choices(kinds, [12, 3, 1, 0.3])[0]))
+            node.spawn(node.delete(rng.choices(kinds, [12, 3, 1, self.evicts_everything])[0]))
 
     async def inject_fault(self, node):
         """Return the deletions whose only copy the fault may have destroyed."""

@@ -140,7 +140,7 @@ def test_entry_that_no_agent_could_decode_is_refused():
 
 
 def test_gap_covers_only_the_tenants_of_the_missed_entries(monkeypatch):
-    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 0)
+    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 1)
     deletions = new_log()
     follower = new_log(1)
     follower.merge(add(deletions, EvictCaches(1, Selection())))
@@ -152,14 +152,15 @@ def test_gap_covers_only_the_tenants_of_the_missed_entries(monkeypatch):
 
 @pytest.mark.parametrize(("varied", "spares_others"), [("cache_salt", True), ("model", True), ("tenant", False)])
 def test_summary_stays_bounded_and_covers_every_dropped_entry(monkeypatch, varied, spares_others):
-    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 0)
+    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 1)
     monkeypatch.setattr(summary, "ROWS_MAX", 8)
+    monkeypatch.setattr(summary, "SCOPES_MAX", 8)
     deletions = new_log()
     layouts = [BLUE.replace(**{varied: str(number)}) for number in range(50)]
     for layout in layouts:
         deletions.merge(Batch([deletions.next_entry(DeleteBlocks(layout.namespace, DELETE.keys), layout)]))
     missed = deletions.changes_after({})
-    assert len(missed) <= 8 and all(covering(missed, layout) for layout in layouts)
+    assert len(missed) <= 16 and all(covering(missed, layout) for layout in layouts)
     assert bool(covering(missed, RED)) != spares_others
 
 
@@ -175,3 +176,18 @@ async def test_saved_entry_ages_only_by_a_clock_that_has_kept_running(tmp_path, 
     restarted = DeletionLog(random.Random(1), lambda: 1_000.0)
     LogFile(tmp_path, "cell", restarted, boot_id).load()
     assert [entry.age_s for entry in restarted.snapshot().entries] == [age_s]
+
+
+def test_many_origins_with_the_same_tenants_do_not_widen_a_gap(monkeypatch):
+    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 1)
+    monkeypatch.setattr(summary, "ROWS_MAX", 64)
+    deletions = new_log()
+    layouts = [BLUE.replace(tenant=str(number)) for number in range(20)]
+    for seed in range(1, 41):
+        author = new_log(seed)
+        for layout in layouts:
+            deletions.merge(add(author, EvictCaches(1, Selection(layout.tenant))))
+    batch = msgspec.msgpack.decode(msgspec.msgpack.encode(deletions.after({})), type=Batch)
+    missed = new_log(99).merge(batch).changes
+    assert len(batch.summary) <= 64 + len(layouts)
+    assert all(covering(missed, layout) for layout in layouts) and not covering(missed, RED)

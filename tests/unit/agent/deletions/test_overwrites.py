@@ -6,13 +6,18 @@ from unittest.mock import Mock
 
 import pytest
 
+from p2pkv.agent.deletions import log
 from p2pkv.connectors import priskv
 from p2pkv.errors import Busy
 from p2pkv.wire.deletions import HeldKeys
-from tests.unit.agent.deletions.actions import join, stop
+from tests.unit.agent.deletions.actions import disk_in, join, stop
 from tests.unit.agent.nodes import PATIENCE_S
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
+
+
+def entries(node):
+    return sum(node.plane.deletions.log.position.values())
 
 
 @pytest.fixture
@@ -20,6 +25,7 @@ def run(monkeypatch):
     """Call a method of a PrisKV client on a node."""
     monkeypatch.setenv("PRISKV_P2PKV_DEADLINE_MS", str(PATIENCE_S * 1000))
     monkeypatch.setattr("p2pkv.agent.cache.delete.ASK_S", PATIENCE_S)
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPEND_S", PATIENCE_S)
 
     def call(node, method, *arguments):
         monkeypatch.setenv("P2PKV_SOCKET", str(node.config.socket_path))
@@ -37,34 +43,57 @@ async def test_new_keys_are_not_logged_while_a_node_restarts(start, returning, r
     assert await run(away if absent_has_keys else node, "setstr", "old", "value") == 0
     await node.sees(away)
     await stop(away, node)
-    assert await run(node, "setstr", "new", "value") == 0
-    assert not node.plane.deletions.log
+    for key in "abcde":
+        assert await run(node, "setstr", key, "value") == 0
+    assert entries(node) == 1 + absent_has_keys  # one announcement by each node that has stored
+    assert await run(await returning() if absent_has_keys else node, "getstr", "old") == "value"
 
 
-@pytest.mark.parametrize("has_listed_its_keys", [False, True])
-async def test_overwrite_reaches_an_absent_node_that_the_writer_never_met(start, returning, run, has_listed_its_keys):
-    witness = await start()
-    away = await returning()
-    if not has_listed_its_keys:
-        witness.network.on(HeldKeys, Mock(side_effect=Busy("lost")))
-    for key in "overwritten", "kept":
-        await run(away, "setstr", key, "old")
-    await join(witness, away)
-    await stop(away, witness)
+@pytest.mark.parametrize(
+    ("absence", "other_value"), [("listed", "old"), ("crash", "old"), ("long", None), ("unknown", None)]
+)
+async def test_overwrite_reaches_an_absent_node(start, returning, run, monkeypatch, absence, other_value):
+    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 20 * log.ENTRY_OVERHEAD_BYTES)
     writer = await start()
-    await join(writer, witness)
+    away = await returning()
+    if absence != "listed":
+        writer.network.on(HeldKeys, Mock(side_effect=Busy("lost")))
+    await join(writer, away)
+    await run(writer, "setstr", "first", "value")
+    for key in "overwritten", "other":
+        await run(away, "setstr", key, "old")
+    await writer.sees(away)
+    await stop(away, writer)
+    if absence == "unknown":
+        await writer.stop()
+        writer = await start()
+    for number in range(25 if absence == "long" else 1):
+        await run(writer, "setstr", str(number), "value")
     await run(writer, "setstr", "overwritten", "new")
+    assert not writer.plane.deletions.log.snapshot().dropped
     back = await returning()
     assert await run(back, "getstr", "overwritten") != "old"
-    assert await run(back, "getstr", "kept") == "old"
+    assert await run(back, "getstr", "other") == other_value
+
+
+async def test_overwrite_reaches_a_disk_that_was_removed(start, run, tmp_path):
+    disk = disk_in(tmp_path / "disk")
+    for settings, value in ({"disk": disk}, "old"), ({}, "new"):
+        node = await start(state_dir=str(tmp_path / "state"), **settings)
+        for key in value, "key":
+            await run(node, "setstr", key, value)
+        await node.stop()
+    node = await start(state_dir=str(tmp_path / "state"), disk=disk)
+    assert await run(node, "getstr", "key") is None
 
 
 async def test_overwrite_reaches_a_value_that_was_not_announced_yet(start, run):
     writer = await start()
     holder = await start()
     await join(writer, holder)
+    await run(writer, "setstr", "first", "value")
     holder.network._announces = False
     await run(holder, "setstr", "key", "old")
     await run(writer, "setstr", "key", "new")
     assert await run(holder, "getstr", "key") != "old"
-    assert writer.plane.deletions.log
+    assert entries(writer) == 3

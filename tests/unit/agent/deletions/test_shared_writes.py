@@ -13,7 +13,7 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.store.shared.blocks import SharedStore
 from p2pkv.wire.deletions import Append, SyncLog
 from p2pkv.wire.eviction import Evict
-from tests.unit.agent.deletions.actions import call, evict, join, shared_blocks, shared_in, stop
+from tests.unit.agent.deletions.actions import apart, call, disk_in, evict, join, shared_blocks, shared_in, stop
 from tests.unit.agent.nodes import BLUE, RED, until
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
@@ -75,6 +75,7 @@ async def test_next_run_deletes_what_a_cut_off_node_wrote(
     start, writer, storage, monkeypatch, missed, left, hashes_max
 ):
     monkeypatch.setattr(shared_writes, "BLOCKS_MAX", hashes_max)
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.Deletions.is_in_minority", True)
     peer = await start()
     keys = await write_while_cut_off(await writer(), peer, storage)
     if missed == "deletion":
@@ -129,8 +130,37 @@ async def test_contact_with_the_cell_confirms_writes(start, writer, storage, mon
     await until(lambda: not node.plane.deletions.shared_writes)
 
 
+async def test_node_that_reaches_most_agents_puts_no_whole_cache_in_doubt(start, writer, storage, monkeypatch):
+    monkeypatch.setattr(shared_writes, "BLOCKS_MAX", 1)
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.Deletions._has_unreachable_agents", lambda _: True)
+    peer = await start(shared=shared_in(storage))
+    node = await writer()
+    await join(node, peer)
+    node._update_roster()
+    node.ops.eraser.tick()
+    await node.put(4)
+    await stop(node, peer)
+    await evict(peer)
+    await peer.put(8)
+    await until(lambda: shared_blocks(storage) == 8)
+    await join(await writer(), peer)
+    assert shared_blocks(storage) == 8
+
+
+async def test_late_eviction_deletes_the_objects_of_restored_blocks_without_a_state_directory(start, storage, tmp_path):
+    coordinator = await start()
+    restart = partial(start, peer=apart(coordinator), shared=shared_in(storage), disk=disk_in(tmp_path / "disk"))
+    node = await restart()
+    await node.put(4)
+    await evict(coordinator)
+    await node.stop()
+    assert shared_blocks(storage) == 4
+    await join(await restart(), coordinator)
+    assert not shared_blocks(storage)
+
+
 def test_format_1_opens():
     writes = SharedWrites(Path(__file__).with_name("format-1"), "cell", lambda: 0.0)
     writes.load()
-    assert writes.by_cache() == {BLUE: [b"a block's hash"], RED: None}
+    assert writes.by_cache() == {BLUE: {b"a block's hash"}, RED: None}
     assert writes.mark.position == {2: 5}

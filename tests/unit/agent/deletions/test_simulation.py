@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from p2pkv.agent.deletions import changes, gate, log, replica
+from p2pkv.agent.deletions import changes, gate, log, replica, summary
 from tests.unit.agent.deletions.simulation import RemovedUnnamed, Resurrected, simulate
 
 SEEDS = int(os.environ.get("DELETION_SEEDS", "12"))
@@ -27,6 +27,7 @@ def run(tmp_path, monkeypatch, caplog):
         if tight:
             monkeypatch.setattr(log, "STREAM_BYTES_MAX", 4 * log.ENTRY_OVERHEAD_BYTES)
             monkeypatch.setattr(log, "ORIGINS_MAX", 4)
+            monkeypatch.setattr(summary, "ROWS_MAX", 4)
             monkeypatch.setattr(gate, "RECENT_BYTES_MAX", 3 * log.ENTRY_OVERHEAD_BYTES)
             monkeypatch.setattr(replica, "BATCH_BYTES", 0)
         with monkeypatch.context() as clock:
