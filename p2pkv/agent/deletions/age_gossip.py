@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import msgspec
 
 from p2pkv.agent.deletions.ages import UNKNOWN, BlockAge
+from p2pkv.agent.deletions.changes import Change, limited_to
+from p2pkv.agent.deletions.log import Dated, changes_since
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
+from p2pkv.types import Layout
 from p2pkv.wire.deletions import LogSynced
 
 FOLLOW_S: Final = 600.0
 """Time in seconds after the start of a pull during which this node also inherits its source's new starts. The source
 may receive older blocks during the pull, and its metadata may arrive after them.
 """
+CACHES_MAX: Final = 4_096
+"""Number of caches with older blocks, beyond which all caches count as such."""
 
 
 class AgeGossip:
@@ -40,16 +45,28 @@ class AgeGossip:
         self._clock = clock
         self._on_changed = on_changed
         self._request_sync = request_sync
+        self._older_caches: set[Layout] = set()
         self._received_at: dict[int, float] = {}
         self._without_metadata: set[int] = set()
 
-    @property
-    def stored_since(self) -> float:
-        """A time before which none of this node's blocks and leases existed."""
-        return -math.inf if self._without_metadata else self._age.stored_since(self._age.oldest)
+    def applicable(self, dated: Sequence[Dated]) -> list[Change]:
+        """Return the changes, without the parts that are older than the blocks and leases that they name."""
+        stored_since = -math.inf if self._without_metadata else self._age.stored_since(self._age.oldest)
+        before_start = [item for item in dated if item.logged_by < self._age.started_at]
+        if not before_start or len(self._older_caches) > CACHES_MAX:
+            return changes_since(dated, stored_since)
+        older = limited_to(changes_since(before_start, stored_since), self._older_caches)
+        return [*older, *changes_since(dated, self._age.started_at)]
 
-    def receive_from(self, node: int) -> None:
+    def add_older_caches(self, caches: Iterable[Layout]) -> None:
+        """Record that caches have blocks or leases from an earlier run or a peer. All others began with this run."""
+        if len(self._older_caches) <= CACHES_MAX:
+            self._older_caches.update(caches)
+
+    def receive_from(self, node: int, cache: Layout | None = None) -> None:
         """Record that this node is about to receive a peer's blocks or leases, which may be older than its own."""
+        if cache is not None:
+            self.add_older_caches([cache])
         is_followed = self._is_followed(node)
         self._received_at[node] = self._clock()
         if is_followed:

@@ -26,10 +26,10 @@ class BlockAge:
 
     def __init__(self, rng: random.Random, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._started_at = clock()
+        self.started_at = clock()
         own = rng.randrange(1, 1 << 32)
         self.oldest = frozenset({own})
-        self._times = {own: Start(own, self._started_at, self._started_at)}
+        self._times = {own: Start(own, self.started_at, self.started_at)}
 
     @property
     def lacks_times(self) -> bool:
@@ -58,7 +58,7 @@ class BlockAge:
     def restore(self, starts: Collection[Start], *, same_boot: bool) -> None:
         """Inherit the starts that an earlier run has recorded. After a reboot, only peers know their times."""
         for start in starts:
-            self._narrow(start if same_boot else Start(start.id, -math.inf, self._started_at))
+            self._narrow(start if same_boot else Start(start.id, -math.inf, self.started_at))
         self.inherit([start.id for start in starts])
 
     def learn(self, starts: Iterable[Start], peer_now_s: float, asked_at: float) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
 from p2pkv.index.hashing import unpack_keys
-from p2pkv.types import Layout
+from p2pkv.types import Layout, namespace_of
 from p2pkv.wire.deletions import (
     DeleteBlocks,
     Deletion,
@@ -20,6 +20,7 @@ from p2pkv.wire.deletions import (
     Stream,
     name_digest,
 )
+from p2pkv.wire.eviction import Selection
 from p2pkv.wire.limits import KEYS_MAX
 
 _STREAMS: Final = tuple(Stream)
@@ -101,6 +102,28 @@ def evicted_index_keys(evictions: Iterable[Eviction], layout: Layout) -> set[int
             return None
         keys.update(*map(unpack_keys, parts))
     return keys
+
+
+def limited_to(changes: Iterable[Change], caches: Collection[Layout]) -> Iterator[Change]:
+    """Yield the parts of changes that concern these caches, or their tenants' leases."""
+    namespaces = set(map(namespace_of, caches))
+    tenants = {name_digest(cache.tenant) for cache in caches}
+    for change in changes:
+        match change:
+            case DeleteBlocks() if change.namespace in namespaces:
+                yield change
+            case ReleaseLease() if name_digest(change.owner) in tenants:
+                yield change
+            case Gap(stream=Stream.LEASES):
+                yield from (Gap(Stream.LEASES, tenant) for tenant in tenants if change.tenant in (None, tenant))
+            case Gap():
+                for cache in filter(change.covers, caches):
+                    yield Gap(Stream.BLOCKS, namespace=namespace_of(cache))
+            case EvictCaches() if change.selection.prompt is None:
+                for cache in filter(change.covers, caches):
+                    yield EvictCaches(change.job, Selection(namespace=namespace_of(cache)))
+            case EvictCaches() if any(map(change.covers, caches)):
+                yield change
 
 
 def deleted_keys(changes: Iterable[Change]) -> Iterator[tuple[int, list[bytes]]]:

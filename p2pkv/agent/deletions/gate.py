@@ -44,14 +44,14 @@ class PullGate:
     Args:
         layout: returns a namespace's layout, if it is registered.
         sync: syncs the log with a peer, and reports the result to :meth:`on_synced`. Raises P2PKVError.
-        on_pull: callback invoked with a peer before each pull from it.
+        on_pull: callback invoked with the peer and the cache before each pull from a peer.
     """
 
     def __init__(
         self,
         layout: Callable[[int], Layout | None],
         sync: Callable[[int], Coroutine[object, None, object]],
-        on_pull: Callable[[int], None] = lambda node: None,
+        on_pull: Callable[[int, Layout | None], None] = lambda node, layout: None,
     ) -> None:
         self._layout = layout
         self._sync = sync
@@ -132,7 +132,7 @@ class PullGate:
             waited_s = time.monotonic() - began
             request = request._replace(deadline_s=max(0.001, request.deadline_s - waited_s))
         if request.node > SHARED_NODE:
-            self._on_pull(request.node)
+            self._on_pull(request.node, self._layout(request.namespace))
         ended = asyncio.get_running_loop().create_future()
         self._pulls[ended] = request
         try:

@@ -16,6 +16,7 @@ from p2pkv.wire.deletions import Stream
 
 log = logging.getLogger(__name__)
 
+SHARED_STORAGE: Final = "shared storage"
 RECENT_MAX: Final = 4
 """Number of reports of each cause that ``p2pkv status`` shows."""
 
@@ -23,21 +24,28 @@ RECENT_MAX: Final = 4
 class Cause(enum.Enum):
     """What a node had missed."""
 
-    CLIENT = "clients' deletions or releases"
+    CLIENT = "clients' deletions, overwrites or releases"
     EVICTION = "a cell-wide eviction"
+    UNKNOWN_CACHE = "the eviction of a prompt, whose keys in this cache the evicting node did not know"
     GAP = "deletions that the log does not have, or that this version cannot read"
 
     @classmethod
-    def of(cls, evictions: Iterable[Eviction]) -> Cause:
-        """Return the cause to report for the evictions of one cache."""
-        has_gap = any(isinstance(eviction, Gap) for eviction in evictions)
-        return cls.GAP if has_gap else cls.EVICTION
+    def of(cls, evictions: Iterable[Eviction], layout: Layout) -> Cause:
+        """Return the cause to report for the evictions that cover a cache."""
+        cause = cls.EVICTION
+        for eviction in evictions:
+            if isinstance(eviction, Gap):
+                return cls.GAP
+            if not eviction.selection.matches(layout):
+                cause = cls.UNKNOWN_CACHE
+        return cause
 
 
 class Report(NamedTuple):
     """A description of one removal, and its monotonic time."""
 
     text: str
+    place: str
     at: float
 
 
@@ -75,11 +83,12 @@ class Removals:
         """Log and count what was added since the last call."""
         for (stream, place, cause), by_owner in self._unreported.items():
             owners = abbreviate([owner for owner, _ in by_owner.most_common()])
-            removed = f"{by_owner.total()} {stream.name.lower()} of {owners}"
+            noun = stream.name.lower().removesuffix("s" if by_owner.total() == 1 else "")
+            removed = f"{by_owner.total()} {noun} of {owners}"
             text = f"the agent deleted {removed} from {place}, because it had missed {cause.value}"
             log.log(logging.INFO if cause is Cause.CLIENT else logging.WARNING, "%s", text)
             self.totals[stream] += by_owner.total()
             if cause is Cause.GAP:
                 self.gaps[stream] += 1
-            self.recent[cause].append(Report(text, time.monotonic()))
+            self.recent[cause].append(Report(text, place, time.monotonic()))
         self._unreported.clear()

@@ -13,7 +13,7 @@ import logging
 import math
 import random
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
 from pathlib import Path
@@ -22,6 +22,7 @@ from typing import Final, Protocol
 from p2pkv.agent.deletions.age_gossip import AgeGossip
 from p2pkv.agent.deletions.ages import CLOCK_DRIFT, BlockAge
 from p2pkv.agent.deletions.changes import Change, ends_leases
+from p2pkv.agent.deletions.contact import Contact
 from p2pkv.agent.deletions.files import FORMAT, LogFile, Mark, Record
 from p2pkv.agent.deletions.gate import PullGate
 from p2pkv.agent.deletions.legacy import LegacyPeers
@@ -59,8 +60,6 @@ SAVE_S: Final = 2.5
 """Additional time in seconds to wait for a write that no peer can make up for."""
 SAVE_AGES_S: Final = 600.0
 """Interval in seconds at which the log's file records the time. After a reboot, entries are as old as it last said."""
-REMOVED_S: Final = 3_600.0
-"""Time in seconds after which a node assumes that peers that do not respond were removed."""
 BATCH_BYTES: Final = 512 << 10
 REFRESH_PEERS_MAX: Final = 2
 ROUNDS_MAX: Final = 256
@@ -77,7 +76,7 @@ class Restored:
     """Memory, a disk, leases or shared objects that an earlier run has left, with their position in the log."""
 
     mark: Mark
-    is_empty: bool
+    caches: Collection[Layout]  # those of which it has anything
     apply: Callable[[Sequence[Change]], Awaitable[object]]
     has_applied: Callable[[Change], bool] = lambda change: False  # although the change follows the position
     is_served: bool = True  # whether this node serves it, and must therefore catch up first
@@ -116,7 +115,6 @@ class Deletions:
         clock: a monotonic clock that all runs with the same ``boot_id`` share.
 
     Attributes:
-        in_contact_at: when the latest sync began that succeeded while no agent was unreachable.
         unconfirmed: whether this node serves restored blocks, although none of its earlier peers has responded yet.
     """
 
@@ -137,7 +135,7 @@ class Deletions:
         self.age_gossip = AgeGossip(self._age, network, clock, self._record, self._sync_later)
         self.gate = PullGate(layout, self.sync, self.age_gossip.receive_from)
         self.removals = Removals()
-        self.in_contact_at = -math.inf
+        self.contact = Contact(network, roster, clock)
         self.unconfirmed = False
         self._network = network
         self._roster = roster
@@ -170,9 +168,10 @@ class Deletions:
     def restore(self, restored: Sequence[Restored]) -> None:
         """Take over the age of what earlier runs have left, and advertise it."""
         for part in restored:
-            if not part.is_empty:
+            if part.caches:
                 same_boot = bool(self._boot_id) and part.mark.boot_id == self._boot_id
                 self._age.restore(part.mark.starts, same_boot=same_boot)
+                self.age_gossip.add_older_caches(part.caches)
         self.age_gossip.publish()
 
     async def catch_up(
@@ -183,7 +182,7 @@ class Deletions:
         The caller must not announce or serve blocks before this returns. Once ``keep_waiting`` returns False, the node
         continues with the entries that it has. Its arguments are whether the node had peers, and has restored state.
         """
-        parts = [part for part in restored if not part.is_empty]
+        parts = [part for part in restored if part.caches]
         is_served = any(part.is_served for part in parts)
         had_peers = self._roster.had_peers or any(part.mark.had_peers for part in restored)
         has_synced = await self._sync_with_any(lambda: keep_waiting(had_peers, is_served), caught_up=is_served)
@@ -317,27 +316,6 @@ class Deletions:
                 return True
         return False
 
-    async def is_cut_off(self) -> bool:
-        """Return whether no agent responds, although some have not announced their shutdown."""
-        has_responded = await self.refresh()
-        self._roster.update(self._network.peers())
-        expects_response = bool(self._network.live_with(FEATURE)) or self._has_unreachable_agents()
-        return expects_response and not has_responded
-
-    @property
-    def is_standalone(self) -> bool:
-        """Whether this node knows no agent with a deletion log, and is not looking for one."""
-        return self._network.synced and not any(FEATURE in agent.features for agent in self._roster.agents)
-
-    @property
-    def is_in_minority(self) -> bool:
-        """Whether at least half of the cell's agents are unreachable."""
-        reachable = 1 + sum(agent.absent_since is None for agent in self._roster.agents)
-        return len(self._roster.unreachable(REMOVED_S)) >= reachable
-
-    def _has_unreachable_agents(self) -> bool:
-        return any(FEATURE in agent.features for agent in self._roster.unreachable(REMOVED_S))
-
     async def _sync(self, node: int) -> bool:
         began_at = self._clock()
         try:
@@ -345,8 +323,8 @@ class Deletions:
                 raise PeerUnavailable("the peer's metadata has not arrived")
             if FEATURE in card.features:
                 applied = await self._exchange(node)
-                if applied is not None and not self._has_unreachable_agents():
-                    self.in_contact_at = max(self.in_contact_at, began_at)
+                if applied is not None:
+                    self.contact.on_synced(began_at)
             else:
                 await self._legacy.repeat(node, self.publish_again)
                 applied = self.log.position
@@ -390,6 +368,7 @@ class Deletions:
         node = int(peer.node)
         self.gate.forget(node)
         self.age_gossip.on_peer_change(peer)
+        self.contact.on_peer_change(peer)
         if not self._marked_peers:
             self._record()
         if peer.alive and self._wants_syncs and not self._tasks and self._rng.random() * len(self._roster.agents) < 3:
@@ -400,6 +379,7 @@ class Deletions:
         self.file.writer.tick()
         self.shared_writes.writer.tick()
         self.age_gossip.tick()
+        self.contact.tick()
         if self._clock() - self._ages_saved_at > SAVE_AGES_S:
             self._save_ages()
         if self._wants_syncs and (peers := self._network.live_with(FEATURE)):
@@ -410,7 +390,7 @@ class Deletions:
     @property
     def _wants_syncs(self) -> bool:
         """Whether this node starts syncs. An idle cell that has never deleted anything needs none."""
-        awaits_peers = self.unconfirmed or bool(self.shared_writes) or self._age.lacks_times
+        awaits_peers = self.unconfirmed or self.contact.was_paused or bool(self.shared_writes) or self._age.lacks_times
         return self._target is not None and (bool(self.log) or awaits_peers)
 
     def _sync_later(self, node: int) -> None:
@@ -455,9 +435,9 @@ class Deletions:
         target = self._target
         assert target is not None
         changes = changes_since(dated, -math.inf)
-        applicable = changes_since(dated, self.age_gossip.stored_since)
+        applicable = self.age_gossip.applicable(dated)
         if len(applicable) < len(changes):
-            text = "skipped %d entries of the deletion log, which are older than all blocks and leases of this node"
+            text = "skipped %d entries of the deletion log, which are older than what they name on this node"
             log.info(text, len(changes) - len(applicable))
         earlier_pulls = self.gate.pulls_of(changes)
         first_pass = asyncio.ensure_future(target.apply(applicable, arrival))
@@ -467,7 +447,7 @@ class Deletions:
             pulls = earlier_pulls | self.gate.pulls_of(changes)
             if pulls:
                 await asyncio.wait(pulls)  # each has a deadline
-                again = changes_since(dated, self.age_gossip.stored_since)
+                again = self.age_gossip.applicable(dated)
                 await target.apply(list(filterfalse(ends_leases, again)), arrival)
             self.removals.report()
             del self._applying[task]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from p2pkv.agent.deletions.removals import Cause
+from p2pkv.agent.deletions.removals import SHARED_STORAGE, Cause, Report
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.diagnostics.kept import RECENT_S
 from p2pkv.monitor.findings import NOTE, WARNING, Finding
@@ -16,19 +16,24 @@ def deletion_findings(deletions: Deletions) -> Iterator[Finding]:
     if deletions.unconfirmed:
         text = "no agent has responded, so restored blocks may include deleted ones, and writes to shared storage wait"
         yield Finding("deletions-unconfirmed", NOTE, text, "Start the cell's other agents, if it still has any.")
-    for text in _recent_reports(deletions, Cause.GAP):
-        yield Finding("deletions-missed", WARNING, text, "Keep restarts short, or delete in fewer, larger calls.")
+    for report in _recent_reports(deletions, Cause.GAP):
+        yield Finding(
+            "deletions-missed", WARNING, report.text, "Keep restarts short, or delete in fewer, larger calls."
+        )
     for problem in deletions.problems():
         yield Finding("deletions-not-saved", WARNING, problem, "Check that file system.")
 
 
 def catch_up_findings(deletions: Deletions) -> Iterator[Finding]:
     """Yield notes on what this node has removed for entries that reached it late."""
-    for cause in Cause.EVICTION, Cause.CLIENT:
-        for text in _recent_reports(deletions, cause):
-            yield Finding("deletions-applied", NOTE, text, "No action is needed if the deletion was intended.")
+    for cause in Cause.EVICTION, Cause.UNKNOWN_CACHE, Cause.CLIENT:
+        for report in _recent_reports(deletions, cause):
+            todo = "No action is needed if the deletion was intended."
+            if report.place == SHARED_STORAGE:
+                todo = "Other nodes may have read those objects. Repeat the deletion to remove their copies."
+            yield Finding("deletions-applied", NOTE, report.text, todo)
 
 
-def _recent_reports(deletions: Deletions, cause: Cause) -> list[str]:
+def _recent_reports(deletions: Deletions, cause: Cause) -> list[Report]:
     since = time.monotonic() - RECENT_S
-    return [report.text for report in deletions.removals.recent[cause] if report.at > since]
+    return [report for report in deletions.removals.recent[cause] if report.at > since]

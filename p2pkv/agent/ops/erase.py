@@ -27,10 +27,10 @@ from p2pkv.agent.deletions.changes import (
     evictions_in,
     stream_of,
 )
+from p2pkv.agent.deletions.contact import REMOVED_S
 from p2pkv.agent.deletions.files import FORMAT, Mark, frame, read_mark
-from p2pkv.agent.deletions.removals import Cause
-from p2pkv.agent.deletions.replica import REMOVED_S, SAVE_S, Arrival, Restored
-from p2pkv.agent.ops.erase_shared import PLACE as SHARED_STORAGE
+from p2pkv.agent.deletions.removals import SHARED_STORAGE, Cause
+from p2pkv.agent.deletions.replica import SAVE_S, Arrival, Restored
 from p2pkv.agent.ops.erase_shared import SharedEraser
 from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted, withdraw_pages
 from p2pkv.file_threads import FileWriter
@@ -94,12 +94,12 @@ class Eraser:
 
         arena = self._blocks.store
         parts = [
-            Restored(mark, not len(self._plane.retention.table), release),
-            Restored(mark, not arena.stats().blocks_live, partial(self._erase, arena, "the kept memory")),
+            Restored(mark, {entry.layout for entry in self._plane.retention.table}, release),
+            Restored(mark, _caches_in(arena), partial(self._erase, arena, "the kept memory")),
         ]
         for disk, disk_mark in disk_marks.items():
             erase = partial(self._erase, disk, f"the disk tier in {disk.directory}")
-            parts.append(Restored(disk_mark, not disk.restored_blocks, erase))
+            parts.append(Restored(disk_mark, _caches_in(disk), erase))
         if self._shared is not None:
             parts.append(self._shared.restored())
         if self._plane.deletions.file.is_missing and self._plane.identity.epoch > 1:  # the first start after an upgrade
@@ -145,7 +145,8 @@ class Eraser:
         """Flush the arena to shared storage at shutdown. Call this while deletions still reach this node."""
         if self._shared is None:
             return
-        is_cut_off = await self._plane.deletions.is_cut_off()
+        has_responded = await self._plane.deletions.refresh()
+        is_cut_off = self._plane.deletions.contact.needs_response() and not has_responded
         self.resume_writes()
         self._is_flushing = True
         await self._shared.flush_at_shutdown(is_cut_off=is_cut_off)
@@ -184,7 +185,7 @@ class Eraser:
         for namespace, layout in layouts.items():
             own_evictions = covering(evictions, layout)
             async for keys in _evicted_keys(store, layout, own_evictions):
-                await erase_keys(namespace, keys, Cause.of(own_evictions))
+                await erase_keys(namespace, keys, Cause.of(own_evictions, layout))
         for namespace, keys in deleted_keys(changes):
             await erase_keys(namespace, keys, Cause.CLIENT)
 
@@ -268,7 +269,7 @@ class Eraser:
     async def _evict_cache(self, store: DramStore | Disks, layout: Layout, evictions: Sequence[Eviction]) -> None:
         """Evict a cache's blocks in one tier, their copies in the others, and the objects that this node wrote."""
         namespace = layout.namespace
-        cause = Cause.of(evictions)
+        cause = Cause.of(evictions, layout)
         if any(map(_is_whole_cache, evictions)):
             leases = self._plane.retention.table
             count_before = len(leases)
@@ -277,7 +278,7 @@ class Eraser:
         async for keys in _evicted_keys(store, layout, evictions):
             on_node = await self._delete_on_node(namespace, keys)
             self._removals.add_blocks(len(on_node), layout, NODE, cause)
-            if self._shared is not None and cause is Cause.EVICTION:
+            if self._shared is not None and cause is not Cause.GAP:
                 in_shared = await self._delete_shared(namespace, self._shared.own_among(namespace, keys))
                 self._removals.add_blocks(len(in_shared), layout, SHARED_STORAGE, cause)
             await asyncio.sleep(0)
@@ -309,6 +310,10 @@ class Eraser:
                 if responds:
                     self._overdue = deleting
         return found
+
+
+def _caches_in(store: DramStore | DiskStore) -> list[Layout]:
+    return [layout for layout in store.layouts() if store.count(layout.namespace)]
 
 
 def _is_whole_cache(eviction: Eviction) -> bool:

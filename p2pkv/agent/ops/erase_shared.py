@@ -13,7 +13,7 @@ from typing import Final
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.deletions.changes import Change, covering, deleted_keys, evicted_index_keys, evictions_in
 from p2pkv.agent.deletions.files import Mark
-from p2pkv.agent.deletions.removals import Cause
+from p2pkv.agent.deletions.removals import SHARED_STORAGE, Cause
 from p2pkv.agent.deletions.replica import SAVE_S, Restored
 from p2pkv.agent.deletions.shared_writes import BLOCKS_MAX
 from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted
@@ -26,7 +26,6 @@ from p2pkv.types import Layout, Tier, namespace_of
 
 log = logging.getLogger(__name__)
 
-PLACE: Final = "shared storage"
 WAIT_S: Final = 10.0
 """Maximum time in seconds that catching up waits for shared storage. The deletion continues afterwards."""
 CONFIRM_SILENCES: Final = 3
@@ -52,6 +51,7 @@ class SharedEraser:
     def __init__(self, plane: DataPlane, shared: SharedTier) -> None:
         self._shared = shared
         self._deletions = plane.deletions
+        self._contact = plane.deletions.contact
         self._writes = plane.deletions.shared_writes
         self._confirm_s = CONFIRM_SILENCES * plane.config.peer.silence_ms / 1000
         self._written = PrefixIndex(max_nodes=1)
@@ -60,12 +60,12 @@ class SharedEraser:
         self._queued: dict[Layout, _Pending] = {}
         self._started: dict[Layout, _Pending] = {}
         self._deleting = Tasks()
-        self._in_minority = plane.deletions.is_in_minority
+        self._in_minority = self._contact.is_in_minority
         shared.watch(self._on_writing, partial(_track, self._read))
 
     def restored(self) -> Restored:
         """Return the earlier run's unconfirmed writes."""
-        return Restored(self._writes.mark, not self._writes, self.apply, is_served=False)
+        return Restored(self._writes.mark, list(self._writes.by_cache()), self.apply, is_served=False)
 
     def own_among(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of this node's blocks whose objects it may have written: all that it has not merely read."""
@@ -98,7 +98,7 @@ class SharedEraser:
         for layout, written in self._writes.by_cache().items():
             namespace = namespace_of(layout)
             own_evictions = covering(evictions, layout)
-            cause = Cause.of(own_evictions) if own_evictions else Cause.CLIENT
+            cause = Cause.of(own_evictions, layout) if own_evictions else Cause.CLIENT
             evicted = evicted_index_keys(own_evictions, layout)
             named = deleted.get(namespace, set())
             if written is None:
@@ -161,7 +161,7 @@ class SharedEraser:
             errors_before = shared.store.backoff.errors
             existed = await shared.threads.run(shared.store.delete, namespace, batch)
             shared.report_deleted(namespace, existed)
-            self._deletions.removals.add_blocks(len(existed), layout, PLACE, pending.cause)
+            self._deletions.removals.add_blocks(len(existed), layout, SHARED_STORAGE, pending.cause)
             if shared.store.backoff.errors > errors_before:
                 return False
             pending.keys.difference_update(batch)
@@ -179,9 +179,9 @@ class SharedEraser:
         """Retry failed deletions, and confirm writes. Called about once a second."""
         self._start_deleting()
         self.record(self._applied)
-        self._in_minority = self._deletions.is_in_minority
+        self._in_minority = self._contact.is_in_minority
         if self._writes:
-            in_contact_at = boot_s() if self._deletions.is_standalone else self._deletions.in_contact_at
+            in_contact_at = boot_s() if self._contact.is_standalone else self._contact.confirmed_at
             self._confirm(in_contact_at - self._confirm_s)
 
     def _confirm(self, until: float) -> None:
@@ -198,9 +198,9 @@ class SharedEraser:
         if is_cut_off or not self._writes:
             return
         await self._deletions.refresh()
-        if self._deletions.in_contact_at < flushed_at:  # that sync may have begun during the flush
+        if self._contact.confirmed_at < flushed_at:  # that sync may have begun during the flush
             await self._deletions.refresh()
-        if self._deletions.is_standalone or self._deletions.in_contact_at >= flushed_at:
+        if self._contact.is_standalone or self._contact.confirmed_at >= flushed_at:
             self._confirm(math.inf)
 
     async def stop(self) -> None:

@@ -311,7 +311,7 @@ class Retention:
     # --- the leases that this node holds
 
     def _on_peer_grant(self, sender: int, grant: Grant) -> Awaitable[Granted]:
-        self._deletions.age_gossip.receive_from(sender)  # a draining node hands over old leases
+        self._deletions.age_gossip.receive_from(sender, grant.layout)  # a draining node hands over old leases
         return self._on_grant(grant)
 
     def _on_grant(self, grant: Grant) -> Awaitable[Granted]:

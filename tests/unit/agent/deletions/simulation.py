@@ -118,7 +118,10 @@ class Node:
         roster = Roster(None, restarted=False)
         self.agent = agent = Deletions(self, roster, self.directory, LAYOUTS.get, self.rng, self.boot_id, self.clock)
         agent.load()
-        media = [Restored(medium.mark, not medium.blocks, medium.erase) for medium in (self.memory, self.disk)]
+        media = [
+            Restored(medium.mark, {CACHE_OF[key] for key in medium.blocks}, medium.erase)
+            for medium in (self.memory, self.disk)
+        ]
         agent.restore(media)
         self.world.on_change(self)
         until, faults, peers = self.world.now() + 5, self.world.faults, self.reachable()

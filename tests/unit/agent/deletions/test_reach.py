@@ -94,6 +94,21 @@ async def test_copies_on_younger_nodes_keep_the_age_of_their_source(start, holde
     assert not held(holder, keys)
 
 
+async def test_old_blocks_of_one_tenant_do_not_age_the_new_ones_of_another(start, returning):
+    node = await returning()
+    old = await node.put(2, RED)
+    await node.stop()
+    coordinator = await start()
+    await evict(coordinator)
+    await coordinator.plane.retention.release("blue", "chat")
+    node = await returning(peer=apart(node))
+    node.plane.deletions._age.started_at += 60  # so that no delay on a busy machine makes the order doubtful
+    new = await node.put(4)
+    await node.plane.retention.retain(BLUE, new, "chat", HOUR_MS)
+    await join(node, coordinator)
+    assert (held(node, old, RED), held(node, new), len(node.plane.retention.table)) == (0, 4, 1)
+
+
 async def test_restored_blocks_keep_their_age(start, returning, caplog):
     node = await returning()
     keys = await node.put(4)
@@ -118,7 +133,7 @@ async def test_late_eviction_spares_the_objects_that_a_node_has_only_read(
     settings = {"peer": apart(seed), "disk": disk_in(tmp_path / "disk")}
     if reader_is_older:
         reader = await start(**settings)
-        await reader.put(1, RED)
+        await reader.put(1)
         await reader.stop()
     await evict(seed)
     keys = await seed.put(4)

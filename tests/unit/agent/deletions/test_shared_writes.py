@@ -13,7 +13,17 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.store.shared.blocks import SharedStore
 from p2pkv.wire.deletions import Append, SyncLog
 from p2pkv.wire.eviction import Evict
-from tests.unit.agent.deletions.actions import apart, call, disk_in, evict, join, shared_blocks, shared_in, stop
+from tests.unit.agent.deletions.actions import (
+    apart,
+    call,
+    disk_in,
+    evict,
+    join,
+    shared_blocks,
+    shared_in,
+    start_alone,
+    stop,
+)
 from tests.unit.agent.nodes import BLUE, RED, until
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
@@ -28,6 +38,7 @@ def storage(tmp_path):
 def writer(start, storage, tmp_path, monkeypatch):
     """Start the agent of a node that has only a state directory and shared storage."""
     monkeypatch.setattr("p2pkv.agent.deletions.replica.APPEND_S", 60)
+    monkeypatch.setattr("p2pkv.agent.deletions.contact.PAUSE_S", 60)
     return partial(start, shared=shared_in(storage), state_dir=str(tmp_path / "state"))
 
 
@@ -59,6 +70,30 @@ async def test_cut_off_node_skips_its_flush_and_says_so(start, writer, storage, 
     assert "skipping the flush" in caplog.text
 
 
+async def test_node_that_was_paused_while_its_last_peer_stopped_skips_its_flush(start, writer, storage, monkeypatch):
+    peer = await start()
+    node = await writer(shared=shared_in(storage, "reused"))
+    await node.put(4)
+    await cut_off(node, peer)
+    monkeypatch.setattr("p2pkv.agent.deletions.contact.PAUSE_S", 0)
+    await stop(peer, node)
+    await node.stop()
+    assert not shared_blocks(storage)
+
+
+async def test_only_node_after_a_scale_down_flushes(start, writer, storage, monkeypatch):
+    peer = await start()
+    node = await writer()
+    await join(node, peer)
+    await node.stop()
+    await peer.stop()
+    monkeypatch.setattr("p2pkv.gossip.catch_up.JOIN_S", 0)
+    node = await start_alone(writer, monkeypatch, shared=shared_in(storage, "reused"))
+    await node.put(4)
+    await node.stop()
+    assert shared_blocks(storage) == 4
+
+
 async def test_last_node_of_a_stopping_cell_flushes(start, writer, storage):
     peer = await start()
     node = await writer(shared=shared_in(storage, "reused"))
@@ -75,7 +110,7 @@ async def test_next_run_deletes_what_a_cut_off_node_wrote(
     start, writer, storage, monkeypatch, missed, left, hashes_max
 ):
     monkeypatch.setattr(shared_writes, "BLOCKS_MAX", hashes_max)
-    monkeypatch.setattr("p2pkv.agent.deletions.replica.Deletions.is_in_minority", True)
+    monkeypatch.setattr("p2pkv.agent.deletions.contact.Contact.is_in_minority", True)
     peer = await start()
     keys = await write_while_cut_off(await writer(), peer, storage)
     if missed == "deletion":
@@ -126,13 +161,13 @@ async def test_contact_with_the_cell_confirms_writes(start, writer, storage, mon
     await start()
     node = await writer()
     await node.put(1)
-    await until(lambda: node.plane.deletions.in_contact_at > 0 and shared_blocks(storage) == 1)
+    await until(lambda: node.plane.deletions.contact.confirmed_at > 0 and shared_blocks(storage) == 1)
     await until(lambda: not node.plane.deletions.shared_writes)
 
 
 async def test_node_that_reaches_most_agents_puts_no_whole_cache_in_doubt(start, writer, storage, monkeypatch):
     monkeypatch.setattr(shared_writes, "BLOCKS_MAX", 1)
-    monkeypatch.setattr("p2pkv.agent.deletions.replica.Deletions._has_unreachable_agents", lambda _: True)
+    monkeypatch.setattr("p2pkv.agent.deletions.contact.Contact._unreachable", lambda _: [99])
     peer = await start(shared=shared_in(storage))
     node = await writer()
     await join(node, peer)
