@@ -59,6 +59,11 @@ class Probe(NamedTuple):
     tensor_bytes: int = 0
     samples: int = 0
 
+    @property
+    def is_sampled(self) -> bool:
+        """Whether the digest may omit parts of the file."""
+        return bool(self.tensor_bytes or self.samples)
+
     def digest(self, file: Path) -> str:
         """Hash the file."""
         if self.tensor_bytes:

@@ -99,13 +99,16 @@ class Record(NamedTuple):
         used = {str(file) for file in listing.files.values()}
         touched = [path for path in changes.touched if path in used]
         with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
-            results = readers.map(self._has_same_content, touched)
+            results = readers.map(lambda path: self._has_same_content(path, listing.stamps[path]), touched)
             return [path for path, is_same in zip(touched, results, strict=True) if not is_same]
 
-    def _has_same_content(self, path: str) -> bool:
+    def _has_same_content(self, path: str, now: Stamp) -> bool:
         if path not in self.digests:
             return False
         probe, digest = self.digests[path]
+        # inotify does not report a write through a memory mapping, and the samples may miss it.
+        if probe.is_sampled and now.modified_ns != self.stamps[path].modified_ns:
+            return False
         return probe.digest(Path(path)) == digest
 
     def _including(self, source: Source, location: Location) -> Record:

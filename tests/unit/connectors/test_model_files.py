@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import mmap
 import os
 import random
 import shutil
@@ -353,6 +354,16 @@ def test_a_chmod_does_not_hide_new_content(tmp_path: Path, monkeypatch: pytest.M
     shell("chmod -R g+w .", tmp_path)
     assert finish()
     overwrite(tmp_path)
+    with pytest.raises(UnknownFiles, match=r"model\.safetensors changed"):
+        finish()
+
+
+def test_a_write_through_a_mapping_is_seen_between_the_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(content, "WHOLE_FILE_BYTES_MAX", 8)
+    file = make(tmp_path / "model", bytes(1 << 20)) / "model.safetensors"
+    finish = start(file.parent)
+    with file.open("r+b") as stream, mmap.mmap(stream.fileno(), 0) as mapping:
+        mapping[100_000] = 1
     with pytest.raises(UnknownFiles, match=r"model\.safetensors changed"):
         finish()
 
