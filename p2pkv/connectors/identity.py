@@ -73,9 +73,16 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
 
 def _fields_in_sglang(options: StoreOptions, library: str, model: str, revision: str) -> dict[str, Any]:
     """Return the fields for a library inside an SGLang scheduler. The operator's ``revision`` stands for all files."""
-    from p2pkv.connectors.sglang.arguments import current_arguments, engine_items, require_no_hooks, slot_record_flags
 
     def read() -> tuple[str, dict[str, str]]:
+        # The library may support an SGLang in which this import fails.
+        from p2pkv.connectors.sglang.arguments import (
+            current_arguments,
+            engine_items,
+            require_no_hooks,
+            slot_record_flags,
+        )
+
         arguments = current_arguments()
         record_flags = slot_record_flags(arguments)
         if record_flags:
