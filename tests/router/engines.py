@@ -207,7 +207,7 @@ class Engine:
                 self.rfile.readline()
 
             def stream(self, tokens: int) -> None:
-                """Stream one token every 20 ms."""
+                """Stream one token in each step."""
                 self.send_response(200)
                 self.send_header("content-type", "text/event-stream")
                 self.send_header("transfer-encoding", "chunked")
@@ -217,7 +217,7 @@ class Engine:
                     self.close_connection = True
                     return
                 for line in engine.stream_events or [*(f"data: {i}" for i in range(tokens)), "data: [DONE]"]:
-                    time.sleep(TOKEN_S)
+                    time.sleep(engine.step_s)
                     for at, part in enumerate(f"{line}\n\n".split("\0")):
                         if at:
                             time.sleep(TOKEN_S)
@@ -249,6 +249,7 @@ class Engine:
         self.paused: bool | None = None
         """Whether the engine queues its requests, or None for a vLLM without the route ``/pause``."""
         self.stopping = False
+        self.step_s = TOKEN_S
         self.recorded: tuple[int, str] | None = None
         """The status and body of a real engine's response, which answers every inference request."""
         self.drops = 0

@@ -49,6 +49,8 @@ PREFILLER_LAG_S: Final = 0.1
 """Time for which an SGLang decoder's first response waits for the prefiller's, which tells whose failure it is."""
 ROLE_LAG_S: Final = 0.1
 """Time for which a chat stream's role event waits for the next event, which shows whether the request has failed."""
+STEP_LAG_S: Final = 1.0
+"""The same time for the Responses API. vLLM announces such a response at once, but aborts it only after a step."""
 ROLE_BYTES_MAX: Final = 8 << 20
 """Size up to which role events are held. With ``return_token_ids`` or ``return_prompt_text``, they have the prompt."""
 WHOLE_BYTES_MAX: Final = 8 << 20
@@ -363,10 +365,11 @@ async def _first_event(response: aiohttp.ClientResponse) -> tuple[bytes, int]:
         event_end = _EVENT_END.search(rest)
         skipped_bytes = event_end.end() if is_role and event_end else keep_alive_bytes(rest)
         if skipped_bytes:
+            lag_s = STEP_LAG_S if rest.startswith(b"event: response.") else ROLE_LAG_S
             held += rest[:skipped_bytes]
             rest = rest[skipped_bytes:]
             if has_role and not rest:
-                rest = await read_chunk(response, within_s=ROLE_LAG_S)
+                rest = await read_chunk(response, within_s=lag_s)
             continue
         # An event that echoes the prompt or the tools can be large.
         ends_within_json = b"data: {" in rest and not rest.endswith(b"\n")
