@@ -299,7 +299,7 @@ class Endpoint:
 
     def set_models(self, models: dict[str, ServedModel]) -> None:
         """Record the engine's model list. After a weight update from disk, SGLang lists the new path in place of its
-        model's name. It still answers to that name, which therefore stays in the list.
+        model's name. Most routes still accept that name, so it stays in the list.
         """
         self.models = models
         name = self.base_model
