@@ -103,7 +103,7 @@ class Assembly:
         boot_id = Moment.now().boot_id
         deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random(), boot_id)
         await asyncio.to_thread(deletions.load)
-        self.absent_keys = AbsentKeys(network, self._roster, deletions.log)
+        absent_keys = AbsentKeys(network, self._roster, deletions.log)
         transfers = Transfers(
             config,
             exits,
@@ -146,7 +146,7 @@ class Assembly:
             order=tiers.prompts,
             listeners=PromptListeners(self._record_lookup, self._record_store),
             hbm=hbm,
-            deletes=Deletes(blocks, deletions, network, self.absent_keys),
+            deletes=Deletes(blocks, deletions, network, absent_keys),
             misses=misses,
             unreported=unreported,
             prefetcher=prefetcher,
@@ -179,6 +179,7 @@ class Assembly:
             tiers=tiers,
             transfers=transfers,
             deletions=deletions,
+            absent_keys=absent_keys,
             pool=pool,
             curve=CurveService(network, tiers.store, learns=tiers.eviction.learns),
             retention=retention,
@@ -230,7 +231,7 @@ class Assembly:
         report_peer(self.plane.pool, self.plane.network, peer)
         self.plane.curve.members.on_peer_change(peer)
         self.plane.deletions.on_peer_change(peer)
-        self.absent_keys.on_peer_change(peer)
+        self.plane.absent_keys.on_peer_change(peer)
 
     def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
         assert self.plane.events is not None

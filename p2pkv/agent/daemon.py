@@ -287,8 +287,7 @@ class Agent:
                 await self.ops.drain.hand_over(hand_over_s)
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
-        await self.ops.eraser.flush_to_shared()
-        await self._assembly.absent_keys.list_to_peers(self.plane.tiers.blocks)
+        await self.ops.eraser.prepare_to_leave()
         self._update_roster()
         self.plane.network.leave()
         deadline = time.monotonic() + DRAIN_S

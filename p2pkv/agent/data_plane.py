@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.curve.service import CurveService
+from p2pkv.agent.deletions.absent_keys import AbsentKeys
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.engine.server import EngineServer
 from p2pkv.agent.hbm.tier import HbmTier
@@ -48,6 +49,7 @@ class DataPlane:
     tiers: Tiers
     transfers: Transfers
     deletions: Deletions
+    absent_keys: AbsentKeys
     pool: PoolMember
     curve: CurveService
     retention: Retention

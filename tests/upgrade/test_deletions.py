@@ -128,6 +128,7 @@ def test_no_new_entry_is_a_gap_for_a_released_agent(cluster, released, settings)
     keys = store(cache, 4)
     cache.retain(keys[:3], lease_id="a", ttl_s=3600)
     new.open(LAYOUT.replace(tenant="t" * 300)).release("a")
+    store(old.open(LAYOUT.replace(tenant="other")), 1)
     assert command("evict", "--tenant", "other", "--cell", agent=new, P2PKV_TOKEN=OPERATOR).returncode == 0
     new.open(LAYOUT).delete(keys[3:], **WAIT)
     eventually(lambda: cache.match(keys, **WAIT).local == 3, 60)

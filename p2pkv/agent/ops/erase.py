@@ -141,8 +141,12 @@ class Eraser:
         for writer in self._disks.values():
             writer.tick()
 
-    async def flush_to_shared(self) -> None:
-        """Flush the arena to shared storage at shutdown. Call this while deletions still reach this node."""
+    async def prepare_to_leave(self) -> None:
+        """Flush to shared storage, and list this node's PrisKV keys. Call this while deletions still reach the node."""
+        await self._flush_to_shared()
+        await self._plane.absent_keys.list_to_peers(self._blocks)
+
+    async def _flush_to_shared(self) -> None:
         if self._shared is None:
             return
         has_responded = await self._plane.deletions.refresh()
