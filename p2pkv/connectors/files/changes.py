@@ -44,7 +44,8 @@ class Changes:
         now = self._listing.stamps[path]
         if self._grows and (before is None or now.kind is Kind.DIRECTORY):
             return False
-        if path in self._observed.changed:
+        was_only_opened = now.kind is Kind.FILE and before == now
+        if path in self._observed.changed and not was_only_opened:
             return True
         if before is None or (before.entries is None and now.entries is not None):
             return now.changed_ns > self._since_ns and not now.explained
@@ -77,7 +78,8 @@ class Changes:
         names = before.entries - entries
         if not self._grows:
             names |= entries - before.entries
-            names |= {os.path.basename(path) for path in self._observed.changed if os.path.dirname(path) == folder}
+            vanished = self._observed.changed - self._listing.stamps.keys()  # the others are judged one by one
+            names |= {os.path.basename(path) for path in vanished if os.path.dirname(path) == folder}
         return [os.path.join(folder, name) for name in sorted(names) if self._counts(folder, name)]
 
     def _counts(self, folder: str, name: str) -> bool:

@@ -106,7 +106,7 @@ class Record(NamedTuple):
         if path not in self.digests:
             return False
         probe, digest = self.digests[path]
-        # inotify does not report a write through a memory mapping, and the samples may miss it.
+        # inotify does not report a write through a mapping that is still open, and the samples may miss it.
         if probe.is_sampled and now.modified_ns != self.stamps[path].modified_ns:
             return False
         return probe.digest(Path(path)) == digest

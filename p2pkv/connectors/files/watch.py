@@ -28,6 +28,7 @@ _LOST: Final = "lost"
 # From inotify(7).
 _EVENT: Final = struct.Struct("iIII")
 _MODIFY: Final = 0x2
+_CLOSE_WRITE: Final = 0x8
 _MOVED_TO: Final = 0x80
 _CREATE: Final = 0x100
 _DELETE_SELF: Final = 0x400
@@ -110,7 +111,8 @@ class _Journal:
         if is_link:
             mask |= _DONT_FOLLOW
         elif stamp.kind is Kind.FILE:
-            mask |= _MODIFY | _ONESHOT  # one event per file, not per write
+            # A write through a memory mapping is reported only when the file is closed.
+            mask |= _MODIFY | _CLOSE_WRITE | _ONESHOT  # one event per file, not per write
         elif stamp.entries is not None:
             mask |= _CREATE | _MOVED_TO
         with self._lock:

@@ -341,7 +341,7 @@ def test_a_touch_on_a_local_file_system_is_ignored(tmp_path: Path) -> None:
     if mounts.file_system_of(str(tmp_path)) not in mounts.LOCAL:
         pytest.skip("the temporary directory is not on a known local file system")
     finish = start(make(tmp_path / "model"))
-    shell("touch model/*", tmp_path)
+    shell("touch --no-dereference model/*", tmp_path)
     assert finish() == identity(tmp_path / "model")
 
 
@@ -366,6 +366,26 @@ def test_a_write_through_a_mapping_is_seen_between_the_samples(tmp_path: Path, m
         mapping[100_000] = 1
     with pytest.raises(UnknownFiles, match=r"model\.safetensors changed"):
         finish()
+
+
+def test_a_write_through_a_mapping_is_seen_although_it_is_undone(tmp_path: Path) -> None:
+    file = make(tmp_path / "model") / "model.safetensors"
+    before = file.stat()
+    finish = start(file.parent)
+    with file.open("r+b") as stream, mmap.mmap(stream.fileno(), 0) as mapping:
+        for _ in range(2):
+            mapping[-1] ^= 1
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(UnknownFiles, match=r"model\.safetensors changed"):
+        finish()
+
+
+def test_opening_a_file_for_writing_is_no_change(tmp_path: Path) -> None:
+    files = make(tmp_path / "model")
+    expected = start(files)()
+    finish = start(files)
+    (files / "model.safetensors").open("r+b").close()
+    assert finish() == expected
 
 
 def test_a_write_that_is_undone_is_seen_by_the_engines_other_processes(tmp_path: Path) -> None:
