@@ -92,6 +92,8 @@ class Engine:
                         self.answer_guarded({"is_paused": engine.paused})
                 elif self.path == "/ready" and engine.kind == "sglang":
                     self.answer(b"", 503 if engine.paused or engine.stopping else 200)
+                elif self.path == "/ping" and engine.kind == "sglang":
+                    self.answer_guarded({}, 503 if engine.stopping else 200)
                 elif self.path == "/moved/":
                     self.answer(b"", 307, location=f"http://{self.headers['host']}/moved")
                 elif self.path != "/metrics":
@@ -152,9 +154,11 @@ class Engine:
                 if (peer := engine.needs_room_of) and not self.wait_for_room(peer, body):
                     self.close_connection = True
                     return
+                resumes = self.path in ("/resume", "/wake_up", "/continue_generation")
+                announces_at_once = self.path == "/v1/responses" and engine.stream_events
                 if engine.recorded is not None:
                     self.replay(*engine.recorded)
-                elif self.path in ("/resume", "/wake_up", "/continue_generation") or self.wait_for_resume():
+                elif resumes or announces_at_once or self.wait_for_resume():
                     self.generate(body)
 
             def wait_for_resume(self) -> bool:
@@ -222,6 +226,9 @@ class Engine:
                         if at:
                             time.sleep(TOKEN_S)
                         self.wfile.write(f"{len(part):x}\r\n{part}\r\n".encode())
+                    while engine.paused and not engine.stopping:
+                        if select.select([self.connection], [], [], 0.01)[0]:
+                            return
                     if engine.breaks_streams:
                         self.close_connection = True
                         return

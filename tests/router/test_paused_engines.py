@@ -85,6 +85,30 @@ def test_engine_gets_no_request_while_another_one_responds(engines, kind, state)
     assert not a.asked
 
 
+@pytest.mark.parametrize("queue_size", [0, 100])
+def test_paused_sglang_is_preferred_to_a_stopping_one(engines, queue_size):
+    a, b = engines
+    vars(a).update(kind="sglang", stopping=True)
+    vars(b).update(kind="sglang", paused=True, waiting=50)
+    with start(engines, f"router.queue_size={queue_size}") as router:
+        assert by(after_resume(b, lambda: complete(router))) == "b"
+        assert not a.asked
+        a.stopping = False  # as at the end of a warm-up
+        eventually(lambda: total(scrape(router.url), "p2pkv_router_engine_up") == 2)
+
+
+def test_paused_sglang_prefiller_is_preferred_to_a_stopping_one(engines):
+    a, b = engines
+    a.stopping = True
+    vars(b).update(paused=True, waiting=50)
+    with Engine("decoder") as decoder:
+        for role, engine in ("prefill", a), ("prefill", b), ("decode", decoder):
+            vars(engine).update(kind="sglang", metrics=f'sglang:num_running_reqs{{engine_type="{role}"}} 0')
+        with start([a, b, decoder]) as router:
+            assert {by(complete(router)) for _ in range(6)} == {"decoder"}
+    assert not a.asked
+
+
 def test_paused_engine_is_preferred_to_a_sleeping_one(engines):
     a, b = engines
     vars(a).update(paused=True, metrics=ASLEEP)

@@ -72,6 +72,7 @@ class Availability(IntEnum):
     FAILING = auto()
     PAUSED = auto()
     ASLEEP = auto()  # a standby replica may sleep for hours
+    STOPPING = auto()  # new requests keep SGLang from exiting before it is killed
     GONE = auto()
 
 
@@ -252,8 +253,10 @@ class Endpoint:
     def availability(self, now: float) -> Availability:
         """Return how soon the engine is likely to serve a request."""
         engine = self.engine
-        if engine.down or now < engine.stopping_until:
+        if engine.down:
             return Availability.GONE
+        if now < engine.stopping_until:
+            return Availability.STOPPING
         if engine.generation_paused:
             return Availability.ASLEEP if engine.in_sleep_mode else Availability.PAUSED
         return Availability.FAILING if self.paused(now) else Availability.SERVING

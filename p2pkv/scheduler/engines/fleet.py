@@ -21,10 +21,11 @@ from p2pkv.config import parse_address
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.scheduler.engines.aborts import STOPPING_S
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason, status_of
 from p2pkv.scheduler.engines.endpoint import PAUSE_S, SLOW_PROBE_S, Endpoint, ServedModel, parse_endpoint
 from p2pkv.scheduler.engines.load import EngineLoad, read_load
-from p2pkv.scheduler.engines.pauses import probe_paused
+from p2pkv.scheduler.engines.pauses import probe_paused, probe_stopping
 from p2pkv.scheduler.engines.read_rates import reads_of
 from p2pkv.wire.peer import Address, NodeStats
 
@@ -272,7 +273,7 @@ class Fleet:
 
     @property
     def why_none(self) -> str:
-        """The error message for a request that no engine can take."""
+        """The reason for a failed readiness probe. It names an engine, so it is not for API responses."""
         return ": ".join(["no engine is available", *self.faults[:1]])
 
     @property
@@ -295,13 +296,17 @@ class Fleet:
         self._listed_at = time.monotonic()
         await asyncio.gather(*map(self._try_listing, self.usable()))
 
-    async def list_with_key(self, authorization: str) -> None:
-        """Use a client's credentials to list the models of engines that need an API key. The key is not stored."""
+    async def list_with_key(self, authorization: str, *, is_accepted: bool = False) -> None:
+        """Use a client's credentials to list the models of engines that need an API key. The key is not stored.
+        ``is_accepted`` says that some engine is known to accept it.
+        """
         due = time.monotonic() - MODELS_INTERVAL_S
-        engines = [each for each in self.usable() if each.needs_key and each.listed_at < due]
-        # A wrong key costs one request, not one for each engine.
-        if engines and await self._try_listing(engines.pop(random.randrange(len(engines))), authorization):
-            await asyncio.gather(*(self._try_listing(each, authorization) for each in engines))
+        engines = [engine for engine in self.usable() if engine.needs_key and engine.listed_at < due]
+        if engines and not is_accepted:  # a wrong key costs one request, not one for each engine
+            sample = engines.pop(random.randrange(len(engines)))
+            is_accepted = await self._try_listing(sample, authorization)
+        if is_accepted:
+            await asyncio.gather(*(self._try_listing(engine, authorization) for engine in engines))
 
     async def _try_listing(self, endpoint: Endpoint, authorization: str = "") -> bool:
         try:
@@ -462,6 +467,10 @@ class Fleet:
     async def _update_pause(self, endpoint: Endpoint, *, in_sleep_mode: bool) -> bool:
         """Record and return whether an engine is paused or asleep."""
         reported = await probe_paused(self._client, endpoint)
+        if endpoint.kind == "sglang" and reported is not None:
+            is_stopping = reported and await probe_stopping(self._client, endpoint)
+            if is_stopping is not None:
+                endpoint.stopping_until = time.monotonic() + STOPPING_S if is_stopping else -math.inf
         if in_sleep_mode:  # vLLM pauses before it sleeps, but answers no probe while it moves its weights
             endpoint.generation_paused = endpoint.pausable
         elif reported is not None:

@@ -15,6 +15,10 @@ IS_PAUSED: Final = "/is_paused"
 """vLLM's route. It exists only together with ``/pause``."""
 READY: Final = "/ready"
 """SGLang's route. It also answers 503 while the engine warms up or drains, and the engine still takes requests then."""
+PING: Final = "/ping"
+"""Like :data:`READY`, but it passes during a pause, and needs the API key. ``/health`` is no substitute: it generates a
+token, so a paused SGLang would mark itself unhealthy, and stay unready after it resumes.
+"""
 TIMEOUT_S: Final = 1.0
 """Timeout of a probe. It is short because vLLM answers only between steps, and the next scrape waits."""
 RETRY_S: Final = 5.0
@@ -49,3 +53,19 @@ async def probe_paused(client: EngineClient, engine: Endpoint) -> bool | None:
             engine.pausable = status != 404
         engine.lacks_route_until[route] = time.monotonic() + (NO_ROUTE_RETRY_S if lacks_route else RETRY_S)
         return False if lacks_route else None
+
+
+async def probe_stopping(client: EngineClient, engine: Endpoint) -> bool | None:
+    """Return whether an unready SGLang is stopping rather than only paused, or None if that is unknown. One that warms
+    up or is unhealthy gives the same answer as a stopping one.
+    """
+    if time.monotonic() < engine.lacks_route_until.get(PING, -math.inf):
+        return None
+    try:
+        await client.get(engine.url + PING, within_s=TIMEOUT_S)
+    except FAILURES as error:
+        if status_of(error) == 503:
+            return True
+        engine.lacks_route_until[PING] = time.monotonic() + RETRY_S
+        return None
+    return False

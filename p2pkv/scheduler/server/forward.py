@@ -195,7 +195,8 @@ class Exchange:
             candidate = await routed.retry(retries.options or [following])
             retries.take(candidate.endpoint.engine)
         if kept is None:
-            raise self._traffic.refuse(502 if dropped else 503, f"no engine took the request: {cause}")
+            # The cause can contain an engine's address.
+            raise self._traffic.refuse(502 if dropped else 503, "no engine took the request; see the router's log")
         routed.go_to(kept.candidate)
         return kept
 
@@ -279,13 +280,13 @@ class Exchange:
             self._routed.drop_body()
             self._can_retry = False
         if reply.is_stream and not self._head_sent:
-            first = asyncio.ensure_future(_first_event(response))
+            first = asyncio.ensure_future(_first_event(response, candidate.endpoint.engine))
             resources.callback(first.cancel)
             if not (await asyncio.wait([first], timeout=HOLD_HEAD_S))[0]:
                 await self._send_head(reply, self._routed.headers())
             reply.first_chunk, reply.output_at = await first
         elif reply.is_stream:
-            reply.first_chunk, reply.output_at = await _first_event(response)
+            reply.first_chunk, reply.output_at = await _first_event(response, candidate.endpoint.engine)
         elif self._routed.may_be_aborted and 0 < (response.content_length or 0) <= WHOLE_BYTES_MAX:
             reply.first_chunk = await read_limited(response)
         else:
@@ -294,7 +295,7 @@ class Exchange:
         while reply.is_stream and 0 < keep_alive_bytes(reply.first_chunk) == len(reply.first_chunk):
             await self._send_head(reply, self._routed.headers())
             await self._send({"type": "http.response.body", "body": reply.first_chunk, "more_body": True})
-            reply.first_chunk, reply.output_at = await _first_event(response)
+            reply.first_chunk, reply.output_at = await _first_event(response, candidate.endpoint.engine)
         # A paused vLLM ends a stream of the Responses API after its announcements, without an error.
         is_empty = reply.output_at == len(reply.first_chunk) and response.content.at_eof()
         if reply.is_stream and is_empty and scope["method"] == "POST":
@@ -343,14 +344,14 @@ class Exchange:
         except FAILURES as error:
             self._routed.on_failure(Failure.MID_RESPONSE, f"its response broke off: {reason(error)}")
             if not self._head_sent:
-                raise self._traffic.refuse(502, f"the engine's response broke off: {reason(error)}") from None
+                raise self._traffic.refuse(502, "the engine's response broke off; see the router's log") from None
             abort_response(self._request.scope)
             return
         self._routed.on_end()
         await self._send({"type": "http.response.body", "body": b"" if correction is None else correction.flush()})
 
 
-async def _first_event(response: aiohttp.ClientResponse) -> tuple[bytes, int]:
+async def _first_event(response: aiohttp.ClientResponse, engine: Endpoint) -> tuple[bytes, int]:
     """Read enough of a stream to tell whether it starts with an error or an abort. Return the bytes, and the length of
     their leading keep-alives and role events. Keep-alives alone are returned at once.
 
@@ -365,11 +366,14 @@ async def _first_event(response: aiohttp.ClientResponse) -> tuple[bytes, int]:
         event_end = _EVENT_END.search(rest)
         skipped_bytes = event_end.end() if is_role and event_end else keep_alive_bytes(rest)
         if skipped_bytes:
-            lag_s = STEP_LAG_S if rest.startswith(b"event: response.") else ROLE_LAG_S
+            precedes_prefill = rest.startswith(b"event: response.")
+            lag_s = STEP_LAG_S if precedes_prefill else ROLE_LAG_S
             held += rest[:skipped_bytes]
             rest = rest[skipped_bytes:]
             if has_role and not rest:
                 rest = await read_chunk(response, within_s=lag_s)
+                if not rest and precedes_prefill and engine.generation_paused:  # it may stop instead of resuming
+                    rest = await read_chunk(response)
             continue
         # An event that echoes the prompt or the tools can be large.
         ends_within_json = b"data: {" in rest and not rest.endswith(b"\n")

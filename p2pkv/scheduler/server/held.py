@@ -15,7 +15,7 @@ from p2pkv.scheduler.routing.prefetch import prefetch_node
 from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, ReleaseReason, Ticket
 from p2pkv.scheduler.routing.ranking import PreparedRequest, RoutingDecision
 from p2pkv.scheduler.server.selection import EngineSelection
-from p2pkv.scheduler.server.traffic import Traffic
+from p2pkv.scheduler.server.traffic import NO_ENGINE, Traffic
 
 OBJECTIVE_HEADER: Final = "x-llm-d-inference-objective"
 REASON_HEADER: Final = "x-llm-d-request-dropped-reason"
@@ -113,7 +113,7 @@ class HeldRequest:
         """Place the request on the best engine, although that may be busy."""
         traffic, engines = self._traffic, self._selection.current()
         if not engines.decoders:
-            raise traffic.refuse(503, self._chooser.fleet.why_none)
+            raise traffic.refuse(503, NO_ENGINE)
         traffic.released[reason] += 1
         traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
         self._start(self._chooser.rank(self._prepared, engines))

@@ -12,7 +12,7 @@ from p2pkv.scheduler.requests.routes import RESUME_ROUTES, WAKE_UP, stored_respo
 from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.routing.placement import Engines, by_role, same_weights
 from p2pkv.scheduler.routing.predict import NO_MATCH
-from p2pkv.scheduler.server.traffic import Refused, Traffic
+from p2pkv.scheduler.server.traffic import NO_ENGINE, Refused, Traffic
 
 NAME_MAX: Final = 200
 UNREADABLE: Final = "send uncompressed UTF-8 JSON"
@@ -150,9 +150,9 @@ def unavailable(traffic: Traffic, model: str) -> Refused | None:
     """
     fleet = traffic.chooser.fleet
     if not model or fleet.has_served(model) or not fleet.reachable:
-        return traffic.refuse(503, fleet.why_none)
-    if (starting := fleet.starting) is not None:
-        message = f"no engine serves the model {_name(model)} yet, and engine {starting.url} has not responded so far"
+        return traffic.refuse(503, NO_ENGINE)
+    if fleet.starting is not None:
+        message = f"no engine serves the model {_name(model)} yet, and an engine has not responded so far"
         return traffic.refuse(503, message)
     return None
 

@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 
 BODIES: Final = 8
 """Maximum total size of all buffered request bodies, as a multiple of ``router.body_max``. The queue may hold half."""
+NO_ENGINE: Final = "no engine is available; see the router's log"
+"""Like all of the router's errors, it names no engine, because the client's key has not been checked."""
 SHUTTING_DOWN: Final = "the router is shutting down, and the request was not served within router.finish_s"
 
 

@@ -33,7 +33,7 @@ HELD = {
 @pytest.mark.parametrize("case", HELD)
 def test_role_events_are_held_until_the_next_event(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward, "read_chunk", AsyncMock(side_effect=[*HELD[case], b"data: [DONE]\n\n"]))
-    assert asyncio.run(forward._first_event(Mock()))[0] == b"".join(HELD[case])
+    assert asyncio.run(forward._first_event(Mock(), Mock()))[0] == b"".join(HELD[case])
 
 
 @pytest.mark.parametrize(
