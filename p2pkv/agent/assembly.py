@@ -103,7 +103,7 @@ class Assembly:
         boot_id = Moment.now().boot_id
         deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random(), boot_id)
         await asyncio.to_thread(deletions.load)
-        absent_keys = AbsentKeys(network, self._roster, deletions.log)
+        absent_keys = AbsentKeys(network, self._roster, deletions.log, state)
         transfers = Transfers(
             config,
             exits,

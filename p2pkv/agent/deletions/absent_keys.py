@@ -18,6 +18,7 @@ from typing import Final
 
 from p2pkv.agent.deletions.changes import Change, Gap
 from p2pkv.agent.deletions.log import DeletionLog
+from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.layouts import ADVERTISED_MAX
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.errors import P2PKVError
@@ -49,7 +50,9 @@ def is_overwritable(layout: Layout) -> bool:
 class AbsentKeys:
     """Decides which of this node's stores absent agents must find in the log. Used on the event loop."""
 
-    def __init__(self, network: PeerNetwork, roster: Roster, deletions: DeletionLog) -> None:
+    def __init__(self, network: PeerNetwork, roster: Roster, deletions: DeletionLog, state: NodeState) -> None:
+        self._state = state
+        self._joining_since: float | None = None  # a turnover of the log
         self._network = network
         self._roster = roster
         self._log = deletions
@@ -65,7 +68,7 @@ class AbsentKeys:
         for node, left_at in list(self._unlisted.items()):
             if self._log.turnover - left_at > TURNOVER_MAX and self._reads_announcements(node):
                 self._give_up(node)
-        if self._unlisted or not self._network.synced:
+        if self._unlisted or self._awaits_peers():
             return DeleteBlocks(namespace, keys)
         if namespace in self._announced:
             return None
@@ -143,6 +146,15 @@ class AbsentKeys:
         self._listed.add(node)
         self._unlisted.pop(node, None)
         return Deleted([])
+
+    def _awaits_peers(self) -> bool:
+        """Return whether this node may not have met all agents yet, which an announcement would cost their keys."""
+        if self._state.label != "starting" and self._network.synced:
+            self._joining_since = None
+            return False
+        if self._joining_since is None:
+            self._joining_since = self._log.turnover
+        return self._log.turnover - self._joining_since <= TURNOVER_MAX
 
     def _reads_announcements(self, node: int) -> bool:
         return all(OVERWRITES_FEATURE in agent.features for agent in self._roster.agents if agent.node == node)

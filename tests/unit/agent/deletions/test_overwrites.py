@@ -10,8 +10,8 @@ from p2pkv.agent.deletions import log
 from p2pkv.connectors import priskv
 from p2pkv.errors import Busy
 from p2pkv.wire.deletions import HeldKeys
-from tests.unit.agent.deletions.actions import disk_in, join, stop
-from tests.unit.agent.nodes import PATIENCE_S
+from tests.unit.agent.deletions.actions import apart, disk_in, join, stop
+from tests.unit.agent.nodes import PATIENCE_S, until
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
 
@@ -32,7 +32,11 @@ def run(monkeypatch):
         with contextlib.closing(priskv.PriskvClient("127.0.0.1", 1)) as client:
             return getattr(client, method)(*arguments)
 
-    return lambda *arguments: asyncio.to_thread(call, *arguments)
+    async def call_when_ready(node, *arguments):
+        await until(lambda: node.state.ready)
+        return await asyncio.to_thread(call, node, *arguments)
+
+    return call_when_ready
 
 
 @pytest.mark.parametrize("absent_has_keys", [False, True])
@@ -74,6 +78,20 @@ async def test_overwrite_reaches_an_absent_node(start, returning, run, monkeypat
     back = await returning()
     assert await run(back, "getstr", "overwritten") != "old"
     assert await run(back, "getstr", "other") == other_value
+
+
+@pytest.mark.parametrize(("stores", "value"), [(2, "old"), (25, None)])
+async def test_writer_that_has_not_joined_logs_its_stores_within_a_limit(start, run, monkeypatch, stores, value):
+    monkeypatch.setattr(log, "STREAM_BYTES_MAX", 20 * log.ENTRY_OVERHEAD_BYTES)
+    holder = await start()
+    await run(holder, "setstr", "key", "old")
+    writer = await start(peer=apart(holder))
+    monkeypatch.setattr(type(writer.network), "synced", False)
+    for number in range(stores):
+        await run(writer, "setstr", str(number), "value")
+    assert not writer.plane.deletions.log.snapshot().dropped
+    await join(writer, holder)
+    assert await run(holder, "getstr", "key") == value
 
 
 async def test_overwrite_reaches_a_disk_that_was_removed(start, run, tmp_path):
