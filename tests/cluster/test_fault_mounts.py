@@ -165,7 +165,7 @@ def test_router_makes_no_file_system_call_on_its_loop(host, cluster):
         with RouterProcess([engine.address], *settings, program=["-P", file_calls.__file__, host.control]) as router:
             (audit := host.control / "audit").touch()
             key.write_text("right")
-            eventually(lambda: b'"m"' in ask(f"{router.url}/v1/models")[1], 30)
+            eventually(lambda: ("/metrics", "Bearer right") in engine.authorizations, 30)
             host.hang()
             eventually(lambda: b"api-key does not respond" in agent.http("/v1/status")[1], 30)
             for prompt, stream in (("w", False), (PROMPT["token_ids"], True)):
