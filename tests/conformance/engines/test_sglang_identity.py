@@ -115,7 +115,8 @@ def test_an_unknown_argument_counts_if_it_is_set(monkeypatch):
     assert arguments.slot_record_flags({"enable_return_gates": True}) == ["--enable-return-gates"]
 
 
-def test_the_default_identity_still_finds_stored_blocks():
+def test_the_default_identity_still_finds_stored_blocks(monkeypatch):
+    monkeypatch.delenv("AITER_SITUV2_A4W4", raising=False)  # set by vLLM, which other tests import
     items = identity()
     assert list(items) == ["gpu", "attention", "arguments", "transformers", "config.json"]
     assert items["arguments"] == "2d376ba261e7b45f"
