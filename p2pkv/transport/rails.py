@@ -18,7 +18,9 @@ from typing import Final, NamedTuple
 
 ROOT: Final = Path("/")
 RAILS_MAX: Final = 16
-"""The most RDMA ports across which UCX can stripe one transfer. Each port costs one queue pair per peer."""
+"""The most lanes across which every UCX version can stripe one transfer. Each lane is one queue pair."""
+LANES_PER_PORT: Final = 2
+"""UCX opens two lanes on a port of 400 Gb/s or more, because one lane reads at most 38 GB/s."""
 NVIDIA: Final = "0x10de"
 GPU_VENDORS: Final = (NVIDIA, "0x1002")
 GPU_CLASSES: Final = ("0x03", "0x12")
@@ -148,7 +150,9 @@ def ucx_settings(pci_address: str = "", root: Path = ROOT) -> dict[str, str]:
     if not ports:
         return {}
     names = ",".join(port.name for port in ports)
-    return {"UCX_NET_DEVICES": names, "UCX_MAX_RMA_RAILS": str(min(len(ports), RAILS_MAX))}
+    # Despite its name, the variable limits lanes. UCX takes one of each port before it takes a second.
+    lanes = min(LANES_PER_PORT * len(ports), RAILS_MAX)
+    return {"UCX_NET_DEVICES": names, "UCX_MAX_RMA_RAILS": str(lanes)}
 
 
 def ucx_tcp_settings(environment: Mapping[str, str]) -> dict[str, str]:

@@ -45,7 +45,7 @@ def make_host(tmp_path, ports):
 
 
 def test_an_agent_stripes_over_all_rails_that_it_can_open(root):
-    assert ucx_settings(root=root) == {"UCX_NET_DEVICES": "mlx5_0:1,mlx5_1:1,mlx5_2:1", "UCX_MAX_RMA_RAILS": "3"}
+    assert ucx_settings(root=root) == {"UCX_NET_DEVICES": "mlx5_0:1,mlx5_1:1,mlx5_2:1", "UCX_MAX_RMA_RAILS": "6"}
     assert ucx_settings(root=root / "no rdma") == {}
 
 
@@ -61,6 +61,14 @@ def test_an_agent_stripes_over_all_rails_that_it_can_open(root):
 def test_a_worker_uses_the_rail_of_its_gpu_or_else_those_of_its_numa_node(root, where, numa, ports):
     place(root, "sys/bus/pci/devices/0000:1b:00.0", where, numa)
     assert ucx_settings("0000:1b:00.0", root)["UCX_NET_DEVICES"] == ports
+
+
+@pytest.mark.parametrize(("ports", "agent_lanes"), [(1, "2"), (8, "16"), (32, "16")])
+def test_each_port_gets_two_lanes_within_the_limit_of_ucx(tmp_path, ports, agent_lanes):
+    root = make_host(tmp_path, [(f"pci{n}/switch/nic", 0, 400, "4: ACTIVE", True) for n in range(ports)])
+    place(root, "sys/bus/pci/devices/0000:1b:00.0", "pci0/switch/gpu", 0)
+    assert ucx_settings("0000:1b:00.0", root)["UCX_MAX_RMA_RAILS"] == "2"
+    assert ucx_settings(root=root)["UCX_MAX_RMA_RAILS"] == agent_lanes
 
 
 def test_devices_may_be_named_as_for_nccl(root):
