@@ -24,7 +24,7 @@ from p2pkv import memfd
 from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl.reads import Batch, NixlReads
-from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, STRIDE_BYTES
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, STRIDE_BYTES, slices
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess, RequestCallbacks, spawn
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import NixlEndpoint
@@ -225,11 +225,12 @@ async def test_read_copies_exactly_the_requested_bytes(ucx: dict[str, str]) -> N
 @needs_nixl
 async def test_blocks_are_read_across_the_edges_of_slices() -> None:
     sparse = {"arena_bytes": 3 * STRIDE_BYTES, "ucx": TCP}
+    _, second, third = (region.start for region in slices(3 * STRIDE_BYTES))
     async with nodes(owner=sparse, reader=sparse) as (owning, reading):
-        owning.memory[STRIDE_BYTES - 1 : STRIDE_BYTES - 1 + ARENA] = content()
+        owning.memory[second - 1 : second - 1 + ARENA] = content()
         for runs in (
-            [ReadRange(STRIDE_BYTES - 1, 2 * STRIDE_BYTES - 1, DESCRIPTOR_BYTES_MAX + 2)],
-            [ReadRange(0, 3 * STRIDE_BYTES - 64, 64), ReadRange(STRIDE_BYTES + 65 * MIB, STRIDE_BYTES - 1, 64)],
+            [ReadRange(second - 1, third - 1, DESCRIPTOR_BYTES_MAX + 2)],
+            [ReadRange(0, 3 * STRIDE_BYTES - 64, 64), ReadRange(second + 65 * MIB, second - 1, 64)],
         ):
             assert (await reading.read(owning.endpoint, runs, 100)).error is None
             assert_equal(owning, reading, runs)
