@@ -29,22 +29,31 @@ def block_of(key: bytes) -> np.ndarray:
 
 
 class Engine:
-    def __init__(self, socket: str, *, ranks: int = 1, pages: int = 64, save: bool = False, direct: bool = True):
+    """An engine in which ``copies`` adjacent ranks hold the same heads."""
+
+    def __init__(
+        self, socket: str, *, ranks: int = 1, pages: int = 64, save: bool = False, direct: bool = True, copies: int = 1
+    ):
+        self.copies = copies
+        self.shards = shards = ranks // copies
         self.device = HostDevice()
-        self.memory = np.zeros((ranks, LAYERS, pages, HEADS // ranks, HEAD_BYTES), np.uint8)
-        names, size = [uuid.uuid4().hex for _ in range(ranks)], HEADS // ranks * HEAD_BYTES
+        self.memory = np.zeros((ranks, LAYERS, pages, HEADS // shards, HEAD_BYTES), np.uint8)
+        names = [uuid.uuid4().hex for _ in range(ranks)]
+        size = HEADS // shards * HEAD_BYTES
         self.workers = []
         for rank, (name, own) in enumerate(zip(names, self.memory, strict=True)):
-            parts = [[PagePart((n * ranks + rank) * size, size, own[n].ctypes.data, size) for n in range(LAYERS)]]
+            shard, copy = divmod(rank, copies)
+            parts = [[PagePart((n * shards + shard) * size, size, own[n].ctypes.data, size) for n in range(LAYERS)]]
+            saved = [[]] if copy else parts
             told = WorkerPages(name, rank, pages, "DRAM", 0, parts)
             allocations = [(own.ctypes.data, own.nbytes)] * direct
-            self.workers.append(PageWorker(socket, "worker", self.device, told, saved=parts, allocations=allocations))
+            self.workers.append(PageWorker(socket, "worker", self.device, told, saved=saved, allocations=allocations))
         self.pool = SharedPool(socket, "scheduler", [LAYOUT], names, pages=pages, save=save)
 
     def compute(self, keys: list[bytes], pages) -> None:
         for key, page in zip(keys, pages, strict=True):
             self.pool.empty(page)
-            self.memory[:, :, page] = np.split(block_of(key), len(self.memory), axis=1)
+            self.memory[:, :, page] = self._by_rank(key)
         self.pool.fill((page, 0, key) for key, page in zip(keys, pages, strict=True))
 
     def load(self, keys: list[bytes], pages, within_s: float = PATIENCE_S) -> bool:
@@ -53,8 +62,11 @@ class Engine:
         with ThreadPoolExecutor(len(self.workers)) as ranks:
             loaded = all(list(ranks.map(lambda worker: worker.load(LAYOUT, keys, pages, deadline), self.workers)))
         for key, page in zip(keys, pages, strict=True) if loaded else ():
-            assert np.array_equal(np.concatenate(self.memory[:, :, page], axis=1), block_of(key)), "WRONG KV"
+            assert np.array_equal(self.memory[:, :, page], self._by_rank(key)), "WRONG KV"
         return loaded
+
+    def _by_rank(self, key: bytes) -> np.ndarray:
+        return np.repeat(np.split(block_of(key), self.shards, axis=1), self.copies, axis=0)
 
     def close(self) -> None:
         for each in (self.pool, *self.workers):

@@ -29,6 +29,11 @@ REQUEST_TIMEOUT_S: Final = 2.0
 I/O to respond.
 """
 SYNTHETIC_LEASES_MAX: Final = 64
+REPLICATED_COPIES: Final = 1.5
+"""A block counts as replicated if a replica's ranks together hold this many times its bytes, as with latent attention.
+
+The margin keeps direct reads for models that replicate only a few small layers.
+"""
 
 A = TypeVar("A", bound=msgspec.Struct)
 
@@ -39,28 +44,46 @@ class PageReads:
     Args:
         allowed: callback that returns whether workers may read a peer's pages directly. Otherwise, KV blocks are copied
             through the peer's arena and the local arena.
+        pulls_use_nixl: callback that returns whether the agent reads a peer's arena over NIXL, as the workers would.
     """
 
-    def __init__(self, service: CacheService, network: PeerNetwork, allowed: Callable[[int], bool]) -> None:
+    def __init__(
+        self,
+        service: CacheService,
+        network: PeerNetwork,
+        allowed: Callable[[int], bool],
+        pulls_use_nixl: Callable[[int], bool] = lambda node: False,
+    ) -> None:
         self._service = service
         self._network = network
         self._allowed = allowed
+        self._pulls_use_nixl = pulls_use_nixl
         self._synthetic: deque[tuple[int, int]] = deque(maxlen=SYNTHETIC_LEASES_MAX)  # node and lease of tests' reads
         self.failed = 0
         """Number of direct reads that workers could not make, and that went through the arenas instead."""
 
-    def lease(self, message: LeaseRuns, ranks: int) -> list[asyncio.Task[list[RunLease]]]:
+    def copies(self, message: LeaseRuns, ranks: int) -> float:
+        """Return how many times a block crosses the network if all ``ranks`` of a replica read their parts directly."""
+        block_bytes = self._service.store.block_bytes(message.namespace)
+        return max(1.0, ranks * message.read_bytes / block_bytes) if block_bytes else 1.0
+
+    def lease(self, message: LeaseRuns, ranks: int, copies: float) -> list[asyncio.Task[list[RunLease]]]:
         """Start leasing, for ``ranks`` workers, the peers' GPU pages that the fetch plan selects as the blocks' source.
 
-        Returns one task per request to a peer.
+        Returns one task per request to a peer. The workers load all other blocks through the arena.
         """
         chain = Chain.of(message.namespace, unpack_hashes(message.keys))
         read_bytes = min(message.read_bytes * ranks, 0xFFFFFFFF)
         return [
             asyncio.create_task(self._lease(run.source.node, chain, run.positions, read_bytes))
             for run in self._service.plan(chain, None).runs
-            if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(run.source.node)
+            if run.source.tier is Tier.HBM and run.source.is_peer and self._reads_directly(run.source.node, copies)
         ]
+
+    def _reads_directly(self, node: int, copies: float) -> bool:
+        # The agent fetches a block once for all ranks. Over TCP, that would still be slower than the workers' RDMA.
+        arena_is_cheaper = copies >= REPLICATED_COPIES and self._pulls_use_nixl(node)
+        return self._allowed(node) and not arena_is_cheaper
 
     async def _lease(self, node: int, chain: Chain, positions: Ranges, read_bytes: int) -> list[RunLease]:
         keys = positions.pick(chain.hashes)
@@ -84,19 +107,23 @@ class PageReads:
         """
         return await self._request(message.node, message, PoolDescribed)
 
-    async def release(self, message: ReleasePages, *, counted: Counted) -> PagesReleased:
+    async def release(self, message: ReleasePages, *, counted: Counted, copies: float) -> PagesReleased:
         """Release a lease on a peer's GPU pages. The response says, for each page, whether the page stayed unchanged
         during the read.
         """
         response = await self._request(message.node, message, PagesReleased)
         if counted and message.took_us:
-            self._count(message, response.intact, counted)
+            self._count(message, response.intact, counted, copies)
         return response
 
-    def _count(self, message: ReleasePages, intact: bytes, counted: Counted) -> None:
-        service, source, took_s = self._service, Source(message.node, Tier.HBM), message.took_us / 1e6
-        blocks, fetcher = intact.count(1), service.fetcher
-        size = blocks * service.store.block_bytes(message.namespace)
+    def _count(self, message: ReleasePages, intact: bytes, counted: Counted, copies: float) -> None:
+        service = self._service
+        fetcher = service.fetcher
+        source = Source(message.node, Tier.HBM)
+        took_s = message.took_us / 1e6
+        blocks = intact.count(1)
+        block_bytes = service.store.block_bytes(message.namespace)
+        size = round(blocks * block_bytes * copies)
         usable = Ranges.span(0, blocks if counted is Counted.BLOCKS_AND_SAVINGS else 0)
         if (message.node, message.lease) not in self._synthetic:
             service.stats.record(message.namespace, peer=blocks, usable=usable)
@@ -104,7 +131,7 @@ class PageReads:
         fetcher.stats.blocks_pulled += blocks
         fetcher.stats.bytes_pulled += size
         # Ranks read their parts in parallel, so one rank's time is that of the whole blocks, overwritten ones included.
-        moved = len(intact) * service.store.block_bytes(message.namespace)
+        moved = len(intact) * block_bytes
         fetcher.peers.on_pull_started(source, moved)
         fetcher.peers.on_pull_ended(source, moved, RateSample(0.0, took_s, moved))
         fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, bytes([Status.MISS]) * intact.count(0)))

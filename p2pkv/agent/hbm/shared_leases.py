@@ -21,8 +21,9 @@ class _Lease:
     """A lease at a peer, and the local ranks that are reading under it."""
 
     def __init__(
-        self, reads: PageReads, namespace: int, lease: RunLease, ttl_s: float, on_end: Callable[[], None]
+        self, reads: PageReads, namespace: int, lease: RunLease, ttl_s: float, on_end: Callable[[], None], copies: float
     ) -> None:
+        self._copies = copies
         self._reads = reads
         self._namespace = namespace
         self._id = lease.node, lease.lease
@@ -57,7 +58,7 @@ class _Lease:
         await self._ended.wait()
         release = ReleasePages(*self._id, self._namespace, self._took_us)
         try:
-            return await self._reads.release(release, counted=self._counted)
+            return await self._reads.release(release, counted=self._counted, copies=self._copies)
         except P2PKVError:  # the ranks load the blocks through the arena
             return PagesReleased(b"")
 
@@ -101,15 +102,19 @@ class LeaseRequest:
 
 
 class SharedLeases:
-    """The leases for one request of up to ``ranks`` workers. Implements :class:`~..cache.rendezvous.SharedWork`."""
+    """The leases for one request of up to ``ranks`` workers. Implements :class:`~..cache.rendezvous.SharedWork`.
 
-    def __init__(self, reads: PageReads, message: LeaseRuns, ttl_s: float, ranks: int) -> None:
+    ``copies`` is the result of :meth:`PageReads.copies` for the whole replica, so that a late rank takes the same path.
+    """
+
+    def __init__(self, reads: PageReads, message: LeaseRuns, ttl_s: float, ranks: int, *, copies: float = 1.0) -> None:
+        self._copies = copies
         self._reads = reads
         self._namespace = message.namespace
         self._ttl_s = ttl_s
         self._waiting: list[LeaseRequest] = []
         self._leases: list[tuple[RunLease, _Lease]] = []
-        requests = reads.lease(message, ranks)
+        requests = reads.lease(message, ranks, copies)
         self._pending = asyncio.create_task(self._collect(requests)) if requests else None
         self.joinable = True
 
@@ -130,8 +135,11 @@ class SharedLeases:
             self._leases.clear()
 
     async def _collect(self, requests: list[asyncio.Task[list[RunLease]]]) -> None:
-        granted = [each for request in requests for each in await request]
-        self._leases = [(each, _Lease(self._reads, self._namespace, each, self._ttl_s, self.seal)) for each in granted]
+        granted = [lease for request in requests for lease in await request]
+        self._leases = [
+            (lease, _Lease(self._reads, self._namespace, lease, self._ttl_s, self.seal, self._copies))
+            for lease in granted
+        ]
         self._pending = None
         while self._waiting:
             self.add(self._waiting.pop())

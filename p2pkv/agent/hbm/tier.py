@@ -52,6 +52,7 @@ class Replica(NamedTuple):
     """The workers of one page pool, which load the same blocks. ``holder`` is the id of the pool's connection."""
 
     holder: int
+    ranks: int
     pins: Rendezvous[PinRequest]
     page_leases: Rendezvous[LeaseRequest]
 
@@ -75,7 +76,9 @@ class HbmTier:
         self.pools = pages.pools
         self.transport = pages
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
-        self.reads = PageReads(service, network, transports.allows_direct_reads)
+        self.reads = PageReads(
+            service, network, transports.allows_direct_reads, lambda node: transports.pick(node) is transports.nixl
+        )
 
     @property
     def blocks(self) -> int:
@@ -204,7 +207,7 @@ class PagesSession:
         self._pool = Pool(message, fd, self._still_there, self._tier.pools.table)
         self._tier.add_pool(self._pool)
         if len(workers := message.workers) > 1:
-            replica = Replica(self._holder, Rendezvous(workers), Rendezvous(workers))
+            replica = Replica(self._holder, len(workers), Rendezvous(workers), Rendezvous(workers))
             self._tier.replicas |= dict.fromkeys(workers, replica)
 
     def handle(self, message: PagesRequest) -> msgspec.Struct | Coroutine[Any, Any, msgspec.Struct]:
@@ -237,8 +240,10 @@ class PagesSession:
     def _lease(self, message: LeaseRuns) -> LeaseRequest:
         self._check(message.namespace)
         request = LeaseRequest(self._leases)
-        create = partial(SharedLeases, self._tier.reads, message, self._tier.lease_ttl_s)
-        if (replica := self.replica) is None:
+        replica = self.replica
+        copies = self._tier.reads.copies(message, 1 if replica is None else replica.ranks)
+        create = partial(SharedLeases, self._tier.reads, message, self._tier.lease_ttl_s, copies=copies)
+        if replica is None:
             create(1).add(request)
         else:
             replica.page_leases.join(self.worker, message.namespace, message.keys, request, create)
