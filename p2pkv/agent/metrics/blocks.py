@@ -197,6 +197,8 @@ def shared(tier: SharedTier | None) -> Iterator[Metric]:
         "Corrupt blocks found in shared storage. No engine received them.",
         counters.bad_blocks,
     )
+    text = "Requests to shared storage that were sent again because they were slow, or failed beside many others."
+    yield counter("p2pkv_shared_repeated_requests", text, counters.repeated_requests)
     text = "Requests to shared storage that failed or timed out."
     yield counter("p2pkv_shared_errors", text, 0 if tier is None else tier.store.backoff.errors)
     yield gauge("p2pkv_shared_waiting_blocks", "Blocks queued for or being written to shared storage.", waiting)

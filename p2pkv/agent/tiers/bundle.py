@@ -17,7 +17,7 @@ from p2pkv.agent.tiers.demotion import RecentlyEvicted
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.eviction import NONE, Eviction
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.agent.tiers.local_blocks import LocalBlocks, OnPublished
+from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks, OnPublished
 from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.quotas import Quotas
@@ -169,6 +169,7 @@ async def open_tiers(
             arena=arena,
             io=io,
             index=index,
+            own_slot=SELF_SLOT,
             ownership=ownership,
             recently_evicted=recently_evicted,
             prompts=prompts,

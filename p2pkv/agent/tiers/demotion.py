@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from p2pkv._native import WriteQueue
 from p2pkv.agent.tiers.promotion import shutdown_pool
@@ -70,6 +70,13 @@ class _FollowUp(enum.IntEnum):
     LOST = 4
 
 
+class Writers(NamedTuple):
+    """The writer threads of a tier that adapts their number. ``limit`` returns the current one for a block size."""
+
+    threads_max: int
+    limit: Callable[[int], int]
+
+
 class RecentlyEvicted:
     """Remembers the keys of recently evicted KV blocks.
 
@@ -114,6 +121,7 @@ class Demotion:
         write_max: maximum number of bytes to write per day, or 0 for no limit.
         stop_s: maximum time in seconds spent writing in-memory blocks at shutdown. The most recently used blocks are
             written first.
+        writers: replaces the fixed number of threads per device.
         batch_bytes_min: the amount of queued blocks that is not worth dividing among several threads.
         exact: True if the tier reliably reports which blocks it has. If False, the "through" policy queues every newly
             stored block, even if the tier appears to have a copy.
@@ -134,6 +142,7 @@ class Demotion:
         write_max: int = 0,
         stop_s: float,
         devices: int = 1,
+        writers: Writers | None = None,
         batch_bytes_min: int = 0,
         exact: bool = True,
         capacity_bytes: int = 0,
@@ -155,8 +164,9 @@ class Demotion:
         self._write_max = write_max
         self._stop_s = stop_s
         self._clock = clock
-        self._writing_max = THREADS * devices
-        self._threads = ThreadPoolExecutor(self._writing_max, thread_name_prefix="p2pkv-demote")
+        self._writing_min = THREADS * devices
+        self._writers = writers or Writers(THREADS * devices, lambda block_bytes: THREADS * devices)
+        self._threads = ThreadPoolExecutor(self._writers.threads_max, thread_name_prefix="p2pkv-demote")
         self._batch_bytes_min = batch_bytes_min
         self._queue = WriteQueue()
         self._aborted = 0  # the blocks of consecutive batches that were evicted meanwhile
@@ -291,11 +301,14 @@ class Demotion:
         return self._capacity_bytes if quota is None else min(quota, self._capacity_bytes)
 
     def _start_writes(self) -> None:
-        while len(self._writing) < self._writing_max and (block_bytes := self._queue.next_block_bytes()):
+        while len(self._writing) < self._writers.threads_max and (block_bytes := self._queue.next_block_bytes()):
+            threads = self._writers.limit(block_bytes)
+            if len(self._writing) >= threads:
+                break
             if not self.writable:
                 self._backlog_paused = True
                 break
-            batch = self._queue.take(self._batch_blocks(block_bytes))
+            batch = self._queue.take(self._batch_blocks(block_bytes, threads))
             if not batch:  # another thread has just evicted the rest
                 break
             self._day_bytes += len(batch) * batch.block_bytes
@@ -311,10 +324,12 @@ class Demotion:
         if not self._queue and not self._writing:
             self._backlog_paused = False
 
-    def _batch_blocks(self, block_bytes: int) -> int:
+    def _batch_blocks(self, block_bytes: int, threads: int) -> int:
         """Return the size of the next batch: an idle thread's share of the queue, within the limits."""
-        share = len(self._queue) * block_bytes // (self._writing_max - len(self._writing))
-        size = min(max(share, self._batch_bytes_min, 1), BATCH_BYTES_MAX)
+        share = len(self._queue) * block_bytes // (threads - len(self._writing))
+        # More threads take smaller batches. Otherwise they would write blocks from all over the queue, not its front.
+        bytes_max = BATCH_BYTES_MAX * self._writing_min // threads
+        size = min(max(share, self._batch_bytes_min, 1), bytes_max)
         if self._write_max:
             size = min(size, self._write_max - self._day_bytes)
         return min(BATCH_BLOCKS_MAX, -(-size // block_bytes))
@@ -366,7 +381,7 @@ class Demotion:
         start writes of blocks that are about to be evicted, and complete none.
         """
         self._aborted = self._aborted + blocks if blocks else 0
-        if self._aborted >= 2 * self._writing_max:
+        if self._aborted >= 2 * max(self._writing_min, len(self._writing)):
             self._aborted = 0
             self._queue.rotate()
 
@@ -418,7 +433,7 @@ class Demotion:
         for layout in self._store.layouts():
             place = b""
             while self._clock() < until and self._accepts_writes():
-                page = self._store.hot_page(layout.namespace, BATCH_BLOCKS_MAX * self._writing_max, place)
+                page = self._store.hot_page(layout.namespace, BATCH_BLOCKS_MAX * self._writing_min, place)
                 if page is None:
                     break
                 free_bytes = min(

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, Writers
 from p2pkv.agent.tiers.promotion import CALL_THREADS, SHUTDOWN_TIMEOUT_S, TierTransport
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.agent.tiers.shared_index import SharedAnnouncements
@@ -150,6 +150,7 @@ class SharedTier:
     Args:
         state_dir: the agent's state directory. If the storage is a mounted file system, the mount is recorded in this
             directory.
+        own_slot: this node's number in ``index``.
         on_changes: callback invoked when :meth:`take_changes` has new block index changes to publish.
 
     Raises:
@@ -167,6 +168,7 @@ class SharedTier:
         arena: Arena,
         io: IoWorkers,
         index: PrefixIndex,
+        own_slot: int,
         ownership: OwnershipLog,
         network: PeerNetwork,
         recently_evicted: RecentlyEvicted,
@@ -177,6 +179,13 @@ class SharedTier:
         def present(namespace: int, keys: Sequence[bytes]) -> bytes:
             holders = index.holders(index_keys(namespace, keys))
             return holders.flags(lambda some: any(each.tier == Tier.SHARED for each in some))
+
+        def is_new(namespace: int, key: bytes) -> bool:
+            packed = index_keys(namespace, [key])
+            if not self._knows_contents or announcements.has(packed)[0]:
+                return False
+            # The index shows only each node's fastest tier, so any peer that holds the block may have written it.
+            return index.presence(packed).keys() <= {own_slot}
 
         def on_written(namespace: int, keys: Sequence[bytes]) -> None:
             announcements.wrote(index_keys(namespace, keys))
@@ -200,6 +209,8 @@ class SharedTier:
             block_bytes=store.block_bytes,
             bounded=self.capacity_bytes > 0,
             present=present,
+            is_new=is_new,
+            threads=settings.threads,
             on_writing=on_writing,
             on_written=on_written,
             on_deleted=lambda namespace, keys: announcements.deleted(index_keys(namespace, keys)),
@@ -208,10 +219,11 @@ class SharedTier:
         reorders = isinstance(self.store.objects, Touchable) and settings.write != "none"
         order = TierOrder(prompts, self.store.touch, REORDER_S) if reorders else None
         self._read_watchers: list[OnRead] = [order.on_used] if order else []
+        self._reader = SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads)
         self.transport = TierTransport(
             "shared",
             self.store,
-            SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads),
+            self._reader,
             io,
             on_clear=on_clear,
             on_read=self._on_read,
@@ -223,6 +235,7 @@ class SharedTier:
             recently_evicted,
             write=settings.write,
             stop_s=settings.stop_s,
+            writers=Writers(self.store.write_concurrency.limits.blocks_max, self._write_limit),
             exact=False,
             capacity_bytes=self.capacity_bytes,
             order=order,
@@ -233,6 +246,7 @@ class SharedTier:
         self._network = network
         self._ownership = ownership
         self._listed = self._listed_in_metadata = False
+        self._knows_contents = False  # whether a listing, by any node, has reached this node's index
         self._seq_by_tick: list[int] = []  # from the first listing until the node metadata announces it
         self._keep_s = settings.keep_hours * 3600.0
         self._on_changes = on_changes
@@ -301,11 +315,19 @@ class SharedTier:
                 )
                 return
             await asyncio.sleep(READY_POLL_S)
+        self._knows_contents = True
 
     def watch(self, on_writing: OnWriting, on_read: OnRead) -> None:
         """Register callbacks for the blocks whose writes begin, and for those that were read. Both run on the loop."""
         self._write_watchers.append(on_writing)
         self._read_watchers.append(on_read)
+
+    def _write_limit(self, block_bytes: int) -> int:
+        """Return how many blocks may be written at once. Writes yield to slow reads, for which engines are waiting."""
+        writes = self.store.write_concurrency
+        if self._reader.concurrency.is_congested:
+            return writes.limits.blocks_min
+        return writes.limit(block_bytes)
 
     def _on_read(self, namespace: int, keys: Sequence[bytes]) -> None:
         for watcher in self._read_watchers:
@@ -345,6 +367,7 @@ class SharedTier:
         if not self._joined or self._stopping:
             return
         now, cell, kept = time.monotonic(), sharing(self._network), self.is_leader
+        self._knows_contents = self._listed or cell.listed
         self.store.backoff.check_hangs()
         self._mark(now, cell.nodes)
         self._update_metadata()

@@ -14,6 +14,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -24,6 +25,8 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import Block, BlockRange, BlockState
 from p2pkv.store.shared.changes import ChangeSignals, read_marker, write_marker
+from p2pkv.store.shared.concurrency import Concurrency, limits_for
+from p2pkv.store.shared.destination import Destination, ReadBuffer
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, StorageBackend, Touchable, WrongLength, WrongType
 from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
@@ -66,6 +69,8 @@ A block's entry is removed when the block is successfully written or read.
 """
 _NAME: Final = re.compile(rf"{FORMAT}/([0-9a-f]{{16}})/([0-9a-f]{{2}})/(\2(?:[0-9a-f]{{2}})+)")
 
+OnError = Callable[[OSError], None]
+
 
 class SharedBlock(NamedTuple):
     """A reference to a block in shared storage, which may or may not exist."""
@@ -102,6 +107,7 @@ class SharedStats(msgspec.Struct):
     evicted_blocks: int = 0
     blocks: int = 0
     bytes: int = 0
+    repeated_requests: int = 0
 
 
 class SharedListing(NamedTuple):
@@ -133,6 +139,9 @@ class SharedStore:
             regularly to renew the quotas.
         present: callback that takes a namespace and block hashes, and returns one byte per hash. The byte is 1 if a
             node has announced that the block is in shared storage.
+        is_new: callback that takes a namespace and a hash, and returns True if no node can be expected to have written
+            the block. It runs in the writing thread.
+        threads: the ``shared.threads`` setting.
         on_written, on_deleted: callbacks that receive the namespace and hashes of written or deleted blocks. They run
             in the thread that made the change.
         on_writing: callback that receives the namespace and hash of a block whose object is about to be created. It
@@ -148,6 +157,8 @@ class SharedStore:
         block_bytes: Callable[[int], int],
         bounded: bool = False,
         present: Callable[[int, Sequence[bytes]], bytes] = lambda namespace, keys: bytes(len(keys)),
+        is_new: Callable[[int, bytes], bool] = lambda namespace, key: False,
+        threads: int = 0,
         on_written: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
         on_deleted: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
         on_writing: Callable[[int, bytes], None] = lambda namespace, key: None,
@@ -156,6 +167,8 @@ class SharedStore:
         self.objects = objects
         self.backoff = Backoff("the shared storage")
         self.counters = SharedStats()
+        _, write_limits = limits_for(threads, is_parallel=objects.is_parallel)
+        self.write_concurrency = Concurrency(write_limits)
         self.changed = False
         """Whether this node has to call :meth:`mark_changed`, which updates the marker object that tells other nodes
         that shared storage has changed.
@@ -164,6 +177,7 @@ class SharedStore:
         """
         self._refusal: RejectedWrite | None = None
         self._announced = present
+        self._is_new = is_new
         self._on_missing = on_missing
         self._missing: dict[tuple[int, bytes], bool] = {}  # whether a bad object may still be there; oldest first
         self._missing_lock = threading.Lock()
@@ -173,6 +187,7 @@ class SharedStore:
         self._on_deleted = on_deleted
         self._layouts: set[int] = set()
         self._touch_warned = False
+        self._retry_logged = False
         self._clock_offset_s = time.time() - time.monotonic()
         self._allowance = WriteAllowance(objects, NOTE) if bounded else None
         self._failing_operations: set[str] = set()  # a listing's operations whose latest attempt failed
@@ -284,12 +299,29 @@ class SharedStore:
     def record_timeout(self) -> None:
         self.backoff.record_failure("read", "timed out")
 
-    def read(self, block: SharedBlock, into: memoryview) -> bytes:
-        """Read one block. Return its stored checksum, which the caller must verify, or ``b""`` on a miss. Blocking."""
-        head, body = memoryview(bytearray(HEAD_BYTES)), into[: block.length]
+    def record_retry(self, error: Exception) -> None:
+        """Count a request that is repeated because it failed beside many others."""
+        self.counters.repeated_requests += 1
+        if not self._retry_logged:
+            self._retry_logged = True
+            log.info("sending fewer requests at once to the shared storage, because one has failed: %s", error)
+
+    def read(self, block: SharedBlock, into: ReadBuffer, on_error: OnError | None = None) -> bytes:
+        """Read one block. Return its stored checksum, which the caller must verify, or ``b""`` on a miss. Blocking.
+
+        A storage error counts against the tier's health, unless ``on_error`` takes it. Any other result claims
+        ``into``, so only one of a block's concurrent requests has an effect.
+
+        Raises:
+            Superseded: another request has claimed ``into``.
+        """
+        on_error = on_error or partial(self.backoff.record_failure, "read")
+        destination = into if isinstance(into, Destination) else Destination(into[: block.length])
+        head = memoryview(bytearray(HEAD_BYTES))
         name = object_name(block.namespace, block.key)
         try:
-            renewed_at = self.objects.read(name, head, body)
+            renewed_at = self.objects.read(name, head, destination)
+            body = destination.claim()
             self.backoff.record_success()
             if renewed_at is None:
                 self._layouts.discard(block.namespace)  # its description may have been deleted, too
@@ -303,12 +335,13 @@ class SharedStore:
             if abs(time.time() - renewed_at) > self.objects.renew_s:  # a wrong clock only renews more often
                 self.objects.renew(name, head, body, lambda copy: xxhash.xxh3_128_digest(copy) == checksum)
         except WrongLength as error:
+            destination.claim()
             self.backoff.record_success()
             cause = f"it is {error.kind}" if isinstance(error, WrongType) else "its length is wrong"
             self.discard_corrupt(block.namespace, block.key, cause)
             return b""
         except OSError as error:
-            self.backoff.record_failure("read", error)
+            on_error(error)
             return b""
         self._record_found(block.namespace, block.key)
         self.counters.read_blocks += 1
@@ -319,45 +352,68 @@ class SharedStore:
         return self.present(blocks.namespace, blocks.hashes())
 
     def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
-        outcomes, until = bytearray([WriteOutcome.POSTPONED]) * len(blocks), time.monotonic() + seconds
-        for at, block in enumerate(blocks):
-            assert block is not None
-            outcomes[at] = self._write_block(block, memory)
-            if outcomes[at] == WriteOutcome.FAILED or self.paused or self.full or time.monotonic() >= until:
-                break
+        outcomes = bytearray([WriteOutcome.POSTPONED]) * len(blocks)
+        until = time.monotonic() + seconds
+        may_retry = self.write_concurrency.begin()
+        try:
+            for position, block in enumerate(blocks):
+                assert block is not None
+                outcomes[position] = self._write_block(block, memory, may_retry)
+                has_failed = outcomes[position] in (WriteOutcome.FAILED, WriteOutcome.POSTPONED)
+                if has_failed or self.paused or self.full or time.monotonic() >= until:
+                    break
+        finally:
+            self.write_concurrency.end()
         return bytes(outcomes)
 
-    def _write_block(self, block: Block, memory: memoryview) -> WriteOutcome:
+    def _write_block(self, block: Block, memory: memoryview, may_retry: bool) -> WriteOutcome:
         def is_intact() -> bool:
             return block.verified and block.state == BlockState.LIVE
 
-        if is_intact() and self.write(block.namespace, block.key, memory[block.offset :], block.checksum, is_intact):
-            return WriteOutcome.WRITTEN
         if not is_intact():
             return WriteOutcome.EVICTED
-        return WriteOutcome.FAILED if self.write_failing else WriteOutcome.DECLINED
+        errors: list[OSError] = []
+        began_at = time.monotonic()
+        content = memory[block.offset :]
+        is_written = self.write(block.namespace, block.key, content, block.checksum, is_intact, errors.append)
+        now = time.monotonic()
+        if is_written:
+            self.write_concurrency.on_transferred(block.length, now - began_at, now)
+            return WriteOutcome.WRITTEN
+        if errors:
+            self.write_concurrency.on_failed(block.length, now)
+            if may_retry:  # each error halves the window, so the retries end when it has reached its minimum
+                self.record_retry(errors[0])
+                return WriteOutcome.POSTPONED
+            self.backoff.record_failure("write to", errors[0], write=True)
+        if not is_intact():
+            return WriteOutcome.EVICTED
+        return WriteOutcome.FAILED if errors else WriteOutcome.DECLINED
 
     def write(
-        self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
+        self,
+        namespace: int,
+        key: bytes,
+        data: memoryview,
+        checksum: bytes,
+        still_good: Callable[[], bool],
+        on_error: OnError | None = None,
     ) -> bool:
         """Write one block, and return whether it was written. Blocking.
 
-        ``still_good`` is called after ``data`` has been read. If it returns False, the write is discarded.
+        ``still_good`` is called after ``data`` has been read. If it returns False, the write is discarded. A storage
+        error counts against the tier's health, unless ``on_error`` takes it.
         """
+        on_error = on_error or partial(self.backoff.record_failure, "write to", write=True)
         block = SharedBlock(namespace, key, self._block_bytes(namespace))
-        name = object_name(namespace, key)
         try:
             with self.backoff.watch("write to", write=True):
-                try:
-                    written = self._missing.get((namespace, key), False) or not self.objects.exists(name)
-                except WrongType as error:
-                    self.discard_corrupt(namespace, key, f"it is {error.kind}")
-                    written = True
+                written = self._needs_write(namespace, key)
                 if written and not self._write(block, make_head(block, checksum), data[: block.length], still_good):
                     return False
             self.backoff.record_success(write=True)
         except OSError as error:
-            self.backoff.record_failure("write to", error, write=True)
+            on_error(error)
             return False
         self._record_found(namespace, key)
         self._on_written(namespace, [key])
@@ -366,6 +422,17 @@ class SharedStore:
             self.counters.written_blocks += 1
             self.counters.written_bytes += block.length
         return written
+
+    def _needs_write(self, namespace: int, key: bytes) -> bool:
+        """Return False if the storage has the block. A wrong True only replaces an object with an equivalent one."""
+        has_bad_object = self._missing.get((namespace, key), False)
+        if has_bad_object or (not self.objects.has_cheap_lookups and self._is_new(namespace, key)):
+            return True
+        try:
+            return not self.objects.exists(object_name(namespace, key))
+        except WrongType as error:
+            self.discard_corrupt(namespace, key, f"it is {error.kind}")
+            return True
 
     def _write(self, block: SharedBlock, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
         name = object_name(block.namespace, block.key)

@@ -24,20 +24,20 @@ from obstore.store import S3Store, from_url
 
 from p2pkv import _native, memfd
 from p2pkv.errors import ConfigError
+from p2pkv.store.shared.destination import ReadBuffer, scatter
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength
 
 if TYPE_CHECKING:
     from obstore import GetResult
     from obstore.store import ObjectStore
 
-CHUNK_BYTES: Final = 1 << 20
-"""Maximum number of bytes copied in one operation. Larger copies would hold the GIL for too long."""
 RANGE_BYTES: Final = 4 << 20
 """Size in bytes of each range request when an object is read in parallel.
 
 Reads are parallel because a single connection to an object store is much slower than the network link.
 """
-RANGE_THREADS: Final = 32
+RANGE_THREADS: Final = 160
+"""Number of threads for the ranges after each object's first. They suffice for the largest read window."""
 TIMEOUT_S: Final = 10.0
 RETRIES: Final = 3
 LIST_CHUNK: Final = 1_000
@@ -58,6 +58,8 @@ class ObjectStoreBackend:
     """The :class:`~p2pkv.store.shared.objects.StorageBackend` implementation for S3, Google Cloud Storage and Azure."""
 
     renew_s = 6 * 3_600.0
+    is_parallel = True
+    has_cheap_lookups = False
 
     def __init__(self, url: str) -> None:
         self._may_renew = threading.Semaphore(RENEWING_MAX)
@@ -81,7 +83,7 @@ class ObjectStoreBackend:
                 "shared.url is not a valid storage URL", reason=_describe_error(error), hint=hint
             ) from error
 
-    def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
+    def read(self, name: str, head: memoryview, body: ReadBuffer) -> float | None:
         size = len(head) + len(body)
         first, *others = pairwise([0, *range(len(head) + RANGE_BYTES, size, RANGE_BYTES), size])
 
@@ -119,7 +121,7 @@ class ObjectStoreBackend:
         return False
 
     def _upload(self, name: str, head: bytes, body: memoryview) -> None:
-        parts = [memoryview(head)] + [body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)]
+        parts = [memoryview(head), body]
         with _as_os_errors():  # a single request, so that no incomplete multipart upload is left behind
             self._store.put(name, iter(cast(list[bytes], parts)), use_multipart=False)
 
@@ -216,18 +218,13 @@ def _copy_of(body: memoryview) -> memoryview:
     return copy
 
 
-def _fill(found: GetResult, *buffers: memoryview) -> bool:
-    """Stream a response body into the given buffers, in order. Return True if all buffers were filled completely."""
-    left = [buffer for buffer in reversed(buffers) if buffer]
-    for chunk in found.stream(min_chunk_size=CHUNK_BYTES):
-        data = memoryview(chunk)
-        while data and left:
-            buffer = left.pop()
-            length = min(len(data), len(buffer), CHUNK_BYTES)
-            buffer[:length], data = data[:length], data[length:]
-            if length < len(buffer):
-                left.append(buffer[length:])
-    return not left
+def _fill(found: GetResult, *buffers: ReadBuffer) -> bool:
+    """Receive a response body, and copy it into the buffers. Return False if its length differs from theirs."""
+    content = memoryview(found.bytes())  # unlike this call, the library's stream() copies under the GIL
+    if len(content) != sum(map(len, buffers)):
+        return False
+    scatter(content, *buffers)
+    return True
 
 
 @contextmanager

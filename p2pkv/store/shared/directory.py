@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from p2pkv.store.mounts import MountGuard, NotMounted
+from p2pkv.store.shared.destination import ReadBuffer, writable
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength, WrongType
 
 T = TypeVar("T")
@@ -63,6 +64,8 @@ class DirectoryBackend:
     system."""
 
     renew_s = 60.0
+    is_parallel = True
+    has_cheap_lookups = True
 
     def __init__(self, path: str, state_dir: Path | None = None) -> None:
         self._root = Path(path)
@@ -87,26 +90,28 @@ class DirectoryBackend:
             self._mount.remember()
             self._mount_known = True
 
-    def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
+    def read(self, name: str, head: memoryview, body: ReadBuffer) -> float | None:
         renewed_at = _ignore_missing(lambda: self._read(name, head, body))
         if renewed_at is None or not self._mount_known:
             self._check_mounted()
         return renewed_at
 
-    def _read(self, name: str, head: memoryview, body: memoryview) -> float | None:
+    def _read(self, name: str, head: memoryview, body: ReadBuffer) -> float | None:
         fd = os.open(self._top + name, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            status, length = os.fstat(fd), len(head) + len(body)
+            status = os.fstat(fd)
+            length = len(head) + len(body)
             if stat.S_ISDIR(status.st_mode):
                 raise WrongType(name, "a directory")
             if status.st_size != length:
                 raise WrongLength(name, status.st_size)
-            done = os.preadv(fd, [head, body], 0)
-            while done < length:
-                got = os.preadv(fd, [body[done - len(head) :]], done) if done >= len(head) else 0
-                if got <= 0:
-                    return None
-                done += got
+            with writable(body) as memory:
+                done = os.preadv(fd, [head, memory], 0)
+                while done < length:
+                    got = os.preadv(fd, [memory[done - len(head) :]], done) if done >= len(head) else 0
+                    if got <= 0:
+                        return None
+                    done += got
             return status.st_mtime
         finally:
             os.close(fd)

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
+from p2pkv.store.shared.destination import ReadBuffer
+
 FORMAT: Final = "v1"
 """The format version, which is the first path component of every object that p2pkv writes."""
 
@@ -54,14 +56,19 @@ class StorageBackend(Protocol):
 
     renew_s: float
     """The age in seconds beyond which reading an object also refreshes its timestamp."""
+    is_parallel: bool
+    """Whether the throughput can grow with far more than a few requests in flight."""
+    has_cheap_lookups: bool
+    """Whether :meth:`exists` costs so little that it should precede every write."""
 
-    def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
+    def read(self, name: str, head: memoryview, body: ReadBuffer) -> float | None:
         """Read an object into the buffers ``head`` and ``body``.
 
         Return the Unix time when the object was last written or refreshed, or None if the object does not exist.
 
         Raises:
             WrongLength: the object's length differs from the combined length of the two buffers.
+            Superseded: another request has claimed ``body``.
         """
         ...
 

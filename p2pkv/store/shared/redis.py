@@ -18,6 +18,7 @@ from redis.backoff import ExponentialBackoff
 from redis.retry import Retry
 
 from p2pkv.errors import ConfigError
+from p2pkv.store.shared.destination import ReadBuffer, scatter
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength, WrongType
 
 PREFIX: Final = "p2pkv:"
@@ -32,14 +33,14 @@ resolves to the new primary.
 """
 SCAN_COUNT: Final = 1_000
 NOT_A_STRING: Final = "a Redis value that is not a string"
-COPY_BYTES: Final = 1 << 20
-"""Maximum number of bytes copied in one operation. Larger copies would hold the GIL for too long."""
 
 
 class RedisBackend:
     """The :class:`~p2pkv.store.shared.objects.StorageBackend` implementation for Redis and Valkey."""
 
     renew_s = float("inf")
+    is_parallel = False  # a server runs one command at a time
+    has_cheap_lookups = True
 
     def __init__(self, url: str) -> None:
         self._url = url.replace("valkey", "redis", 1) if url.startswith("valkey") else url
@@ -75,7 +76,7 @@ class RedisBackend:
             )
         return self._resolved_client
 
-    def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
+    def read(self, name: str, head: memoryview, body: ReadBuffer) -> float | None:
         with _as_os_errors():
             try:
                 data = self._client.get(PREFIX + name)
@@ -87,19 +88,13 @@ class RedisBackend:
             return None
         if len(data) != len(head) + len(body):
             raise WrongLength(name, len(data))
-        found = memoryview(data)
-        head[:] = found[: len(head)]
-        found = found[len(head) :]
-        for at in range(0, len(found), COPY_BYTES):
-            body[at : at + COPY_BYTES] = found[at : at + COPY_BYTES]
+        scatter(memoryview(data), head, body)
         return self._now()
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
         data = bytearray(len(head) + len(body))
         data[: len(head)] = head
-        for at in range(0, len(body), COPY_BYTES):
-            part = body[at : at + COPY_BYTES]
-            data[len(head) + at : len(head) + at + len(part)] = part
+        scatter(body, memoryview(data)[len(head) :])
         if not still_good():
             return False
         with _as_os_errors():

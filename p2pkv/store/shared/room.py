@@ -1,8 +1,8 @@
 """Per-node write quotas that keep shared storage below its capacity at any write rate.
 
 After scanning the storage, a node writes a small object (:class:`CapacityNote`) that states how many bytes each node
-may write. Every node reads this quota before each write, and compares it with the bytes that the node has written since
-the scan began.
+may write. Before each write, a node compares a recent copy of this quota with the bytes that it has written since the
+scan began.
 
 The quotas add up to only half of the free space, because some nodes may still be writing under the previous quota.
 """
@@ -13,6 +13,7 @@ import secrets
 import threading
 import time
 from collections import deque
+from concurrent.futures import Future
 from typing import Final
 
 import msgspec
@@ -31,6 +32,10 @@ For each quota, the node records how many bytes it had written when it first rea
 """
 FULL_S: Final = 1.0
 """Time in seconds for which a node pauses writes to shared storage after using up its write quota."""
+FRESH_S: Final = 1.0
+"""Seconds for which a copy of the quota is used. Scans are at least twice as far apart, so it misses at most one."""
+FRESH_SHARE: Final = 1 / 16
+"""Share of a quota after which it is read again, however recent the copy is. Several leaders may be scanning."""
 
 
 class CapacityNote(msgspec.Struct, frozen=True):
@@ -92,6 +97,9 @@ class WriteAllowance:
         self._taken = 0
         self._writing = 0
         self._full_until = 0.0
+        self._fresh_until = 0.0
+        self._fresh_bytes = 0
+        self._refreshing: Future[None] | None = None
         self.note: CapacityNote | None = None
         """The record of storage usage and write quota that was read from shared storage before the latest write
         attempt, or None.
@@ -114,15 +122,51 @@ class WriteAllowance:
         Raises:
             OSError: the storage is unreachable.
         """
-        note = read_note(self._objects, self._name)
         with self._lock:
-            self.note = note
-            if note is None or self._since(note) + size > note.each:
-                self._full_until = time.monotonic() + FULL_S
-                return False
-            self._taken += size
-            self._writing += size
-            return True
+            is_fresh = time.monotonic() < self._fresh_until and size <= self._fresh_bytes
+            if is_fresh and self._reserve(size):
+                return True
+        self._refresh()
+        with self._lock:
+            if self._reserve(size):
+                return True
+            self._full_until = time.monotonic() + FULL_S
+            return False
+
+    def _reserve(self, size: int) -> bool:
+        if self.note is None or self._since(self.note) + size > self.note.each:
+            return False
+        self._taken += size
+        self._writing += size
+        self._fresh_bytes -= size
+        return True
+
+    def _refresh(self) -> None:
+        """Read the quota. Concurrent callers share one request, with its timeout and its error."""
+        with self._lock:
+            is_first = self._refreshing is None
+            refreshing = self._refreshing or Future()
+            self._refreshing = refreshing
+        if is_first:
+            try:
+                self._read_note()
+            except Exception as error:
+                refreshing.set_exception(error)
+            else:
+                refreshing.set_result(None)
+        refreshing.result()
+
+    def _read_note(self) -> None:
+        began_at = time.monotonic()
+        try:
+            note = read_note(self._objects, self._name)
+            with self._lock:
+                self.note = note
+                self._fresh_until = began_at + FRESH_S
+                self._fresh_bytes = 0 if note is None else int(FRESH_SHARE * note.each)
+        finally:
+            with self._lock:
+                self._refreshing = None
 
     def written(self, size: int, stored: bool) -> None:
         """Record that a write to shared storage has finished. If ``stored`` is False, return the reserved bytes to this
