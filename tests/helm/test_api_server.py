@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from tests.helm.api_server import ApiServer
-from tests.helm.charts import CHART, PATH, PRESETS, PRODUCTION_ROUTER, ROOT, ROUTER, flags, helm, program
+from tests.helm.charts import CHART, PATH, PRESETS, PRODUCTION_ROUTER, ROOT, ROUTER, flags, helm, one, program, render
 from tests.unit.docs.fences import blocks
+from tests.upgrade.releases import extract
 
 SECRETS = "/api/v1/namespaces/llm/secrets/p2pkv-"
 
@@ -41,6 +42,34 @@ def test_preset_installs_and_prints_notes(server: ApiServer, preset: str) -> Non
     if preset == "rdma-dra":
         assert "DRANET" in release(server, "upgrade", name, str(CHART), files=PRESETS[preset], hostNetwork=True)
     release(server, "uninstall", name)
+
+
+def test_upgrade_from_the_trial_gives_the_production_preset(server: ApiServer) -> None:
+    release(server, "install", "p2pkv", str(CHART), "--create-namespace", files=PRESETS["minimal"])
+    notes = release(server, "upgrade", "p2pkv", str(CHART), "--reset-then-reuse-values", files=PRESETS["vllm-nvme"])
+    upgraded = server.get("/apis/apps/v1/namespaces/llm/daemonsets/p2pkv")["spec"]["template"]
+    release(server, "uninstall", "p2pkv")
+    fresh = one(render(files=PRESETS["vllm-nvme"]), "DaemonSet")["spec"]["template"]
+    assert upgraded["spec"]["affinity"] == fresh["spec"]["affinity"]
+    assert upgraded["metadata"]["annotations"] == fresh["metadata"]["annotations"]
+    assert "WARNING" not in notes
+
+
+def test_a_released_trial_with_a_large_arena_can_still_be_upgraded(server: ApiServer) -> None:
+    released = extract("1.3.0") / "helm" / "p2pkv"
+    large = {"config.store.capacity": "240GiB"}
+    release(server, "install", "grown", str(released), "--create-namespace", files=PRESETS["minimal"], **large)
+    assert "memoryOverhead=auto" in release(server, "upgrade", "grown", str(CHART), "--reset-then-reuse-values")
+    release(server, "uninstall", "grown")
+
+
+def test_notes_warn_about_values_that_work_only_on_some_clusters(server: ApiServer) -> None:
+    values = {"rdma.resource": "rdma/a", "config.shared.url": "s3://kv", "diskVolume": {"emptyDir": {}}}
+    notes = release(server, "install", "doubtful", str(CHART), "--create-namespace", **values)
+    repairs = {"memlock": True, "networkPolicy.egress": [{}], "config.disk.path": "/data/p2pkv"}
+    assert [field for field in repairs if field not in notes] == []
+    assert "WARNING" not in release(server, "upgrade", "doubtful", str(CHART), **values | repairs)
+    release(server, "uninstall", "doubtful")
 
 
 def test_a_production_router_is_accepted(server: ApiServer) -> None:

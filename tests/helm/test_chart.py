@@ -143,7 +143,7 @@ def test_memory_limit_follows_capacity(capacity: str | int) -> None:
     assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(Peer().index_budget)
 
 
-@pytest.mark.parametrize("budget", ["64MiB", "10GB", 1 << 34])
+@pytest.mark.parametrize("budget", ["64MiB", "10GB", "8gib", "8gb", 1 << 34])
 def test_memory_limit_follows_index_budget(budget: str | int) -> None:
     resources = container(render({"config.peer.index_budget": budget, "keeper.enabled": False}))["resources"]
     assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(budget)

@@ -5,6 +5,7 @@ hostNetwork: false
 memlock: true
 rdma:
   claimTemplate: p2pkv-rdma
+  resource: "" # replaces that of rdma.yaml in an upgrade
 # Checksums for 200 GB/s take 16 cores, and the event loop and the NIXL process one each (docs/gpu.md).
 resources:
   requests:

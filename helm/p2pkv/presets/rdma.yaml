@@ -4,6 +4,7 @@ hostNetwork: true
 memlock: true
 rdma:
   resource: rdma/hca_shared_devices_a
+  claimTemplate: "" # replaces that of rdma-dra.yaml in an upgrade
 # Checksums for 200 GB/s take 16 cores, and the event loop and the NIXL process one each (docs/gpu.md).
 resources:
   requests:

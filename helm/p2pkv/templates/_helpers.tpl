@@ -72,7 +72,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- define "p2pkv.bytes" -}}
 {{- if kindIs "string" . -}}
 {{- $number := regexFind "^[0-9.]+" . -}}
-{{- $unit := . | trimPrefix $number | trim -}}
+{{- $unit := . | trimPrefix $number | trim | upper -}}
 {{- $base := regexMatch "^[KMGT]B$" $unit | ternary 1000 1024 -}}
 {{- $bytes := float64 $number -}}
 {{- range until (index (dict "K" 1 "M" 2 "G" 3 "T" 4) (substr 0 1 $unit) | int) -}}
@@ -82,6 +82,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- else -}}
 {{ int64 . }}
 {{- end -}}
+{{- end }}
+
+{{- /* The directories of the disk tier, as a JSON list. */}}
+{{- define "p2pkv.disks" -}}
+{{ dig "disk" "path" "" .Values.config | join "," | nospace | replace "file://" "" | splitList "," | compact | uniq | toJson }}
 {{- end }}
 
 {{- /* The pod fields that agents share with the keepers and test pods on their nodes. */}}

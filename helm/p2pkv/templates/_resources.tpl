@@ -10,7 +10,7 @@ So are reserved huge pages, which count against it on nodes with systemd 259 or 
 {{- $huge := eq (default "auto" $store.huge_pages) "huge" -}}
 {{- $arena := $huge | ternary 0 $capacity -}}
 {{- $process := 67108864 -}}
-{{- $request := add $arena (div $arena 256) (include "p2pkv.bytes" .Values.memoryOverhead) -}}
+{{- $request := add $arena (div $arena 256) (include "p2pkv.overheadBytes" .) -}}
 {{- $limit := add $request (include "p2pkv.bytes" (default "4GiB" .Values.config.peer.index_budget)) -}}
 {{- $memory := dict "agent" (dict "requests" $request "limits" $limit) -}}
 {{- $charged := "agent" -}}
@@ -47,4 +47,17 @@ So are reserved huge pages, which count against it on nodes with systemd 259 or 
 {{- end -}}
 {{- end -}}
 {{- toYaml $all -}}
+{{- end }}
+
+{{- /* The host memory that NVIDIA's driver takes when eight GPUs register the arena. Huge pages do not reduce it. */}}
+{{- define "p2pkv.driverBytes" -}}
+{{ div (include "p2pkv.bytes" .Values.config.store.capacity) 128 | mul 8 }}
+{{- end }}
+
+{{- define "p2pkv.overheadBytes" -}}
+{{- if eq (toString .Values.memoryOverhead) "auto" -}}
+{{ add (include "p2pkv.bytes" "2GiB") (include "p2pkv.driverBytes" .) }}
+{{- else -}}
+{{ include "p2pkv.bytes" .Values.memoryOverhead }}
+{{- end -}}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- $user := include "p2pkv.user" . | int64 }}
 {{- $keeper := include "p2pkv.hasKeeper" . }}
-{{- $disks := dig "disk" "path" "" .Values.config | join "," | nospace | replace "file://" "" | splitList "," | compact | uniq }}
+{{- $disks := include "p2pkv.disks" . | fromJsonArray }}
 {{- if and .Values.diskVolume (gt (len $disks) 1) }}
 {{- fail "diskVolume provides one volume, but config.disk.path lists several directories" }}
 {{- end }}

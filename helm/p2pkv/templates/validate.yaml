@@ -14,3 +14,10 @@ The other templates would treat it as 0: the root user, no memory, port 0. */}}
 {{- if eq (clean .Values.stateDirectory) (clean .Values.engines.directory) }}
 {{- fail "stateDirectory must differ from engines.directory, which engine pods mount" }}
 {{- end }}
+{{- include "p2pkv.checkTrialValues" . }}
+{{- include "p2pkv.checkMounts" . }}
+{{- include "p2pkv.checkCpu" . }}
+{{- /* Environment variables override the file's settings, so they may resolve a conflict. */}}
+{{- if not (regexMatch "P2PKV_(CONFIG|PEER_|HTTP_|ROUTER_|EVENTS_)" (toJson .Values.extraEnv)) }}
+{{- include "p2pkv.checkSettings" . }}
+{{- end }}

@@ -1,0 +1,101 @@
+{{- /* Checks for combinations of values that cannot work. Those that work on some clusters get a warning in NOTES.txt instead. */}}
+
+{{- /* Refuse a production arena on top of minimal.yaml, which is recognized by its index budget. A release that already runs
+with this arena may continue. */}}
+{{- define "p2pkv.checkTrialValues" -}}
+{{- $capacity := .Values.config.store.capacity -}}
+{{- $isTrial := eq (toString .Values.config.peer.index_budget) "64MiB" -}}
+{{- $onEveryNode := not (or .Values.gpuNodesOnly .Values.nodeSelector .Values.affinity) -}}
+{{- $isLarge := gt (include "p2pkv.bytes" $capacity | int64) (include "p2pkv.bytes" "64GiB" | int64) -}}
+{{- if and $isTrial $onEveryNode $isLarge -}}
+{{- $live := lookup "v1" "ConfigMap" .Release.Namespace (include "p2pkv.fullname" .) | dig "data" "p2pkv.yaml" "" | fromYaml -}}
+{{- $sameArena := eq (dig "store" "capacity" 0 $live | include "p2pkv.bytes") (include "p2pkv.bytes" $capacity) -}}
+{{- $wasTrial := eq (dig "peer" "index_budget" "" $live | toString) "64MiB" -}}
+{{- if not (and $sameArena $wasTrial) -}}
+{{- fail (printf "config.store.capacity: the values of minimal.yaml would reserve %v on every node, with or without a GPU. Add a production preset, such as presets/vllm.yaml. To use every node, keep gpuNodesOnly: false and raise config.peer.index_budget" $capacity) -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{- /* Refuse settings with which the agent would exit at startup. The defaults are the agent's. */}}
+{{- define "p2pkv.checkSettings" -}}
+{{- $config := .Values.config -}}
+{{- if eq (int $config.peer.port) (int $config.http.port) -}}
+{{- fail "config.peer.port must differ from config.http.port" -}}
+{{- end -}}
+
+{{- $silence := dig "silence_ms" 3000 $config.peer -}}
+{{- $heartbeat := dig "heartbeat_ms" 200 $config.peer -}}
+{{- $hasUnit := or (kindIs "string" $silence) (kindIs "string" $heartbeat) -}}
+{{- if and (not $hasUnit) (lt (int64 $silence) (mul 3 $heartbeat)) -}}
+{{- fail "config.peer.silence_ms: must be at least three times config.peer.heartbeat_ms" -}}
+{{- end -}}
+
+{{- $router := default dict $config.router -}}
+{{- range $setting := list "priorities" "tenant_header" -}}
+{{- if and (get $router $setting) (not (int $router.queue_size)) -}}
+{{- fail (printf "config.router.%s: requires config.router.queue_size, such as 1000" $setting) -}}
+{{- end -}}
+{{- end -}}
+{{- if ge (int $router.queue_size) (dig "requests_max" 8192 $router | int) -}}
+{{- fail "config.router.queue_size: must be below config.router.requests_max, which includes waiting requests" -}}
+{{- end -}}
+
+{{- $events := default dict $config.events -}}
+{{- if and $events.replay (not $events.publish) -}}
+{{- fail "config.events.replay: requires config.events.publish" -}}
+{{- end -}}
+{{- $engines := $events.subscribe | join "," | nospace | splitList "," | compact -}}
+{{- $replays := $events.subscribe_replay | join "," | nospace | splitList "," | compact -}}
+{{- if and $replays (ne (len $replays) (len $engines)) -}}
+{{- fail "config.events.subscribe_replay: needs one address for each of config.events.subscribe, or none" -}}
+{{- end -}}
+{{- end }}
+
+{{- /* Refuse directories that the agent's container cannot mount, or does not have. */}}
+{{- define "p2pkv.checkMounts" -}}
+{{- $config := .Values.config -}}
+{{- $paths := dict "engines.directory" .Values.engines.directory "stateDirectory" .Values.stateDirectory -}}
+{{- range $number, $path := include "p2pkv.disks" . | fromJsonArray -}}
+{{- $_ := set $paths (printf "config.disk.path[%d]" $number) $path -}}
+{{- end -}}
+{{- with dig "shared" "url" "" $config -}}
+{{- $_ := set $paths "config.shared.url" (trimPrefix "file://" .) -}}
+{{- end -}}
+{{- range $number, $mount := .Values.extraVolumeMounts -}}
+{{- $_ := set $paths (printf "extraVolumeMounts[%d]" $number) (toString $mount.mountPath) -}}
+{{- end -}}
+{{- $fields := dict -}}
+{{- range $field, $path := $paths -}}
+{{- if hasKey $fields $path -}}
+{{- fail (printf "%s must differ from %s: the agent cannot mount two volumes at %s" $field (get $fields $path) $path) -}}
+{{- end -}}
+{{- $_ := set $fields $path $field -}}
+{{- end -}}
+
+{{- range $setting := list "publish" "replay" -}}
+{{- $address := dig "events" $setting "" $config -}}
+{{- if hasPrefix "ipc:///" $address -}}
+{{- $isWritable := false -}}
+{{- range $path := append (values $paths) "/dev" -}}
+{{- /* Not a prefix, because /var/run is a link to /run. */ -}}
+{{- $isWritable = or $isWritable (contains (printf "%s/" (clean $path | trimPrefix "/var")) $address) -}}
+{{- end -}}
+{{- if not $isWritable -}}
+{{- fail (printf "config.events.%s: the agent cannot create %s on its read-only file system. Use a path in engines.directory, %s" $setting $address $.Values.engines.directory) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{- /* Refuse a CPU limit below the request, which a preset may have raised. */}}
+{{- define "p2pkv.checkCpu" -}}
+{{- $cores := dict -}}
+{{- range $kind, $resources := .Values.resources -}}
+{{- $quantity := toString (default dict $resources).cpu -}}
+{{- $_ := set $cores $kind (divf (trimSuffix "m" $quantity) (hasSuffix "m" $quantity | ternary 1000 1)) -}}
+{{- end -}}
+{{- if and $cores.limits $cores.requests (lt $cores.limits $cores.requests) -}}
+{{- fail (printf "resources.limits.cpu: must be at least resources.requests.cpu, which is %v" $cores.requests) -}}
+{{- end -}}
+{{- end }}
