@@ -102,15 +102,18 @@ def gossip_table(report: Report) -> str:
 
 
 def node_table(report: Report) -> str:
-    """Return the event loops' time at TP8 by source: per turn with small blocks, and per GB with real ones."""
-    turns = [row for row in report["rows"] if "source" in row and (row["model"], row["ranks"]) == ("dense", 8)]
-    by_source: dict[str, dict[str, float]] = {}
-    for row in sorted(turns, key=lambda row: row["blocks"]):  # the longest prompt of real blocks counts
-        name = f"{row['source']}, {row['transport'].upper()}" if row["source"] in ("peer", "pages") else row["source"]
-        column, field = ("real", "ms_per_gb") if row["block_bytes"] >= 1 << 20 else (row["block_tokens"], "loop_ms")
-        by_source.setdefault(name, {})[str(column)] = row[field]
-    head = ["Source", "64-token blocks, ms per turn", "16-token blocks, ms per turn", "4 MiB blocks, ms per GB"]
-    return table(head, ([name, *map(by_source[name].get, ("64", "16", "real"))] for name in sorted(by_source)))
+    """Return each path's figure beside its simulated device's limit and its target. Misses are bold."""
+    claims = {claim["id"]: claim for claim in report["claims"]}
+    rows = []
+    for row in report["rows"]:
+        claim = claims.get(f"node.{row['case']}")
+        measured = "failed" if row["value"] is None else f"{figure(row['value'])} {row['unit']}"
+        if claim and not claim["ok"]:
+            measured = f"**{measured}**"
+        limit = f"{figure(row['simulated_limit'])} ({row['device']})" if row["unit"] == "GB/s" else None
+        target = claim and claim["relation"].replace(">=", "≥").replace("<=", "≤") + figure(claim["limit"])
+        rows.append([row["path"], row["ranks"], measured, limit, target, row["loop_ms_per_gb"]])
+    return table(["Path", "GPUs", "p2pkv", "Simulated limit", "Target", "Event loop, ms/GB"], rows)
 
 
 def pool_table(report: Report) -> str:

@@ -11,10 +11,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from typing import Final, NamedTuple
-
-import numpy as np
 
 from p2pkv.bench.harness.agents import wait_until
 from p2pkv.client.connection import Connection
@@ -23,23 +20,22 @@ from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.runs import Runs
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
-from p2pkv.errors import AgentUnavailable, P2PKVError
+from p2pkv.errors import AgentUnavailable, DeadlineExceeded
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.pages import PagePart, WorkerPages
 
 KEY_BYTES: Final = 32
-WAIT_S: Final = 60.0
-STEP_TOKENS: Final = 8_192
-"""vLLM's default ``max_num_batched_tokens`` for a server on H100 or H200."""
+WAIT_S: Final = 120.0
+PAGES_ADDRESS: Final = 1 << 40
+"""The pages do not exist, because no device of this replica accesses memory."""
 PREFILL: Final = PrefillRate(1_000_000)
 """With a rate, the agent runs its cost model. With one this slow, it decides to fetch on any link."""
 
 
 class Model(NamedTuple):
-    """The shape of a model's KV cache. With ``window_tokens``, it has a second group, with that sliding window."""
+    """The shape of a model's KV cache, which has one group."""
 
     name: str
     layers: int
@@ -50,30 +46,16 @@ class Model(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """The layout of the full-attention blocks."""
-        return self.layouts[0]
-
-    @property
-    def layouts(self) -> list[Layout]:
-        """The layout of each KV cache group."""
-        return [
-            Layout(
-                model=self.name,
-                revision="0",
-                kv_dtype="bfloat16",
-                block_tokens=self.block_tokens,
-                block_bytes=self.block_bytes,
-                engine="bench",
-                group=group,
-                window_tokens=window,
-            )
-            for group, window in enumerate((0, self.window_tokens) if self.window_tokens else (0,))
-        ]
-
-
-def _skipped_tokens(layout: Layout, tokens: int) -> int:
-    """Return the number of a prefix's tokens that are outside a group's window."""
-    return max(0, tokens - layout.window_tokens) if layout.window_tokens else 0
+        """The layout of the model's blocks."""
+        return Layout(
+            model=self.name,
+            revision="0",
+            kv_dtype="bfloat16",
+            block_tokens=self.block_tokens,
+            block_bytes=self.block_bytes,
+            engine="bench",
+            window_tokens=self.window_tokens,
+        )
 
 
 def new_keys(count: int) -> list[bytes]:
@@ -98,109 +80,93 @@ class CountingDevice(HostDevice):
 
 class Replica:
     """An emulated engine replica that reuses its KV pages in round-robin order. vLLM reuses pages in the same order
-    when there are no prefix cache hits. With ``direct``, the pages exist in host memory, and are registered with NIXL.
+    when there are no prefix cache hits.
+
+    Args:
+        gpus: a simulated GPU for each rank. With them, the pages are registered with NIXL, which must be simulated too.
+            Without them, all ranks use :attr:`device`.
     """
 
-    def __init__(self, socket: str, model: Model, *, pages: int, save: bool = True, direct: bool = False) -> None:
+    def __init__(
+        self, socket: str, model: Model, *, pages: int, save: bool = True, gpus: Sequence[CountingDevice] = ()
+    ) -> None:
         self.device = CountingDevice()
-        self._layouts = model.layouts
-        self._pages = itertools.cycle(range(pages))
+        self._devices = gpus or [self.device]
         self._due_bytes = 0
-        self._workers = []
+        self._layout = model.layout
+        self._pages = itertools.cycle(range(pages))
+        self._workers: list[PageWorker] = []
         self._ranks = ThreadPoolExecutor(model.ranks)
         names = [uuid.uuid4().hex for _ in range(model.ranks)]
         size = model.block_bytes // model.layers // model.ranks
-        self._memory = np.zeros((model.ranks, model.layers * pages * size if direct else 0), np.uint8)
-        for rank, (name, memory) in enumerate(zip(names, self._memory, strict=True)):
-            base = memory.ctypes.data if direct else 0
-            group = [
-                PagePart((n * model.ranks + rank) * size, size, base + n * pages * size, size)
-                for n in range(model.layers)
+        allocations = [(PAGES_ADDRESS, model.layers * pages * size)] if gpus else []
+        for rank, name in enumerate(names):
+            parts = [
+                PagePart((layer * model.ranks + rank) * size, size, PAGES_ADDRESS + layer * pages * size, size)
+                for layer in range(model.layers)
             ]
-            parts, registered = [group] * len(self._layouts), [(base, memory.nbytes)] if direct else []
-            own = WorkerPages(name, rank, pages, "DRAM", 0, parts)
+            own = WorkerPages(name, rank, pages, "DRAM", 0, [parts])
+            device = gpus[rank] if gpus else self.device
             self._workers.append(
-                PageWorker(socket, "bench worker", self.device, own, saved=parts, allocations=registered)
+                PageWorker(socket, "bench worker", device, own, saved=[parts], allocations=allocations)
             )
-        self._pool = SharedPool(socket, "bench scheduler", self._layouts, names, pages=pages, save=save)
+        self._pool = SharedPool(socket, "bench scheduler", [self._layout], names, pages=pages, save=save)
 
     def look_up(self, keys: list[bytes]) -> int:
-        """Search for a prompt's cached prefix, as the connector does, and return its length in blocks."""
-        size = self._layouts[0].block_tokens
-        search = PrefixSearch(
-            [
-                GroupBlocks(len(keys), size, bool(each.window_tokens), partial(_skipped_tokens, each))
-                for each in self._layouts
-            ]
-        )
-        while queries := search.advance(0):
-            for group, runs in queries.items():
-                layout, asked = self._layouts[group], [keys[at] for run in runs for at in run]
-                rate = PrefillRate() if layout.window_tokens else PREFILL
-                query = MatchKeys(layout.namespace, asked, False, *rate, runs[0].start)
-                search.record(
-                    group, runs, self._connection().request(query, Matched, deadline=request_deadline()).present
-                )
-        return search.end // size
+        """Look up a request's prompt, and return the length of its cached prefix in blocks."""
+        query = MatchKeys(self._layout.namespace, keys, False, *PREFILL, 0)
+        return self._connection().request(query, Matched, deadline=request_deadline()).anywhere
 
-    def load(self, keys: list[bytes]) -> int:
-        """Load a prefix on all ranks at once, share the loaded pages, and return their number.
+    def find(self, keys: list[bytes]) -> Matched:
+        """Look up blocks, unseen by the statistics and the eviction policy."""
+        query = MatchKeys(self._layout.namespace, keys, False, for_peer=True)
+        return self._connection().request(query, Matched, deadline=request_deadline())
 
-        Raises:
-            P2PKVError: a rank's load failed.
-        """
-        size, deadline = self._layouts[0].block_tokens, time.monotonic() + WAIT_S
-        needed = [(each, keys[_skipped_tokens(each, len(keys) * size) // size :]) for each in self._layouts]
-        groups = [(layout, part, self._allocate(len(part))) for layout, part in needed]
-        if not all(self._ranks.map(lambda worker: all(worker.load(*each, deadline) for each in groups), self._workers)):
-            raise P2PKVError("a benchmark replica could not load a cached prefix")
-        filled = [
-            (page, each.group, key) for each, part, pages in groups for page, key in zip(pages, part, strict=True)
-        ]
-        self._pool.fill(filled)
-        return len(filled)
+    def load(self, keys: list[bytes]) -> bool:
+        """Load a prefix on all ranks at once, and share the loaded pages. Return whether every rank succeeded."""
+        pages = self._allocate(len(keys))
+        deadline = time.monotonic() + WAIT_S
+        loaded = list(self._ranks.map(lambda worker: worker.load(self._layout, keys, pages, deadline), self._workers))
+        if all(loaded):
+            self._share(pages, keys)
+        return all(loaded)
 
-    def prefill(self, keys: list[bytes], step_blocks: int = 0) -> None:
-        """Look up a new prompt, and compute it in steps. Each step's pages are saved before the next step."""
+    def prefill(self, keys: list[bytes]) -> None:
+        """Look up a new prompt, compute it in one step, and wait until all of it is in the arena."""
         self.look_up(keys)
-        step_blocks = step_blocks or STEP_TOKENS // self._layouts[0].block_tokens
-        for first in range(0, len(keys), step_blocks):
-            self.step(part := keys[first : first + step_blocks])
-            self.wait_until_saved(part[-1])
+        self.step(keys)
+        self.wait_until_saved(keys[-1])
 
     def step(self, keys: Sequence[bytes]) -> None:
         """Emulate one engine step by freeing the oldest KV pages and assigning them to the blocks in ``keys``."""
-        self._due_bytes = self.device.copied_bytes + len(keys) * sum(each.block_bytes for each in self._layouts)
-        self._pool.fill(
-            [
-                (page, each.group, key)
-                for each in self._layouts
-                for page, key in zip(self._allocate(len(keys)), keys, strict=True)
-            ]
-        )
+        self._due_bytes = self._copied_bytes() + len(keys) * self._layout.block_bytes
+        self._share(self._allocate(len(keys)), keys)
 
     def _allocate(self, count: int) -> list[int]:
         pages = list(itertools.islice(self._pages, count))
-        for page in pages:
-            self._pool.empty(page)
+        self._pool.empty(*pages)
         return pages
+
+    def _share(self, pages: Sequence[int], keys: Sequence[bytes]) -> None:
+        self._pool.fill([(page, self._layout.group, key) for page, key in zip(pages, keys, strict=True)])
 
     def wait_until_saved(self, key: bytes) -> None:
         """Wait until the last step's blocks are in the arena. ``key`` is the last of them, and all must be new."""
-        # A lookup costs event loop time, so the copies are awaited first.
-        wait_until("the pages to be copied", lambda: self.device.copied_bytes >= self._due_bytes)
-        pause_s, deadline = 0.01, time.monotonic() + WAIT_S
-        while not self._find([key], deadline).local:
-            time.sleep(pause_s := 2 * pause_s)
+        # A lookup costs event loop time, so the copies are awaited first, and the lookups back off.
+        wait_until("the pages to be copied", lambda: self._copied_bytes() >= self._due_bytes)
+        pause_s = 0.01
+        while not self.find([key]).local:
+            if pause_s > WAIT_S / 2:
+                raise DeadlineExceeded("timed out waiting for the pages to be saved")
+            time.sleep(pause_s)
+            pause_s *= 2
+
+    def _copied_bytes(self) -> int:
+        return sum(device.copied_bytes for device in self._devices)
 
     def wait_until_known(self, keys: list[bytes]) -> None:
         """Wait until the agent knows a holder of every block. A backlog is announced newest first."""
-        wait_until("a prompt to be announced", lambda: self._find(keys, request_deadline()).anywhere == len(keys))
-
-    def _find(self, keys: list[bytes], deadline: float) -> Matched:
-        """Look up blocks of the last group, unseen by the statistics and the eviction policy."""
-        query = MatchKeys(self._layouts[-1].namespace, keys, False, for_peer=True)
-        return self._connection().request(query, Matched, deadline=deadline)
+        wait_until("a prompt to be announced", lambda: self.find(keys).anywhere == len(keys))
 
     def _connection(self) -> Connection:
         if (connection := self._pool.connection) is None:

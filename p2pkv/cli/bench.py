@@ -286,30 +286,36 @@ def restart(quick: Quick = False, json: Json = False, check: Check = False) -> N
 def node(
     source: Annotated[
         list[str] | None,
-        typer.Option(help="memory, peer, pages, disk, prefill or prefill-to-disk; repeatable; default: all."),
+        typer.Option(
+            help="registration, pool, memory, peer, full-arena, pages, disk, peer-disk, s3, s3-slow-get, prefill, "
+            "prefill-to-disk or prefill-to-s3; repeatable; default: all."
+        ),
     ] = None,
-    blocks: Annotated[list[str] | None, typer.Option(help="small (8 KiB) or real (4 MiB); default: both.")] = None,
-    path: Annotated[Path | None, typer.Option(help="A directory for the disk tier, with 7 GiB free.")] = None,
+    blocks: Annotated[list[str] | None, typer.Option(help="Has no effect: blocks have 16 MiB.")] = None,
+    path: Annotated[Path | None, typer.Option(help="A directory for the simulated storage's sparse files.")] = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Measure the agents' event loop time for a turn of a long chat. Needs 13 GiB of memory (4 GiB with --quick)."""
-    from p2pkv.bench.node.run import run
-
-    with interruptible():
-        measured = run(source or (), blocks or (), disk=path, quick=quick)
-    finish(measured, json=json, check=check)
+    """Measure hits and saves of 26 GB, beside the limits of simulated GPUs, NICs, drives and S3. Needs a C compiler."""
+    if blocks:
+        print("warning: --blocks has no effect, because all blocks have their real size", file=sys.stderr)
+    _simulated_node("node", source or [], path, quick=quick, json=json, check=check)
 
 
 @app.command()
 def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
-    """Measure the event loop time of saving KV pages. The same as `p2pkv bench node --source prefill`."""
-    from p2pkv.bench.node.run import run
+    """Measure the throughput of saving KV pages. The same as `p2pkv bench node --source prefill`."""
+    _simulated_node("saves", ["prefill"], None, quick=quick, json=json, check=check)
+
+
+def _simulated_node(name: str, sources: list[str], path: Path | None, *, quick: bool, json: bool, check: bool) -> None:
+    from p2pkv.bench.node.run import NodeRow, run
 
     with interruptible():
-        measured = run(["prefill"], quick=quick, name="saves")
-    finish(measured, json=json, check=check)
+        measured = run(sources, storage=path, quick=quick, name=name)
+    unmeasured = any(isinstance(row, NodeRow) and row.value is None for row in measured.rows)
+    finish(measured, json=json, check=check or unmeasured)
 
 
 @app.command()

@@ -1,34 +1,94 @@
-"""`p2pkv bench node` measures the source that it names."""
+"""`p2pkv bench node` measures the paths that it names, on devices that keep their limits."""
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.bench.node import run, turns
-from p2pkv.errors import InvalidArgument
+from p2pkv.bench.node import run
+from p2pkv.bench.node.cases import CASES, SOURCES, Measured
+from p2pkv.bench.node.simulated import preload
+from p2pkv.bench.node.simulated.hardware import Channel
+from p2pkv.errors import InvalidArgument, Unavailable
+
+IN_EVERY_RUN = ("registration", "peer-disk", "s3")
+"""Together, these use every simulated device."""
+UNTIMED_TARGETS = ("node.registration", "node.failed", "node.from_source", "node.of_limit")
+PEER = next(case for case in CASES if case.source == "peer")
+CONCURRENT_READS = """
+import os, sys, time
+from concurrent.futures import ThreadPoolExecutor
+from p2pkv.bench.node.simulated import preload
+
+preload.simulate_drives("drive", 1e6, 1e6)
+descriptors = [os.open(sys.argv[1], os.O_CREAT) for _ in range(4)]
+preload.slow_down(5)
+real_began = time.clock_gettime(time.CLOCK_BOOTTIME)
+began = time.monotonic()
+list(ThreadPoolExecutor(4).map(lambda fd: os.pread(fd, 10_000, 0), descriptors))
+print(time.monotonic() - began, time.clock_gettime(time.CLOCK_BOOTTIME) - real_began)
+"""
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("sources", [("memory", "pages"), ("disk",)])
-@pytest.mark.long
-def test_a_hybrid_turn_comes_from_its_source(sources, tmp_path):
-    model = run.SMALL._replace(ranks=2, window_tokens=128, block_bytes=64 << 10)
-    cases = [turns.Case(source, "tcp", model, 48, 3, 1) for source in sources]
-    for case, row in zip(cases, turns.measure(cases, tmp_path), strict=True):
-        assert row.blocks == 48 + 2
-        assert row.from_source >= 1
-        assert [each.value for each in run.targets({case: row})] == [row.loop_ms, row.from_source]
+@pytest.mark.parametrize(
+    "source", [pytest.param(source, marks=() if source in IN_EVERY_RUN else pytest.mark.long) for source in SOURCES]
+)
+def test_a_row_takes_its_path_within_the_limit(source, tmp_path):
+    options = ["--quick", "--json", "--source", source, "--blocks", "real", "--path", tmp_path]
+    report = json.loads(subprocess.check_output([sys.executable, "-m", "p2pkv.cli", "bench", "node", *options]))
+    assert {row["case"].partition(".")[0] for row in report["rows"]} == {source}
+    assert all(0 < row["value"] <= row["simulated_limit"] for row in report["rows"])
+    assert [claim for claim in report["claims"] if claim["id"].startswith(UNTIMED_TARGETS) and not claim["ok"]] == []
+    assert list(tmp_path.iterdir()) == []
 
 
-def test_only_the_marginal_cost_excludes_the_fixed_cost_of_a_turn():
-    idle, rows = turns._Totals(agent_s=0.002, elapsed_s=1), {}
-    for case in run.cases(["disk"], ["real"], quick=False):
-        blocks = case.turns * case.prompt_blocks
-        loop_s = 10 * idle.agent_s + 0.1 * case.turns + 0.007 * blocks * case.model.block_bytes / 1e9
-        rows[case] = turns._row(case, turns._Totals(loop_s, 0, 10, blocks, blocks), [idle])
-    total, marginal, _ = run.targets(run.with_marginal_costs(rows))
-    assert (total.value, total.ok) == (pytest.approx(7 + 100 / 1.61, abs=0.1), False)
-    assert (marginal.value, marginal.ok) == (pytest.approx(7, abs=0.1), True)
+def test_concurrent_transfers_share_a_link_and_idle_time_earns_no_credit():
+    link = Channel(100)
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(link.enqueue, [100] * 4, [10] * 4)) == [11, 12, 13, 14]
+    assert link.enqueue(100, now=50) == 51
 
 
-def test_an_unknown_source_is_named():
+def test_concurrent_reads_share_a_drive_in_slow_motion(tmp_path, monkeypatch):
+    for name, value in preload.environment(preload.build(tmp_path), tmp_path).items():
+        monkeypatch.setenv(name, value)
+    output = subprocess.check_output([sys.executable, "-c", CONCURRENT_READS, tmp_path / "drive"])
+    simulated_s, real_s = map(float, output.split())
+    assert simulated_s >= 0.04
+    assert real_s >= 4.99 * simulated_s
+
+
+@pytest.mark.parametrize(
+    ("measured", "missed"),
+    [
+        (Measured(gb_s=[30, 42, 47], from_source=1), set()),
+        (Measured(gb_s=[36, 36, 47], from_source=1), {"node.peer.tp1"}),
+        (Measured(gb_s=[0, 42, 42], from_source=1), {"node.failed_loads"}),
+        (Measured(gb_s=[42, 42, 49], from_source=1), {"node.of_limit"}),
+        (Measured(gb_s=[42], from_source=0.5), {"node.from_source"}),
+        (Measured(), {"node.peer.tp1", "node.failed_cases"}),
+    ],
+)
+def test_a_slow_or_invalid_result_misses_a_target(measured, missed):
+    assert {claim.id for claim in run.report({PEER: measured}).claims if not claim.ok} == missed
+
+
+def test_released_sources_stay_and_an_unknown_one_is_named():
+    assert {"memory", "peer", "pages", "disk", "prefill", "prefill-to-disk"} <= set(SOURCES)
     with pytest.raises(InvalidArgument, match="unknown source 'ssd'"):
         run.run(["ssd"])
+
+
+def test_a_missing_compiler_is_named(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(Unavailable, match="no C compiler"):
+        run.run(["memory"])
+
+
+def test_a_missing_client_library_is_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "obstore", None)
+    with pytest.raises(Unavailable, match=r"need obstore.*pip install"):
+        run.run()

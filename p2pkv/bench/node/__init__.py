@@ -1,4 +1,5 @@
-"""``p2pkv bench node``: the time that one turn of a long chat takes on the agents' event loops and in vLLM's scheduler.
+"""``p2pkv bench node``: the throughput of real agents and workers at a GPU node's full size, on simulated devices.
 
-``run`` lists the cases and the targets, ``turns`` measures the agents, and ``scheduler_thread`` measures the connector.
+``cases`` lists the rows and their targets, and ``run`` starts a ``measure`` process for each. That process runs one of
+the ``workloads`` on a ``cell``. The package ``simulated`` has the devices.
 """

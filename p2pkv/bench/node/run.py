@@ -1,182 +1,157 @@
-"""The cases and the targets of ``p2pkv bench node``."""
+"""Runs the cases of ``p2pkv bench node``, and reports them beside their limits and targets."""
 
 from __future__ import annotations
 
-import subprocess
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import importlib.util
+import math
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from p2pkv.bench.harness import raw_nixl
-from p2pkv.bench.harness.agents import fleet
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio, rounded
-from p2pkv.bench.node.turns import SOURCES, WRITE_THROUGH, Case, TurnRow, measure
-from p2pkv.bench.saves_replica import Model
-from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
-from p2pkv.launch.engine import find_vllm_python
+from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, percentile, ratio, rounded
+from p2pkv.bench.node.cases import CASES, SOURCES, Case, Measured, Workload
+from p2pkv.bench.node.cell import SIMULATED, WRITE_THROUGH
+from p2pkv.bench.node.simulated import preload
+from p2pkv.errors import InvalidArgument, Unavailable
+from p2pkv.extras import install_hint
+from p2pkv.launch.child import ProcessFailed
 
-PROMPT_TOKENS: Final = 98_304
-SMALL: Final = Model("dense", layers=1, block_bytes=8 << 10, ranks=8, window_tokens=0, block_tokens=64)
-"""With blocks this small, bytes cost almost nothing."""
-REAL: Final = SMALL._replace(block_bytes=4 << 20)
-REAL_PROMPT_BLOCKS: Final = 384
-QUICK_PROMPT_BLOCKS: Final = 96
-SHORT_PROMPT_BLOCKS: Final = 176
-"""The second length of a prompt of real blocks, which separates the cost per GB from the fixed cost of a turn.
-
-A shorter borrowed prompt would take fewer windows than the long one, because a window has a minimum number of blocks.
-"""
-SIZES: Final = {
-    "small": (
-        SMALL._replace(ranks=1),
-        SMALL,
-        SMALL._replace(block_tokens=16),
-        SMALL._replace(name="hybrid", window_tokens=128),
-    ),
-    "real": (REAL,),
-}
-TURN_MS_MAX: Final = {"memory": 5.0, "peer": 8.0, "pages": 8.0, "disk": 8.0}
-"""Limits for 64-token blocks. Those for 16-token blocks are twice as high."""
-GB_PER_S_MIN: Final = {"peer": 200, "pages": 200, "disk": 25, "prefill-to-disk": 25, "prefill": 64}
-"""The rates that must not fill the event loop. Eight replicas prefill up to 8 GB/s each."""
 OVERRIDES: Final = {
-    "prefill-to-disk": WRITE_THROUGH,
-    "holder of the pages": {"save": "false"},
-    "scheduler": {"cost_aware": "false", "lookup_deadline_ms": "20000"},
+    "agents": SIMULATED,
+    "agents that fill storage": WRITE_THROUGH,
+    "holder of the GPU pages": {"save": "false"},
 }
-SCHEDULER_TIMEOUT_S: Final = 900.0
+CASE_TIMEOUT_S: Final = 900.0
+DRIVER_HANDLES: Final = 1 << 19
+"""The handles that NVIDIA's driver has for all mappings and allocations of a node."""
+OVERFLOW_PERCENT_MIN: Final = 80
 
 
-class SchedulerRow(Row, frozen=True, kw_only=True):
-    """The median CPU time of a turn on vLLM's scheduler thread: vLLM's own, and what ``P2PKVConnector`` adds."""
+class NodeRow(Row, frozen=True, kw_only=True):
+    """A figure beside the limit of a simulated device. ``value`` is the median sample, or None if the case failed."""
 
-    model: str
-    block_tokens: int
-    turn: str
-    connector_ms: float
-    vllm_ms: float
-
-
-def cases(sources: Collection[str], sizes: Collection[str], *, quick: bool) -> Iterator[Case]:
-    """Yield the cases of the given sources and block sizes. Peers are also read over NIXL if it is installed."""
-    for size in sizes:
-        for source in sources:
-            remote = source in ("peer", "pages")
-            for transport in ("tcp", "nixl") if remote and raw_nixl.installed() else ("tcp",):
-                if size == "real" and quick:
-                    yield Case(source, transport, REAL, QUICK_PROMPT_BLOCKS, 3, 1)
-                elif size == "real":
-                    if remote or source == "disk":
-                        yield Case(source, transport, REAL, SHORT_PROMPT_BLOCKS, 3, 3)
-                    yield Case(source, transport, REAL, REAL_PROMPT_BLOCKS, 3, 3)
-                elif source != "prefill-to-disk":
-                    turns = 3 if quick or source == "prefill" else 8
-                    for model in (SMALL,) if quick or transport == "nixl" else SIZES[size]:
-                        yield Case(source, transport, model, PROMPT_TOKENS // model.block_tokens, 24, turns)
+    case: str
+    path: str
+    ranks: int
+    value: float | None
+    unit: str
+    simulated_limit: float
+    device: str
+    lowest: float | None = None
+    highest: float | None = None
+    loop_ms_per_gb: float | None = None
+    slowdown: int
 
 
-def run(
-    sources: Sequence[str] = (),
-    sizes: Sequence[str] = (),
-    *,
-    disk: Path | None = None,
-    quick: bool = False,
-    name: str = "node",
-) -> Report:
-    """Measure the given sources and block sizes, by default all.
-
-    A full run of all sources also measures vLLM's scheduler thread.
+def run(sources: Sequence[str] = (), *, storage: Path | None = None, quick: bool = False, name: str = "node") -> Report:
+    """Measure the given sources, by default all. The simulated storage keeps its metadata in ``storage``.
 
     Raises:
-        InvalidArgument: a source or a size is unknown, or ``disk`` is not a directory.
+        InvalidArgument: a source is unknown, or ``storage`` is not a directory.
+        Unavailable: a C compiler or a package is missing.
     """
-    for what, given, known in ("source", sources, SOURCES), ("block size", sizes, SIZES):
-        if unknown := [each for each in given if each not in known]:
-            raise InvalidArgument(f"unknown {what} {unknown[0]!r}", hint=f"Choose from: {', '.join(known)}.")
-    if disk is not None and not disk.is_dir():
-        raise InvalidArgument(f"{disk} is not a directory")
-    progress, chosen = Progress(), list(cases(sources or SOURCES, sizes or SIZES, quick=quick))
-    if not chosen:
-        raise InvalidArgument("prefill-to-disk is measured only with real blocks")
-    scheduler = [] if sources or quick else measure_scheduler(progress)  # first, so that a broken vLLM fails early
-    turns = with_marginal_costs(_measure_cells(chosen, disk, progress))
-    failed = at_most("node.failed_cases", len(chosen) - len(turns), 0, "cases", "could not be measured")
-    return make_report(name, [*turns.values(), *scheduler], [*targets(turns), failed], quick=quick, overrides=OVERRIDES)
+    cases = _choose(sources)
+    if storage is not None and not storage.is_dir():
+        raise InvalidArgument(f"{storage} is not a directory")
+    progress = Progress()
+    results = {}
+    with tempfile.TemporaryDirectory(prefix="p2pkv-bench-") as directory:
+        library = preload.build(Path(directory))
+        for number, case in enumerate(cases, 1):
+            progress.say(f"{number} of {len(cases)}: {case.title}, TP{case.ranks}, on simulated devices")
+            try:
+                results[case] = _measure(case, library, storage, quick=quick)
+            except ProcessFailed as error:
+                progress.say(f"error: cannot measure {case.name}: {error}")
+                results[case] = Measured()
+    return report(results, name=name, quick=quick)
 
 
-def _measure_cells(chosen: Sequence[Case], disk: Path | None, progress: Progress) -> dict[Case, TurnRow]:
-    """Measure the cases. Those of a cell that fails are reported and omitted, unless no cell has worked yet."""
-    rows: dict[Case, TurnRow] = {}
-    for cell in dict.fromkeys(case.cell for case in chosen):
-        together = [case for case in chosen if case.cell == cell]
-        names = "; ".join(map(_label, together))
-        progress.say(f"{len(rows)} of {len(chosen)} cases done; measuring {names}")
+def _choose(sources: Sequence[str]) -> list[Case]:
+    for source in sources:
+        if source not in SOURCES:
+            raise InvalidArgument(f"unknown source {source!r}", hint=f"Choose from: {', '.join(SOURCES)}.")
+    cases = [case for case in CASES if case.source in (sources or SOURCES)]
+    needs_obstore = any(case.hardware.has_bucket for case in cases)
+    if needs_obstore and importlib.util.find_spec("obstore") is None:
+        hint = f"Choose other rows with --source, or run: {install_hint('shared')}"
+        raise Unavailable("the S3 rows need obstore", hint=hint)
+    return cases
+
+
+def _measure(case: Case, library: Path, storage: Path | None, *, quick: bool) -> Measured:
+    # This process owns all directories, so that an interrupted case leaves no files.
+    with tempfile.TemporaryDirectory(prefix="p2pkv-bench-", dir=storage) as name:
+        directory = Path(name).absolute()
+        variables = preload.environment(library, directory) | {"TMPDIR": str(library.parent)}
+        child = start_module("node.measure", case.name, "quick" if quick else "full", str(directory), env=variables)
         try:
-            rows.update(zip(together, measure(together, disk), strict=True))
-        except P2PKVError as error:
-            if not rows:
-                raise
-            progress.say(f"error: cannot measure {names}: {error}")
-    return {case: rows[case] for case in chosen if case in rows}
+            return msgspec.json.decode(child.line(CASE_TIMEOUT_S), type=Measured)
+        finally:
+            child.kill()
 
 
-def with_marginal_costs(rows: Mapping[Case, TurnRow]) -> dict[Case, TurnRow]:
-    """Return the rows, with the marginal time per GB in those that were also measured with a short prompt."""
-    result = dict(rows)
-    for case, row in rows.items():
-        if short := rows.get(case._replace(prompt_blocks=SHORT_PROMPT_BLOCKS)):
-            more_ms = ratio(row.loop_ms, 1) - ratio(short.loop_ms, 1)
-            more_gb = (row.blocks - short.blocks) * row.block_bytes / 1e9
-            result[case] = msgspec.structs.replace(row, marginal_ms_per_gb=rounded(ratio(more_ms, more_gb)))
-    return result
+def report(results: Mapping[Case, Measured], *, name: str = "node", quick: bool = False) -> Report:
+    """Return the rows and targets of the measured cases."""
+    rows = []
+    targets = []
+    for case, measured in results.items():
+        for row, target in _figures(case, measured):
+            rows.append(row)
+            if target is not None:
+                targets.append(target)
+    targets += _validity(results)
+    return make_report(name, rows, targets, quick=quick, overrides=OVERRIDES)
 
 
-def measure_scheduler(progress: Progress) -> list[SchedulerRow]:
-    """Run :mod:`.scheduler_thread` in vLLM's environment. Without one, say so and return no rows."""
-    try:
-        python = find_vllm_python()
-    except ConfigError as error:
-        progress.say(f"vLLM's scheduler thread is not measured: {error.message}")
-        return []
-    progress.say("vLLM's scheduler thread")
-    with fleet() as agents:
-        agent = agents.start("agent", capacity_bytes=512 << 20, transport="tcp")
-        command = [str(python), "-P", str(Path(__file__).with_name("scheduler_thread.py")), "--socket", agent.socket]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=SCHEDULER_TIMEOUT_S, check=False)
-    if done.returncode:
-        raise P2PKVError(f"the measurement of vLLM's scheduler failed:\n{done.stderr[-2000:]}")
-    return msgspec.json.decode(done.stdout.splitlines()[-1], type=list[SchedulerRow])
+def _figures(case: Case, measured: Measured) -> Iterator[tuple[NodeRow, Target | None]]:
+    def new_row(name: str, path: str, value: float, unit: str, limit: float, device: str) -> NodeRow:
+        return NodeRow(
+            case=name,
+            path=path,
+            ranks=case.ranks,
+            value=rounded(value),
+            unit=unit,
+            simulated_limit=limit,
+            device=device,
+            lowest=rounded(min(measured.gb_s, default=math.nan)),
+            highest=rounded(max(measured.gb_s, default=math.nan)),
+            loop_ms_per_gb=rounded(ratio(measured.loop_ms_per_gb, 1)),
+            slowdown=case.slowdown,
+        )
+
+    def with_minimum(row: NodeRow, minimum: float) -> tuple[NodeRow, Target]:
+        return row, at_least(f"node.{row.case}", ratio(row.value, 1), minimum, row.unit, f"{row.path}, TP{row.ranks}")
+
+    percent = ratio(measured.percent, 1)
+    if case.workload is Workload.REGISTER:
+        yield with_minimum(new_row("registration.share", "Arena registered for DMA", percent, "%", 100, "arena"), 100)
+        used = 100 * ratio(measured.handles, DRIVER_HANDLES)
+        row = new_row("registration.handles", "Driver handles that a whole arena takes", used, "%", 100, "driver")
+        yield row, at_most(f"node.{row.case}", used, 25, row.unit, row.path)
+    elif case.workload is Workload.OVERFLOW:
+        yield with_minimum(new_row(case.name, case.title, percent, "%", 100, "peer's arena"), OVERFLOW_PERCENT_MIN)
+    else:
+        device, bytes_per_s = case.bottleneck()
+        row = new_row(case.name, case.title, percentile(measured.gb_s, 50), "GB/s", bytes_per_s / 1e9, device)
+        yield (row, None) if case.target_gb_s is None else with_minimum(row, case.target_gb_s)
 
 
-def targets(rows: Mapping[Case, TurnRow]) -> Iterator[Target]:
-    """Check the time per turn of small blocks, the time per GB of real ones, and that the sources were used."""
-    longest = max((case.prompt_blocks for case in rows if case.model == REAL), default=0)
-    for case, row in rows.items():
-        name, label = f"node.{_name(case)}", _label(case)
-        if case.model != REAL and case.source in TURN_MS_MAX:
-            limit = TURN_MS_MAX[case.source] * (2 if row.block_tokens == 16 else 1)
-            yield at_most(name, ratio(row.loop_ms, 1), limit, "ms", f"{label}: event loop time per turn")
-        elif case.model == REAL and case.prompt_blocks == longest and case.source in GB_PER_S_MIN:
-            limit = 1000 / GB_PER_S_MIN[case.source]
-            yield at_most(
-                name, ratio(row.ms_per_gb, 1), limit, "ms/GB", f"{label}: event loop time of a whole turn, per GB"
-            )
-            if row.marginal_ms_per_gb is not None:
-                yield at_most(
-                    f"{name}.marginal", row.marginal_ms_per_gb, limit, "ms/GB", f"{label}: time per additional GB"
-                )
-    least = min(row.from_source or 0.0 for row in rows.values())
-    yield at_least("node.from_source", least, 0.9, "of the blocks", "came from the case's source, in the worst case")
-
-
-def _label(case: Case) -> str:
-    return _name(case).replace(".", ", ")
-
-
-def _name(case: Case) -> str:
-    model = case.model
-    blocks = "real" if model == REAL else f"{model.block_tokens}-tokens"
-    return f"{case.source}.{case.transport}.{model.name}.tp{model.ranks}.{blocks}"
+def _validity(results: Mapping[Case, Measured]) -> Iterator[Target]:
+    """Check that the cases ran, took the paths that they name, and stayed within their devices' limits."""
+    failed_cases = sum(measured == Measured() for measured in results.values())
+    yield at_most("node.failed_cases", failed_cases, 0, "cases", "could not be measured")
+    timed = {case: measured for case, measured in results.items() if measured.gb_s}
+    if not timed:
+        return
+    failed_loads = sum(measured.gb_s.count(0) for measured in timed.values())
+    yield at_most("node.failed_loads", failed_loads, 0, "loads", "ended before all blocks had arrived")
+    least = min(measured.from_source or 0.0 for measured in timed.values())
+    yield at_least("node.from_source", least, 1, "of the blocks", "took the case's path, in the worst case")
+    highest = max(1e9 * max(measured.gb_s) / case.bottleneck()[1] for case, measured in timed.items())
+    yield at_most("node.of_limit", highest, 1, "x", "the fastest sample, relative to its simulated device's limit")

@@ -9,8 +9,8 @@ import pytest
 
 from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
-from p2pkv.bench.node import turns
-from p2pkv.errors import P2PKVError
+from p2pkv.bench.node.cases import Measured
+from p2pkv.launch.child import ProcessFailed
 from tests.unit.bench.test_single import hit_report
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
@@ -74,24 +74,17 @@ def test_losses_to_baselines_are_bold(script):
     assert "| TCP | 1MiB | 2 | raw TCP **4.00**; Mooncake Store **2.00**; PeerCache 0.50 |" in page
 
 
-def test_node_section_survives_a_failed_cell(script, monkeypatch):
-    def measure(cases, disk):
-        """Return 10 ms for a turn and 20 us for a block."""
-        if cases[0].source == "prefill-to-disk":
-            raise P2PKVError("the disk is full")
-        for case in cases:
-            blocks = case.turns * case.prompt_blocks
-            totals = turns._Totals(0.01 * case.turns + 20e-6 * blocks, 0, 60, blocks, blocks)
-            yield turns._row(case, totals, [turns._Totals(elapsed_s=1)])
+def test_node_section_survives_a_failed_case(script, monkeypatch):
+    def measure(case, library, storage, quick):
+        if case.source == "disk":
+            raise ProcessFailed("the disk is full")
+        return Measured(gb_s=[10.0], from_source=1, loop_ms_per_gb=4)
 
-    scheduler = [
-        node.SchedulerRow(model="dense", block_tokens=64, turn=turn, connector_ms=ms, vllm_ms=9)
-        for ms, turn in enumerate(("prefill", "load", "hbm_hit"))
-    ]
-    monkeypatch.setattr(node, "measure", measure)
-    monkeypatch.setattr(node, "measure_scheduler", lambda progress: scheduler)
-    page = publish(script, "node", node=node.run())
-    assert "| disk | 40.7 | 133 | 11 |" in page and "prefill-to-disk |" not in page
+    monkeypatch.setattr(node, "_measure", measure)
+    page = publish(script, "node", node=node.run(["peer", "disk", "peer-disk"]))
+    assert "| 1 | **10 GB/s** | 48 (network) | ≥41 | 4 |" in page
+    assert "| Eight local drives | 1 | **failed** |" in page
+    assert "| 1 | 10 GB/s | 11.5 (network) | ≥9 | 4 |" in page
     claims = script.load(script.PUBLISHED)["node"]["claims"]
     assert [each["value"] for each in claims if each["id"] == "node.failed_cases"] == [1]
 

@@ -1,0 +1,95 @@
+"""Starts the real agents and workers of one case, on its simulated devices."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from p2pkv.bench.harness.agents import fleet, wait_until
+from p2pkv.bench.node.cases import MODEL, Case, Size
+from p2pkv.bench.node.simulated.gpu import Gpu
+from p2pkv.bench.node.simulated.hardware import VARIABLE, Hardware
+from p2pkv.bench.saves_replica import Replica
+from p2pkv.launch.agent import LocalAgent
+
+SIMULATED: Final = {"transport.kind": "nixl", "store.prefault": "0", "store.huge_pages": "none"}
+"""Only NIXL's link is simulated, and the arena must not be allocated."""
+WRITE_THROUGH: Final = {"disk.write": "through", "shared.write": "through"}
+DRIVE_CAPACITY: Final = "1TiB"
+WRITE_TIMEOUT_S: Final = 240.0
+
+Prompt = list[bytes]
+
+
+class Cell:
+    """The nodes of a case. Their storage is in ``directory``. Agents end with ``exits``, replicas with the process."""
+
+    def __init__(self, case: Case, size: Size, directory: Path, exits: contextlib.ExitStack) -> None:
+        self.case = case
+        self.size = size
+        self.agents: list[LocalAgent] = []
+        self._replicas: list[Replica] = []  # never closed, which would take many seconds in slow motion
+        self._directory = directory
+        self._exits = exits
+        self._fleet = exits.enter_context(fleet())
+
+    @property
+    def storage(self) -> str:
+        """The lower tier's name in metrics, or "" if the nodes have none."""
+        if self.case.hardware.has_bucket:
+            return "shared"
+        return "disk" if self.case.hardware.drives else ""
+
+    def start_agent(self, name: str, arena_bytes: int, settings: Mapping[str, str] = {}) -> LocalAgent:
+        """Start a node's agent, and wait until it has joined the others."""
+        agent = self._start(name, arena_bytes, self.case.hardware, settings)
+        agent.wait_for_peers(len(self.agents))
+        self.agents.append(agent)
+        return agent
+
+    def start_replica(self, agent: LocalAgent, pages: int, *, save: bool = True) -> Replica:
+        """Start a replica with a simulated GPU for each of the case's ranks."""
+        gpus = [Gpu(self.case.hardware.gpu_rate) for _ in range(self.case.ranks)]
+        replica = Replica(agent.socket, MODEL._replace(ranks=len(gpus)), pages=pages, save=save, gpus=gpus)
+        self._replicas.append(replica)
+        return replica
+
+    def fill_arena(self, agent: LocalAgent, prompts: Sequence[Prompt]) -> None:
+        """Save prompts through a replica that then exits, so that its pages are no source."""
+        with contextlib.closing(Replica(agent.socket, MODEL, pages=self.size.prompt_blocks)) as replica:
+            for prompt in prompts:
+                replica.prefill(prompt)
+
+    def fill_storage(self, name: str, prompts: Sequence[Prompt]) -> None:
+        """Write prompts to a node's storage through an agent that then exits, so that its arena is no source."""
+        writer = self._start(name, self.size.arena_bytes, self.case.hardware.with_instant_writes(), WRITE_THROUGH)
+        writer.wait_for_peers(0)
+        self.fill_arena(writer, prompts)
+        self.wait_until_written(writer, sum(map(len, prompts)))
+        writer.stop()
+
+    def wait_until_written(self, agent: LocalAgent, blocks: int) -> None:
+        """Wait until an agent has written this many blocks to its storage since it started."""
+        counter = f"p2pkv_{self.storage}_written_blocks_total"
+        wait_until("the writes to storage", lambda: agent.metrics(counter)[counter] >= blocks, WRITE_TIMEOUT_S)
+
+    def _start(self, name: str, arena_bytes: int, hardware: Hardware, overrides: Mapping[str, str]) -> LocalAgent:
+        settings = {**SIMULATED, **overrides}
+        transport = settings.pop("transport.kind")
+        if hardware.drives:
+            settings["disk.path"] = ",".join(f"{self._directory}/{name}-{drive}" for drive in range(hardware.drives))
+            settings["disk.capacity"] = DRIVE_CAPACITY
+        if hardware.has_bucket:
+            settings["shared.url"] = f"simulated://{self._directory}/bucket"
+        variable = f"{VARIABLE}={msgspec.json.encode(hardware).decode()}"
+        prefix = ["env", variable, sys.executable, "-m", "p2pkv.bench.node.simulated.agent"]
+        agent = self._fleet.start(
+            name, capacity_bytes=arena_bytes, transport=transport, settings=settings, prefix=prefix
+        )
+        self._exits.callback(agent.kill)  # a graceful stop would first move its blocks to the peer and to storage
+        return agent
