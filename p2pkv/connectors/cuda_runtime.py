@@ -8,7 +8,9 @@ import atexit
 import contextlib
 import ctypes
 import logging
+import mmap
 import queue
+import resource
 import threading
 import time
 from collections.abc import Iterator
@@ -18,15 +20,22 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from p2pkv import _native
 from p2pkv.connectors.registration_budget import RegistrationBudget
 from p2pkv.connectors.registration_cost import gpu_bytes
 
 log = logging.getLogger("vllm.p2pkv")
 
 CHUNK_BYTES: Final = 16 << 20
-"""Number of bytes registered per ``cudaHostRegister`` call. The CUDA driver holds its lock for about 0.1 s per GB, so a
+"""The smallest number of bytes that are pinned in one call. The CUDA driver holds its lock for about 0.1 s per GB, so a
 call of this size blocks other threads for about 2 ms.
 """
+CHUNKS: Final = 4096
+"""Number of chunks in which a large arena is registered. Each takes one of the driver's 524,288 handles, which all
+processes of a node share, and without which no GPU memory can be allocated.
+"""
+CHUNK_BYTES_MAX: Final = 384 << 20
+"""The largest chunk, which holds the driver's lock for about 40 ms. An arena above 1.5 TiB has more chunks instead."""
 PAUSE_FACTOR: Final = 2.0
 """Length of the pause after each ``cudaHostRegister`` call, as a multiple of the call's duration. The pause lets the
 engine acquire the CUDA driver's lock.
@@ -87,12 +96,30 @@ def _throttled() -> Iterator[None]:
     time.sleep(PAUSE_FACTOR * (time.monotonic() - start))
 
 
+def _chunk_bytes_for(length: int) -> int:
+    multiple = -(-length // (CHUNKS * CHUNK_BYTES))
+    return min(multiple * CHUNK_BYTES, CHUNK_BYTES_MAX)
+
+
+def _page_faults() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+
+
+def _prefault(address: int, length: int) -> None:
+    """Fault in memory in small steps, because each step blocks the process's ``mmap`` calls.
+
+    Pages that fail here are left to the driver, which reports the error.
+    """
+    for offset in range(0, length, CHUNK_BYTES):
+        _native.populate(address + offset, min(CHUNK_BYTES, length - offset))
+
+
 class HostRegistration:
     """Registers a range of host memory with CUDA for DMA, chunk by chunk, on a background thread. The memory is
     unregistered after :meth:`release` is called.
 
-    This class is thread-safe. A single DMA copy must not cross a chunk boundary. Boundaries lie at multiples of the
-    chunk size from ``address``.
+    This class is thread-safe. A single DMA copy must not cross a chunk boundary. Boundaries lie at multiples of
+    ``chunk_bytes`` from ``address``.
 
     Args:
         owner: the object that keeps the memory mapped. A reference to it is held until the last chunk is unregistered.
@@ -112,6 +139,7 @@ class HostRegistration:
     ) -> None:
         self.address = address
         self.length = length
+        self.chunk_bytes = _chunk_bytes_for(length)
         self.released = False
         self.problem = ""
         """Why only a part of the memory is registered, or "" if registration has not had to stop."""
@@ -119,8 +147,9 @@ class HostRegistration:
         self._device = device
         self._owner = owner
         self._flags = flags
-        self._registered = np.zeros(-(-length // CHUNK_BYTES), np.bool_)
+        self._registered = np.zeros(-(-length // self.chunk_bytes), np.bool_)
         self._failed = False
+        self._has_small_pages = False
         self._finished = threading.Event()
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()  # unlike an Event, safe in a finalizer
         threading.Thread(target=self._run, name="p2pkv-register", daemon=True).start()
@@ -128,20 +157,21 @@ class HostRegistration:
     @property
     def registered_bytes(self) -> int:
         """The number of bytes of host memory that are currently registered with CUDA."""
-        padding = -self.length % CHUNK_BYTES if self._registered[-1] else 0
-        return int(np.count_nonzero(self._registered)) * CHUNK_BYTES - padding
+        padding = -self.length % self.chunk_bytes if self._registered[-1] else 0
+        return int(np.count_nonzero(self._registered)) * self.chunk_bytes - padding
 
     def covers(self, addresses: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         """Return a boolean mask that is True for each address that is already registered with CUDA. All addresses must
         lie within the host memory that this object manages.
         """
-        return self._registered[(addresses - self.address) // CHUNK_BYTES]
+        return self._registered[(addresses - self.address) // self.chunk_bytes]
 
     def require(self, address: int, length: int) -> bool:
         """Register a range of host memory with CUDA on the caller's thread, without waiting for the background thread
         to reach it. Return True if the whole range is registered.
         """
-        first, last = ((at - self.address) // CHUNK_BYTES for at in (address, address + length - 1))
+        first = (address - self.address) // self.chunk_bytes
+        last = (address + length - 1 - self.address) // self.chunk_bytes
         if self._registered[first : last + 1].all():
             return True
         enter_device(self._device)
@@ -190,7 +220,7 @@ class HostRegistration:
         return self.released or self._failed or _exiting.is_set()
 
     def _length_of(self, chunk: int) -> int:
-        return min(CHUNK_BYTES, self.length - chunk * CHUNK_BYTES)
+        return min(self.chunk_bytes, self.length - chunk * self.chunk_bytes)
 
     def _register(self, chunk: int) -> bool:
         with _registering:
@@ -198,19 +228,37 @@ class HostRegistration:
                 return True
             if self._ended:
                 return False
-            runtime, length = torch.cuda.cudart(), self._length_of(chunk)
-            if refusal := self._budget.refusal(length):
+            length = self._length_of(chunk)
+            refusal = self._budget.refusal(length)
+            if refusal:
                 if not self._budget.releasing:  # or the previous arena is about to make room
                     self._report(refusal)
                 return False
-            if (error := runtime.cudaHostRegister(self.address + chunk * CHUNK_BYTES, length, self._flags)).value:
+            error = self._pin(self.address + chunk * self.chunk_bytes, length)
+            if error.value:
                 self._failed = True
                 _runtime_function("GetLastError")()  # or this thread's next kernel launch would raise it
-                self._report(f"cudaHostRegister failed: {runtime.cudaGetErrorString(error)}.")
+                self._report(f"cudaHostRegister failed: {torch.cuda.cudart().cudaGetErrorString(error)}.")
                 return False
             self._registered[chunk] = True
             self._budget.registered_bytes += length
             return True
+
+    def _pin(self, address: int, length: int) -> Any:
+        """Call ``cudaHostRegister``, and return its result.
+
+        The driver faults in missing pages under its lock. With small pages, as in an arena that a new agent has not
+        prefaulted yet, that takes several times as long as pinning. After one such call, this thread faults them in.
+        """
+        runtime = torch.cuda.cudart()
+        if self._has_small_pages:
+            _prefault(address, length)
+        faults_before = _page_faults()
+        result = runtime.cudaHostRegister(address, length, self._flags)
+        faulted_bytes = (_page_faults() - faults_before) * mmap.PAGESIZE
+        if faulted_bytes > self.chunk_bytes // 2:
+            self._has_small_pages = True
+        return result
 
     def _report(self, cause: str) -> None:
         problem = (
@@ -230,7 +278,7 @@ class HostRegistration:
                 if _exiting.is_set():
                     return
                 self._registered[chunk] = False
-                torch.cuda.cudart().cudaHostUnregister(self.address + chunk * CHUNK_BYTES)
+                torch.cuda.cudart().cudaHostUnregister(self.address + chunk * self.chunk_bytes)
                 self._budget.registered_bytes -= self._length_of(chunk)
         with _registering:
             self._budget.releasing -= 1

@@ -1,5 +1,6 @@
 """Registration of host memory, and copies between it and a GPU."""
 
+import ctypes
 import logging
 import mmap
 import types
@@ -15,6 +16,7 @@ from vllm.utils import jit_monitor
 from p2pkv import _native
 from p2pkv.connectors import cuda_runtime
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
+from p2pkv.connectors.vllm.paged import cuda
 from p2pkv.connectors.vllm.paged.cuda import Cuda
 from p2pkv.connectors.vllm.paged.gather import _gather_runs, gather
 from tests.cluster.agents import eventually
@@ -48,9 +50,73 @@ def host():
     return np.frombuffer(mmap.mmap(-1, HOST_BYTES), np.uint8)
 
 
-def test_an_arena_of_512_gib_is_registered_whole(pin):
-    _, registration = pin(UNMAPPED, 512 << 30)
-    assert standin.counters().registered_bytes == registration.registered_bytes == 512 << 30
+@pytest.mark.usefixtures("no_budget")
+@pytest.mark.parametrize("length", [(300 << 30) + 4096, 1 << 40, 3 << 40])
+def test_a_large_arena_is_registered_whole_with_few_handles_and_short_calls(pin, length):
+    _, registration = pin(UNMAPPED, length)
+    counters = standin.counters()
+    assert counters.registered_bytes == registration.registered_bytes == length
+    assert counters.handles <= standin.HANDLES // 4
+    assert counters.longest_lock_hold_us <= 50_000
+
+
+def test_no_gpu_memory_can_be_allocated_once_registrations_have_taken_all_handles(pin):
+    runtime = torch.cuda.cudart()
+    addresses = [UNMAPPED + 4096 * page for page in range(standin.HANDLES - standin.counters().handles)]
+    try:
+        assert not any(runtime.cudaHostRegister(address, 4096, 0).value for address in addresses)
+        library = ctypes.CDLL(None)
+        library.cudaMalloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(4096))
+        assert library.cudaGetLastError()
+    finally:
+        for address in addresses:
+            runtime.cudaHostUnregister(address)
+
+
+def test_only_the_first_chunk_is_faulted_in_under_the_drivers_lock(pin, monkeypatch):
+    memory = mmap.mmap(-1, 3 * CHUNK_BYTES)
+    memory.madvise(mmap.MADV_NOHUGEPAGE)
+    register = torch.cuda.cudart().cudaHostRegister
+    faults = []
+
+    def touch_and_register(address, length, flags):
+        before = cuda_runtime._page_faults()
+        ctypes.memset(address, 0, length)
+        faults.append(cuda_runtime._page_faults() - before)
+        return register(address, length, flags)
+
+    monkeypatch.setattr(torch.cuda.cudart(), "cudaHostRegister", touch_and_register)
+    pin(_native.address_of(memory), len(memory))
+    assert sum(faults[1:]) < faults[0] / 10
+
+
+@pytest.mark.parametrize("columns", [(0, 1, 2), (1, 0, 2)], ids=["load", "save"])
+def test_a_staged_copy_overlaps_the_cpus_work_with_dma(host, pin, monkeypatch, columns):
+    device, _ = pin(host.ctypes.data, HOST_BYTES, 0)
+    pages = torch.empty(HOST_BYTES, dtype=torch.uint8, device="cuda")
+    overlapped = []
+
+    def copy_on_host(runs):
+        is_idle = torch.cuda.current_stream().record_event().query()
+        overlapped.append(not is_idle)
+
+    monkeypatch.setattr(cuda, "copy_on_host", copy_on_host)
+    device.copy(np.array([[pages.data_ptr(), host.ctypes.data, HOST_BYTES]])[:, columns])
+    assert sorted(overlapped) == [False, True, True, True]
+
+
+@pytest.mark.parametrize("limit", [None, 2 * CHUNK_BYTES, 0], ids=["registered", "in part", "not registered"])
+def test_a_run_arrives_across_chunks_that_are_larger_than_a_staging_buffer(host, pin, monkeypatch, limit):
+    monkeypatch.setattr(cuda_runtime, "CHUNKS", 2)
+    device, registration = pin(host.ctypes.data, HOST_BYTES, limit)
+    assert registration.chunk_bytes == 2 * CHUNK_BYTES
+    expected = np.frombuffer(np.random.default_rng(0).bytes(HOST_BYTES), np.uint8)
+    host[:] = expected
+    pages = torch.empty(HOST_BYTES, dtype=torch.uint8, device="cuda")
+    device.copy(np.array([[pages.data_ptr(), host.ctypes.data, HOST_BYTES]]))
+    host[:] = 0
+    device.copy(np.array([[host.ctypes.data, pages.data_ptr(), HOST_BYTES]]))
+    assert np.array_equal(host, expected)
 
 
 def test_registering_and_unregistering_leave_the_lock_free_two_thirds_of_the_time(monkeypatch):
@@ -96,7 +162,8 @@ def test_any_thread_can_have_a_block_registered_ahead_of_its_turn():
     registration, block = HostRegistration(3, UNMAPPED, 512 << 30), UNMAPPED + (511 << 30) - 4096
     with ThreadPoolExecutor() as threads:
         assert threads.submit(registration.require, block, 8192).result()
-    assert registration.covers(np.array([block - CHUNK_BYTES, block, block + 8191])).tolist() == [False, True, True]
+    addresses = np.array([block - registration.chunk_bytes, block, block + 8191])
+    assert registration.covers(addresses).tolist() == [False, True, True]
     registration.release()
 
 

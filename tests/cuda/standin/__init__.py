@@ -9,6 +9,7 @@ which order. It says nothing about speed. Its rules:
   wait always gives wrong bytes.
 * Pinning or unpinning host memory holds the driver's lock for 0.1 s per GB. One registration is below 512 GiB.
 * A device has 128 GiB. Registered host memory takes 1/512 of its size from that.
+* Each registration and allocation takes a handle. A process has 65,536, which is an eighth of a node's.
 * A DMA copy must not cross the boundary of a registration. A kernel may access only pinned memory and its own device.
 * During a graph capture, a thread that is not in relaxed mode must not allocate, register, or wait.
 * Triton compiles and launches p2pkv's gather kernel, and the stand-in does what that kernel does. No other compiled
@@ -21,6 +22,7 @@ import ctypes
 _library = ctypes.CDLL(None)
 ACTIVE = hasattr(_library, "standin_counters")
 NO_LIMIT = 2**64 - 1
+HANDLES = 65_536
 
 
 class Counters(ctypes.Structure):
@@ -30,7 +32,7 @@ class Counters(ctypes.Structure):
         (name, ctypes.c_uint64)
         for name in (
             *("contexts", "registered_bytes", "largest_registration", "longest_lock_hold_us"),
-            *("dma_copies", "dma_bytes", "kernel_copies", "kernel_bytes", "pageable_bytes", "launches"),
+            *("dma_copies", "dma_bytes", "kernel_copies", "kernel_bytes", "pageable_bytes", "launches", "handles"),
         )
     ]
 

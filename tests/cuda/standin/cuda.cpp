@@ -24,6 +24,7 @@ constexpr size_t kDeviceBytes = size_t{128} << 30;
 constexpr size_t kAddressBytes = 16 * kDeviceBytes;  // of each device; addresses are never reused
 constexpr size_t kRegisteredPerTableByte = 512;
 constexpr size_t kRegistrationBytesMax = (size_t{512} << 30) - 1;
+constexpr size_t kHandles = (size_t{1} << 19) / kDevices;  // one worker's share of the node's
 constexpr double kRegistrationSecondsPerByte = 0.1 / 1e9;
 constexpr char kGatherKernel[] = "_gather_runs";
 
@@ -52,7 +53,7 @@ struct Event {
 // Mirrored by Counters in __init__.py.
 struct Counters {
     uint64_t contexts, registered_bytes, largest_registration, longest_lock_hold_us;
-    uint64_t dma_copies, dma_bytes, kernel_copies, kernel_bytes, pageable_bytes, launches;
+    uint64_t dma_copies, dma_bytes, kernel_copies, kernel_bytes, pageable_bytes, launches, handles;
 };
 
 struct Driver {
@@ -70,6 +71,7 @@ struct Driver {
     const uintptr_t addresses = reserve(PROT_NONE), contents = reserve(PROT_READ | PROT_WRITE);
     size_t next_free[kDevices] = {}, allocated[kDevices] = {};
     std::map<uintptr_t, size_t> allocations, pinned;
+    size_t physical_allocations = 0;
     Stream default_streams[kDevices];
     std::vector<Stream*> streams;
     Stream* capturing = nullptr;
@@ -198,7 +200,10 @@ cudaError_t enqueue_dma(Stream* stream, std::vector<Copy> copies) {
     return cudaSuccess;
 }
 
+size_t handles_in_use() { return driver().allocations.size() + driver().pinned.size() + driver().physical_allocations; }
+
 bool take_device_memory(size_t length) {
+    if (handles_in_use() >= kHandles) return false;
     size_t& allocated = driver().allocated[current_device];
     return length <= kDeviceBytes - allocated && (allocated += length, true);
 }
@@ -244,6 +249,7 @@ extern "C" {
 void standin_counters(Counters* counters) {
     std::lock_guard lock(driver().mutex);
     *counters = driver().counters;
+    counters->handles = handles_in_use();
 }
 
 // Resets what accumulates, and returns the violations since the last reset.
@@ -628,11 +634,14 @@ CUresult cuMemAddressReserve(CUdeviceptr* address, size_t length, size_t, CUdevi
 
 CUresult cuMemCreate(CUmemGenericAllocationHandle* handle, size_t length, const CUmemAllocationProp*, unsigned long long) {
     Call call;
-    return take_device_memory(*handle = length) ? CUDA_SUCCESS : CUDA_ERROR_OUT_OF_MEMORY;
+    if (!take_device_memory(*handle = length)) return CUDA_ERROR_OUT_OF_MEMORY;
+    ++driver().physical_allocations;
+    return CUDA_SUCCESS;
 }
 
 CUresult cuMemRelease(CUmemGenericAllocationHandle handle) {
     Call call;
+    --driver().physical_allocations;
     return driver().allocated[current_device] -= handle, CUDA_SUCCESS;
 }
 

@@ -1,13 +1,14 @@
 """The CUDA implementation of :class:`~p2pkv.connectors.pages.device.Device`.
 
 Device-to-host copies and large host-to-device copies use DMA. Small host-to-device copies use a gather kernel,
-which reads host memory directly. Arena memory that is not registered with CUDA is copied through a pinned staging
-buffer.
+which reads host memory directly. Arena memory that is not registered with CUDA is copied through pinned staging
+buffers.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -32,6 +33,20 @@ GATHER_RUNS_MIN: Final = 16
 WORD_BYTES: Final = 8
 """Word size of the gather kernel in bytes. Addresses and lengths must be multiples of this size."""
 DESTINATION, SOURCE, LENGTH = range(3)
+
+
+class _StagingBuffer:
+    """A pinned buffer of ``CHUNK_BYTES``, and the event that marks the end of the GPU's last access to it."""
+
+    def __init__(self) -> None:
+        self._memory = torch.empty(CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
+        self.transferred = torch.cuda.Event()
+
+    def redirect(self, runs: Runs, column: int) -> Runs:
+        """Return ``runs`` with the addresses in ``column`` replaced by consecutive ones in this buffer."""
+        redirected = runs.copy()
+        redirected[:, column] = self._memory.data_ptr() + np.cumsum(runs[:, LENGTH]) - runs[:, LENGTH]
+        return redirected
 
 
 class Cuda:
@@ -134,33 +149,52 @@ class Cuda:
 
         ``host`` is the index of the column of ``runs`` that holds the host addresses.
         """
-        runs = split(runs, host, registration.address, CHUNK_BYTES)
+        runs = split(runs, host, registration.address, registration.chunk_bytes)
         pinned = registration.covers(runs[:, host])
         self._enqueue(runs[pinned], host)
-        unpinned = runs[~pinned]
-        ends = np.cumsum(unpinned[:, LENGTH])
-        first = 0
-        while first < len(unpinned):
-            last = int(np.searchsorted(ends, ends[first] - unpinned[first, LENGTH] + CHUNK_BYTES, side="right"))
-            self._copy_staged(unpinned[first:last], host)
-            first = last
-
-    def _copy_staged(self, runs: Runs, host: int) -> None:
-        """Copy byte ranges between the GPU and host memory through the calling thread's pinned staging buffer. Their
-        total size must not exceed the buffer size, ``CHUNK_BYTES``.
-        """
-        self._count_slow_copy("unregistered")
-        if not hasattr(self._thread, "staging"):
-            self._thread.staging = torch.empty(CHUNK_BYTES, dtype=torch.uint8, pin_memory=True)
-        on_device, on_host = runs.copy(), runs.copy()
-        staged = self._thread.staging.data_ptr() + np.cumsum(runs[:, LENGTH]) - runs[:, LENGTH]
-        on_device[:, host] = on_host[:, SOURCE if host == DESTINATION else DESTINATION] = staged
+        if pinned.all():
+            return
+        unpinned = split(runs[~pinned], host, registration.address, CHUNK_BYTES)
         if host == SOURCE:
-            copy_on_host(on_host)
-        self._enqueue(on_device, host)
-        self._thread.stream.synchronize()
-        if host == DESTINATION:
-            copy_on_host(on_host)
+            self._load_staged(unpinned)
+        else:
+            self._save_staged(unpinned)
+
+    def _load_staged(self, runs: Runs) -> None:
+        """Enqueue copies from unregistered memory. The CPU fills one buffer while the GPU reads the other."""
+        for batch, buffer in self._staged_batches(runs):
+            buffer.transferred.synchronize()  # the GPU may still be reading an earlier batch
+            copy_on_host(buffer.redirect(batch, DESTINATION))
+            self._enqueue(buffer.redirect(batch, SOURCE), SOURCE)
+            self._thread.stream.record_event(buffer.transferred)
+
+    def _save_staged(self, runs: Runs) -> None:
+        """Copy to unregistered memory. The CPU empties one buffer while the GPU fills the other."""
+        in_flight = None
+        for batch, buffer in self._staged_batches(runs):
+            self._enqueue(buffer.redirect(batch, DESTINATION), DESTINATION)
+            self._thread.stream.record_event(buffer.transferred)
+            if in_flight is not None:
+                _finish_save(*in_flight)
+            in_flight = (batch, buffer)
+        if in_flight is not None:
+            _finish_save(*in_flight)
+
+    def _staged_batches(self, runs: Runs) -> Iterator[tuple[Runs, _StagingBuffer]]:
+        """Yield batches that fit a staging buffer, with the calling thread's two buffers in turn.
+
+        No single run may be larger than a buffer.
+        """
+        if not hasattr(self._thread, "staging"):
+            self._thread.staging = itertools.cycle([_StagingBuffer(), _StagingBuffer()])
+        ends = np.cumsum(runs[:, LENGTH])
+        first = 0
+        while first < len(runs):
+            start = ends[first] - runs[first, LENGTH]
+            last = int(np.searchsorted(ends, start + CHUNK_BYTES, side="right"))
+            self._count_slow_copy("unregistered")
+            yield runs[first:last], next(self._thread.staging)
+            first = last
 
     def _enqueue(self, runs: Runs, host: int) -> None:
         """Enqueue copies between the GPU and pinned host memory on the current CUDA stream."""
@@ -192,6 +226,12 @@ class Cuda:
     def _disable_gather(self, cause: str) -> None:
         self._can_gather = False
         log.warning("p2pkv: the gather kernel cannot run, so loads of small pages are slower: %s", cause)
+
+
+def _finish_save(batch: Runs, buffer: _StagingBuffer) -> None:
+    """Wait until the GPU has written a batch to its staging buffer, and copy it to its destination."""
+    buffer.transferred.synchronize()
+    copy_on_host(buffer.redirect(batch, SOURCE))
 
 
 @contextlib.contextmanager
