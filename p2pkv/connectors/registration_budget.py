@@ -14,7 +14,11 @@ from p2pkv.connectors.registration_cost import ALLOWANCE_BYTES, gpu_bytes
 from p2pkv.store.memory import available_memory
 
 FREE_BYTES_MIN: Final = 512 << 20
-"""Free memory, of the GPU and of the host, that registration leaves whatever its budget is."""
+"""Free memory, of the GPU and of the host, that registration leaves."""
+WITHHELD_FREE_BYTES_MIN: Final = 256 << 20
+"""Free GPU memory that registration leaves while it uses withheld memory. Apart from that memory, a busy vLLM has less
+than :data:`FREE_BYTES_MIN` free. If even this much is missing, another process has taken the withheld memory.
+"""
 HOST_FREE_SHARE_MIN: Final = 0.01
 HOST_CHECK_BYTES: Final = 128 << 20
 """Number of bytes that are registered between two readings of the host's free memory."""
@@ -23,18 +27,21 @@ SPARE_SHARE: Final = 0.125
 """If an engine's needs are unknown, this share of the free GPU memory above :data:`MARGIN_BYTES` counts as spare."""
 
 
-def estimate_spare_bytes(device: int) -> int:
-    """Return the GPU memory that a started engine presumably does not need."""
+def estimate_spare_bytes(device: int, withheld_bytes: int = 0) -> int:
+    """Return the GPU memory that a started engine presumably does not need, apart from what it has withheld."""
     fraction = getattr(torch.cuda, "get_per_process_memory_fraction", None)  # older versions of PyTorch lack it
     if fraction and torch.cuda.is_initialized() and fraction(device) < 1:
         return 0  # the engine has divided up all of the memory, as vLLM's extensible KV cache does
-    return max(0, int(SPARE_SHARE * (torch.cuda.mem_get_info(device)[0] - MARGIN_BYTES)))
+    free_bytes = torch.cuda.mem_get_info(device)[0] - withheld_bytes
+    return max(0, int(SPARE_SHARE * (free_bytes - MARGIN_BYTES)))
 
 
 class RegistrationBudget:
     """The limit on all registrations of one worker together. Callers serialize their access.
 
     Attributes:
+        withheld_bytes: GPU memory that the engine has kept out of its KV cache for registration.
+        hint: what the operator can do if the budget is too small.
         spare_bytes: GPU memory that may be used in addition to the allowance. Unless the connector sets it, it is
             estimated at the first registration. It is not estimated again, because a sleeping engine's GPU looks empty.
         registered_bytes: the host memory that is registered.
@@ -44,6 +51,8 @@ class RegistrationBudget:
     def __init__(self, device: int) -> None:
         self._device = device
         self._unchecked_bytes = 0
+        self.withheld_bytes = 0
+        self.hint = "Give it a smaller KV cache, or lower store.capacity."
         self.spare_bytes: int | None = None
         self.registered_bytes = 0
         self.releasing = 0
@@ -52,10 +61,13 @@ class RegistrationBudget:
         """Return why ``length`` more bytes must not be registered now, or "" if they may."""
         if self.spare_bytes is None:
             self.spare_bytes = estimate_spare_bytes(self._device)
-        if gpu_bytes(self.registered_bytes + length) > (limit := ALLOWANCE_BYTES + self.spare_bytes):
-            return f"the engine can spare only {limit >> 20} MiB of GPU memory. Lower --gpu-memory-utilization."
-        if torch.cuda.mem_get_info(self._device)[0] - gpu_bytes(length) < FREE_BYTES_MIN:
-            return "the GPU is nearly out of memory. Lower --gpu-memory-utilization."
+        needed_bytes = gpu_bytes(self.registered_bytes + length)
+        limit_bytes = self.withheld_bytes + ALLOWANCE_BYTES + self.spare_bytes
+        if needed_bytes > limit_bytes:
+            return f"the engine can spare only {limit_bytes >> 20} MiB of GPU memory. {self.hint}"
+        free_bytes_min = WITHHELD_FREE_BYTES_MIN if needed_bytes <= self.withheld_bytes else FREE_BYTES_MIN
+        if torch.cuda.mem_get_info(self._device)[0] - gpu_bytes(length) < free_bytes_min:
+            return "the GPU is nearly out of memory. Check whether other processes use it."
         if self._unchecked_bytes < length:
             host = available_memory()  # the cgroup counts too: registering allocates pages that were not prefaulted
             if host.bytes < max(FREE_BYTES_MIN, HOST_FREE_SHARE_MIN * host.total_bytes):

@@ -32,10 +32,11 @@ TRTLLM = "test_trtllm.py::test_each_rank_saves_after_the_forward_pass_and_loads_
 BUSY_PAGES = "test_vllm_connector.py::test_a_load_waits_for_a_step_that_still_uses_its_pages"
 NIXL_THREADS = "test_worker.py::test_threads_that_call_nixl_have_selected_their_gpu"
 REQUIRE = "test_device.py::test_any_thread_can_have_a_block_registered_ahead_of_its_turn"
-MARGIN = "test_gpu_memory.py::test_an_engine_keeps_its_margin_beside_a_large_arena"
+LATE_AGENT = "test_gpu_memory.py::test_an_engine_keeps_its_margin_if_the_agent_starts_later"
+STAGED = "test_device.py::test_runs_of_any_size_and_alignment_arrive_in_both_directions[1048576-4096-not registered]"
 GUARDS = [
-    Guard("cuda_runtime", "self._budget.refusal(length)", "''", f"{MARGIN}[None]", "margin is used"),
-    Guard("vllm.paged.worker", "self._spare_memory.before_step()", "pass", f"{MARGIN}[0.97]", "margin is used"),
+    Guard("cuda_runtime", "self._budget.refusal(length)", "''", f"{LATE_AGENT}[None]", "margin is used"),
+    Guard("vllm.paged.worker", "self._spare_memory.before_step()", "pass", f"{LATE_AGENT}[0.97]", "margin is used"),
     Guard("cuda_runtime", "    torch.cuda.set_device(device)", "", LOAD, "another device's"),
     Guard("cuda_runtime", "enter_device(self._device)\n        for", "for", LOAD, CONTEXT),
     Guard("cuda_runtime", "enter_device(self._device)\n        return", "return", REQUIRE, CONTEXT),
@@ -68,13 +69,8 @@ GUARDS = [
         LOAD,
         "the check page_copy failed",
     ),
-    Guard(
-        "vllm.paged.cuda",
-        "self._thread.stream.synchronize()\n        if",
-        "if",
-        "test_device.py::test_runs_of_any_size_and_alignment_arrive_in_both_directions[1048576-4096-not registered]",
-        "array_equal",
-    ),
+    Guard("vllm.paged.cuda", "buffer.transferred.synchronize()  #", "#", STAGED, "array_equal"),
+    Guard("vllm.paged.cuda", "buffer.transferred.synchronize()\n", "\n", STAGED, "array_equal"),
     Guard("pages.worker", "self._device.enter()\n        batch", "batch", NIXL_THREADS, "[3, 0]"),
     Guard("pages.worker", "self._device.enter()\n        self._register", "self._register", NIXL_THREADS, "[0, 3]"),
     Guard("sglang.linker", "enter_device(self._device.index)", "pass", LINKER, CONTEXT),

@@ -135,8 +135,6 @@ def check_gpu_driver(arena: int, *, allocated: bool, gpus: int = 0, root: Path =
     if host > left:
         hint = "Unless engines have registered the arena already, lower store.capacity. No cgroup counts this memory."
         return warn(f"{value}; {size(left)} is available beside the arena", hint)
-    if gpu > registration_cost.ALLOWANCE_BYTES:
-        value += "; vLLM spares that only with a --gpu-memory-utilization such as 0.92"
     return ok(value)
 
 

@@ -6,5 +6,6 @@
 * ``introspection`` and ``versions`` access vLLM's internals and handle differences between vLLM versions.
 * ``prefill_rate`` estimates the time needed to recompute KV blocks.
 * ``sizes`` derives the offloading chunk size and the CPU pool size.
+* ``cache_sizing`` leaves GPU memory for registering the arena, before any connector exists.
 * ``options`` and ``metrics`` define the connectors' configuration options and Prometheus metrics.
 """

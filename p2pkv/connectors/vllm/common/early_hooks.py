@@ -18,6 +18,7 @@ from p2pkv.connectors.files.source import Part, Source
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
 from p2pkv.connectors.vllm.common.media_hashes import replace_path
+from p2pkv.connectors.vllm.common.options import configured_connectors, paged_connector_options
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -25,11 +26,23 @@ MAY_USE_P2PKV: Final = re.compile("p2pkv|lmcache|aibrix", re.IGNORECASE)
 
 
 def install() -> None:
-    """Record the model's files for the engine that is starting in this process, and for those that it configures."""
+    """Prepare the engine that is starting in this process, and those that it configures."""
     _hook_configuration()
-    config = find_in_callers("vllm_config", lambda it: isinstance(it, VllmConfig))  # in an engine core or a worker
-    if config is not None and MAY_USE_P2PKV.search(repr(config.kv_transfer_config)) and not has_record(config):
+    # Only an engine core or a worker has a configuration by now.
+    config = find_in_callers("vllm_config", lambda value: isinstance(value, VllmConfig))
+    if config is None:
+        return
+    _hook_cache_sizing(config)
+    if MAY_USE_P2PKV.search(repr(config.kv_transfer_config)) and not has_record(config):
         keep_record(config, Record.take(_sources(model_files(config), config.kv_transfer_config)))
+
+
+def _hook_cache_sizing(config: VllmConfig) -> None:
+    with _logged("withhold GPU memory to register the arena"):
+        if paged_connector_options(config) is not None and config.device_config.device_type == "cuda":
+            from p2pkv.connectors.vllm.common import cache_sizing  # other engines need not import the client
+
+            cache_sizing.install()
 
 
 @functools.cache
@@ -43,6 +56,7 @@ def _hook_configuration() -> None:
             if MAY_USE_P2PKV.search(repr(given.kv_transfer_config)):
                 record = Record.take(_sources(_named_files(given), given.kv_transfer_config))
         config = create(given, *arguments, **named)
+        _hook_cache_sizing(config)  # vLLM does not load plugins again in this process, or in those that it forks
         if record is not None:
             with _logged("record the files that vLLM has found"):
                 record = record.extended(_sources(model_files(config), config.kv_transfer_config))
@@ -80,14 +94,12 @@ def _sources(files: ModelFiles, transfer: Any) -> list[Source]:
 
 def _connector_options(transfer: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
     """Yield the options of each of p2pkv's connectors and tiers in a ``--kv-transfer-config``."""
-    options = transfer.get("kv_connector_extra_config") or {}
-    tiers = [each for each in options.get("secondary_tiers") or () if each.get("type") == "P2PKVTier"]
-    if str(transfer.get("kv_connector")).startswith("P2PKV"):
-        yield {**(tiers[0] if tiers else {}), **options}
-    else:
-        yield from tiers
-    for child in options.get("connectors") or ():
-        yield from _connector_options(child)
+    for name, options in configured_connectors(transfer):
+        tiers = [tier for tier in options.get("secondary_tiers") or () if tier.get("type") == "P2PKVTier"]
+        if name.startswith("P2PKV"):
+            yield {**(tiers[0] if tiers else {}), **options}
+        else:
+            yield from tiers
 
 
 @contextlib.contextmanager

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 import msgspec
 
@@ -77,3 +78,18 @@ class ConnectorOptions(CommonOptions, frozen=True, kw_only=True):
     """Whether workers register their GPU pages with NIXL for direct transfers between engines, where NIXL is in use.
     If false, blocks are transferred through the agents' host memory.
     """
+
+
+def configured_connectors(transfer: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the name and the options of each connector in a ``--kv-transfer-config``, including nested ones."""
+    options = transfer.get("kv_connector_extra_config") or {}
+    yield str(transfer.get("kv_connector")), options
+    for child in options.get("connectors") or ():
+        yield from configured_connectors(child)
+
+
+def paged_connector_options(config: Any) -> Mapping[str, Any] | None:
+    """Return the unparsed options of ``P2PKVConnector`` in a ``VllmConfig``, or None if the engine does not use it."""
+    if config.kv_transfer_config is None:
+        return None
+    return dict(configured_connectors(vars(config.kv_transfer_config))).get("P2PKVConnector")
