@@ -19,7 +19,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
 import msgspec
@@ -56,6 +56,16 @@ OnAnswer = Callable[[msgspec.Struct | P2PKVError], None]
 """Callback invoked once with a request's response or error. It must not call methods of the :class:`Channel`."""
 
 
+class Inbox:
+    """One thread's blocking requests, and their unread responses in the order of arrival."""
+
+    __slots__ = ("answers", "request_ids")
+
+    def __init__(self) -> None:
+        self.request_ids: set[int] = set()
+        self.answers: deque[tuple[int, msgspec.Struct]] = deque()
+
+
 class Channel:
     """A thread-safe request/response channel over a socket that is connected to the agent.
 
@@ -76,7 +86,7 @@ class Channel:
         self._followers = 0  # threads waiting for the leader
         self._decoder: FrameDecoder | None = FrameDecoder()  # None once the stream is out of sync
         self._ids = itertools.count(1)
-        self._inboxes: dict[int, deque[msgspec.Struct]] = {}  # of blocking requests
+        self._inboxes: dict[int, Inbox] = {}  # of blocking requests
         self._callbacks: dict[int, OnAnswer] = {}
         self._orphan_leases: list[int] = []  # leases in responses that no caller waits for
         self._silence = Silence()  # guarded by the lock
@@ -117,39 +127,55 @@ class Channel:
             AgentUnavailable: the connection is broken.
             P2PKVError: the agent returned an error or an unexpected message.
         """
-        with contextlib.closing(self.responses(message, deadline=deadline, fds=fds)) as answers:
-            answer = next(answers)
+        inbox = Inbox()
+        try:
+            self.send(message, inbox, deadline=deadline, fds=fds)
+            _, answer = self.receive(inbox, deadline=deadline)
+        finally:
+            self.close_inbox(inbox)
         if not isinstance(answer, kind):
             raise P2PKVError(
                 "unexpected response from the agent", request=type(message).__name__, got=type(answer).__name__
             )
         return answer
 
-    def responses(
-        self, message: msgspec.Struct, *, deadline: float, fds: tuple[int, ...] = ()
-    ) -> Generator[msgspec.Struct]:
-        """Send a request and yield each part of its response. The caller must close the generator.
+    def send(self, message: msgspec.Struct, inbox: Inbox, *, deadline: float, fds: tuple[int, ...] = ()) -> int:
+        """Send a request whose responses go to ``inbox``, and return its ID. The caller must close the inbox.
 
         Raises the same errors as :meth:`request`.
         """
         if self.in_flight >= IN_FLIGHT_MAX:
             self.pump()  # submitted requests may have been answered long ago
-        inbox: deque[msgspec.Struct] = deque()
         with self._lock:
             request_id = self._new_id()
+            inbox.request_ids.add(request_id)
             self._inboxes[request_id] = inbox
-        try:
-            self._send(CODEC.encode(message, request_id), fds, deadline=deadline)
-            while True:
-                answer = self._wait(inbox, deadline)
-                if isinstance(answer, EngineError):
-                    raise to_error(answer)
-                yield answer
-        finally:
-            with self._lock:
+        self._send(CODEC.encode(message, request_id), fds, deadline=deadline)
+        return request_id
+
+    def receive(self, inbox: Inbox, *, deadline: float) -> tuple[int, msgspec.Struct]:
+        """Wait for the next response to any of an inbox's requests, and return the request's ID and the response.
+
+        Raises the same errors as :meth:`request`.
+        """
+        request_id, answer = self._wait(inbox, deadline)
+        if isinstance(answer, EngineError):
+            raise to_error(answer)
+        return request_id, answer
+
+    def end_request(self, inbox: Inbox, request_id: int) -> None:
+        """Stop counting a request as in flight, after its last response."""
+        with self._lock:
+            self._inboxes.pop(request_id, None)
+            inbox.request_ids.discard(request_id)
+
+    def close_inbox(self, inbox: Inbox) -> None:
+        """Abandon an inbox's requests, and release the leases in their unread and future responses."""
+        with self._lock:
+            for request_id in inbox.request_ids:
                 self._inboxes.pop(request_id, None)
-                self._orphan_leases += _leases(inbox)
-            self._release_orphans()
+            self._orphan_leases += _leases(answer for _, answer in inbox.answers)
+        self._release_orphans()
 
     def submit(self, message: msgspec.Struct, on_answer: OnAnswer) -> int:
         """Send a request to the agent without waiting for the response. The callback ``on_answer`` is later called by
@@ -361,14 +387,14 @@ class Channel:
             for lease in leases:
                 self.release(lease)
 
-    def _wait(self, inbox: deque[msgspec.Struct], deadline: float) -> msgspec.Struct:
+    def _wait(self, inbox: Inbox, deadline: float) -> tuple[int, msgspec.Struct]:
         started = time.monotonic()
         while True:
             self._send_rest()
             left = self._next_wait_s(started, deadline)
             with self._lock:
-                if inbox:
-                    return inbox.popleft()
+                if inbox.answers:
+                    return inbox.answers.popleft()
                 if self.broken is not None:
                     raise self._unavailable()
                 if left <= 0:
@@ -453,7 +479,7 @@ class Channel:
                 self._silence.discard(frame.request_id)
                 message = CODEC.decode(frame)
                 if (inbox := self._inboxes.get(frame.request_id)) is not None:
-                    inbox.append(message)
+                    inbox.answers.append((frame.request_id, message))
                 elif (on_answer := self._callbacks.pop(frame.request_id, None)) is not None:
                     on_answer(message)
                 else:

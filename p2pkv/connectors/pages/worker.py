@@ -32,7 +32,7 @@ from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredAr
 from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
-from p2pkv.ranges import Ranges
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.nixl import environment
 from p2pkv.transport.rails import usable_ports
 from p2pkv.types import Layout, Status
@@ -44,9 +44,9 @@ from p2pkv.wire.legacy_reads import from_pages_leased
 from p2pkv.wire.limits import KEYS_MAX
 
 RECV_BYTES: Final = 16 << 10
-ARENA_SHARE: Final = 8
+ARENA_SHARE: Final = 16
 """A single read request may pin at most ``1 / ARENA_SHARE`` of the agent's arena. Larger loads are split into several
-requests, because a prompt's KV cache may be larger than the whole arena.
+overlapping requests, because a prompt's KV cache may be larger than the whole arena.
 """
 BATCH_BYTES: Final = 4 << 30
 """Size up to which a read request may have more than ``PAGES_MAX`` blocks. They must be copied within one lease."""
@@ -180,15 +180,11 @@ class PageWorker:
         if (agent := self._agent) is None or agent.connection.agent_hangs():
             return False
         self._device.enter()
-        batch = agent.batch_blocks(layout.block_bytes)
         try:
             if agent.opened.get(layout.group) != layout:
                 agent.connection.request(Open(layout), Opened, deadline=deadline)
                 agent.opened[layout.group] = layout
-            return all(
-                self._load(agent, layout, list(keys[at : at + batch]), pages[at : at + batch], deadline)
-                for at in range(0, len(keys), batch)
-            )
+            return self._load(agent, layout, list(keys), pages, deadline)
         except LateRead:
             raise
         except P2PKVError:
@@ -203,23 +199,54 @@ class PageWorker:
             self._direct.progress()
 
     def _load(self, agent: _Agent, layout: Layout, keys: list[bytes], pages: Sequence[int], deadline: float) -> bool:
-        connection, namespace = agent.connection, layout.namespace
         parts = self._own.groups[self._group_ids.index(layout.group)]
+        batch_blocks = agent.batch_blocks(layout.block_bytes)
         rest = Ranges.span(0, len(keys))
-        if self._direct is not None and self._direct.usable:
-            for lease in agent.lease(namespace, keys, sum(part.length for part in parts), deadline):
-                positions, began, intact = lease.positions, time.monotonic(), b""
-                try:
-                    intact = self._read(connection, layout, lease, positions.pick(pages), deadline)
-                finally:
-                    lost = 0 if intact else len(positions)
-                    if lost or not self._own.rank:  # the first rank's success stands for all
-                        loaded, missed = intact.count(1), intact.count(0)
-                        report_read(connection, namespace, began, loaded, node=lease.node, missed=missed, lost=lost)
-                rest = (rest | positions) - positions.having(intact[: len(positions)])
-        copy = partial(self._copy_out, agent, parts, rest.pick(pages))
-        statuses = get_through_agent(connection, namespace, rest.pick(keys), layout.block_bytes, copy, deadline)
+        for first in range(0, len(keys), batch_blocks):
+            batch = slice(first, first + batch_blocks)
+            rest -= self._load_from_pages(agent, layout, parts, keys[batch], pages[batch], deadline).shift(first)
+        statuses = get_through_agent(
+            agent.connection,
+            layout.namespace,
+            rest.pick(keys),
+            layout.block_bytes,
+            partial(self._copy_out, agent, parts, rest.pick(pages)),
+            deadline,
+            request_keys=batch_blocks,
+            needs_all=True,
+        )
         return statuses.count(Status.OK) == len(rest)
+
+    def _load_from_pages(
+        self,
+        agent: _Agent,
+        layout: Layout,
+        parts: Sequence[wire.PagePart],
+        keys: list[bytes],
+        pages: Sequence[int],
+        deadline: float,
+    ) -> Ranges:
+        """Read the blocks that should come straight from peers' GPU pages. Return the positions that arrived intact."""
+        if self._direct is None or not self._direct.usable:
+            return EMPTY
+        connection = agent.connection
+        namespace = layout.namespace
+        arrived = EMPTY
+        for lease in agent.lease(namespace, keys, sum(part.length for part in parts), deadline):
+            positions = lease.positions
+            began = time.monotonic()
+            intact = b""
+            try:
+                intact = self._read(connection, layout, lease, positions.pick(pages), deadline)
+            finally:
+                lost = 0 if intact else len(positions)
+                if lost or not self._own.rank:  # the first rank's success stands for all
+                    loaded = intact.count(1)
+                    missed = intact.count(0)
+                    report_read(connection, namespace, began, loaded, node=lease.node, missed=missed, lost=lost)
+            arrived -= positions  # this read has overwritten what an earlier lease delivered there
+            arrived |= positions.having(intact[: len(positions)])
+        return arrived
 
     def _read(
         self, connection: Connection, layout: Layout, lease: wire.RunLease, pages: Sequence[int], deadline: float
