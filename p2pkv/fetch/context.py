@@ -7,6 +7,7 @@ from typing import Protocol
 
 from p2pkv.fetch.destination import Destination, PickTransport
 from p2pkv.fetch.plan import Estimate, Source
+from p2pkv.fetch.queues import SourceQueues
 from p2pkv.fetch.single_flight import FlightTable
 from p2pkv.fetch.stats import PullCounts, Pulled
 from p2pkv.transport.base import RunPull
@@ -24,6 +25,7 @@ class FetchContext(FlightTable, Protocol):
     label: Callable[[int], str]
     on_pulled: Callable[[Pulled], None]
     on_rejected: Callable[[int, int, list[bytes]], None]
+    queues: SourceQueues
     salt: int
     stall_s: float
     lost_s: float

@@ -23,8 +23,8 @@ from itertools import takewhile
 from typing import Final
 
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import Estimate, Plan, PlanLimit, Prefill, Source, SourceRuns, plan
-from p2pkv.fetch.schedule import BATCH_S
+from p2pkv.fetch.plan import IN_SHARED, Estimate, Plan, PlanLimit, Prefill, Source, SourceRuns, plan
+from p2pkv.fetch.window import BATCH_S, SHARED_WINDOW_S
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 
@@ -182,7 +182,9 @@ class CostModel:
         if best is None or any(run.source == best for run in planned.runs) or not self._is_due(best):
             return
         pull_block_s = block_bytes / self.estimate(best).bytes_per_s
-        blocks_max = max(1, int(PROBE_S / max(pull_block_s, planned.rest_s / (len(chain) - first))))
+        prefill_block_s = planned.rest_s / (len(chain) - first)
+        probe_s = SHARED_WINDOW_S if best == IN_SHARED else PROBE_S  # a shorter read would show only its latency
+        blocks_max = max(1, int(probe_s / max(pull_block_s, prefill_block_s)))
         blocks = min(blocks_max, sum(count for count, _ in takewhile(lambda each: best in each[1], rest)))
         self._next_probe_at = self._clock() + min(PROBE_INTERVAL_S, blocks * pull_block_s / PROBE_SHARE)
         self._probe(chain[first : first + blocks])

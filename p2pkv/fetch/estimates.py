@@ -56,6 +56,12 @@ OVERLAP_SAMPLE_S: Final = 0.05
 """Minimum seconds in a sample that begins or ends while transfers are running. They report their bytes up to 25 ms
 late, so a shorter interval would be credited with too many or too few.
 """
+LATENCY_BOUND_S: Final = 0.5
+"""A shorter read of shared storage shows its latency, and only a lower bound of its throughput."""
+STORAGE_HISTORY_S: Final = 2.0
+"""Time over which shared storage's throughput is averaged, so that a hit's last, slowest objects do not decide it."""
+STORAGE_SLOWDOWN_MAX: Final = 2.0
+"""Maximum factor by which one read lowers that throughput. Single objects are often slow."""
 TYPICAL_PEERS: Final = 9
 """Number of most recently measured peers over which the median peer throughput is computed."""
 SECONDS_MIN: Final = 1e-6
@@ -118,6 +124,7 @@ class RateSample(msgspec.Struct, frozen=True):
     seconds: float  # from the request until the last byte
     bytes_moved: int
     landed: int = 0  # the part of bytes_moved that was already reported through Estimates.on_bytes_received
+    was_queued: bool = False  # earlier transfers from the source were running when this one began
 
 
 class SavedEstimate(NamedTuple):
@@ -184,6 +191,29 @@ class _Measurements:
             self.stalled, self.first_byte_s = False, min(self.first_byte_s, moved.first_byte_s)
             self.pace = min(self.pace, max(SECONDS_MIN, moved.seconds) / moved.bytes_moved)
             self.variance = (DEFAULT_SPREAD * self.pace) ** 2
+
+    def measure_storage(self, moved: RateSample, now: float) -> None:
+        """Update the estimate of shared storage, whose throughput grows with the number of objects in flight.
+
+        If short hits lowered the throughput, long ones would seem slower to fetch than to recompute.
+        """
+        is_latency_bound = moved.seconds < LATENCY_BOUND_S
+        if not moved.was_queued:
+            unexplained_s = max(0.0, moved.seconds - moved.bytes_moved * self.pace)
+            latency_s = unexplained_s if is_latency_bound else moved.first_byte_s
+            self.first_byte_s += FIRST_BYTE_WEIGHT * (latency_s - self.first_byte_s)
+        self.received += moved.bytes_moved - moved.landed
+        busy_s = max(SECONDS_MIN, now - self.since)
+        pace = busy_s / max(1, self.received)
+        if busy_s > STORAGE_HISTORY_S:
+            self.since = now - STORAGE_HISTORY_S
+            self.received = int(STORAGE_HISTORY_S / pace)
+        if is_latency_bound and pace > self.pace:
+            return
+        self.pace = pace if self.unmeasured else min(pace, STORAGE_SLOWDOWN_MAX * self.pace)
+        self.variance = min(pace - self.pace, DEFAULT_SPREAD * self.pace) ** 2
+        self.unmeasured = False
+        self.at = now
 
     def failing_at(self, now: float) -> float:
         """Return the fraction of requested blocks that the source fails to deliver. The value decays linearly to zero
@@ -265,8 +295,13 @@ class Estimates:
         if moved is None or moved.bytes_moved <= 0:
             return
         known.track_stall(moved)
-        if source.is_peer and source.tier is not Tier.DRAM:
-            # The peer stages the whole request in its arena before the first byte, so that wait grows with the size.
+        if source.tier is Tier.SHARED:
+            known.measure_storage(moved, now)
+            self._known.move_to_end(source)
+            return
+        is_staged = source.is_peer and source.tier is not Tier.DRAM
+        if is_staged or moved.was_queued:
+            # The wait for the first byte includes staging or earlier transfers, so it grows with their size.
             moved = msgspec.structs.replace(moved, first_byte_s=min(moved.first_byte_s, known.first_byte_s))
         known.first_byte_s += FIRST_BYTE_WEIGHT * (moved.first_byte_s - known.first_byte_s)
         seconds, size = moved.seconds - moved.first_byte_s, moved.bytes_moved

@@ -28,6 +28,7 @@ from p2pkv.fetch.destination import Destination, Fetched, HoldersOf, OnFetched, 
 from p2pkv.fetch.exclusions import Exclusions
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import Estimate, Source
+from p2pkv.fetch.queues import SourceQueues
 from p2pkv.fetch.request import FetchRequest
 from p2pkv.fetch.single_flight import Flights
 from p2pkv.fetch.stats import FetchStats, PullCounts, Pulled
@@ -125,6 +126,7 @@ class Fetcher:
         self.peers = peers
         self.estimate = estimate or peers.estimate
         self.admission = Admission(in_flight_bytes)
+        self.queues = SourceQueues()
         self.stats = FetchStats()
 
     @property

@@ -9,8 +9,8 @@ from typing import Final
 from p2pkv._native import BlockRange
 from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.estimates import RateSample
-from p2pkv.fetch.schedule import Batch
 from p2pkv.fetch.stats import PullCounts
+from p2pkv.fetch.window import Batch
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import STATUSES, CancelToken, PullResult
 from p2pkv.types import Status
@@ -45,6 +45,7 @@ class Pull:
         self.received_bytes = 0
         self.task: asyncio.Task[None] | None = None
         self.progress_at = self.arrived_at = now
+        self.was_queued = False  # earlier requests to its source were in flight when it started
         self.silent = False
         self.node_responsive = False  # the node responded on another connection while this pull was stalled
         self.lost = False  # aborted after stalling for too long
@@ -79,7 +80,7 @@ def rate_source(
     waited_s = result.waited_s if result is not None else 0.0
     lost_bytes = pull.size - pull.received_bytes
     transfer_s = took_s - (result.setup_s if result is not None else 0.0)
-    sample = RateSample(waited_s, transfer_s, pull.received_bytes, pull.received_bytes)
+    sample = RateSample(waited_s, transfer_s, pull.received_bytes, pull.received_bytes, pull.was_queued)
     if pull.cancel.cancelled:
         if pull.lost and missing:
             counts = PullCounts(len(batch.positions) - missing, missing, 0, 0)
@@ -87,7 +88,7 @@ def rate_source(
         if not pull.received_bytes:  # the only information is that no block arrived in this time
             estimate, assumed_bytes = peers.estimate(batch.source), pull.size // len(pull.keys) // 2
             slower = transfer_s > estimate.first_byte_s + assumed_bytes / estimate.bytes_per_s
-            sample = RateSample(0.0, transfer_s, assumed_bytes if slower else 0)
+            sample = RateSample(0.0, transfer_s, assumed_bytes if slower else 0, was_queued=pull.was_queued)
         peers.on_pull_ended(batch.source, lost_bytes, sample)
         return
     peers.on_pull_ended(batch.source, lost_bytes, sample)

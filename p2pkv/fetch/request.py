@@ -12,20 +12,20 @@ import logging
 import math
 import time
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial, reduce
 from operator import or_
 from typing import Final
 
 from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.destination import HoldersOf, OnFetched
-from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import ON_DISK, Source
 from p2pkv.fetch.pull import Pull, failures_of, rate_source
-from p2pkv.fetch.schedule import Batch, Schedule
+from p2pkv.fetch.schedule import Schedule
 from p2pkv.fetch.single_flight import SingleFlight
 from p2pkv.fetch.stalls import Stalls
 from p2pkv.fetch.stats import Pulled
+from p2pkv.fetch.window import Batch, SourceUse
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import PullRequest, PullResult, Transport
@@ -48,8 +48,9 @@ DELIVERY_DELAY_S: Final = 0.1
 to every rank and an announcement, so the number of deliveries must not follow the number of bytes.
 """
 EARLY_DELIVERY_BYTES: Final = 128 << 20
-"""Received blocks of at least this size, which a GPU takes milliseconds to copy, are delivered once they make up half
-of what the caller still awaits. The caller's copies thus overlap the transfer, and the last copy is short.
+EARLY_DELIVERY_INTERVAL_S: Final = 0.005
+"""Received blocks of ``EARLY_DELIVERY_BYTES``, which a GPU takes milliseconds to copy, are delivered at most this
+often. The caller's copies thus overlap the transfer, and the last copy is short.
 """
 RECENT_S: Final = 15.0
 """Seconds for which a measured throughput is trusted to size a long batch."""
@@ -91,6 +92,7 @@ class FetchRequest:
         self._next: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
         self._delivery: asyncio.Handle | None = None
+        self._delivered_at = -math.inf
         self._recompute = False
         self._cancelled = False
         self._last_status = bytearray(len(chain))  # by position, the failure at the last source; 0 if none
@@ -99,8 +101,7 @@ class FetchRequest:
             fetcher.estimate,
             block_bytes=self._block_bytes,
             batch_bytes_max=fetcher.batch_bytes_max,
-            # Recompute deadlines assume short batches.
-            allows_long=lambda source: until is None and _is_predictable(fetcher.peers, source),
+            use_of=partial(_use_of, fetcher, self.done, is_urgent=until is not None),
             window=window,
             salt=fetcher.salt,
         )
@@ -115,7 +116,6 @@ class FetchRequest:
             schedule_step=self._schedule_step,
         )
         self._stalls = Stalls(fetcher, self.schedule, self._pulls)
-        self._staged: set[Source] = set()  # peers' GPU pages with blocks that their arenas lack
 
     def cancel(self) -> None:
         """Cancel the fetch and its in-flight block requests. Other fetches that were waiting for the cancelled blocks
@@ -266,6 +266,7 @@ class FetchRequest:
                 continue
             self.schedule.requested(batch)
             self._pulls[batch] = pull
+            pull.was_queued = fetcher.queues.add(batch.source, pull, self.done)
             pull.task = self._loop.create_task(self._pull(pull, size))
         fetcher.admission.leave(self._claims)
         return True
@@ -294,7 +295,8 @@ class FetchRequest:
         """
         try:
             fetcher, batch = self._fetcher, pull.batch
-            if batch.source.is_peer and batch.source.tier is Tier.HBM and batch.source not in self._staged:
+            in_peer_pages = batch.source.is_peer and batch.source.tier is Tier.HBM
+            if in_peer_pages and not self.schedule.window(batch.source).is_staged:
                 pull.via = Source(batch.source.node, Tier.DRAM)  # the index lists only a node's fastest tier
             transport, started = fetcher.transport(pull.via), time.monotonic()
             request = PullRequest(
@@ -318,6 +320,7 @@ class FetchRequest:
             self._error = error
         finally:
             self._pulls.pop(pull.batch, None)
+            self._fetcher.queues.remove(pull.batch.source, pull)
             self._step()
 
     def _finish_pull(
@@ -338,7 +341,7 @@ class FetchRequest:
         fetcher.admission.release(admitted, background=pull.background)
         failures = failures_of(batch, result)
         if pull.via != batch.source and (unsaved := failures.pop(Status.MISS, EMPTY)):
-            self._staged.add(batch.source)
+            self.schedule.window(batch.source).is_staged = True
             self.schedule.retry(batch, unsaved)
             self._claims.release(unsaved - self._claims.left, Status.MISS)
         missing = len(batch.left)
@@ -372,6 +375,7 @@ class FetchRequest:
                 pull.arrived = pull.placed = EMPTY
         if not arrived:
             return
+        self._delivered_at = time.monotonic()
         fetcher.stats.blocks_pulled += len(arrived)
         fetcher.stats.bytes_pulled += len(arrived) * self._block_bytes
         try:
@@ -393,20 +397,24 @@ class FetchRequest:
             pull.arrived_at = now
             if not pull.unsettled or self._ending:
                 self.deliver()
-            elif self._is_worth_delivering():
+            elif self._is_worth_delivering(now):
                 self._schedule_step()
             elif self._delivery is None:
                 self._delivery = self._loop.call_later(DELIVERY_DELAY_S, self._step)
         if moved_bytes > pull.received_bytes:
             fetcher.peers.on_bytes_received(batch.source, moved_bytes - pull.received_bytes)
-            pull.received_bytes, pull.progress_at, pull.node_responsive = moved_bytes, now, False
+            fetcher.queues.on_progress(batch.source, pull, now)
+            pull.received_bytes = moved_bytes
+            pull.node_responsive = False
             if pull.silent and not pull.cancel.cancelled:  # an aborted pull reports bytes from before the stall
                 pull.silent = False
                 fetcher.on_peer_recovered(batch.source.node)
 
-    def _is_worth_delivering(self) -> bool:
+    def _is_worth_delivering(self, now: float) -> bool:
+        if now - self._delivered_at < EARLY_DELIVERY_INTERVAL_S:
+            return False
         waiting = sum(len(pull.arrived) for pull in self._pulls.values())
-        return 2 * waiting >= len(self._claims.left) and waiting * self._block_bytes >= EARLY_DELIVERY_BYTES
+        return waiting * self._block_bytes >= EARLY_DELIVERY_BYTES
 
     def _record_result(
         self, pull: Pull, result: PullResult | None, failures: dict[Status, Ranges], took_s: float, retry_source: bool
@@ -444,9 +452,14 @@ class FetchRequest:
                 self._fetcher.on_rejected(batch.source.node, self.namespace, list(rejected.pick(self._hashes)))
 
 
-def _is_predictable(peers: PeerHealth, source: Source) -> bool:
-    """Return whether a source was measured recently and reports progress. A peer is silent while it stages blocks."""
-    return (source.tier is Tier.DRAM or source == ON_DISK) and peers.age_s(source) < RECENT_S
+def _use_of(fetcher: FetchContext, fetch: Hashable, source: Source, *, is_urgent: bool) -> SourceUse:
+    """Return how a source is being used, as seen by the fetch that has the key ``fetch`` in the source's queue."""
+    reports_progress = source.tier is Tier.DRAM or source == ON_DISK  # a peer is silent while it stages blocks
+    return SourceUse(
+        other_readers=fetcher.queues.other_readers(source, fetch),
+        is_predictable=reports_progress and fetcher.peers.age_s(source) < RECENT_S,
+        is_urgent=is_urgent,
+    )
 
 
 _BROKEN: Final = frozenset({Status.TIMEOUT, Status.UNREACHABLE, Status.LOST})

@@ -2,8 +2,8 @@
 to switch sources.
 
 :mod:`.plan` assigns all blocks to sources based on throughput estimates. The estimates can be wrong, so each source is
-asked for only one *batch* of its blocks at a time. A batch is sized to take 0.1 s. When a source has no assigned blocks
-left, the unrequested blocks are reassigned using the latest estimates.
+asked for only a :mod:`.window` of its blocks at a time. When a source has no assigned blocks left, the unrequested
+blocks are reassigned using the latest estimates.
 
 Once all blocks have been requested, a slow batch is cancelled and its blocks are reassigned to idle sources. This
 resembles MapReduce's backup tasks (Dean and Ghemawat, 2004). However, the work is moved instead of duplicated, because
@@ -25,22 +25,9 @@ from operator import or_
 from typing import Final
 
 from p2pkv.fetch.plan import Estimate, Source, plan
+from p2pkv.fetch.window import BATCH_S, Batch, SourceUse, Window
 from p2pkv.ranges import EMPTY, Ranges
 
-BATCH_S: Final = 0.1
-"""Target transfer time in seconds for one batch of blocks. This is long compared to the overhead of a request (0.3 ms
-plus a round trip), but shorter than a delay that users would notice.
-"""
-UNSURE_SPREAD: Final = 0.4
-UNSURE_BYTES: Final = 8 << 20
-UNSURE_GROWTH: Final = 4
-"""Factor by which the batch size grows after each complete batch from a source with an uncertain estimate. The first
-batch is small, and batches grow until they are long enough to measure the source."""
-LONG_BATCH_S: Final = 0.5
-LONG_BATCH_BYTES: Final = 64 << 20
-"""A batch that no other source could take over grows to this size, if that takes at most ``LONG_BATCH_S``. Smaller
-batches would only add requests and deliveries.
-"""
 HORIZON_BLOCKS: Final = 8_192
 """Maximum number of a fetch's unrequested blocks that are assigned to sources in one planning pass, in prompt order.
 This also bounds a batch, whose slots take about 2 ms to reserve.
@@ -65,19 +52,6 @@ LATE_GRACE_S: Final = 0.01
 """Safety margin in seconds for reassigning a slow batch of KV blocks to idle sources. A batch is reassigned if
 ``remaining time > 1.5 * time that the idle sources would need + margin``.
 """
-
-
-class Batch:
-    """A batch of KV blocks that is requested from one source in a single request."""
-
-    __slots__ = ("asked_at", "last_at", "left", "positions", "source")
-
-    def __init__(self, source: Source, positions: Ranges, now: float) -> None:
-        self.source = source
-        self.positions = positions
-        self.left = positions
-        self.asked_at = now
-        self.last_at = now  # when its latest block arrived, or else when it was requested
 
 
 class _NodeState:
@@ -122,7 +96,7 @@ class Schedule:
         block_bytes: size of each block in bytes.
         batch_bytes_max: callback that returns the current maximum size of a batch in bytes. A batch always has at least
             one block.
-        allows_long: callback that returns whether a source may get long batches if it is the only one.
+        use_of: callback that returns how a source is being used, for sizing its window.
         window: the number of blocks in flight that the sources in use share, or None for no limit.
         salt: per-node seed for breaking ties between equally fast sources.
     """
@@ -133,15 +107,15 @@ class Schedule:
         *,
         block_bytes: int,
         batch_bytes_max: Callable[[], int],
-        allows_long: Callable[[Source], bool] = lambda source: False,
+        use_of: Callable[[Source], SourceUse] = lambda source: SourceUse(),
         window: int | None = None,
         salt: int = 0,
     ) -> None:
         self._estimate = estimate
         self._block_bytes = max(1, block_bytes)
         self._batch_bytes_max = batch_bytes_max
-        self._allows_long = allows_long
-        self._window = window
+        self._use_of = use_of
+        self._blocks_max = window
         self._salt = salt
         self._groups: dict[_Sources, Ranges] = {}  # the offered blocks, by their remaining candidate sources
         self._late: dict[Source, Ranges] = {}  # the blocks for which a source was late; it is their last resort
@@ -151,9 +125,9 @@ class Schedule:
         self._tries = _Attempts(TRIES_MAX)
         self._takeovers = _Attempts(TAKEOVERS_MAX)
         self._nodes: dict[int, _NodeState] = {}
-        self._in_flight: dict[Source, Batch] = {}
+        self._windows: dict[Source, Window] = {}
+        self._in_flight: dict[Source, Window] = {}  # the windows that are not empty
         self._runs: dict[Source, Ranges] = {}  # assigned but not yet requested
-        self._uncertain_bytes: dict[Source, int] = {}  # size limit of the next batch while the estimate is uncertain
         self._offered: set[Source] = set()  # all sources that are not excluded
         self._stale = True  # something has changed, so reassigning may give a different result
 
@@ -196,6 +170,12 @@ class Schedule:
 
     # --- requesting
 
+    def window(self, source: Source) -> Window:
+        """Return the fetch's window for a source."""
+        if source not in self._windows:
+            self._windows[source] = Window(source, self._block_bytes)
+        return self._windows[source]
+
     def exhausted(self) -> Ranges:
         """Return the positions of the blocks that cannot be fetched, because no source remains or the retry limit was
         reached. Call this before :meth:`next`, and pass the result to :meth:`withdraw`.
@@ -214,7 +194,7 @@ class Schedule:
             return None
         for attempt in (False, True):
             for source in self._runs:
-                if source in self._in_flight or not self._node(source.node).ready(now):
+                if not self._node(source.node).ready(now):
                     continue
                 positions = self._take(source)
                 if positions:
@@ -225,7 +205,9 @@ class Schedule:
 
     def requested(self, batch: Batch) -> None:
         """Record that the request for a batch of KV blocks has been started."""
-        self._in_flight[batch.source] = batch
+        window = self.window(batch.source)
+        window.add(batch)
+        self._in_flight[batch.source] = window
         self._unrequested -= batch.positions
 
     def put_back(self, batch: Batch) -> None:
@@ -246,10 +228,9 @@ class Schedule:
         """Record that some blocks of a batch were received. The caller must then remove those blocks from the schedule
         with :meth:`withdraw`.
         """
-        batch.left -= positions
-        batch.last_at = now
-        if not batch.left:
-            self._uncertain_bytes[batch.source] = UNSURE_GROWTH * len(batch.positions) * self._block_bytes
+        window = self.window(batch.source)
+        window.settle(batch, positions)
+        window.on_received(len(positions), now)
         self._node(batch.source.node).busy_s = BUSY_PAUSE_S
 
     def failed(self, batch: Batch, positions: Ranges) -> None:
@@ -299,14 +280,17 @@ class Schedule:
 
     def _requeue(self, batch: Batch, positions: Ranges) -> None:
         """Remove blocks from their batch, and queue those that are still needed to be requested again."""
-        batch.left -= positions
+        self.window(batch.source).settle(batch, positions)
         self._unrequested |= positions & self._wanted
 
     def ended(self, batch: Batch) -> None:
         """Record that the request for a batch of blocks has ended. The caller must first record the result of every
         block in the batch.
         """
-        del self._in_flight[batch.source]
+        window = self._in_flight[batch.source]
+        window.batches.remove(batch)
+        if not window.batches:
+            del self._in_flight[batch.source]
         self._stale = True
 
     def late(self, now: float) -> list[Batch]:
@@ -316,42 +300,47 @@ class Schedule:
         First call :meth:`next` until it returns None, so that only sources without pending work count as idle.
         """
         late = []
-        for batch in self._in_flight.values():
-            free = {source for source in self._offered if self._is_idle(source, batch, now)}
-            if not free or batch.left & self._takeovers.at_limit:
+        for source, window in self._in_flight.items():
+            free = {other for other in self._offered if other.node != source.node and self._is_idle(other, now)}
+            if not free:
                 continue
+            wanted = (window.left & self._wanted) - self._takeovers.at_limit
             idle: set[Source] = set()
-            blocks, wanted = 0, batch.left & self._wanted
+            movable = EMPTY
             for sources, group in self._groups.items():
-                if (held := group & wanted) and (others := free.intersection(sources)):
-                    idle |= others
-                    blocks += len(held)
-            if not idle:
-                continue
-            estimates = [self._estimate(source) for source in idle]
-            size = blocks * self._block_bytes
-            elsewhere_s = min(estimate.start_s for estimate in estimates) + size / sum(
-                estimate.bytes_per_s * (1.0 - estimate.failing) for estimate in estimates
-            )
-            if self._remaining_s(batch, now) > LATE_FACTOR * elsewhere_s + LATE_GRACE_S:
-                late.append(batch)
+                held = group & wanted
+                if held and not free.isdisjoint(sources):
+                    idle |= free.intersection(sources)
+                    movable |= held
+            if (
+                movable
+                and self._remaining_s(source, now) > LATE_FACTOR * self._takeover_s(movable, idle) + LATE_GRACE_S
+            ):
+                cancellable = [batch for batch in window.batches if not batch.left & self._takeovers.at_limit]
+                late += [batch for batch in cancellable if batch.left & movable]
         return late
 
-    def _is_idle(self, source: Source, beside: Batch, now: float) -> bool:
-        return (
-            source not in self._in_flight and source.node != beside.source.node and self._node(source.node).ready(now)
-        )
+    def _is_idle(self, source: Source, now: float) -> bool:
+        return source not in self._in_flight and self._node(source.node).ready(now)
 
-    def _remaining_s(self, batch: Batch, now: float) -> float:
-        """Estimate the remaining transfer time of a batch of blocks, in seconds. A block that is overdue by t seconds
-        is assumed to need another t seconds.
+    def _takeover_s(self, positions: Ranges, sources: set[Source]) -> float:
+        """Estimate the seconds that idle sources would need together to deliver blocks."""
+        estimates = [self._estimate(source) for source in sources]
+        start_s = min(estimate.start_s for estimate in estimates)
+        bytes_per_s = sum(estimate.bytes_per_s * (1.0 - estimate.failing) for estimate in estimates)
+        return start_s + len(positions) * self._block_bytes / bytes_per_s
+
+    def _remaining_s(self, source: Source, now: float) -> float:
+        """Estimate the seconds until a source has delivered its window. A block that is overdue by t seconds is assumed
+        to need another t seconds.
         """
-        estimate = self._estimate(batch.source)
+        window = self._in_flight[source]
+        estimate = self._estimate(source)
         block_s = self._block_bytes / estimate.bytes_per_s
-        begun_s = now - batch.last_at
-        expected_s = block_s + (estimate.setup_s + estimate.first_byte_s if batch.last_at == batch.asked_at else 0.0)
+        begun_s = now - window.progress_at
+        expected_s = block_s if window.is_flowing else block_s + estimate.setup_s + estimate.first_byte_s
         overdue_s = begun_s - expected_s - REPORT_LAG_S
-        return max(0.0, expected_s - begun_s, overdue_s) + (len(batch.left) - 1) * max(block_s, overdue_s)
+        return max(0.0, expected_s - begun_s, overdue_s) + (len(window.left) - 1) * max(block_s, overdue_s)
 
     # --- candidate sources
 
@@ -387,22 +376,25 @@ class Schedule:
         return found
 
     def _take(self, source: Source) -> Ranges:
-        """Dequeue the next batch of blocks that are assigned to a source, and return their positions."""
+        """Dequeue the next batch of blocks that are assigned to a source, if it fits in the source's window."""
         assigned = self._runs[source] & self._unrequested
-        positions = assigned[: self._batch_blocks(source)] if len(assigned) > 1 else assigned
+        always_fits = len(assigned) == 1 and source not in self._in_flight
+        positions = assigned if always_fits or not assigned else assigned[: self._batch_blocks(source)]
         self._runs[source] = assigned - positions
         return positions
 
     def _batch_blocks(self, source: Source) -> int:
-        estimate = self._estimate(source)
-        size = BATCH_S * estimate.bytes_per_s
-        if len(self._offered) == 1 and self._allows_long(source):
-            size = max(size, min(LONG_BATCH_BYTES, LONG_BATCH_S * estimate.bytes_per_s))
-        elif estimate.spread >= UNSURE_SPREAD:
-            size = min(size, max(UNSURE_BYTES, self._uncertain_bytes.get(source, 0)))
-        if self._window is not None:
-            size = min(size, self._window // len(self._runs.keys() | self._in_flight) * self._block_bytes)
-        return max(1, int(min(size, self._batch_bytes_max())) // self._block_bytes)
+        bytes_max = math.inf
+        if self._blocks_max is not None:
+            sources_in_use = len(self._runs.keys() | self._in_flight)
+            bytes_max = self._blocks_max // sources_in_use * self._block_bytes
+        return self.window(source).next_batch_blocks(
+            self._estimate(source),
+            self._use_of(source),
+            is_only_source=len(self._offered) == 1,
+            bytes_max=bytes_max,
+            batch_bytes_max=self._batch_bytes_max(),
+        )
 
     def _assign(self, now: float) -> bool:
         """Reassign the unrequested blocks to sources if the schedule has changed since the last assignment. Return

@@ -8,7 +8,8 @@ from typing import Final
 
 from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.pull import Pull
-from p2pkv.fetch.schedule import Batch, Schedule
+from p2pkv.fetch.schedule import Schedule
+from p2pkv.fetch.window import Batch
 
 DEAD_CONNECTION_FACTOR: Final = 6
 """Multiplier for the stall timeout of a KV block request whose peer still responds on other connections. The request is
@@ -32,7 +33,7 @@ class Stalls:
         self._pulls = pulls
         self._departed: dict[int, float] = {}  # departed node -> stall timeout of its remaining pulls, in seconds
         self._paused: dict[int, float] = {}  # stalled node -> when it was paused
-        self._reconnected: set[int] = set()  # nodes that have had their one retry after a dead connection
+        self._reconnected_at: dict[int, float] = {}  # node -> when it got its one retry after a dead connection
 
     def on_peer_recovered(self, node: int) -> None:
         """Resume requesting blocks from a stalled node that has started responding again."""
@@ -69,8 +70,10 @@ class Stalls:
                 fetcher.peers.record_timeout(node)
             lost_at = pull.progress_at + self._timeout_s(pull)
             if now >= lost_at:
-                if (pull.node_responsive or now < paused_at) and node not in self._reconnected:  # dead connection
-                    self._reconnected.add(node)
+                is_dead_connection = pull.node_responsive or now < paused_at
+                predates_retry = pull.batch.asked_at < self._reconnected_at.get(node, math.inf)
+                if is_dead_connection and predates_retry:
+                    self._reconnected_at.setdefault(node, now)
                 else:
                     self._schedule.exclude(node)
                 pull.lost = True

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
-from p2pkv.fetch.schedule import UNSURE_BYTES
+from p2pkv.fetch.window import UNSURE_BYTES
 from p2pkv.wire import engine
 from tests.cluster.agents import COMMAND, FOREVER_MS, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys

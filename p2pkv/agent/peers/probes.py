@@ -132,6 +132,9 @@ class SourceMonitor:
         return peer is None or not peer.alive
 
     def _on_open(self, node: int) -> None:
+        if node <= SHARED_NODE:  # a tier has its own backoff, and keeps its estimate after one slow read
+            self.peers.breakers.forget(node)
+            return
         self._transports.tcp.peer_gone(node)  # its idle connections will not respond either
         if self._is_unreachable(node):  # an earlier pull failed; if the node returns, it starts with a closed breaker
             self.peers.forget(node)

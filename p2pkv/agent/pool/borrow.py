@@ -41,8 +41,8 @@ LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
 WINDOW_FRACTION: Final = 1 / 32
 """Fraction of the arena that a read of a borrowed prompt fills at a time. Later blocks evict earlier ones."""
-WINDOW_BYTES_MAX: Final = 1 << 30
-"""A larger window would only displace more: a fetch has no more than this in flight by default."""
+WINDOW_BYTES_MAX: Final = 2 << 30
+"""Keeps eight links of 400 Gb/s busy for 5 ms, while earlier blocks are verified. More would only displace more."""
 WINDOW_BLOCKS_MIN: Final = 16
 
 Spawn = Callable[[Coroutine[None, None, None]], None]

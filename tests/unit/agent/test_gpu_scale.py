@@ -25,7 +25,8 @@ from p2pkv.fetch.plan import (
     Source,
     source_runs,
 )
-from p2pkv.fetch.schedule import BATCH_S, Schedule
+from p2pkv.fetch.schedule import Schedule
+from p2pkv.fetch.window import BATCH_S
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.transport.tcp.transport import split

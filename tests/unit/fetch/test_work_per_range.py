@@ -54,11 +54,14 @@ async def test_python_work_does_not_grow_with_the_prompt(first_holder: Status, m
     assert await lines(6_144) < 1.2 * await lines(1_536)
 
 
-@pytest.mark.parametrize(("early_blocks", "sizes"), [(100, [64]), (8, [32, 16, 8, 8])])
-async def test_progress_is_delivered_in_a_few_shrinking_parts(
-    early_blocks: int, sizes: list[int], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("early_blocks", "interval_s", "sizes"), [(100, 0, [64]), (8, 0, [8] * 8), (8, NEVER_S, [8, 56])]
+)
+async def test_progress_is_delivered_in_large_parts_at_a_bounded_rate(
+    early_blocks: int, interval_s: float, sizes: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_module, "EARLY_DELIVERY_BYTES", early_blocks * LENGTH)
+    monkeypatch.setattr(request_module, "EARLY_DELIVERY_INTERVAL_S", interval_s)
     monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
     monkeypatch.setattr(request_module, "DELIVERY_DELAY_S", NEVER_S)
 
@@ -179,4 +182,4 @@ async def test_planning_visits_a_bounded_number_of_runs(monkeypatch: pytest.Monk
         bench.fetcher.holders = lambda chain: source_runs(both[n % 2 :] for n in range(len(chain)))
         return await lines_to_fetch(bench, [n.to_bytes(8) for n in range(blocks)])
 
-    assert await lines(1_024) < 5 * await lines(256)
+    assert await lines(2_048) < 5 * await lines(512)
