@@ -84,6 +84,17 @@ def test_persistent_fault_is_a_miss_after_bounded_retries(
     assert get(patient, 1) and get(patient, 2) is None
 
 
+@pytest.mark.parametrize("status", [400, 403, 501])
+def test_uploads_are_signed_once_an_unsigned_one_is_refused(
+    faults: list[int | str], status: int, tmp_path: Path
+) -> None:
+    objects = open_store(f"s3://{BUCKET}/{tmp_path.name}").objects
+    assert objects._uploads.config["unsigned_payload"] == "true"
+    faults += [status] * (1 + cloud.RETRIES if status >= 500 else 1)
+    assert objects.write("block", b"", memoryview(b"content"), lambda: True) and objects.exists("block")
+    assert "unsigned_payload" not in objects._uploads.config
+
+
 def test_a_server_without_bulk_deletion_is_asked_for_each_object(faults: list[int | str], tmp_path: Path) -> None:
     store = open_store(f"s3://{BUCKET}/{tmp_path.name}")
     assert put(store, 1) and put(store, 2) and put(store, 3)

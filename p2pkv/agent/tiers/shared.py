@@ -177,8 +177,10 @@ class SharedTier:
         on_clear: Callable[[tuple[str, int]], None],
     ) -> None:
         def present(namespace: int, keys: Sequence[bytes]) -> bytes:
-            holders = index.holders(index_keys(namespace, keys))
-            return holders.flags(lambda some: any(each.tier == Tier.SHARED for each in some))
+            packed = index_keys(namespace, keys)
+            indexed = index.holders(packed).flags(lambda holders: any(holder.tier == Tier.SHARED for holder in holders))
+            # The index hides this node's announcement of a block for as long as the block is also in its memory.
+            return (int.from_bytes(indexed) | int.from_bytes(announcements.has(packed))).to_bytes(len(keys))
 
         def is_new(namespace: int, key: bytes) -> bool:
             packed = index_keys(namespace, [key])
@@ -560,6 +562,8 @@ class SharedTier:
         self._stopping = True
         if self._check_task is not None:
             self._check_task.cancel()
+        if self._announcements.waiting:  # the latest writes would otherwise be repeated
+            self._on_changes()
         self.store.end_quota_pause()  # the quota may have been renewed, and a paused tier is not flushed
         await self.demotion.stop()
 

@@ -7,6 +7,7 @@ Credentials, region and endpoint come from the providers' standard environment v
 from __future__ import annotations
 
 import contextlib
+import logging
 import mmap
 import os
 import re
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from obstore import GetResult
     from obstore.store import ObjectStore
 
+log = logging.getLogger(__name__)
+
 RANGE_BYTES: Final = 4 << 20
 """Size in bytes of each range request when an object is read in parallel.
 
@@ -51,6 +54,7 @@ Listing objects sequentially is slow because each list request returns at most 1
 RENEWING_MAX: Final = 4
 """Maximum number of running or queued object rewrites. An object is rewritten to refresh its timestamp."""
 _NO_SUCH_RANGE: Final = "416 Range Not Satisfiable"
+_REFUSED: Final = re.compile("400 Bad Request|403 Forbidden|501 Not Implemented")
 _CAUSE: Final = re.compile(r'InvalidCertificate\(\s*(?P<certificate>\w+)|\bOs \{[^}]*message: "(?P<system>[^"]+)"')
 
 
@@ -62,6 +66,7 @@ class ObjectStoreBackend:
     has_cheap_lookups = False
 
     def __init__(self, url: str) -> None:
+        self._spare_buffers: list[memoryview] = []  # at most one for each upload that has run concurrently
         self._may_renew = threading.Semaphore(RENEWING_MAX)
         self._renewing = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-renew")
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="p2pkv-range")
@@ -77,6 +82,9 @@ class ObjectStoreBackend:
         )
         try:
             self._store = self._open()
+            # A signature over the body costs a pass of SHA-256, and readers verify each block's checksum anyway.
+            may_skip_signing = isinstance(self._store, S3Store) and "AWS_UNSIGNED_PAYLOAD" not in os.environ
+            self._uploads = self._open(unsigned_payload=True) if may_skip_signing else self._store
         except (BaseError, ValueError) as error:
             hint = "Use a path, s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or redis://host:6379."
             raise ConfigError(
@@ -111,19 +119,41 @@ class ObjectStoreBackend:
         return None
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
-        copy = _copy_of(body)  # during an upload the slot may become another block's
+        copy = self._take_buffer(len(body))
+        scatter(body, copy)  # during an upload the slot may become another block's
         if not still_good():
             return False
         self._upload(name, head, copy)
+        self._spare_buffers.append(copy)  # not after an error, because the library may still be sending it
         if still_good():
             return True
         self.delete([name])  # a delete during the upload found no object to remove
         return False
 
+    def _take_buffer(self, length: int) -> memoryview:
+        """Return memory for the copy of a block. The faults of new pages take several times as long as the copy."""
+        with contextlib.suppress(IndexError):
+            spare = self._spare_buffers.pop()
+            if len(spare) == length:
+                return spare
+        return memoryview(memfd.map_blocks(-1, max(1, length), flags=mmap.MAP_PRIVATE))[:length]
+
     def _upload(self, name: str, head: bytes, body: memoryview) -> None:
-        parts = [memoryview(head), body]
-        with _as_os_errors():  # a single request, so that no incomplete multipart upload is left behind
-            self._store.put(name, iter(cast(list[bytes], parts)), use_multipart=False)
+        def put(client: ObjectStore) -> None:
+            # A single request, so that no incomplete multipart upload is left behind.
+            client.put(name, iter([head, cast(bytes, body)]), use_multipart=False)
+
+        client = self._uploads
+        with _as_os_errors():
+            try:
+                put(client)
+            except (BaseError, OSError) as error:
+                if client is self._store or not _REFUSED.search(str(error)):
+                    raise
+                put(self._store)  # a bucket's policy may require signed bodies
+                if self._uploads is client:
+                    self._uploads = self._store
+                    log.info("the shared storage refused an unsigned upload; signing uploads, which takes more CPU")
 
     def exists(self, name: str) -> bool:
         with _as_os_errors():
@@ -136,7 +166,8 @@ class ObjectStoreBackend:
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         if not self._may_renew.acquire(blocking=False):
             return  # a later read will renew the object
-        copy = _copy_of(body)  # the reader does not wait, and may reuse its buffer
+        copy = self._take_buffer(len(body))
+        _native.copy(copy, body)  # the reader does not wait, and may reuse its buffer
         self._renewing.submit(self._renew, name, bytes(head), copy, is_whole)
 
     def _renew(self, name: str, head: bytes, copy: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
@@ -209,13 +240,6 @@ class ObjectStoreBackend:
     def close(self) -> None:
         self._renewing.shutdown(wait=False, cancel_futures=True)
         self._ranges.shutdown(wait=False)
-
-
-def _copy_of(body: memoryview) -> memoryview:
-    """Copy a buffer without holding the GIL."""
-    copy = memoryview(memfd.map_blocks(-1, max(1, len(body)), flags=mmap.MAP_PRIVATE))[: len(body)]
-    _native.copy(copy, body)
-    return copy
 
 
 def _fill(found: GetResult, *buffers: ReadBuffer) -> bool:

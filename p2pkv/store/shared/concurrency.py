@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from typing import Final, NamedTuple
 
 PROMPT_S: Final = 0.4
@@ -61,7 +61,7 @@ class Concurrency:
         self._held_until = -math.inf
         self._is_slow = False
         # Both by the bit length of the blocks' size.
-        self._durations_s: dict[int, deque[float]] = {}
+        self._durations_s: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._typical_s: dict[int, float] = {}
 
     @property
@@ -73,12 +73,15 @@ class Concurrency:
         """Return the median duration of recent blocks of about this size, or 0 if there were none."""
         return self._typical_s.get(block_bytes.bit_length(), 0.0)
 
+    def hiding_latency(self, block_bytes: int) -> int:
+        """Return the number of blocks in flight at which the storage's latency no longer limits their rate."""
+        return int(self.typical_s(block_bytes) * self.limits.blocks_per_s_max)
+
     def limit(self, block_bytes: int) -> int:
         """Return how many blocks of this size may be in flight."""
         limits = self.limits
-        hiding_latency = int(self.typical_s(block_bytes) * limits.blocks_per_s_max)
         in_window = self._window_bytes // block_bytes
-        return max(limits.blocks_min, min(hiding_latency, in_window, limits.blocks_max))
+        return max(limits.blocks_min, min(self.hiding_latency(block_bytes), in_window, limits.blocks_max))
 
     def begin(self) -> bool:
         """Count a block as in flight until :meth:`end`. Return whether it exceeds the minimum concurrency.
@@ -97,7 +100,7 @@ class Concurrency:
         """Adjust the window to a block's duration. Call this before :meth:`end`."""
         prompt_s = PROMPT_S + block_bytes / PROMPT_BYTES_PER_S
         with self._lock:
-            durations_s = self._durations_s.setdefault(block_bytes.bit_length(), deque(maxlen=SAMPLES))
+            durations_s = self._durations_s[block_bytes.bit_length()]
             durations_s.append(took_s)
             typical_s = sorted(durations_s)[(len(durations_s) - 1) // 2]
             self._typical_s[block_bytes.bit_length()] = typical_s

@@ -7,8 +7,7 @@ Backends therefore write only inside :func:`writable`, which refuses them once a
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 
 from p2pkv import _native
 
@@ -21,8 +20,7 @@ class _Gate:
     """The state that all slices of a destination share."""
 
     def __init__(self) -> None:
-        self.changed = threading.Condition()
-        self.writers = 0
+        self.writing = threading.Lock()
         self.is_closed = False
 
 
@@ -39,57 +37,48 @@ class Destination:
     def __getitem__(self, part: slice) -> Destination:
         return Destination(self._memory[part], self._gate)
 
+    def __enter__(self) -> memoryview:
+        # If a write hangs in a file system, the pull ends at its deadline and quarantines the slot.
+        self._gate.writing.acquire()
+        if self._gate.is_closed:
+            self._gate.writing.release()
+            raise Superseded
+        return self._memory
+
+    def __exit__(self, *_: object) -> None:
+        self._gate.writing.release()
+
     @property
     def is_claimed(self) -> bool:
         return self._gate.is_closed
 
     @property
     def is_being_written(self) -> bool:
-        return self._gate.writers > 0
+        return self._gate.writing.locked()
 
     def claim(self) -> memoryview:
-        """Refuse further writes, wait for those that have begun, and return the memory.
+        """Wait for a write that has begun, refuse further ones, and return the memory.
 
         Raises:
             Superseded: another request was first.
         """
-        gate = self._gate
-        with gate.changed:
-            if gate.is_closed:
-                raise Superseded
-            gate.is_closed = True
-            # If a write hangs in a file system, the pull ends at its deadline and quarantines the slot.
-            while gate.writers:
-                gate.changed.wait()
-        return self._memory
+        with self as memory:
+            self._gate.is_closed = True
+        return memory
 
 
 ReadBuffer = memoryview | Destination
 
 
-@contextmanager
-def writable(buffer: ReadBuffer) -> Iterator[memoryview]:
-    """Yield a buffer's memory for one write, or raise :class:`Superseded`."""
-    if not isinstance(buffer, Destination):
-        yield buffer
-        return
-    gate = buffer._gate
-    with gate.changed:
-        if gate.is_closed:
-            raise Superseded
-        gate.writers += 1
-    try:
-        yield buffer._memory
-    finally:
-        with gate.changed:
-            gate.writers -= 1
-            gate.changed.notify()
+def writable(buffer: ReadBuffer) -> AbstractContextManager[memoryview]:
+    """Return a context that provides a buffer's memory for one write, or raises :class:`Superseded`."""
+    return buffer if isinstance(buffer, Destination) else nullcontext(buffer)
 
 
 def scatter(content: memoryview, *buffers: ReadBuffer) -> None:
     """Copy consecutive parts of ``content`` into the buffers, without holding the GIL."""
     start = 0
-    for buffer in filter(None, buffers):
+    for buffer in buffers:
         with writable(buffer) as memory:
             if not _native.copy(memory, content[start : start + len(memory)]):
                 raise OSError("a memory fault interrupted the copy of a block")

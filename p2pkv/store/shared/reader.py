@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 
 STARTING_MAX: Final = 2
 """Number of threads that are woken at a time. Each wakes further ones, which keeps that work off the event loop."""
+THREAD_BYTES: Final = 4 << 20
+"""From a storage without notable latency, a read gets one thread for every this many bytes."""
 CHECK_S: Final = 0.05
 HEDGE_FACTOR: Final = 3
 HEDGE_S_MIN: Final = 0.2
@@ -106,56 +108,62 @@ class SharedReader:
         return None
 
     def _take(self) -> _Transfer | None:
-        """Put the next queued block in flight."""
-        with self._lock:
-            read = self._next_read()
-            if read is None:
-                return None
-            position = read.states.index(ReadState.QUEUED)
-            read.states[position] = ReadState.READING
-            slot = read.slots[position]
-            assert slot is not None  # every block of a pull has a slot
-            now = time.monotonic()
-            transfer = _Transfer(
-                read,
-                position,
-                SharedBlock(slot.namespace, slot.key, slot.length),
-                Destination(self._memory[slot.offset : slot.offset + slot.length]),
-                may_retry=self.concurrency.begin(),
-                began_at=now,
-                requested_at=now,
-            )
-            self._transfers[transfer] = None
-            self._requests += 1
-            return transfer
+        """Put the next queued block in flight. The caller holds the lock."""
+        read = self._next_read()
+        if read is None:
+            return None
+        position = read.states.index(ReadState.QUEUED)
+        read.states[position] = ReadState.READING
+        slot = read.slots[position]
+        assert slot is not None  # every block of a pull has a slot
+        block = SharedBlock(slot.namespace, slot.key, slot.length)
+        destination = Destination(self._memory[slot.offset : slot.offset + block.length])
+        may_retry = self.concurrency.begin()
+        now = time.monotonic()
+        transfer = _Transfer(read, position, block, destination, may_retry, began_at=now, requested_at=now)
+        self._transfers[transfer] = None
+        self._requests += 1
+        return transfer
 
-    def _wake_thread(self) -> None:
-        """Wake another thread if it would find a block to read."""
+    # ---- the threads
+
+    def _needs_threads(self, read: _Read) -> bool:
+        """Return whether further threads are likely to speed up a read. Needs no lock."""
+        block_bytes = read.slots.block_bytes
+        threads = len(self._transfers) + self._starting
+        if self._starting >= STARTING_MAX or threads >= self.concurrency.limit(block_bytes):
+            return False
+        has_bytes_to_share = threads * THREAD_BYTES < len(read.states) * block_bytes
+        is_latency_known = self.concurrency.typical_s(block_bytes) > 0
+        return has_bytes_to_share or not is_latency_known or threads < self.concurrency.hiding_latency(block_bytes)
+
+    def _wake_thread(self) -> bool:
+        """Wake another thread, and return True, if it would find a block to read."""
         with self._lock:
             if self._starting >= STARTING_MAX or self._next_read() is None:
-                return
+                return False
             self._starting += 1
         # The reader has stopped, or the process has reached its limit of threads. Then a running one takes the job.
         with contextlib.suppress(RuntimeError):
             self._threads.submit(self._on_woken)
-
-    # ---- the threads
+        return True
 
     def _on_woken(self) -> None:
         with self._lock:
             self._starting -= 1
-        transfer = self._take()
-        self._wake_thread()
+            transfer = self._take()
         self._work(transfer)
 
     def _work(self, transfer: _Transfer | None) -> None:
         """Request a block, and then queued blocks for as long as the window has room."""
         while transfer is not None:
-            self._wake_thread()
-            self._request(transfer)
-            transfer = self._take()
+            for _ in range(STARTING_MAX):
+                if not self._needs_threads(transfer.read) or not self._wake_thread():
+                    break
+            transfer = self._request(transfer)
 
-    def _request(self, transfer: _Transfer) -> None:
+    def _request(self, transfer: _Transfer) -> _Transfer | None:
+        """Send one request for a block, and return the block that this thread reads next."""
         checksum = b""
         has_won = False
         errors: list[Exception] = []
@@ -174,6 +182,7 @@ class SharedReader:
             is_decided = has_won or not transfer.requests
             if is_decided and transfer in self._transfers:
                 self._finish(transfer, checksum, errors[0] if errors else None)
+            return self._take()
 
     def _finish(self, transfer: _Transfer, checksum: bytes, error: Exception | None) -> None:
         """Settle a block whose slot no request can write to any more. The caller holds the lock."""
