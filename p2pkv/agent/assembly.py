@@ -113,6 +113,7 @@ class Assembly:
             tiers=tiers,
             pages=pages,
             pull=deletions.gate.pull,
+            direct_reads=lambda: len(self.plane.hbm.leases) + self.plane.hbm.reads.running,
             on_transports_changed=lambda: publish_metadata(self.plane),
         )
         pool = join_pool(config, network=network, tiers=tiers, transfers=transfers)
@@ -217,7 +218,9 @@ class Assembly:
     def on_links_changed(self) -> None:
         """Apply a change of the network links' speed."""
         self.plane.transfers.on_links_changed()
-        self.plane.pool.mover.bytes_per_s = pool_bytes_per_s(self._config, self.plane.transfers)
+        fixed_bytes_per_s = pool_bytes_per_s(self._config, self.plane.transfers)
+        if fixed_bytes_per_s is not None:
+            self.plane.pool.mover.bytes_per_s = fixed_bytes_per_s
         publish_metadata(self.plane)
 
     def _on_blocks_stored(self, keys: Sequence[int]) -> None:

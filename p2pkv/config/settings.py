@@ -119,9 +119,9 @@ class Pool(Section, frozen=True):
     enabled: bool = True
     """Once the arena is full, borrow peers' prompts instead of keeping copies, and forward prompts to peers before they
     are evicted. Needs the policy `lru` or `reuse`. If false, the node still reads from peers and serves them."""
-    bandwidth: Annotated[str, size(1 << 20, percent_of="the link's speed")] = "10%"
-    """Maximum bytes per second that this node hands to peers in the background. Engines' reads do not count. A link of
-    unknown speed is taken to have 10 Gb/s."""
+    bandwidth: Annotated[str, size(1 << 20, percent_of="the link's speed", word="auto")] = "auto"
+    """Maximum bytes per second that this node hands to peers in the background. `auto`: two thirds of the measured
+    throughput, yielding to engines' reads. Other values are fixed; a percentage of an unknown speed assumes 10 Gb/s."""
 
 
 class Retention(Section, frozen=True):
@@ -182,8 +182,10 @@ class Shared(Section, frozen=True):
     reused, `all` writes every evicted block, and `through` writes every block as soon as an engine stores it (see
     `disk.write`). `none` makes shared storage read-only for this node.
     """
-    threads: Annotated[int, number(1, 256)] = 16
-    """Number of concurrent reads from shared storage."""
+    threads: Annotated[int, number(0, 256)] = 0
+    """Number of concurrent reads from shared storage, and the most concurrent writes if above 4. 0: both
+    [adapt to the storage](tiers.md#io-in-flight).
+    """
     stop_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0
     """Maximum time that the agent spends at shutdown writing in-memory blocks to shared storage. The hottest blocks are
     written first.

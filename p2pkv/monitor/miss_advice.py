@@ -72,8 +72,17 @@ ADVICE: Final[Mapping[str, Advice]] = {
 }
 
 
-def describe(cause: str) -> Advice:
-    """Return the advice for a cause, which may be one that only a newer agent knows."""
+def describe(cause: str, throttled_nodes: int = 0) -> Advice:
+    """Return the advice for a cause, which may be one that only a newer agent knows.
+
+    ``throttled_nodes`` is the number of nodes that evict prompts because the pool cannot move them in time.
+    """
+    if cause == Cause.EVICTED and throttled_nodes:
+        todo = (
+            f"Peers had room, but {throttled_nodes} of the nodes could not move prompts in time within "
+            "pool.bandwidth. See pool-throttled in `p2pkv doctor --cluster`."
+        )
+        return ADVICE[cause]._replace(todo=todo)
     return ADVICE.get(cause) or Advice(cause, "Run `p2pkv status` on a node with the newest version.")
 
 

@@ -69,7 +69,8 @@ def summarize_misses(
     absent = sum(OBSERVER not in card.features for card in others)
     agents = [card for card in live if OBSERVER not in card.features]
     nodes = [card.node for card in agents if FEATURE in card.features]
-    recent = (sample for node in nodes if (sample := samples.get(node)) and now - sample.at < STATS_MAX_AGE_S)
+    known = [samples[node] for node in nodes if node in samples]
+    recent = [sample for sample in known if now - sample.at < STATS_MAX_AGE_S]
     reports = [sample.vitals.misses for sample in recent if sample.vitals.misses is not None]
     computed, ages = Counter[str](), [AgeRow(bound, 0) for bound in (*EVICTION_AGES_S, None)]
     for report in reports:
@@ -80,6 +81,8 @@ def summarize_misses(
     total = max(sum(each.prompt_tokens for each in reports), computed.total())
     shares = {cause: tokens / total for cause, tokens in computed.most_common() if tokens}
     advised = worth_advice(shares)
+    throttled_nodes = sum(sample.vitals.pool.is_throttled for sample in recent if sample.vitals.pool is not None)
+    remedies = [describe(cause, throttled_nodes) for cause in shares]
     return MissSummary(
         nodes=len(nodes),
         reporting_nodes=len(reports),
@@ -91,7 +94,7 @@ def summarize_misses(
         saved=summarize_saved(reports, len(agents), absent),
         causes=[
             CauseRow(cause, advice.title, computed[cause], share, advice.todo if cause in advised else "")
-            for (cause, share), advice in zip(shares.items(), map(describe, shares), strict=True)
+            for (cause, share), advice in zip(shares.items(), remedies, strict=True)
         ],
         evicted_by_age=ages,
         notes=list(_notes(reports, len(nodes), len(agents), absent)),

@@ -136,6 +136,8 @@ class DramStore:
         limits = LeaseLimits(bytes_per_holder_max=max(1, capacity_bytes // 2)) if leases is None else leases
         limits.check()
         self.evicts = evict
+        self.quota_evictions = 0
+        """Number of blocks that were deleted to enforce quotas. ``evictions_total`` does not include them."""
         self._pinned_bytes_max = _byte_limit(pinned_bytes_max, capacity_bytes * 3 // 4)
         self.fences: dict[int, Callable[[Layout], bool]] = {}
         try:

@@ -425,6 +425,7 @@ class PoolUsage(msgspec.Struct, frozen=True, array_like=True):
     forwarded_bytes: U64
     returned_bytes: U64
     moved_bytes_per_s: U64
+    is_throttled: bool = False  # the node has the warning pool-throttled
 
 
 class RecentMisses(msgspec.Struct, frozen=True, array_like=True):

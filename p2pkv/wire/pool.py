@@ -47,11 +47,12 @@ class AskPrice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Price(msgspec.Struct, frozen=True, array_like=True):
-    """Response to ASK_PRICE. The value is 0 if the responder has free memory. Only 1.2.0 reads the other fields."""
+    """Response to ASK_PRICE. The value is 0 if the responder has free memory."""
 
     value: Amount
-    lead: Annotated[float, Meta(ge=-1e15, le=1e15)] = 0.0
-    observations: Annotated[bytes, Meta(max_length=12 << 14)] = b""
+    lead: Annotated[float, Meta(ge=-1e15, le=1e15)] = 0.0  # read only by 1.2.0
+    observations: Annotated[bytes, Meta(max_length=12 << 14)] = b""  # read only by 1.2.0
+    is_reading: bool = False  # engines' reads are using the responder's link
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -72,18 +73,34 @@ class Offered(msgspec.Struct, frozen=True, array_like=True):
 class Collect(msgspec.Struct, frozen=True, array_like=True):
     """Request to pull blocks from the sender, after the receiver has accepted their prompt in KEPT or OFFERED.
 
-    ``reused`` is empty, or has a byte per block that is 1 if the block is due to be written to a lower tier.
+    ``reused`` is empty, or has a byte per block that is 1 if the block is due to be written to a lower tier. With
+    ``yields``, the receiver first waits for its link. Agents up to 1.3.0 ignore that.
     """
 
     namespace: U64
     hashes: Hashes
     reused: Flags = b""
+    yields: bool = False
+
+
+class Turn(msgspec.Struct, frozen=True, array_like=True):
+    """The outcome of a batch's wait for a node's link."""
+
+    granted: bool = True
+    delayed: bool = False
+    yielded: bool = False  # engines' reads caused the delay
 
 
 class Collected(msgspec.Struct, frozen=True, array_like=True):
-    """Response to COLLECT, sent when the pull has ended: a byte per block that is 1 if the responder now owns it."""
+    """Response to COLLECT, sent when the pull has ended: a byte per block that is 1 if the responder now owns it.
+
+    The other fields are set only if the request had ``yields``.
+    """
 
     owned: Flags
+    turn: Turn = Turn()
+    pulled_bytes: U64 = 0  # without the blocks that the responder already had
+    pull_us: U64 = 0
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True):

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from p2pkv.cli.app import command
 from p2pkv.client.cache import Cache
 from p2pkv.store.disk import DiskStore
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
@@ -62,6 +64,23 @@ def test_node_without_an_engine_adds_its_memory(cluster: Cluster, policy: str) -
     assert moved
     visible(cache, moved[-1])
     assert serve(cache, moved[-1]) == 10
+
+
+@pytest.mark.parametrize("quota", [{}, {"store.quotas": "default=48MiB"}])
+def test_status_names_the_limit_that_loses_prompts(cluster: Cluster, quota: dict[str, str]) -> None:
+    busy, _ = cluster.start(2, settings={"pool.bandwidth": "1MiB", **quota})
+    cluster.connected()
+    cache = busy.open(LAYOUT)
+
+    def loses_prompts() -> bool:
+        serve(cache, new_keys(10))
+        return busy.metric("p2pkv_pool_throttled_bytes_total") > 150 * SIZE
+
+    eventually(loses_prompts, 60.0, why="evictions are counted as throttled")
+    output = CliRunner().invoke(command(), ["status", "--agent", f"127.0.0.1:{busy.http_port}"]).stdout
+    status = " ".join(output.split())
+    assert "the configured pool.bandwidth is used up (1 MB/s)" in status
+    assert "the arena is full" not in status
 
 
 def test_quotas_of_two_nodes_form_a_pool(cluster: Cluster) -> None:

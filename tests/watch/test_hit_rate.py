@@ -32,6 +32,17 @@ def summary(*reports, others=(), age_s=0.0):
     return summarize_misses(cards, samples, 0.0)
 
 
+def test_evictions_are_blamed_on_the_pool_while_it_is_throttled():
+    cell = gathered(1)
+    [(node, sample)] = cell.known.items()
+    misses = replace(RECENT, computed={"evicted": RECENT.prompt_tokens})
+    for is_throttled in False, True:
+        vitals = replace(sample.vitals, misses=misses, pool=replace(sample.vitals.pool, is_throttled=is_throttled))
+        [evicted] = summarize_misses([cell.me.card], {node: sample._replace(vitals=vitals)}, cell.now).causes
+        assert ("pool.bandwidth" in evicted.todo) == is_throttled
+        assert ("store.capacity" in evicted.todo) != is_throttled
+
+
 def test_the_window_forgets_old_misses():
     now, evicted = 0.0, 0
     window = MissWindow(

@@ -95,7 +95,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The arena of {{ $labels.instance }} is full: blocks are evicted after {{ $value | humanizeDuration }}."
-          description: Blocks are evicted before they can be reused. Give the agent more memory (store.capacity).
+          description: Blocks are evicted before they can be reused. Unless p2pkv status reports pool-throttled, raise store.capacity.
           runbook_url: docs/runbook.md#p2pkv-arena-full
 
   - name: p2pkv.tiers

@@ -34,7 +34,7 @@ class Diagnostics:
         self.history = History(plane.service.stats.totals, partial(faults, plane), time.monotonic)
         self.layouts = LayoutFindings(network, plane.tiers.blocks.layouts)
         self.routers = RouterFindings(network)
-        self.pool = PoolMeter(plane)
+        self.pool = PoolMeter(plane, self.history)
         self._misses = MissWindow(plane.misses.totals, plane.service.saved_prefill, time.monotonic)
         own = LocalNodeStats(
             plane.service,

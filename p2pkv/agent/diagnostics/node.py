@@ -11,6 +11,7 @@ from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.deletions import catch_up_findings, deletion_findings
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
+from p2pkv.agent.diagnostics.pool_limits import is_throttled, pool_faults, throttle_findings
 from p2pkv.agent.diagnostics.tiers import discard_findings, tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.peers.link_speed import NO_DEVICE
@@ -55,6 +56,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
             *cell,
             *_rdma_paths(plane, last_hour),
             *_blocks(plane, history),
+            *throttle_findings(plane, last_hour),
             *_retention(plane, last_hour),
             *tiers,
             *discard_findings(plane.tiers.blocks),
@@ -180,7 +182,8 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
         nixl = transports.nixl
         starting = nixl is not None and not nixl.process.failure
         text = f"this node has RDMA, but pulls use TCP: {why}"
-        yield Finding("rdma-unused", NOTE if starting else WARNING, text, "Wait." if starting else "p2pkv doctor")
+        repair = transports.registration_hint or "p2pkv doctor"
+        yield Finding("rdma-unused", NOTE if starting else WARNING, text, "Wait." if starting else repair)
     elif rdma_peers and "rdma" not in transports.names():
         why = why or "it has no usable RDMA device"
         text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
@@ -234,6 +237,7 @@ def faults(plane: DataPlane) -> Counter[str]:
     )
     found["refused leases"], found["lost retained"] = plane.retention.refused, plane.retention.guard.lost_blocks
     found["direct reads"] = plane.hbm.reads.failed
+    found.update(pool_faults(plane))
     found.update(tier_faults(plane.tiers.blocks))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
     return found
@@ -275,6 +279,7 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
     if (
         evicted > BLOCKS_MIN
         and not emptied
+        and not is_throttled(counts)  # peers have room, so more memory is not the remedy
         and (residence_s := stats.blocks_live * seconds / evicted) < RESIDENCE_S_MIN
     ):
         text = f"the arena is full: blocks are evicted after about {residence_s:.0f} s"

@@ -14,6 +14,8 @@ from operator import add
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.history import History
+from p2pkv.agent.diagnostics.pool_limits import is_throttled
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
@@ -62,7 +64,8 @@ async def distinct_fraction(index: PrefixIndex, weights: Mapping[int, float], sl
 class PoolMeter:
     """This node's latest :class:`PoolUsage`. The caller must run :meth:`watch` as a task."""
 
-    def __init__(self, plane: DataPlane) -> None:
+    def __init__(self, plane: DataPlane, history: History) -> None:
+        self._history = history
         self._plane = plane
         self._fraction = 1.0
         self._moved = deque([(time.monotonic(), 0)])  # the time and the total moved bytes of recent measurements
@@ -77,6 +80,7 @@ class PoolMeter:
             forwarded_bytes=stats.forwarded_bytes,
             returned_bytes=stats.returned_bytes,
             moved_bytes_per_s=round((after - before) / max(INTERVAL_MIN_S, ended - began)),
+            is_throttled=is_throttled(self._history.last_hour().faults),
         )
 
     async def watch(self) -> None:

@@ -59,6 +59,8 @@ class PageReads:
         self._allowed = allowed
         self._pulls_use_nixl = pulls_use_nixl
         self._synthetic: deque[tuple[int, int]] = deque(maxlen=SYNTHETIC_LEASES_MAX)  # node and lease of tests' reads
+        self.running = 0
+        """Number of leases under which workers are reading."""
         self.failed = 0
         """Number of direct reads that workers could not make, and that went through the arenas instead."""
 

@@ -55,7 +55,11 @@ class _Lease:
         self._ended.set()
 
     async def _release(self) -> PagesReleased:
-        await self._ended.wait()
+        self._reads.running += 1
+        try:
+            await self._ended.wait()
+        finally:
+            self._reads.running -= 1
         release = ReleasePages(*self._id, self._namespace, self._took_us)
         try:
             return await self._reads.release(release, counted=self._counted, copies=self._copies)

@@ -181,7 +181,7 @@ def _pool(plane: DataPlane, usage: PoolUsage) -> Iterator[Metric]:
     text = "Bytes handed to peers: new blocks of borrowed prompts, and prompts forwarded before their eviction."
     moved = {"returned": stats.returned_bytes, "forwarded": stats.forwarded_bytes}
     yield counter("p2pkv_pool_moved_bytes", text, moved, by="reason")
-    text = "Bytes that stayed on this node because `pool.bandwidth` was used up."
+    text = "Estimated bytes that stayed on this node or were evicted because `pool.bandwidth` was used up."
     yield counter("p2pkv_pool_throttled_bytes", text, stats.throttled_bytes)
     text = "Requests to keep or take over blocks that a peer refused or did not answer."
     yield counter("p2pkv_pool_failed_requests", text, stats.failed_requests)

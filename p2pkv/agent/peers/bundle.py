@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
 from p2pkv.agent.peers.corruption import CorruptionReports
+from p2pkv.agent.peers.link_reads import LinkReads
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.staging import Stager
@@ -36,6 +37,7 @@ class Transfers:
 
     Args:
         pages: the transport that reads the GPU pages of this node's engines.
+        direct_reads: returns the number of running reads between this node's GPU pages and those of peers.
         on_transports_changed: callback invoked when the set of transports that this node offers to peers changes.
     """
 
@@ -50,6 +52,7 @@ class Transfers:
         tiers: Tiers,
         pages: Transport,
         pull: RunPull,
+        direct_reads: Callable[[], int],
         on_transports_changed: Callable[[], None],
     ) -> None:
         node, host, lease_ttl_s = int(identity.node), config.peer.host, config.store.lease_ttl_ms / 1000
@@ -86,6 +89,7 @@ class Transfers:
         self.pull_stats = PullStats(network)
         self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull)
         exits.push_async_callback(self.stager.stop)
+        self.reads = LinkReads(pull, self._peer_leases, direct_reads)
         self.fetcher = Fetcher(
             destination=tiers.blocks,
             make_room=tiers.blocks.make_room,
@@ -93,7 +97,7 @@ class Transfers:
             lower_sources=self._lower_sources,
             transport=self.transports.for_source,
             peers=self.sources.peers,
-            pull=pull,
+            pull=self.reads.pull,
             in_flight_bytes=parse_size(
                 config.transport.in_flight, key="transport.in_flight", percent_of=tiers.arena.capacity_bytes
             ),
@@ -142,8 +146,11 @@ class Transfers:
 
         Leases of local engines are excluded, because they can cover tens of gigabytes but use no network bandwidth.
         """
+        return sum(size for _, size in self._peer_leases())
+
+    def _peer_leases(self) -> list[tuple[int, int]]:
         leased = self._tiers.store.core.leased_bytes()
-        return sum(size for holder, size in leased if self._network.cell.knows(holder))
+        return [(holder, size) for holder, size in leased if self._network.cell.knows(holder)]
 
     async def _fetch_admitted(
         self, namespace: int, hashes: Sequence[bytes], timeout_s: float, source: Source | None

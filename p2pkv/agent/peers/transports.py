@@ -27,7 +27,7 @@ from p2pkv.config import is_loopback, parse_size
 from p2pkv.errors import ConfigError
 from p2pkv.fetch.plan import IN_PAGES, SHARED_NODE, Source
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.store.arena import Arena
+from p2pkv.store.arena import Arena, ArenaPages
 from p2pkv.transport.base import Transport
 from p2pkv.transport.io_workers import IoWorkers, default_thread_count
 from p2pkv.transport.nixl import environment
@@ -61,6 +61,9 @@ opened when the pull starts.
 """
 
 STREAMS_MIN: Final = 4
+
+EFA_SMALL_PAGES_BYTES_MAX: Final = 90 * 10**9
+"""The largest arena of 4 KiB pages that is safe on EFA. A device limits the pages of all its regions together."""
 
 DATA_CONNECTIONS_MAX: Final = 4_096
 """Maximum total number of inbound data connections from peers. An idle connection costs a file descriptor and a few
@@ -98,6 +101,9 @@ class Transports:
         arena_ready: Callable[[], Awaitable[None]],
         encrypted: bool,
     ) -> None:
+        self._arena = arena
+        self.registration_hint = ""
+        """Advice for the operator if the RDMA devices may refuse the arena, or an empty string."""
         self._encrypted = encrypted
         self._settings = settings
         self._network = network
@@ -112,6 +118,8 @@ class Transports:
             serve_max = parse_size(
                 settings.serve_max, key="transport.serve_max", percent_of=int(self.links.bytes_per_s)
             )
+            if settings.serve_max.endswith("%") and not self.links.known_bytes_per_s:
+                log.warning("the link reports no speed, so transport.serve_max is a share of 10 Gb/s; set it to a size")
         self.server = _native.Server(
             blocks.store.core,
             arena.fd,
@@ -249,14 +257,25 @@ class Transports:
                 raise ConfigError("transport.kind is nixl, but NIXL is not installed", hint=INSTALL_HINT)
             log.warning("this host has RDMA, but NIXL is not installed, so pulls use TCP. %s", INSTALL_HINT)
             return
-        if self._settings.nixl_backend == "ucx" and "efa" in await asyncio.to_thread(drivers):
-            log.warning("this host has EFA devices, for which NIXL recommends transport.nixl_backend: libfabric")
+        if "efa" in await asyncio.to_thread(drivers):
+            self._check_efa()
         await self._nixl.start(wait_s=wait_s if kind == "auto" else None)
         self.nixl = self._nixl
         if self._encrypted:
             log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
         if not self._nixl.ready and not self._nixl.process.failure:
             log.info("pulls use TCP until the NIXL process has registered the arena")
+
+    def _check_efa(self) -> None:
+        if self._settings.nixl_backend == "ucx":
+            log.warning("this host has EFA devices, for which NIXL recommends transport.nixl_backend: libfabric")
+        has_small_pages = self._arena.backing.pages is ArenaPages.SMALL
+        if has_small_pages and self._arena.capacity_bytes > EFA_SMALL_PAGES_BYTES_MAX:
+            self.registration_hint = (
+                f"An EFA device registers only about {EFA_SMALL_PAGES_BYTES_MAX // 10**9} GB of 4 KiB pages. "
+                "Reserve huge pages, and set store.huge_pages: huge."
+            )
+            log.warning("NIXL may fail to register the arena. %s", self.registration_hint)
 
     async def stop(self) -> None:
         """Stop all transports, waiting at most :data:`STOP_S`."""

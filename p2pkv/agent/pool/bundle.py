@@ -8,6 +8,7 @@ from typing import Any
 from p2pkv.agent.kept.adoption import ADOPTED_FEATURE as ADOPTED
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers
 from p2pkv.agent.pool.reuse import ReuseMarks
@@ -24,8 +25,10 @@ def takes_part(config: Config) -> bool:
     return config.pool.enabled and ALIASES.get(config.store.eviction, config.store.eviction) in ("reuse", "lru")
 
 
-def pool_bytes_per_s(config: Config, transfers: Transfers) -> int:
-    """Return ``pool.bandwidth`` at the link's current speed."""
+def pool_bytes_per_s(config: Config, transfers: Transfers) -> int | None:
+    """Return ``pool.bandwidth`` at the link's current speed, or None if it follows the measured throughput."""
+    if config.pool.bandwidth == "auto":
+        return None
     link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
     return max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s))
 
@@ -42,6 +45,7 @@ def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: 
         order=tiers.prompts,
         enabled=takes_part(config),
         bytes_per_s=pool_bytes_per_s(config, transfers),
+        link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.is_reading, tiers.eviction.clock),
         reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,
     )
     if takes_part(config):

@@ -18,6 +18,7 @@ from typing import Final
 from p2pkv.agent.pool.borrow import Borrower, Spawn
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.home import GAIN_MIN
+from p2pkv.agent.pool.losses import Losses
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.quota import QuotaRoom
@@ -80,6 +81,7 @@ class Forwarder:
         self._quota = quota
         self._stats = stats
         self._spawn = spawn
+        self._losses = Losses(store, mover)
         self._namespace: int | None = None  # the one used last, whose size sets the pace
         self._demand = 0  # at the start of the last round
         self._waiting_blocks = 0  # of the stores that wait for room
@@ -93,6 +95,11 @@ class Forwarder:
         outgoing = self._outgoing
         if outgoing is not None and outgoing.namespace == namespace and not outgoing.hash_set.isdisjoint(hashes):
             self._outgoing = None
+
+    def count_losses(self) -> None:
+        """Account for the blocks that the latest stores have evicted."""
+        if self._namespace is not None:
+            self._losses.update(self._namespace)
 
     def make_room(self) -> None:
         """Start a round if the next blocks will evict owned ones, and enough have been added since the last round."""
@@ -145,30 +152,27 @@ class Forwarder:
             skipped: set[bytes] = set()
             polled = False
             for _ in range(PROMPTS_PER_ROUND):
-                room = advisor.room(namespace)
-                shortage = max(advisor.shortage(room), self._waiting_blocks - advisor.spare_blocks(room))
-                if self._mover.congested or len(skipped) == SKIPS_MAX:
+                if len(skipped) == SKIPS_MAX:
                     return
-                victims = self._quota.next_victims(advisor, namespace, PROMPTS_PER_ROUND, now := self._eviction.clock())
-                victims += advisor.next_victims(shortage, PROMPTS_PER_ROUND, now) if shortage > 0 else []
-                victims = [
-                    each for each in victims if each.blocks <= KEYS_MAX and each.keys[-KEY_BYTES:] not in skipped
-                ]
+                victims = self._next_victims(advisor, namespace, skipped)
                 if victims and nodes and all(prices.values()):  # displace nothing while a slow peer may have room
-                    best = max(victims, key=lambda each: each.value)
+                    best = max(victims, key=lambda victim: victim.value)
                     self._wait_until = self._eviction.clock() + POLL_WAIT_S
                     prices |= await self._ask_prices(nodes, AskPrice(namespace, blocks=best.blocks - best.shared))
                     if not polled:
                         advisor.record_poll(found_room=not all(prices.values()))
-                    nodes = [] if all(prices.values()) else [each for each in nodes if each not in prices]
+                    nodes = [] if all(prices.values()) else [node for node in nodes if node not in prices]
                     polled = True
                     continue  # the victims may have changed meanwhile
-                if not prices:
+                if not victims:
+                    return
+                wanted = _worth(victims, min(prices.values())) if prices else []
+                self._losses.wanted_share = _own_blocks(wanted) / max(1, _own_blocks(victims))
+                # Even a congested node asks for prices, which tell whether its limit loses anything.
+                if not wanted or self._mover.congested:
                     return
                 node = min(prices, key=prices.__getitem__)
-                victim = _choose(victims, prices[node])
-                if victim is None:
-                    return
+                victim = wanted[0]
                 self._wait_until = self._eviction.clock() + MOVE_WAIT_S
                 if not await self._forward(advisor, victim, node, prices):
                     skipped.add(victim.keys[-KEY_BYTES:])
@@ -177,16 +181,32 @@ class Forwarder:
             self._running = None
             done.set_result(None)
 
+    def _next_victims(self, advisor: PooledAdvisor, namespace: int, skipped: set[bytes]) -> list[Victim]:
+        """Return the movable prompts that the quota or the arena will evict next."""
+        now = self._eviction.clock()
+        room = advisor.room(namespace)
+        shortage = max(advisor.shortage(room), self._waiting_blocks - advisor.spare_blocks(room))
+        victims = self._quota.next_victims(advisor, namespace, PROMPTS_PER_ROUND, now)
+        if shortage > 0:
+            victims += advisor.next_victims(shortage, PROMPTS_PER_ROUND, now)
+        return [victim for victim in victims if victim.blocks <= KEYS_MAX and victim.keys[-KEY_BYTES:] not in skipped]
+
     async def _ask_prices(self, nodes: Sequence[int], ask: AskPrice) -> dict[int, float]:
-        """Return the peers' prices. Once one has room, a slow peer delays the round by at most :data:`STRAGGLER_S`."""
-        loop, done = asyncio.get_running_loop(), asyncio.Event()
-        prices, pending, until = dict[int, float](), set(nodes), self._eviction.clock() + STRAGGLER_S
+        """Return the peers' prices. Once one has room, a slow peer delays the round by at most :data:`STRAGGLER_S`.
+
+        Peers with an idle link come first, and so win among equal prices. A move to the others would have to yield.
+        """
+        loop = asyncio.get_running_loop()
+        done = asyncio.Event()
+        prices: dict[int, Price] = {}
+        pending = set(nodes)
+        until = self._eviction.clock() + STRAGGLER_S
 
         async def ask_one(node: int) -> None:
             try:
                 price = await self._peers.request(node, ask)
                 assert isinstance(price, Price)  # the link pairs requests with the type of their answers
-                prices[node] = price.value
+                prices[node] = price
                 if not price.value and not done.is_set():
                     # On a busy event loop, stores could give up before the round resumes.
                     self._wait_until = self._eviction.clock() + MOVE_WAIT_S
@@ -201,7 +221,9 @@ class Forwarder:
         for node in nodes:
             self._spawn(ask_one(node))
         await done.wait()
-        return {node: prices[node] for node in nodes if node in prices}
+        answered = [node for node in nodes if node in prices]
+        answered.sort(key=lambda node: prices[node].is_reading)
+        return {node: prices[node].value for node in answered}
 
     async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
         """Offer a prompt to a peer, and return whether this node gave it up.
@@ -219,7 +241,8 @@ class Forwarder:
 
         def on_batch(batch: list[bytes]) -> None:
             if self._outgoing is outgoing:  # new blocks then take these slots, and spare the rest of the prompt
-                self._store.core.borrow(namespace, list(outgoing.hash_set.intersection(batch)))
+                with self._losses.marking(namespace):
+                    self._store.core.borrow(namespace, list(outgoing.hash_set.intersection(batch)))
 
         try:
             response = await self._peers.request(node, Offer(namespace, chain, victim.usage))
@@ -232,10 +255,15 @@ class Forwarder:
             moved = await self._mover.move(node, namespace, stored, on_batch)
             self._stats.forwarded_bytes += len(moved) * self._store.block_bytes(namespace)
             if len(moved) < len(stored):
-                del prices[node]
+                # If eviction has overtaken the move, the peer is not at fault, and the next prompt is urgent.
+                was_overtaken = 0 in self._store.present(namespace, stored[len(moved) :])
+                if not was_overtaken:
+                    del prices[node]
             elif self._outgoing is outgoing:
                 advisor.release(prompt, victim.shared, self._eviction.clock())
-                self._borrower.on_given_up(node, prompt[victim.shared :], Ranges.where(present[victim.shared :], 0))
+                lacking = Ranges.where(present[victim.shared :], 0)
+                with self._losses.marking(namespace):
+                    self._borrower.on_given_up(node, prompt[victim.shared :], lacking)
                 await self._checkpoints.follow(advisor, node, prompt[victim.shared :])
                 return True
         except P2PKVError:
@@ -246,6 +274,10 @@ class Forwarder:
         return False
 
 
-def _choose(victims: Sequence[Victim], price: float) -> Victim | None:
-    """Return the first victim that is worth a price. Between two uses, a prompt displaces others at most once."""
-    return next((each for each in victims if not price or (not each.adopted and each.value > GAIN_MIN * price)), None)
+def _worth(victims: Sequence[Victim], price: float) -> list[Victim]:
+    """Return the victims that are worth a price. Between two uses, a prompt displaces others at most once."""
+    return [victim for victim in victims if not price or (not victim.adopted and victim.value > GAIN_MIN * price)]
+
+
+def _own_blocks(victims: Sequence[Victim]) -> int:
+    return sum(victim.blocks - victim.shared for victim in victims)

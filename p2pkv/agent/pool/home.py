@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Final
 
+from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
 from p2pkv.agent.pool.quota import PROMPT_SHARE_MAX, QuotaRoom
 from p2pkv.agent.pool.reuse import ReuseMarks
@@ -18,7 +19,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import FREE_FRACTION, PooledAdvisor
 from p2pkv.types import Layout, Tier
-from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price
+from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price, Turn
 
 GAIN_MIN: Final = 1.2
 """Factor by which a prompt must be worth more than the blocks that it displaces. It keeps equally busy nodes from
@@ -46,6 +47,7 @@ class Home:
         intake: Intake,
         quota: QuotaRoom,
         reuse: ReuseMarks | None,
+        link: LinkShare,
         on_promised: Callable[[int, Sequence[bytes]], None],
     ) -> None:
         self.borrowers: set[int] = set()
@@ -55,6 +57,7 @@ class Home:
         self._intake = intake
         self._quota = quota
         self._reuse = reuse
+        self._link = link
         self._on_promised = on_promised
 
     def on_keep(self, node: int, keep: Keep) -> Kept:
@@ -80,7 +83,7 @@ class Home:
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
         """Return the value of the blocks that this node would evict for the sender's."""
         advisor = self._advisor(node, ask.namespace)
-        return Price(self._price(advisor, ask.namespace, ask.blocks))
+        return Price(self._price(advisor, ask.namespace, ask.blocks), is_reading=self._link.is_reading(node))
 
     def on_offer(self, node: int, offer: Offer) -> Offered:
         """Take over a prompt if, by this node's own model, it is worth clearly more than what it displaces."""
@@ -103,17 +106,40 @@ class Home:
 
     async def on_collect(self, node: int, collect: Collect) -> Collected:
         """Pull the blocks that the policy wants, and report which of the requested blocks this node owns."""
-        advisor, namespace, hashes = self._advisor(node, collect.namespace), collect.namespace, collect.hashes
-        wanted = list(compress(hashes, advisor.wants(Chain.of(namespace, hashes))))
-        if self._reuse is not None:
-            self._reuse.add(namespace, list(compress(hashes, collect.reused)))
-        admitted = self._intake.admit(self._layout(node, namespace), wanted, BY_PRICE)
-        await self._intake.pull(admitted, PULL_TIMEOUT_S, Source(node, Tier.DRAM))
+        namespace = collect.namespace
+        hashes = collect.hashes
+        self._advisor(node, namespace)  # a request that is refused must not wait first
+        block_bytes = self._store.block_bytes(namespace)
+        missing_bytes = self._store.present(namespace, hashes).count(0) * block_bytes
+        turn = Turn()
+        if collect.yields and missing_bytes:
+            turn = await self._link.incoming.wait(node, missing_bytes)
+        if not turn.granted:
+            return Collected(bytes(len(hashes)), turn)
+
+        began = self._eviction.clock()
+        pulled_bytes = await self._pull(node, collect) * block_bytes
+        ended = self._eviction.clock()
+        self._link.incoming.throughputs.record(node, pulled_bytes, ended - began, ended)
+
         if node in dict(self._peers.holders(Chain.of(namespace, hashes).keys, infer=True)):
             self._peers.announce_soon()
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
-        return Collected(self._store.core.owned(namespace, hashes))
+        owned = self._store.core.owned(namespace, hashes)
+        if not collect.yields:
+            return Collected(owned)
+        return Collected(owned, turn, pulled_bytes, pull_us=int((ended - began) * 1e6))
+
+    async def _pull(self, node: int, collect: Collect) -> int:
+        """Pull the blocks that the policy wants, and return how many arrived."""
+        namespace = collect.namespace
+        advisor = self._advisor(node, namespace)
+        wanted = list(compress(collect.hashes, advisor.wants(Chain.of(namespace, collect.hashes))))
+        if self._reuse is not None:
+            self._reuse.add(namespace, list(compress(collect.hashes, collect.reused)))
+        admitted = self._intake.admit(self._layout(node, namespace), wanted, BY_PRICE)
+        return await self._intake.pull(admitted, PULL_TIMEOUT_S, Source(node, Tier.DRAM))
 
     def has_free_memory(self, namespace: int, blocks: int) -> bool:
         """Return whether more blocks leave so much of the arena and of their quota free that duplicates do no harm."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.pool.home import Home
+from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.quota import QuotaRoom
@@ -38,7 +40,7 @@ class PoolMember:
 
     Args:
         enabled: if false, every lookup goes to the local policy, and no block is borrowed or forwarded.
-        bytes_per_s: the limit on the rate at which this node hands blocks to peers.
+        bytes_per_s: the maximum rate at which this node hands blocks to peers, or None for a share of ``link``.
         reuse: the node's reuse marks, or None if it has no lower tier.
 
     Attributes:
@@ -55,7 +57,8 @@ class PoolMember:
         intake: Intake,
         order: PromptOrder,
         enabled: bool,
-        bytes_per_s: float,
+        bytes_per_s: float | None,
+        link: LinkShare,
         reuse: ReuseMarks | None = None,
     ) -> None:
         self.stats = PoolStats()
@@ -63,12 +66,16 @@ class PoolMember:
         self._enabled = enabled
         self._tasks = Tasks()
         self._check: asyncio.Handle | None = None
-        self.mover = mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
+        if bytes_per_s is None:
+            mover = Mover(store, peers, reuse, self.stats, math.inf, eviction.clock, link)
+        else:
+            mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
+        self.mover = mover
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         quota = QuotaRoom(store, intake, order)
-        self._home = home = Home(store, eviction, peers, intake, quota, reuse, self._on_promised)
+        self._home = home = Home(store, eviction, peers, intake, quota, reuse, link, self._on_promised)
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
@@ -128,6 +135,7 @@ class PoolMember:
         self._eviction.on_blocks_stored(keys)
         self._checkpoints.on_blocks_stored(len(keys))
         if self._enabled and keys:
+            self.forwarder.count_losses()
             self.borrower.on_blocks_stored(keys)
             self._make_room_soon()
 

@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
@@ -27,7 +28,7 @@ from p2pkv.wire.protect import Protect
 
 REQUEST_TIMEOUT_S: Final = 1.0
 PULL_TIMEOUT_S: Final = 5.0
-"""Timeout in seconds for pulling one batch of blocks. The pull waits while engines' reads use the link."""
+"""Timeout in seconds for pulling one batch of blocks."""
 PROTECT_MS: Final = 100
 LATE_LOAD_S: Final = 0.02
 LATE_PROTECT_MS: Final = 2_000
@@ -177,7 +178,11 @@ class NetworkPeers:
 
     async def request(self, node: int, message: msgspec.Struct) -> msgspec.Struct:
         """Send a request and return its response. Raise P2PKVError if the peer refuses or does not respond."""
-        timeout_s = REQUEST_TIMEOUT_S + PULL_TIMEOUT_S * isinstance(message, Collect)
+        timeout_s = REQUEST_TIMEOUT_S
+        if isinstance(message, Collect):
+            timeout_s += PULL_TIMEOUT_S
+            if message.yields:
+                timeout_s += QUEUE_S + TURN_S
         return await self._network.call(node, message, msgspec.Struct, timeout_s, connect_s=REQUEST_TIMEOUT_S)
 
     def layout(self, node: int, namespace: int) -> Layout | None:

@@ -247,6 +247,7 @@ class LocalBlocks:
         if self._quotas:
             for namespace, keys in self._quotas.excess(self.store, self._excess_max).items():
                 self.store.delete_range(namespace, keys)
+                self.store.quota_evictions += len(keys)
         changes = self.store.take_changes()
         named: list[tuple[Sequence[int], Sequence[int]]] = (
             [] if changes is None else [(changes.dram, changes.namespaces)]

@@ -13,12 +13,13 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from p2pkv.agent.pool.link_share import IDLE_SHARE
 from p2pkv.bench.harness.trace import Request, session_of
 from p2pkv.bench.route.engine_model import EngineModel, Job, SimulatedEngines
 from p2pkv.bench.route.policies import CHOOSERS, ROUTER, ROUTER_NO_PULLS
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import TimedCell, block_hashes
-from p2pkv.config import Config, parse_size
+from p2pkv.config import Config
 from p2pkv.fetch.plan import SHARED_NODE
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.scheduler.engines.endpoint import Endpoint
@@ -95,9 +96,7 @@ class _Fleet:
             pooled=self._pulls,
             seed=seed,
             block_bytes=engines.block_tokens * engines.token_bytes,
-            bytes_per_s=max(
-                1, parse_size(Config().pool.bandwidth, key="pool.bandwidth", percent_of=int(engines.link_gb_s * 1e9))
-            ),
+            bytes_per_s=IDLE_SHARE * engines.link_gb_s * 1e9,
         )
         self.protections = Protections(self.cell, lambda: len(self.models))
         self.models: dict[Endpoint, EngineModel] = {}

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
 from p2pkv.agent.state import NodeState
@@ -81,6 +82,7 @@ class Node:
             order=PromptOrder(),
             enabled=pooled,
             bytes_per_s=bytes_per_s,
+            link=LinkShare(lambda: math.inf, lambda _: False, cell.clock),
         )
 
     def put(self, hashes: Sequence[bytes], namespace: int | None = None) -> None:

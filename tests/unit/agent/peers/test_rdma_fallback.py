@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -35,12 +36,12 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
 
 
 @asynccontextmanager
-async def running(script: Script, directory: Path, prefault: str = "0") -> AsyncIterator[Agent]:
+async def running(script: Script, directory: Path, prefault: str = "0", **store: Any) -> AsyncIterator[Agent]:
     agent = Agent(
         Config(
             state_dir=":memory:",
             engine=Engine(socket=str(directory / "s")),
-            store=Store(capacity="16MiB", prefault=prefault),
+            store=Store(capacity="16MiB", prefault=prefault, **store),
             peer=Peer(port=0),
             http=Http(enabled=False),
         )
@@ -98,6 +99,27 @@ async def test_a_failed_start_is_reported_and_retried(
     assert [record.levelname for record in caplog.records if "failed to start" in record.message] == ["WARNING"]
 
 
+@pytest.mark.parametrize(
+    ("driver", "limit_mib", "warns"), [("efa", 8, True), ("efa", 16, False), ("mlx5_core", 8, False)]
+)
+async def test_too_many_small_pages_for_efa_are_named_as_the_cause(
+    script: Script,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    driver: str,
+    limit_mib: int,
+    warns: bool,
+) -> None:
+    monkeypatch.setattr(transports, "drivers", lambda: {driver})
+    monkeypatch.setattr(transports, "EFA_SMALL_PAGES_BYTES_MAX", limit_mib << 20)
+    script.greeting = wire.Fatal("cannot register memory", "")
+    async with running(script, tmp_path, huge_pages="none") as agent:
+        findings = str(list(agent.diagnostics.node_findings()))
+    assert ("An EFA device" in findings) == warns
+    assert ("An EFA device" in caplog.text) == warns
+
+
 async def test_a_missing_package_is_reported(script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transports, "PACKAGES", ["nixl_missing"])
     async with running(script, tmp_path) as agent:
@@ -134,7 +156,8 @@ async def test_ports_that_come_up_late_are_used(
             await until(lambda: started == [each.ucx for each in states[1:]])
             await until_on_rdma(agent)
         assert agent.network.card.link_mbps == 800_000
-        assert (agent.plane.transfers.cost_model.link_bytes_per_s, agent.plane.pool.mover.bytes_per_s) == (100e9, 10e9)
+        assert agent.plane.transfers.cost_model.link_bytes_per_s == 100e9
+        assert agent.plane.pool.mover._link.outgoing.throughputs.bytes_per_s(node=1) == 100e9
     assert "died" not in caplog.text
 
 
