@@ -160,16 +160,18 @@ class Network:
         for name in self.names:
             run("ip", "-n", name, "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", "cubic")
 
-    def rate(self, host: int, bits_per_s: float | None) -> None:
-        """Limit a host's egress rate with a token bucket and a 20 ms queue. None removes the limit."""
-        device = [*self.prefix(host), "tc", "qdisc"]
+    def rate(self, host: int, bits_per_s: float | None, *, ingress: bool = False) -> None:
+        """Limit a host's egress or ingress rate with a token bucket and a 20 ms queue. None removes the limit."""
+        namespace = self._switch if ingress else self.names[host]
+        interface = f"port{host}" if ingress else "eth0"
+        device = ["ip", "netns", "exec", namespace, "tc", "qdisc"]
         if bits_per_s is None:
-            run(*device, "del", "dev", "eth0", "root")
+            run(*device, "del", "dev", interface, "root")
             return
         burst = max(16_384, int(bits_per_s / 8 / 1000))  # one millisecond of traffic
         limit = burst + int(bits_per_s / 8 * 0.02)
         bucket = ["tbf", "rate", f"{int(bits_per_s)}bit", "burst", str(burst), "limit", str(limit)]
-        run(*device, "replace", "dev", "eth0", "root", *bucket)
+        run(*device, "replace", "dev", interface, "root", *bucket)
 
     def loss(self, share: float) -> None:
         """Drop the given share of the packets that each host receives from other hosts."""
