@@ -189,3 +189,17 @@ async def test_evicting_prompts_lists_their_namespace_once(cell: Cell, monkeypat
     prompts = [(layout, index_keys(layout.namespace, [key(i)])) for i in range(2)]
     await OperatorEviction(cell.agents[1].plane, dry_run=False).evict(Selection(prompt=prompts))
     assert listed == [layout.namespace] and keys(layout.namespace) == [key(2)]
+
+
+async def test_writes_yield_while_reads_are_slow(cell) -> None:
+    await cell.start(1)
+    tier = cell.agents[1].plane.tiers.blocks.shared
+    size = 1 << 20
+    writes = tier.store.write_concurrency
+    writes.on_transferred(size, 0.05, 0.0)
+    reads = tier._reader.concurrency
+    reads.begin()
+    reads.on_transferred(size, 1.0, 0.0)
+    assert tier.demotion._writers.limit(size) == writes.limits.blocks_min
+    reads.end()
+    assert tier.demotion._writers.limit(size) == writes.limits.blocks_max

@@ -31,9 +31,9 @@ class Limits(NamedTuple):
     """The rate beyond which further threads would only compete with the event loop for the GIL."""
 
 
-# With 30 ms of latency and 90 MB/s per connection, these allow reads of 4 GB/s and writes of 1.8 GB/s, for blocks of
+# With 30 ms of latency and 90 MB/s per connection, these allow reads of 5 GB/s and writes of 1.8 GB/s, for blocks of
 # 1 to 16 MiB. An object store's client holds a copy of the bytes in flight.
-READS: Final = Limits(16, 192, first_bytes=128 << 20, bytes_max=768 << 20, blocks_per_s_max=5_000)
+READS: Final = Limits(16, 256, first_bytes=128 << 20, bytes_max=768 << 20, blocks_per_s_max=6_500)
 WRITES: Final = Limits(4, 96, first_bytes=128 << 20, bytes_max=384 << 20, blocks_per_s_max=2_500)
 
 
