@@ -71,7 +71,7 @@ GUARDS = [
     ),
     Guard("vllm.paged.cuda", "buffer.transferred.synchronize()  #", "#", STAGED, "array_equal"),
     Guard("vllm.paged.cuda", "buffer.transferred.synchronize()\n", "\n", STAGED, "array_equal"),
-    Guard("pages.worker", "self._device.enter()\n        batch", "batch", NIXL_THREADS, "[3, 0]"),
+    Guard("pages.worker", "self._device.enter()\n        try", "try", NIXL_THREADS, "[3, 0]"),
     Guard("pages.worker", "self._device.enter()\n        self._register", "self._register", NIXL_THREADS, "[0, 3]"),
     Guard("sglang.linker", "enter_device(self._device.index)", "pass", LINKER, CONTEXT),
     Guard("sglang.linker", "event.synchronize()", "pass", LINKER, WRONG_KV),
