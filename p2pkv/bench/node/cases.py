@@ -81,7 +81,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
         from_source: the fraction of the blocks that the agent's counters attribute to the case's path.
         loop_ms_per_gb: the real CPU time of the busiest agent's event loop.
         percent: the share of the arena that is registered, or of the overflow that is still cached.
-        handles: the registrations of all workers together.
+        handles: the registrations that all workers together need for the whole arena.
     """
 
     gb_s: list[float] = []

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from p2pkv.bench.harness.agents import fleet, wait_until
+from p2pkv.bench.harness.agents import fleet
 from p2pkv.bench.node.cases import MODEL, Case, Size
 from p2pkv.bench.node.simulated.gpu import Gpu
 from p2pkv.bench.node.simulated.hardware import VARIABLE, Hardware
 from p2pkv.bench.saves_replica import Replica
+from p2pkv.errors import DeadlineExceeded
 from p2pkv.launch.agent import LocalAgent
 
 SIMULATED: Final = {"transport.kind": "nixl", "store.prefault": "0", "store.huge_pages": "none"}
@@ -22,6 +24,9 @@ SIMULATED: Final = {"transport.kind": "nixl", "store.prefault": "0", "store.huge
 WRITE_THROUGH: Final = {"disk.write": "through", "shared.write": "through"}
 DRIVE_CAPACITY: Final = "1TiB"
 WRITE_TIMEOUT_S: Final = 240.0
+POLL_MIN_S: Final = 0.02
+POLL_SHARE: Final = 0.02
+"""Reading an agent's metrics competes with its writes, so the pause between two readings is this share of the wait."""
 
 Prompt = list[bytes]
 
@@ -76,7 +81,12 @@ class Cell:
     def wait_until_written(self, agent: LocalAgent, blocks: int) -> None:
         """Wait until an agent has written this many blocks to its storage since it started."""
         counter = f"p2pkv_{self.storage}_written_blocks_total"
-        wait_until("the writes to storage", lambda: agent.metrics(counter)[counter] >= blocks, WRITE_TIMEOUT_S)
+        began = time.monotonic()
+        while agent.metrics(counter)[counter] < blocks:
+            waited_s = time.monotonic() - began
+            if waited_s > WRITE_TIMEOUT_S:
+                raise DeadlineExceeded("timed out waiting for the writes to storage", seconds=WRITE_TIMEOUT_S)
+            time.sleep(max(POLL_MIN_S, POLL_SHARE * waited_s))
 
     def _start(self, name: str, arena_bytes: int, hardware: Hardware, overrides: Mapping[str, str]) -> LocalAgent:
         settings = {**SIMULATED, **overrides}

@@ -69,6 +69,9 @@ def run(sources: Sequence[str] = (), *, storage: Path | None = None, quick: bool
             except ProcessFailed as error:
                 progress.say(f"error: cannot measure {case.name}: {error}")
                 results[case] = Measured()
+            for row, _ in _figures(case, results[case]):
+                if row.value is not None:
+                    progress.say(f"  {row.case}: {row.value:g} of {row.simulated_limit:g} {row.unit}")
     return report(results, name=name, quick=quick)
 
 

@@ -82,7 +82,7 @@ def measure_saves(cell: Cell) -> Measured:
     measured = _time(
         cell, save, _new_prompts(cell, cell.case.samples), agent, 'p2pkv_put_blocks_total{result="stored"}'
     )
-    if cell.storage:  # most of the event loop's time went into answering the polls for its metrics
+    if cell.storage:  # much of the event loop's time went into answering the polls for its metrics
         return Measured(gb_s=measured.gb_s, from_source=measured.from_source)
     return measured
 
