@@ -1,5 +1,5 @@
 """Reads KV blocks from a peer's disk or GPU pages. The peer first stages the blocks by copying them into its arena, and
-they are then pulled like any other arena block.
+they are then pulled like any other arena block. A fetch keeps several such pulls in flight, so the two steps overlap.
 
 This works over both TCP and NIXL. Staged blocks stay in the peer's arena, so later readers get them from memory.
 """
