@@ -84,10 +84,24 @@ def test_persistent_fault_is_a_miss_after_bounded_retries(
     assert get(patient, 1) and get(patient, 2) is None
 
 
+@pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"])
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_uploads_are_unsigned_only_over_tls(
+    s3: dict[str, str], variable: str, scheme: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in s3.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    monkeypatch.setenv(variable, s3["AWS_ENDPOINT_URL"].replace("http", scheme))
+    objects = cloud.ObjectStoreBackend(f"s3://{BUCKET}/kv")
+    assert ("unsigned_payload" in objects._uploads.config) == (scheme == "https")
+
+
 @pytest.mark.parametrize("status", [400, 403, 501])
 def test_uploads_are_signed_once_an_unsigned_one_is_refused(
-    faults: list[int | str], status: int, tmp_path: Path
+    faults: list[int | str], status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(cloud, "_may_skip_signing", lambda store, is_plain_http: True)  # the proxy lacks TLS
     objects = open_store(f"s3://{BUCKET}/{tmp_path.name}").objects
     assert objects._uploads.config["unsigned_payload"] == "true"
     faults += [status] * (1 + cloud.RETRIES if status >= 500 else 1)

@@ -71,19 +71,19 @@ class ObjectStoreBackend:
         self._renewing = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-renew")
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="p2pkv-range")
         endpoints = [os.environ.get(name, "") for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3")]
+        is_plain_http = any(endpoint.startswith("http://") for endpoint in endpoints)
         self._open: Callable[..., ObjectStore] = partial(
             from_url,
             url,
             client_options={
-                "allow_http": any(each.startswith("http://") for each in endpoints),
+                "allow_http": is_plain_http,
                 "timeout": timedelta(seconds=TIMEOUT_S),
             },
             retry_config={"max_retries": RETRIES, "retry_timeout": timedelta(seconds=TIMEOUT_S)},
         )
         try:
             self._store = self._open()
-            # A signature over the body costs a pass of SHA-256, and readers verify each block's checksum anyway.
-            may_skip_signing = isinstance(self._store, S3Store) and "AWS_UNSIGNED_PAYLOAD" not in os.environ
+            may_skip_signing = _may_skip_signing(self._store, is_plain_http)
             self._uploads = self._open(unsigned_payload=True) if may_skip_signing else self._store
         except (BaseError, ValueError) as error:
             hint = "Use a path, s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or redis://host:6379."
@@ -240,6 +240,15 @@ class ObjectStoreBackend:
     def close(self) -> None:
         self._renewing.shutdown(wait=False, cancel_futures=True)
         self._ranges.shutdown(wait=False)
+
+
+def _may_skip_signing(store: ObjectStore, is_plain_http: bool) -> bool:
+    """Return whether an upload's signature may leave out its body, which saves a pass of SHA-256.
+
+    Without TLS, anyone who sees such a request could repeat it with another body. A block's checksum has no key, so
+    readers would accept that body.
+    """
+    return isinstance(store, S3Store) and not is_plain_http and "AWS_UNSIGNED_PAYLOAD" not in os.environ
 
 
 def _fill(found: GetResult, *buffers: ReadBuffer) -> bool:
