@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest.mock import Mock
 
 import pytest
 import xxhash
@@ -173,17 +174,37 @@ async def test_block_stays_in_flight_if_only_its_hedges_fail(node: Node, proxy: 
     await node.expect(read, slots)
 
 
-async def test_store_that_is_slow_overall_gets_the_oldest_blocks_and_few_hedges(
-    node: Node, proxy: Proxy, monkeypatch
+async def test_range_that_outlives_its_failed_request_leaves_the_slot_alone(
+    node: Node, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(cloud, "RANGE_BYTES", SIZE // 2)
+    slots = node.stored(1)
+    ranges = node.store.objects._ranges
+    with monkeypatch.context() as at_thread_limit:  # the executor raises an error, but keeps the job
+        at_thread_limit.setattr(ranges, "_adjust_thread_count", Mock(side_effect=RuntimeError("no new thread")))
+        read = node.start(slots)
+        await until(lambda: read.poll() == bytes([ReadState.MISSING]))
+    ranges.submit(lambda: None)
+    ranges.shutdown()
+    assert proxy.count("GET") >= 2
+    assert not any(node.memory)
+
+
+@pytest.mark.parametrize(("is_measured", "hedges"), [(True, reader.HEDGE_BURST), (False, 2)])
+async def test_store_that_is_slow_overall_gets_the_oldest_blocks_and_few_hedges(
+    node: Node, proxy: Proxy, is_measured: bool, hedges: int, monkeypatch
+) -> None:
+    if is_measured:
+        node.reader.concurrency.on_transferred(SIZE, 0.001, 0.0)
     monkeypatch.setattr(reader, "HEDGE_S_FIRST", 0.0)
     first = node.stored(READS.blocks_min)
     second = node.stored(2)
     proxy.fault = lambda *request: "head"
     node.start(first)
     read = node.start(second)
-    await until(lambda: proxy.count("GET") >= len(first) + reader.HEDGE_BURST)
+    await until(lambda: proxy.count("GET") >= len(first) + hedges and len(node.reader._transfers) == len(first))
     assert not node.reader._take_overdue(time.monotonic() + 1_000)
+    assert node.store.counters.repeated_requests == hedges
     assert set(read.poll()) == {ReadState.QUEUED}
     proxy.released.set()
     await node.expect(read, second)

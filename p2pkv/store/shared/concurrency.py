@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 PROMPT_S: Final = 0.4
 PROMPT_BYTES_PER_S: Final = 50e6
 """A block that takes longer than ``PROMPT_S`` plus its transfer at this rate has probably waited behind others."""
+UNPROVEN_BYTES: Final = 8 << 20
+"""Number of bytes in flight that ``Limits.queue_s`` allows at any throughput."""
 HOLD_S: Final = 10.0
 """Seconds after an error during which the window does not grow. The storage may be throttling requests."""
 SAMPLES: Final = 31
@@ -29,12 +31,14 @@ class Limits(NamedTuple):
     bytes_max: int
     blocks_per_s_max: float
     """The rate beyond which further threads would only compete with the event loop for the GIL."""
+    queue_s: float
+    """The most work in flight, at the best throughput so far. Reads stall after 3 s, and writes time out after 10 s."""
 
 
 # With 30 ms of latency and 90 MB/s per connection, these allow reads of 5 GB/s and writes of 1.8 GB/s, for blocks of
 # 1 to 16 MiB. An object store's client holds a copy of the bytes in flight.
-READS: Final = Limits(16, 256, first_bytes=128 << 20, bytes_max=768 << 20, blocks_per_s_max=6_500)
-WRITES: Final = Limits(4, 96, first_bytes=128 << 20, bytes_max=384 << 20, blocks_per_s_max=2_500)
+READS: Final = Limits(16, 256, first_bytes=128 << 20, bytes_max=768 << 20, blocks_per_s_max=6_500, queue_s=1.0)
+WRITES: Final = Limits(4, 96, first_bytes=128 << 20, bytes_max=384 << 20, blocks_per_s_max=2_500, queue_s=4.0)
 
 
 def limits_for(threads: int, *, is_parallel: bool) -> tuple[Limits, Limits]:
@@ -58,6 +62,8 @@ class Concurrency:
         self._lock = threading.Lock()
         self._in_flight = 0
         self._window_bytes = limits.first_bytes
+        self._proven_bytes = 0
+        self._proven_at = -math.inf
         self._held_until = -math.inf
         self._is_slow = False
         # Both by the bit length of the blocks' size.
@@ -80,7 +86,7 @@ class Concurrency:
     def limit(self, block_bytes: int) -> int:
         """Return how many blocks of this size may be in flight."""
         limits = self.limits
-        in_window = self._window_bytes // block_bytes
+        in_window = min(self._window_bytes, self._proven_bytes) // block_bytes
         return max(limits.blocks_min, min(self.hiding_latency(block_bytes), in_window, limits.blocks_max))
 
     def begin(self) -> bool:
@@ -105,6 +111,7 @@ class Concurrency:
             typical_s = sorted(durations_s)[(len(durations_s) - 1) // 2]
             self._typical_s[block_bytes.bit_length()] = typical_s
             self._is_slow = typical_s > prompt_s / 2
+            self._record_throughput(block_bytes, took_s, now)
             # A trickle of blocks says nothing about how the storage would handle a larger window.
             is_window_used = 2 * self._in_flight * block_bytes >= self._window_bytes
             if took_s > prompt_s:
@@ -112,6 +119,15 @@ class Concurrency:
             elif is_window_used and now >= self._held_until:
                 grown_bytes = max(self._window_bytes, self.limits.blocks_min * block_bytes) + block_bytes
                 self._window_bytes = min(grown_bytes, self.limits.bytes_max)
+
+    def _record_throughput(self, block_bytes: int, took_s: float, now: float) -> None:
+        # A block that began before the last increase shared the link with fewer blocks than are in flight now.
+        if took_s <= 0 or now - took_s < self._proven_at:
+            return
+        proven_bytes = max(UNPROVEN_BYTES, int(self.limits.queue_s * self._in_flight * block_bytes / took_s))
+        if proven_bytes > self._proven_bytes:
+            self._proven_bytes = proven_bytes
+            self._proven_at = now
 
     def on_failed(self, block_bytes: int, now: float) -> None:
         """Halve the window after an error."""

@@ -38,6 +38,8 @@ HEDGE_S_MIN: Final = 0.2
 """A request is hedged after ``HEDGE_FACTOR`` times the typical duration, but not before this many seconds."""
 HEDGE_S_FIRST: Final = 1.0
 """Seconds after which a request is hedged while no duration is known."""
+FIRST_HEDGES_MAX: Final = 2
+"""Number of hedges in flight while no duration is known. The link may be slow, and more would delay every block."""
 HEDGES_PER_BLOCK_MAX: Final = 2
 HEDGE_SHARE: Final = 0.1
 HEDGE_BURST: Final = 16
@@ -185,7 +187,9 @@ class SharedReader:
             return self._take()
 
     def _finish(self, transfer: _Transfer, checksum: bytes, error: Exception | None) -> None:
-        """Settle a block whose slot no request can write to any more. The caller holds the lock."""
+        """Settle a block that one request has won, or whose requests have all ended. The caller holds the lock."""
+        if not transfer.destination.is_claimed:
+            transfer.destination.claim()  # a request that could not start a thread leaves its ranges queued
         now = time.monotonic()
         read = transfer.read
         if checksum:
@@ -240,7 +244,10 @@ class SharedReader:
             return False
         if transfer.destination.is_being_written:  # a hedge would have to wait for that write
             return False
-        patience_s = HEDGE_FACTOR * self.concurrency.typical_s(transfer.block.length) or HEDGE_S_FIRST
+        typical_s = self.concurrency.typical_s(transfer.block.length)
+        if not typical_s and self._requests - len(self._transfers) >= FIRST_HEDGES_MAX:
+            return False
+        patience_s = HEDGE_FACTOR * typical_s if typical_s else HEDGE_S_FIRST
         return now - transfer.requested_at >= max(patience_s, HEDGE_S_MIN)
 
 

@@ -56,6 +56,22 @@ def test_window_fills_a_slow_link_without_a_long_queue(limits) -> None:
     assert window.is_congested
 
 
+@pytest.mark.parametrize(("limits", "longest_s"), [(READS, 2), (WRITES, 5)])
+@pytest.mark.parametrize("size", [MIB // 4, MIB])
+@pytest.mark.parametrize("link", [10e6, 30e6])
+def test_first_blocks_do_not_flood_a_slow_link_that_they_share(limits, longest_s: int, size: int, link: float) -> None:
+    window = Concurrency(limits)
+    in_flight = 0
+    for _ in range(limits.blocks_min):
+        while in_flight < window.limit(size):
+            window.begin()
+            in_flight += 1
+        window.on_transferred(size, limits.blocks_min * size / link, 0.0)
+        window.end()
+        in_flight -= 1
+    assert window.limit(size) * size / link < longest_s
+
+
 def test_window_stays_small_for_a_while_after_errors() -> None:
     window = Concurrency(READS)
     transfer(window, 16 * MIB)
