@@ -20,7 +20,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pkv import _native
 from p2pkv.connectors.registration_budget import RegistrationBudget
 from p2pkv.connectors.registration_cost import gpu_bytes
 
@@ -45,6 +44,8 @@ RETRY_S: Final = 1.0
 READ_ONLY: Final = 8
 """The CUDA flag ``cudaHostRegisterReadOnly``."""
 _CAPTURE_MODE_RELAXED: Final = 2
+_MADV_POPULATE_READ: Final = 22
+_MADV_POPULATE_WRITE: Final = 23
 
 _exiting = threading.Event()
 _registering = threading.Lock()
@@ -105,13 +106,16 @@ def _page_faults() -> int:
     return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
 
-def _prefault(address: int, length: int) -> None:
+def _prefault(address: int, length: int, *, read_only: bool) -> None:
     """Fault in memory in small steps, because each step blocks the process's ``mmap`` calls.
 
     Pages that fail here are left to the driver, which reports the error.
     """
+    madvise = ctypes.CDLL(None).madvise
+    advice = _MADV_POPULATE_READ if read_only else _MADV_POPULATE_WRITE
     for offset in range(0, length, CHUNK_BYTES):
-        _native.populate(address + offset, min(CHUNK_BYTES, length - offset))
+        step_bytes = min(CHUNK_BYTES, length - offset)
+        madvise(ctypes.c_void_p(address + offset), ctypes.c_size_t(step_bytes), advice)
 
 
 class HostRegistration:
@@ -252,7 +256,7 @@ class HostRegistration:
         """
         runtime = torch.cuda.cudart()
         if self._has_small_pages:
-            _prefault(address, length)
+            _prefault(address, length, read_only=bool(self._flags & READ_ONLY))
         faults_before = _page_faults()
         result = runtime.cudaHostRegister(address, length, self._flags)
         faulted_bytes = (_page_faults() - faults_before) * mmap.PAGESIZE

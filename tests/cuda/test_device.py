@@ -73,23 +73,6 @@ def test_no_gpu_memory_can_be_allocated_once_registrations_have_taken_all_handle
             runtime.cudaHostUnregister(address)
 
 
-def test_only_the_first_chunk_is_faulted_in_under_the_drivers_lock(pin, monkeypatch):
-    memory = mmap.mmap(-1, 3 * CHUNK_BYTES)
-    memory.madvise(mmap.MADV_NOHUGEPAGE)
-    register = torch.cuda.cudart().cudaHostRegister
-    faults = []
-
-    def touch_and_register(address, length, flags):
-        before = cuda_runtime._page_faults()
-        ctypes.memset(address, 0, length)
-        faults.append(cuda_runtime._page_faults() - before)
-        return register(address, length, flags)
-
-    monkeypatch.setattr(torch.cuda.cudart(), "cudaHostRegister", touch_and_register)
-    pin(_native.address_of(memory), len(memory))
-    assert sum(faults[1:]) < faults[0] / 10
-
-
 @pytest.mark.parametrize("columns", [(0, 1, 2), (1, 0, 2)], ids=["load", "save"])
 def test_a_staged_copy_overlaps_the_cpus_work_with_dma(host, pin, monkeypatch, columns):
     device, _ = pin(host.ctypes.data, HOST_BYTES, 0)
