@@ -113,7 +113,7 @@ class Assembly:
             tiers=tiers,
             pages=pages,
             pull=deletions.gate.pull,
-            direct_reads=lambda: len(self.plane.hbm.leases) + self.plane.hbm.reads.running,
+            direct_reads=lambda: (self.plane.hbm.leases.traffic, self.plane.hbm.reads.traffic),
             on_transports_changed=lambda: publish_metadata(self.plane),
         )
         pool = join_pool(config, network=network, tiers=tiers, transfers=transfers)

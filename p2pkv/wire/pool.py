@@ -52,7 +52,7 @@ class Price(msgspec.Struct, frozen=True, array_like=True):
     value: Amount
     lead: Annotated[float, Meta(ge=-1e15, le=1e15)] = 0.0  # read only by 1.2.0
     observations: Annotated[bytes, Meta(max_length=12 << 14)] = b""  # read only by 1.2.0
-    is_reading: bool = False  # engines' reads are using the responder's link
+    is_reading: bool = False  # engines' reads need the responder's link
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from p2pkv.agent.hbm.leases import PageLeases
 from p2pkv.agent.hbm.pools import LocatedPages
 from p2pkv.agent.hbm.reads import PageReads
 from p2pkv.agent.hbm.shared_leases import LeaseRequest, RankLeases, SharedLeases
+from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.fetch.plan import Source
 from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
@@ -37,6 +38,7 @@ class Cell:
         stats = SimpleNamespace(is_synthetic=lambda chain: False)
         service = SimpleNamespace(plan=lambda *_: SimpleNamespace(runs=[run]), stats=stats)
         reads = PageReads(service, self, lambda node: True)
+        self.reads = reads
         self.keys = pack_hashes([n.to_bytes(8, "big") for n in range(blocks)])
         self.create = partial(SharedLeases, reads, LeaseRuns(2, self.keys, 100), ttl_s)
         self.ranks = {name: RankLeases(reads) for name in "ab"}
@@ -76,6 +78,14 @@ async def test_pages_are_checked_once_after_the_last_rank_has_read():
     cell.generations[1] = 0
     assert await cell.release("b", lease) == await first == b"\1\0"
     assert (same, cell.sent, cell.charged) == ([lease], [LeaseRuns, ReleasePages], [2 * 2 * 100])
+
+
+async def test_both_ends_count_the_bytes_of_all_ranks_as_traffic():
+    cell = Cell()
+    (lease,), _ = await asyncio.gather(cell.lease("a"), cell.lease("b"))
+    assert cell.holder.traffic == cell.reads.traffic == Traffic(total_bytes=400, reading_bytes=400)
+    await asyncio.gather(cell.release("a", lease), cell.release("b", lease))
+    assert cell.holder.traffic == cell.reads.traffic == Traffic(total_bytes=400, reading_bytes=0)
 
 
 async def test_late_rank_does_not_get_an_earlier_check():

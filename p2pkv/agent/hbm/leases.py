@@ -12,9 +12,10 @@ import secrets
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from p2pkv.agent.hbm.pools import LocatedPages, Pool, Pools
+from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.errors import Busy
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.limited_log import LimitedLog
@@ -25,6 +26,12 @@ log = logging.getLogger(__name__)
 
 LEASES_MAX: Final = 1_024
 """Maximum number of concurrent leases on this node's GPU pages. A load holds one lease per page pool."""
+
+
+class _Lease(NamedTuple):
+    expires_at: float
+    located: LocatedPages
+    read_bytes: int
 
 
 class PageLeases:
@@ -39,9 +46,8 @@ class PageLeases:
         self._node = network.card.node
         self._ttl_s = ttl_s
         self._may_send = may_send
-        self._leases: OrderedDict[int, tuple[float, LocatedPages]] = (
-            OrderedDict()
-        )  # with their expiry times, earliest first
+        self._leases: OrderedDict[int, _Lease] = OrderedDict()  # earliest expiry first
+        self.traffic = Traffic()
         self._readers: Counter[Pool] = Counter()
         self.pages = Counter(intact=0, overwritten=0)
         """Number of local GPU pages that peers have read, by result ("intact" or "overwritten")."""
@@ -57,7 +63,7 @@ class PageLeases:
 
     def tick(self) -> None:
         """Remove expired leases."""
-        while self._leases and self._leases[oldest := next(iter(self._leases))][0] <= time.monotonic():
+        while self._leases and self._leases[oldest := next(iter(self._leases))].expires_at <= time.monotonic():
             self._end(oldest)
 
     def _lease(self, sender: object, message: LeaseRuns) -> RunsLeased:
@@ -70,10 +76,12 @@ class PageLeases:
                 text = f"{LEASES_MAX} direct reads of HBM are in flight; further ones go through the arena"
                 self._log.emit("leases", "", text, logging.WARNING)
                 break
-            if not self._may_send(len(found.pages) * message.read_bytes):
+            read_bytes = len(found.pages) * message.read_bytes
+            if not self._may_send(read_bytes):
                 break
             lease_id = secrets.randbits(63)
-            self._leases[lease_id] = time.monotonic() + self._ttl_s, found
+            self._leases[lease_id] = _Lease(time.monotonic() + self._ttl_s, found, read_bytes)
+            self.traffic.start_read(read_bytes)
             self._readers[found.pool] += 1
             for worker in found.workers:
                 worker.serve(self._ttl_s)
@@ -83,7 +91,7 @@ class PageLeases:
     def _describe(self, sender: object, message: DescribePool) -> PoolDescribed:
         if message.lease not in self._leases:
             raise Busy("the lease on the engine's KV cache pages has expired")
-        return PoolDescribed([worker.pages for worker in self._leases[message.lease][1].workers])
+        return PoolDescribed([worker.pages for worker in self._leases[message.lease].located.workers])
 
     def _release(self, sender: object, message: ReleasePages) -> PagesReleased:
         intact = self._end(message.lease).intact() if message.lease in self._leases else b""
@@ -92,7 +100,8 @@ class PageLeases:
         return PagesReleased(intact)
 
     def _end(self, lease_id: int) -> LocatedPages:
-        _, found = self._leases.pop(lease_id)
+        _, found, read_bytes = self._leases.pop(lease_id)
+        self.traffic.end_read(read_bytes)
         self._readers[found.pool] -= 1
         if not self._readers[found.pool]:
             del self._readers[found.pool]

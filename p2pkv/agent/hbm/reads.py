@@ -13,6 +13,7 @@ import msgspec
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.stats import Counted
+from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.errors import P2PKVError
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.plan import Source
@@ -59,8 +60,7 @@ class PageReads:
         self._allowed = allowed
         self._pulls_use_nixl = pulls_use_nixl
         self._synthetic: deque[tuple[int, int]] = deque(maxlen=SYNTHETIC_LEASES_MAX)  # node and lease of tests' reads
-        self.running = 0
-        """Number of leases under which workers are reading."""
+        self.traffic = Traffic()
         self.failed = 0
         """Number of direct reads that workers could not make, and that went through the arenas instead."""
 

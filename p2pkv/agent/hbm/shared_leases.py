@@ -18,14 +18,22 @@ from p2pkv.wire.pages import LeaseRuns, PagesReleased, ReleasePages, RunLease, R
 
 
 class _Lease:
-    """A lease at a peer, and the local ranks that are reading under it."""
+    """A lease at a peer, and the local ranks that are reading under it, together ``page_bytes`` of each page."""
 
     def __init__(
-        self, reads: PageReads, namespace: int, lease: RunLease, ttl_s: float, on_end: Callable[[], None], copies: float
+        self,
+        reads: PageReads,
+        namespace: int,
+        lease: RunLease,
+        ttl_s: float,
+        on_end: Callable[[], None],
+        copies: float,
+        page_bytes: int,
     ) -> None:
         self._copies = copies
         self._reads = reads
         self._namespace = namespace
+        self._read_bytes = len(lease.positions) * page_bytes
         self._id = lease.node, lease.lease
         self._on_end = on_end
         self._ranks: set[RankLeases] = set()
@@ -55,11 +63,11 @@ class _Lease:
         self._ended.set()
 
     async def _release(self) -> PagesReleased:
-        self._reads.running += 1
+        self._reads.traffic.start_read(self._read_bytes)
         try:
             await self._ended.wait()
         finally:
-            self._reads.running -= 1
+            self._reads.traffic.end_read(self._read_bytes)
         release = ReleasePages(*self._id, self._namespace, self._took_us)
         try:
             return await self._reads.release(release, counted=self._counted, copies=self._copies)
@@ -115,6 +123,7 @@ class SharedLeases:
         self._copies = copies
         self._reads = reads
         self._namespace = message.namespace
+        self._page_bytes = ranks * message.read_bytes
         self._ttl_s = ttl_s
         self._waiting: list[LeaseRequest] = []
         self._leases: list[tuple[RunLease, _Lease]] = []
@@ -141,7 +150,7 @@ class SharedLeases:
     async def _collect(self, requests: list[asyncio.Task[list[RunLease]]]) -> None:
         granted = [lease for request in requests for lease in await request]
         self._leases = [
-            (lease, _Lease(self._reads, self._namespace, lease, self._ttl_s, self.seal, self._copies))
+            (lease, _Lease(self._reads, self._namespace, lease, self._ttl_s, self.seal, self._copies, self._page_bytes))
             for lease in granted
         ]
         self._pending = None

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
 from p2pkv.agent.peers.corruption import CorruptionReports
-from p2pkv.agent.peers.link_reads import LinkReads
+from p2pkv.agent.peers.link_reads import LinkReads, Traffic
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.staging import Stager
@@ -37,7 +37,7 @@ class Transfers:
 
     Args:
         pages: the transport that reads the GPU pages of this node's engines.
-        direct_reads: returns the number of running reads between this node's GPU pages and those of peers.
+        direct_reads: returns the counters of reads between this node's GPU pages and those of peers.
         on_transports_changed: callback invoked when the set of transports that this node offers to peers changes.
     """
 
@@ -52,7 +52,7 @@ class Transfers:
         tiers: Tiers,
         pages: Transport,
         pull: RunPull,
-        direct_reads: Callable[[], int],
+        direct_reads: Callable[[], Sequence[Traffic]],
         on_transports_changed: Callable[[], None],
     ) -> None:
         node, host, lease_ttl_s = int(identity.node), config.peer.host, config.store.lease_ttl_ms / 1000
@@ -89,7 +89,7 @@ class Transfers:
         self.pull_stats = PullStats(network)
         self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull)
         exits.push_async_callback(self.stager.stop)
-        self.reads = LinkReads(pull, self._peer_leases, direct_reads)
+        self.reads = LinkReads(pull, self._peer_leases, self.transports.served_bytes, direct_reads)
         self.fetcher = Fetcher(
             destination=tiers.blocks,
             make_room=tiers.blocks.make_room,

@@ -180,6 +180,10 @@ class Transports:
         self.nixl: NixlTransport | None = None
         """The NIXL transport, or None if this agent does not use NIXL. The NIXL helper process may not be ready yet."""
 
+    def served_bytes(self) -> int:
+        """Return the bytes that peers have read from the arena since startup, over any transport."""
+        return self.server.bytes_served + self._nixl.bytes_pinned
+
     @property
     def rdma(self) -> bool:
         """Whether this agent has found a usable RDMA port."""

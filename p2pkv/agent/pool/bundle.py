@@ -45,7 +45,7 @@ def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: 
         order=tiers.prompts,
         enabled=takes_part(config),
         bytes_per_s=pool_bytes_per_s(config, transfers),
-        link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.is_reading, tiers.eviction.clock),
+        link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, tiers.eviction.clock),
         reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,
     )
     if takes_part(config):

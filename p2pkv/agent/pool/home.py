@@ -83,7 +83,7 @@ class Home:
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
         """Return the value of the blocks that this node would evict for the sender's."""
         advisor = self._advisor(node, ask.namespace)
-        return Price(self._price(advisor, ask.namespace, ask.blocks), is_reading=self._link.is_reading(node))
+        return Price(self._price(advisor, ask.namespace, ask.blocks), is_reading=self._link.incoming.is_busy(node))
 
     def on_offer(self, node: int, offer: Offer) -> Offered:
         """Take over a prompt if, by this node's own model, it is worth clearly more than what it displaces."""

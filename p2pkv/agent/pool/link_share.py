@@ -1,4 +1,4 @@
-"""Gives the pool most of an idle link, and very little of one that engines' reads are using.
+"""Gives the pool most of an idle link, less what engines' reads take, and very little of one that they fill.
 
 A batch costs the time that it occupies the link, at the measured throughput. It waits for its turn at the sender, and
 again at the receiver, because each knows only its own reads, and because many nodes may send to one.
@@ -13,13 +13,15 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
+from p2pkv.agent.peers.link_reads import Traffic
+from p2pkv.agent.pool.read_backlog import ReadBacklog
 from p2pkv.agent.pool.throughput import Throughputs
 from p2pkv.wire.pool import Turn
 
 IDLE_SHARE: Final = 2 / 3
 """The pool's fraction of an idle link. The rest is for model-parallel traffic, which the agent cannot see."""
 BUSY_SHARE: Final = 0.04
-"""The pool's fraction while engines read, so that moves also end on a link that is never idle."""
+"""The pool's fraction while engines' reads fill the link, so that moves also end if they always do."""
 BURST_S: Final = 0.05
 """Seconds of an unused share that may be used at once, so that an occasional small batch never waits."""
 POLL_S: Final = 0.002
@@ -31,13 +33,14 @@ TURN_S: Final = 3.0
 
 
 class Lane:
-    """The queue of batches for one direction of the link. ``is_reading`` takes the peer of a batch."""
+    """The queue of batches for one direction of the link. ``traffic`` takes the peer of a batch."""
 
     def __init__(
-        self, nominal: Callable[[], float], is_reading: Callable[[int], bool], clock: Callable[[], float]
+        self, nominal: Callable[[], float], traffic: Callable[[int], Traffic], clock: Callable[[], float]
     ) -> None:
         self.throughputs = Throughputs(nominal)
-        self._is_reading = is_reading
+        self._traffic = traffic
+        self._reads = ReadBacklog()
         self._clock = clock
         self._first = asyncio.Lock()
         self._queued_s = 0.0  # the link time of the waiting batches
@@ -50,6 +53,10 @@ class Lane:
     def backlog_s(self) -> float:
         """The time in seconds that the waiting batches need at the current share."""
         return self._queued_s / (BUSY_SHARE if self.is_yielding else IDLE_SHARE)
+
+    def is_busy(self, node: int) -> bool:
+        """Return whether engines' reads need the link that a move with a peer would use."""
+        return self._reads.update(self._traffic(node), self.throughputs.bytes_per_s(node), self._clock()) > 0
 
     async def wait(self, node: int, size: int) -> Turn:
         """Wait until ``size`` bytes may move between this node and a peer."""
@@ -86,8 +93,8 @@ class Lane:
         return True
 
     async def _yield_to_reads(self, node: int, link_s: float, deadline: float) -> None:
-        """Wait until the reads have ended, or have run for so long that the batch is within the busy share."""
-        if not self._is_reading(node):
+        """Wait until reads leave room, or have filled the link for so long that the batch is within the busy share."""
+        if not self.is_busy(node):
             return
         start = max(self._busy_share_at, self._clock() - BURST_S)
         due = min(start + link_s / BUSY_SHARE, deadline)
@@ -96,7 +103,7 @@ class Lane:
             self.is_yielding = True
             await asyncio.sleep(POLL_S)
             self._yielded_at = self._clock()
-            is_idle = not self._is_reading(node)
+            is_idle = not self.is_busy(node)
             if is_idle and was_idle:  # a single poll may fall between two pulls of one load
                 return
             was_idle = is_idle
@@ -108,24 +115,24 @@ class LinkShare:
 
     Args:
         nominal: returns the link's reported or assumed speed in bytes per second.
-        is_reading: see :meth:`p2pkv.agent.peers.link_reads.LinkReads.is_reading`.
+        traffic: see :meth:`p2pkv.agent.peers.link_reads.LinkReads.traffic`.
     """
 
     def __init__(
         self,
         nominal: Callable[[], float],
-        is_reading: Callable[[Mapping[int, float]], bool],
+        traffic: Callable[[Mapping[int, float]], Traffic],
         clock: Callable[[], float],
     ) -> None:
-        self._is_reading = is_reading
+        self._traffic = traffic
         self._sending_bytes = Counter[int]()  # by peer
-        self.outgoing = Lane(nominal, self.is_reading, clock)
-        self.incoming = Lane(nominal, self.is_reading, clock)
+        self.outgoing = Lane(nominal, self.traffic, clock)
+        self.incoming = Lane(nominal, self.traffic, clock)
 
-    def is_reading(self, partner: int) -> bool:
-        """Return whether engines' reads use the link, as far as this end of a move with ``partner`` must know."""
+    def traffic(self, partner: int) -> Traffic:
+        """Return the link's counters, with the reads that this end of a move with ``partner`` must yield to."""
         # The partner may still hold the previous batch's lease, and yields to its own engines itself.
-        return self._is_reading({**self._sending_bytes, partner: math.inf})
+        return self._traffic({**self._sending_bytes, partner: math.inf})
 
     @contextlib.contextmanager
     def sending(self, node: int, slot_bytes: int) -> Iterator[None]:

@@ -33,16 +33,19 @@ class _Peaks:
 
 
 class Throughputs:
-    """The throughput to each peer. ``nominal`` returns the bytes per second that an unmeasured path is assumed at."""
+    """The throughput to each peer. ``nominal`` returns the bytes per second to assume before any transfer."""
 
     def __init__(self, nominal: Callable[[], float]) -> None:
         self._nominal = nominal
         self._peaks: OrderedDict[int, _Peaks] = OrderedDict()  # least recently measured first
 
     def bytes_per_s(self, node: int) -> float:
-        """Return the throughput of the path to a peer."""
-        peaks = self._peaks.get(node)
-        return self._nominal() if peaks is None else max(peaks.current, peaks.previous)
+        """Return the throughput of the path to a peer, or of the latest measured path if that one is unmeasured."""
+        if not self._peaks:
+            return self._nominal()
+        latest = next(reversed(self._peaks.values()))
+        peaks = self._peaks.get(node, latest)
+        return max(peaks.current, peaks.previous)
 
     def batch_bytes(self, node: int) -> int:
         """Return the size of the next batch for a peer."""

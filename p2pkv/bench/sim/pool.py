@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
@@ -82,7 +83,7 @@ class Node:
             order=PromptOrder(),
             enabled=pooled,
             bytes_per_s=bytes_per_s,
-            link=LinkShare(lambda: math.inf, lambda _: False, cell.clock),
+            link=LinkShare(lambda: math.inf, lambda _: Traffic(), cell.clock),
         )
 
     def put(self, hashes: Sequence[bytes], namespace: int | None = None) -> None:

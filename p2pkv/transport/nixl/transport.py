@@ -122,6 +122,8 @@ class NixlTransport:
     ) -> None:
         self._failover = failover
         self._may_send = may_send
+        self.bytes_pinned = 0
+        """Total size of the blocks that peers were allowed to read."""
         self._io = io
         self._source = source
         self._network = network
@@ -410,11 +412,13 @@ class NixlTransport:
         held = self._source.pin_range(
             pin.namespace, pin.hashes, min(pin.ttl_ms / 1000, self._lease_ttl_s), requester.node_id
         )
-        if held.lease_id and not self._may_send(held.blocks.count * held.blocks.block_bytes):
+        size = held.blocks.count * held.blocks.block_bytes
+        if held.lease_id and not self._may_send(size):
             self._source.release(held.lease_id, requester.node_id)
             raise Busy(
                 "the source node has reached its serving rate limit", hint="See transport.serve_max on that node."
             )
+        self.bytes_pinned += size
         if pin.serve and held.lease_id:
             self.process.serve(held.lease_id, time.monotonic() + held.ttl_s)
         return pins.response(held, endpoint.name)

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.peers.link_watch import UNKNOWN_LINK_BYTES_PER_S
 from p2pkv.agent.pool.limits import Limit
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S, Lane, LinkShare
@@ -25,6 +26,12 @@ OVERFLOW_PROMPTS = 30
 ROUND_TRIP_S = 0.001
 
 
+def steady_reads(now, bytes_per_s, request_s=0.1):
+    """Return the counters of reads that never pause, because they always have two requests in flight."""
+    request_bytes = int(bytes_per_s * request_s)
+    return Traffic((2 + int(now / request_s)) * request_bytes, 2 * request_bytes)
+
+
 class Rack(Cell):
     """Nodes whose moves take time on a link that reports no speed. Engines always read on the ``reading`` nodes."""
 
@@ -33,8 +40,10 @@ class Rack(Cell):
         self.link = link
         self.block_bytes = block_bytes
         self.used_s = 0.0
+        self.read_share = 1.0
+        self.request_s = 0.1
         for node in self.nodes:
-            is_reading = node.number in reading
+            traffic = self._traffic if node.number in reading else lambda _: Traffic()
             node.intake._fetch = partial(self._transfer, node.intake._fetch)
             node.pool = PoolMember(
                 store=node.store,
@@ -44,12 +53,17 @@ class Rack(Cell):
                 order=PromptOrder(),
                 enabled=True,
                 bytes_per_s=fixed_rate,
-                link=LinkShare(lambda: UNKNOWN_LINK_BYTES_PER_S, lambda _, answer=is_reading: answer, self.clock),
+                link=LinkShare(lambda: UNKNOWN_LINK_BYTES_PER_S, traffic, self.clock),
             )
         self.stats = self.nodes[0].pool.stats
 
     def clock(self):
         return asyncio.get_running_loop().time()
+
+    def _traffic(self, ignored_bytes):
+        traffic = steady_reads(self.clock(), self.read_share * self.link, self.request_s)
+        traffic.total_bytes += int(self.used_s * self.link)
+        return traffic
 
     async def settle(self):
         await asyncio.sleep(1e-6)
@@ -111,6 +125,34 @@ def test_pool_yields_at_either_end_without_starving(reading, caplog):
     assert caplog.text.count("yield to engines' reads") == 1
 
 
+@pytest.mark.parametrize("request_s", [0.002, 0.1], ids=["small hits", "slow disk"])
+@pytest.mark.parametrize("reading", [[0], [1], [0, 1]])
+def test_overflow_survives_beside_reads_that_use_little_of_the_link(reading, request_s):
+    rack = Rack(11.5e9, reading=reading)
+    rack.read_share = 0.15
+    rack.request_s = request_s
+    kept, _ = rack.overflow(0.35)
+    assert kept > 0.9
+
+
+@pytest.mark.parametrize("read_share", [0.3, 0.5, 0.7])
+def test_reads_come_out_of_the_pools_share(read_share):
+    rack = Rack(11.5e9, reading=[0])
+    rack.read_share = read_share
+    _, used = rack.overflow(0.7)
+    assert 0.5 < used + read_share < 0.8
+
+
+def test_read_that_only_its_lease_shows_claims_the_link_for_as_long_as_its_bytes_need():
+    async def run():
+        clock = asyncio.get_running_loop().time
+        lane = Lane(lambda: 1e9, lambda _: Traffic(reading_bytes=200_000_000), clock)
+        await lane.wait(1, 100_000_000)
+        assert 0.2 < clock() < 0.35
+
+    virtual_time.run(run())
+
+
 def test_prompts_go_to_the_peer_whose_link_is_idle():
     kept, _ = Rack(11.5e9, nodes=5, reading=[1, 2, 4]).overflow(0.4)
     assert kept == 1
@@ -135,7 +177,7 @@ def test_evictions_without_a_peer_are_not_blamed_on_a_limit():
 def test_queue_resumes_when_reads_end_and_is_bounded_if_they_do_not(reads_end_at, granted):
     async def run():
         clock = asyncio.get_running_loop().time
-        lane = Lane(lambda: 1e9, lambda _: clock() < reads_end_at, clock)
+        lane = Lane(lambda: 1e9, lambda _: steady_reads(clock(), 1e9) if clock() < reads_end_at else Traffic(), clock)
         turns = await asyncio.gather(*(lane.wait(node, 20_000_000) for node in range(100)))
         assert sum(turn.granted for turn in turns) == granted
         assert 2.9 < clock() < QUEUE_S + TURN_S
@@ -150,4 +192,4 @@ def test_throughput_follows_a_path_that_has_slowed_and_ignores_small_transfers()
     for period, (size, expected) in enumerate([(10**10, 1e10), (10**8, 1e10), (10**8, 1e8)]):
         throughputs.record(1, size, 1.0, now=period * PERIOD_S)
         assert throughputs.bytes_per_s(1) == expected
-    assert throughputs.bytes_per_s(2) == 5.0
+    assert throughputs.bytes_per_s(2) == 1e8  # in a large cell, most moves go to an unmeasured peer

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from p2pkv.agent.hbm.shared_leases import RankLeases, _Lease
-from p2pkv.agent.pool import link_share
+from p2pkv.agent.pool import link_share, read_backlog
 from p2pkv.index.chain import Chain
 from p2pkv.wire.pages import RunLease
 from p2pkv.wire.pool import Offer, Offered
@@ -47,14 +47,14 @@ async def read_pages(node, other):
     reads = node.plane.hbm.reads
     rank = RankLeases(reads)
     lease = RunLease.of(other.node, 1, "worker", [0], [0])
-    _Lease(reads, BLUE.namespace, lease, PATIENCE_S, lambda: None, copies=1).enter(rank)
+    _Lease(reads, BLUE.namespace, lease, PATIENCE_S, lambda: None, copies=1, page_bytes=BLOCK).enter(rank)
     return rank.close
 
 
 async def serve_pages(node, other):
-    leases = node.plane.hbm.leases._leases
-    leases[1] = (time.monotonic() + PATIENCE_S, None)
-    return leases.clear
+    traffic = node.plane.hbm.leases.traffic
+    traffic.start_read(BLOCK)
+    return lambda: traffic.end_read(BLOCK)
 
 
 @pytest.fixture
@@ -62,6 +62,7 @@ async def nodes(start, monkeypatch):
     """A sender, a receiver and a third node. Moves get no part of a link on which engines read."""
     monkeypatch.setattr(link_share, "BUSY_SHARE", 1e-12)
     monkeypatch.setattr(link_share, "TURN_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(read_backlog, "DRAIN_SHARE", 0)
     started = [await start(tenants=["blue"]) for _ in range(3)]
     for node in started:
         await node.put(1)
@@ -94,12 +95,13 @@ async def test_background_traffic_is_not_a_read(nodes):
     node, partner, other = nodes
     link = node.plane.pool.mover._link
     end_fetch = await fetch(node, other, background=True)
-    is_reading = link.is_reading(partner.node)
+    traffic = link.traffic(partner.node)
     end_fetch()
-    assert not is_reading
+    assert traffic.total_bytes
+    assert not traffic.reading_bytes
 
     end_lease = await serve(node, other)
     with link.sending(other.node, 4 * BLOCK):
-        assert not link.is_reading(partner.node)
-    assert link.is_reading(partner.node)
+        assert not link.traffic(partner.node).reading_bytes
+    assert link.traffic(partner.node).reading_bytes
     end_lease()
