@@ -59,7 +59,9 @@ def test_a_released_trial_with_a_large_arena_can_still_be_upgraded(server: ApiSe
     released = extract("1.3.0") / "helm" / "p2pkv"
     large = {"config.store.capacity": "240GiB"}
     release(server, "install", "grown", str(released), "--create-namespace", files=PRESETS["minimal"], **large)
-    assert "memoryOverhead=auto" in release(server, "upgrade", "grown", str(CHART), "--reset-then-reuse-values")
+    notes = release(server, "upgrade", "grown", str(CHART), "--reset-then-reuse-values")
+    assert "memoryOverhead=auto" in notes
+    assert "240GiB on every node" in notes
     release(server, "uninstall", "grown")
 
 

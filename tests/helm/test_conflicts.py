@@ -9,11 +9,9 @@ import yaml
 
 from p2pkv.config import Config, load
 from p2pkv.errors import ConfigError
-from tests.helm.charts import CHART, Object, one, render, render_error
+from tests.helm.charts import Object, one, render, render_error
 
 DEFAULTS = Config()
-TRIAL = yaml.safe_load((CHART / "presets" / "minimal.yaml").read_text())
-LARGE_TRIAL = TRIAL | {"config.store.capacity": "256GiB"}
 
 
 @pytest.mark.parametrize(
@@ -46,8 +44,6 @@ def test_the_chart_refuses_what_the_agent_refuses(setting: str, value: object, r
 @pytest.mark.parametrize(
     ("values", "cause", "repair"),
     [
-        (LARGE_TRIAL, "256GiB on every node", {"nodeSelector.pool": "gpu"}),
-        (LARGE_TRIAL, "production preset", {"config.peer.index_budget": "4GiB"}),
         ({"config.disk.path": "/var/lib/p2pkv"}, "two volumes", {"config.disk.path": "/var/lib/p2pkv/disk"}),
         ({"config.events.publish": "ipc:///run/a/p2pkv/events"}, "read-only", {"engines.directory": "/run/a/p2pkv"}),
         ({"resources.limits.cpu": "1500m"}, "resources.requests.cpu", {"resources.requests.cpu": 1.5}),

@@ -60,3 +60,22 @@ def test_released_values_files_request_as_much_as_before(version: str) -> None:
     for preset in ("minimal", "vllm", "sglang"):
         files = [str(released / "values.yaml"), str(released / "presets" / f"{preset}.yaml")]
         assert requested_bytes(render(files=files)) == requested_bytes(render(files=files, chart=released))
+
+
+def test_the_trial_with_a_large_arena_renders_as_released() -> None:
+    released = extract("1.3.0") / "helm" / "p2pkv"
+    large = {"config.store.capacity": "240GiB"}
+    before = render(large, files=PRESETS["minimal"], chart=released)
+    assert requested_bytes(render(large, files=PRESETS["minimal"])) == requested_bytes(before)
+
+
+def trial_resources(values: Object) -> Object:
+    pod = one(render(values, files=PRESETS["minimal"]), "DaemonSet")["spec"]["template"]["spec"]
+    return dict(pod["containers"][0]["resources"])
+
+
+def test_the_memory_limit_covers_an_object_stores_buffers() -> None:
+    plain = trial_resources({})
+    with_bucket = trial_resources({"config.shared.url": "s3://kv"})
+    assert with_bucket["requests"] == plain["requests"]  # so that an upgrade fits on a full node
+    assert int(with_bucket["limits"]["memory"]) - int(plain["limits"]["memory"]) > 1.2 * GIB

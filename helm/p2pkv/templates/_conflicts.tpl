@@ -1,22 +1,5 @@
 {{- /* Checks for combinations of values that cannot work. Those that work on some clusters get a warning in NOTES.txt instead. */}}
 
-{{- /* Refuse a production arena on top of minimal.yaml, which is recognized by its index budget. A release that already runs
-with this arena may continue. */}}
-{{- define "p2pkv.checkTrialValues" -}}
-{{- $capacity := .Values.config.store.capacity -}}
-{{- $isTrial := eq (toString .Values.config.peer.index_budget) "64MiB" -}}
-{{- $onEveryNode := not (or .Values.gpuNodesOnly .Values.nodeSelector .Values.affinity) -}}
-{{- $isLarge := gt (include "p2pkv.bytes" $capacity | int64) (include "p2pkv.bytes" "64GiB" | int64) -}}
-{{- if and $isTrial $onEveryNode $isLarge -}}
-{{- $live := lookup "v1" "ConfigMap" .Release.Namespace (include "p2pkv.fullname" .) | dig "data" "p2pkv.yaml" "" | fromYaml -}}
-{{- $sameArena := eq (dig "store" "capacity" 0 $live | include "p2pkv.bytes") (include "p2pkv.bytes" $capacity) -}}
-{{- $wasTrial := eq (dig "peer" "index_budget" "" $live | toString) "64MiB" -}}
-{{- if not (and $sameArena $wasTrial) -}}
-{{- fail (printf "config.store.capacity: the values of minimal.yaml would reserve %v on every node, with or without a GPU. Add a production preset, such as presets/vllm.yaml. To use every node, keep gpuNodesOnly: false and raise config.peer.index_budget" $capacity) -}}
-{{- end -}}
-{{- end -}}
-{{- end }}
-
 {{- /* Refuse settings with which the agent would exit at startup. The defaults are the agent's. */}}
 {{- define "p2pkv.checkSettings" -}}
 {{- $config := .Values.config -}}

@@ -12,6 +12,12 @@ So are reserved huge pages, which count against it on nodes with systemd 259 or 
 {{- $process := 67108864 -}}
 {{- $request := add $arena (div $arena 256) (include "p2pkv.overheadBytes" .) -}}
 {{- $limit := add $request (include "p2pkv.bytes" (default "4GiB" .Values.config.peer.index_budget)) -}}
+{{- /* Transfers to and from an object store are buffered while they run (docs/tiers.md). */ -}}
+{{- $storage := dig "shared" "url" "" .Values.config -}}
+{{- $isObjectStore := and (contains "://" $storage) (not (regexMatch "^(file|redis|valkey|unix)" $storage)) -}}
+{{- if $isObjectStore -}}
+{{- $limit = add $limit (include "p2pkv.bytes" "1.5GiB") -}}
+{{- end -}}
 {{- $memory := dict "agent" (dict "requests" $request "limits" $limit) -}}
 {{- $charged := "agent" -}}
 {{- if include "p2pkv.hasKeeper" . -}}

@@ -14,7 +14,6 @@ The other templates would treat it as 0: the root user, no memory, port 0. */}}
 {{- if eq (clean .Values.stateDirectory) (clean .Values.engines.directory) }}
 {{- fail "stateDirectory must differ from engines.directory, which engine pods mount" }}
 {{- end }}
-{{- include "p2pkv.checkTrialValues" . }}
 {{- include "p2pkv.checkMounts" . }}
 {{- include "p2pkv.checkCpu" . }}
 {{- /* Environment variables override the file's settings, so they may resolve a conflict. */}}
