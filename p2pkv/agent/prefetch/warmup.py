@@ -26,9 +26,10 @@ log = logging.getLogger(__name__)
 
 SEEN_MAX: Final = 1 << 20
 """Maximum number of KV blocks that one cache warm-up considers for fetching."""
-STEP_BYTES: Final = 32 << 20
-"""Bytes between two updates of the progress, and the most that still arrives after a warm-up was stopped."""
-STEP_S: Final = 30.0
+STEP_S: Final = 0.1
+"""Target time in seconds between two updates of the progress. One step still arrives after a warm-up was stopped."""
+STEP_BYTES_MIN: Final = 32 << 20
+STEP_TIMEOUT_S: Final = 30.0
 NO_FREE_MEMORY: Final = "there is no free memory left"
 
 
@@ -41,6 +42,8 @@ class _Progress:
     any_tenant: bool
     """Whether the node had no tenants when the warm-up began, so that it takes those of its peers."""
     ended_at: float | None = None
+    step_bytes: int = 0
+    """The bytes that arrive in :data:`STEP_S` at the previous step's rate."""
     peers: int = 0
     seen_bytes: int = 0
     present: int = 0
@@ -206,12 +209,18 @@ class WarmUp:
         """Fetch the KV blocks in one page of the peers' most-recently-used lists, in batches. Return False if free
         memory ran out, and True otherwise.
         """
-        block_bytes, step = layout.block_bytes, max(1, STEP_BYTES // layout.block_bytes)
-        for first in range(0, len(page), step):
+        block_bytes = layout.block_bytes
+        first = 0
+        while first < len(page):
             if not self._adopt(run, layout):  # an engine of another tenant has started meanwhile
                 break
-            admitted = self._intake.admit(layout, page[first : first + step], FREE)
-            fetched = await self._intake.pull(admitted, STEP_S)
+            step_blocks = max(1, max(STEP_BYTES_MIN, run.step_bytes) // block_bytes)
+            began = time.monotonic()
+            admitted = self._intake.admit(layout, page[first : first + step_blocks], FREE)
+            fetched = await self._intake.pull(admitted, STEP_TIMEOUT_S)
+            took_s = max(1e-6, time.monotonic() - began)
+            run.step_bytes = int(fetched * block_bytes * STEP_S / took_s)
+            first += step_blocks
             self._prefetcher.stats.warmed += fetched
             run.seen_bytes += (admitted.present + len(admitted.hashes)) * block_bytes
             run.present += admitted.present

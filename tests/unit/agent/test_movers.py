@@ -112,6 +112,14 @@ async def test_warmed_node_serves_only_its_engines_tenants_once_it_has_engines(s
     assert await move(pool, sender, receiver, 8) == 0
 
 
+async def test_warm_up_takes_larger_steps_on_a_fast_link(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.prefetch.warmup.STEP_BYTES_MIN", BLOCK)
+    monkeypatch.setattr("p2pkv.agent.prefetch.warmup.STEP_S", 64 * PATIENCE_S)
+    sender = await start()
+    assert await move(warm_up, sender, await start(), 64) == 64
+    assert sender.plane.transfers.transports.server.gets < 16
+
+
 async def test_warm_up_reports_a_full_quota_and_continues_with_other_tenants(start: Start) -> None:
     sender, receiver = await start(), await start(quotas=[f"red={4 * BLOCK}"])
     await sender.put(8, RED)
