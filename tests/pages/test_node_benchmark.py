@@ -76,6 +76,12 @@ def test_a_slow_or_invalid_result_misses_a_target(measured, missed):
     assert {claim.id for claim in run.report({PEER: measured}).claims if not claim.ok} == missed
 
 
+def test_every_row_can_miss_a_target():
+    poor = Measured(gb_s=[0.5], from_source=1, percent=6, handles=run.DRIVER_HANDLES)
+    report = run.report(dict.fromkeys(CASES, poor))
+    assert {claim.id for claim in report.claims if not claim.ok} == {f"node.{row.case}" for row in report.rows}
+
+
 def test_released_sources_stay_and_an_unknown_one_is_named():
     assert {"memory", "peer", "pages", "disk", "prefill", "prefill-to-disk"} <= set(SOURCES)
     with pytest.raises(InvalidArgument, match="unknown source 'ssd'"):
