@@ -134,7 +134,8 @@ class NixlTransport:
         self._connecting: dict[int, asyncio.Task[NixlEndpoint]] = {}
         self._overdue: set[int] = set()  # peers whose pending connection has outlasted a pull
         self._active_at: dict[int, float] = {}  # connected peer -> when data last arrived from it
-        self._bytes_per_s: dict[int, float] = {}  # connected peer -> throughput of the last large read
+        self._bytes_per_s: dict[int, float] = {}  # connected peer -> its throughput during the last large read
+        self._received_bytes = Counter[int]()  # by connected peer
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stopping = False
         self.process = NixlProcess(
@@ -189,6 +190,7 @@ class NixlTransport:
         """Disconnect from the peer's NIXL process. The next pull from that peer connects again."""
         self._active_at.pop(node, None)
         self._bytes_per_s.pop(node, None)
+        self._received_bytes.pop(node, None)
         owner = self._owners.pop(node, None)
         if owner is not None:
             self.process.disconnect(owner)
@@ -201,6 +203,7 @@ class NixlTransport:
         self._owners.clear()
         self._active_at.clear()
         self._bytes_per_s.clear()
+        self._received_bytes.clear()
         self._endpoint_changed()
 
     # --- reader ---
@@ -247,8 +250,10 @@ class NixlTransport:
         def on_received(batch: Batch) -> None:
             if request.node in self._active_at:
                 self._active_at[request.node] = time.monotonic()
+                self._received_bytes[request.node] += batch.size_bytes
             progress.on_received(batch)
 
+        received_before = self._received_bytes[request.node]
         read = self.reads.begin(lease.owner, progress.blocks, on_received, self._bytes_per_s.get(request.node, 0.0))
         self._watch(request.node, lease.owner, read)
         request.cancel.on_cancel(lambda: read.end(DeadlineExceeded("the NIXL read was cancelled")))
@@ -257,7 +262,9 @@ class NixlTransport:
         self._release(request.node, lease.pinned.lease)
         failure = read.over.result()
         if request.node in self._owners and (failure or progress.bytes >= MEASURED_BYTES_MIN):
-            self._bytes_per_s[request.node] = progress.bytes / (time.monotonic() - lease.asked_at - waited_s)
+            # Overlapping reads share the link. One read's own rate would cut the next into needlessly small batches.
+            received_bytes = max(progress.bytes, self._received_bytes[request.node] - received_before)
+            self._bytes_per_s[request.node] = received_bytes / (time.monotonic() - lease.asked_at - waited_s)
         if isinstance(failure, PeerUnavailable):
             self._on_read_failed(request.node, lease.owner, failure)
         await progress.verified()
