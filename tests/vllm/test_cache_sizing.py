@@ -9,7 +9,9 @@ import pytest
 with warnings.catch_warnings(action="ignore"):
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     import torch
+    from vllm.config import CUDAGraphMode
     from vllm.v1 import kv_cache_interface as kv
+    from vllm.v1.attention.backend import AttentionCGSupport
     from vllm.v1.core import single_type_kv_cache_manager as managers
     from vllm.v1.engine import core
 
@@ -27,6 +29,20 @@ TABLE_BLOCKS = 32
 CONTEXT_BLOCKS = 128
 
 
+def attention_layer():
+    shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": 1, "head_size": 64, "dtype": torch.float32}
+    if hasattr(kv, "KVCacheLayerConfig"):
+        return managers.FullAttentionManager.layer_config(kv.AttentionSpec(**shape))
+    return kv.FullAttentionSpec(**shape)
+
+
+def state_layer():
+    spec = kv.MambaSpec(block_size=BLOCK_TOKENS, shapes=((BLOCK_BYTES // 4,),), dtypes=(torch.float32,))
+    if hasattr(kv, "KVCacheLayerConfig"):
+        return managers.MambaManager.layer_config(spec, enable_prefix_caching=True)
+    return spec
+
+
 class Worker(SimpleNamespace):
     def measure(self, blocks):
         return cache_sizing._measure_extensible_cache(lambda: blocks)
@@ -37,6 +53,7 @@ class Engine:
 
     def __init__(self, config):
         self.config = config
+        self.layers = {"model.layers.0.attn": attention_layer()}
         self.model_executor = self
         self.workers = [Worker(vllm_config=config), Worker(vllm_config=config)]
 
@@ -45,14 +62,14 @@ class Engine:
 
     def fixed(self, blocks):
         """Return the size of a fixed cache if the GPUs have room for this many blocks."""
-        return self._plan(blocks).num_blocks
+        return self.plan(blocks).num_blocks
 
     def extensible(self, blocks):
         """Return the size of an extensible cache if the GPUs have room for this many blocks."""
         if not hasattr(core, "finalize_extensible_kv_cache"):
             pytest.skip("this vLLM has no extensible KV cache")
         self.config.cache_config.enable_extensible_kv_cache = True
-        plan = self._plan(blocks)
+        plan = self.plan(blocks)
         cache = SimpleNamespace(
             physical_bytes_for=lambda count: count * BLOCK_BYTES, blocks_within=lambda size: size // BLOCK_BYTES
         )
@@ -60,15 +77,10 @@ class Engine:
             worker._kv_cache_config = plan
             worker.model_runner = SimpleNamespace(extensible_kv_cache=cache)
         measured = min(worker.measure(plan.num_blocks) for worker in self.workers)
-        return self._plan(measured).num_blocks  # vLLM checks the context length again
+        return self.plan(measured).num_blocks  # vLLM checks the context length again
 
-    def _plan(self, blocks):
-        shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": 1, "head_size": 64, "dtype": torch.float32}
-        if hasattr(kv, "KVCacheLayerConfig"):
-            layer = managers.FullAttentionManager.layer_config(kv.AttentionSpec(**shape))
-        else:
-            layer = kv.FullAttentionSpec(**shape)
-        layers = [{"model.layers.0.attn": layer} for _ in self.workers]
+    def plan(self, blocks):
+        layers = [dict(self.layers) for _ in self.workers]
         arguments = [self.config, layers, [blocks * BLOCK_BYTES] * len(layers)]
         if hasattr(core, "get_global_kv_cache_groups"):
             arguments.append(core.get_global_kv_cache_groups(self.config, layers))
@@ -126,6 +138,26 @@ def test_an_engine_that_barely_fits_starts_with_its_whole_context(engine, size, 
     blocks = size(room)
     assert engine.config.model_config.max_model_len == CONTEXT_BLOCKS * BLOCK_TOKENS
     assert withheld_by(engine.workers[1]) == Withheld((room - blocks) * BLOCK_BYTES, cache_sizing.CONTEXT_TOO_LONG)
+
+
+@pytest.mark.parametrize(
+    ("graphs", "sequences", "withheld_blocks"),
+    [("FULL_DECODE_ONLY", 969, 0), ("FULL_DECODE_ONLY", 968, TABLE_BLOCKS), ("NONE", 969, TABLE_BLOCKS)],
+)
+def test_a_hybrid_model_keeps_the_blocks_that_its_graphs_need(engine, graphs, sequences, withheld_blocks):
+    engine.layers["model.layers.1.mixer"] = state_layer()
+    engine.config.scheduler_config.max_num_seqs = sequences
+    compilation = engine.config.compilation_config
+    compilation.cudagraph_mode = CUDAGraphMode[graphs]
+    plan = engine.plan(1000)
+    # This is the check at which a worker would refuse to start.
+    compilation.resolve_cudagraph_mode_and_sizes(
+        AttentionCGSupport.ALWAYS, None, kv_cache_config=plan, max_num_reqs=sequences
+    )
+    assert plan.num_blocks == 1000 - withheld_blocks
+    withheld = withheld_by(engine.workers[0])
+    assert withheld.bytes == withheld_blocks * BLOCK_BYTES
+    assert ("--max-num-seqs" in withheld.hint) == (not withheld_blocks)
 
 
 def test_a_small_cache_gives_up_at_most_a_quarter(engine, size):

@@ -33,8 +33,9 @@ CACHE_SHARE_MAX: Final = 0.25
 RESTART: Final = "Restart the engine while the agent runs, so that it withholds enough from its KV cache."
 CACHE_TOO_SMALL: Final = "The KV cache is too small to give up more. Lower store.capacity."
 CONTEXT_TOO_LONG: Final = "The KV cache must hold a request of --max-model-len. Lower that, or store.capacity."
+TOO_MANY_SEQUENCES: Final = "The KV cache must hold --max-num-seqs Mamba states. Lower that, or store.capacity."
 EXPLICIT_SIZE: Final = "The KV cache has an explicit size. Let vLLM choose it, or lower it."
-NOT_SIZED: Final = "p2pkv's vLLM plugin has withheld nothing from the KV cache. See the engine's log."
+NOT_SIZED: Final = "p2pkv's vLLM plugin could not withhold memory. Give the engine a smaller KV cache."
 
 
 class Withheld(NamedTuple):
@@ -117,7 +118,7 @@ def _blocks_for_longest_request(worker: Any) -> int:
 
 
 def _plan_fixed_cache(plan: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """Have vLLM plan with less memory, or with all of it if its longest request would not fit otherwise."""
+    """Have vLLM plan with less memory, or with all of it if the engine cannot start as configured otherwise."""
     try:
         smaller_plan = _plan_smaller_cache(plan, *arguments, **named)
         if smaller_plan is not None:
@@ -153,9 +154,21 @@ def _plan_smaller_cache(
         config.model_config.max_model_len = context_tokens  # vLLM shortens an automatic length instead of raising
         smaller_plan = None
         withheld = Withheld(0, CONTEXT_TOO_LONG)
+    elif _lacks_state_blocks(config, smaller_plan):
+        smaller_plan = None
+        withheld = Withheld(0, TOO_MANY_SEQUENCES)
     executor.collective_rpc(_record, args=(withheld,))
     _log_cost(withheld, min(available))
     return smaller_plan
+
+
+def _lacks_state_blocks(config: Any, plan: Any) -> bool:
+    """Return whether a worker would refuse a plan, because full CUDA graphs need a Mamba block for each sequence."""
+    if not config.compilation_config.cudagraph_mode.has_full_cudagraphs():
+        return False
+    caches = plan[1] if isinstance(plan, tuple) else plan  # from vLLM 0.36 on, the scheduler's cache comes first
+    sequences = config.scheduler_config.max_num_seqs
+    return any(cache.has_mamba_layers and cache.num_blocks < sequences for cache in caches)
 
 
 def _ask_agent(worker: Any) -> int:
