@@ -24,7 +24,7 @@ from typing import Final
 
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import IN_SHARED, Estimate, Plan, PlanLimit, Prefill, Source, SourceRuns, plan
-from p2pkv.fetch.window import BATCH_S, SHARED_WINDOW_S
+from p2pkv.fetch.window import BATCH_S
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 
@@ -40,6 +40,8 @@ The transfer fetches as many blocks as the source should deliver in this time, b
 in this time. Fetching a single block would measure only one stream or disk read, which can be slower than GPU prefill
 even if the source's total throughput is higher.
 """
+SHARED_PROBE_S: Final = 2.0
+"""The same for shared storage, where a shorter read would end before its window has grown."""
 PROBE_SHARE: Final = 0.1
 """Maximum fraction of wall-clock time that is spent on throughput probes, across all sources."""
 PREPARE_MAX: Final = 8
@@ -183,7 +185,7 @@ class CostModel:
             return
         pull_block_s = block_bytes / self.estimate(best).bytes_per_s
         prefill_block_s = planned.rest_s / (len(chain) - first)
-        probe_s = SHARED_WINDOW_S if best == IN_SHARED else PROBE_S  # a shorter read would show only its latency
+        probe_s = SHARED_PROBE_S if best == IN_SHARED else PROBE_S
         blocks_max = max(1, int(probe_s / max(pull_block_s, prefill_block_s)))
         blocks = min(blocks_max, sum(count for count, _ in takewhile(lambda each: best in each[1], rest)))
         self._next_probe_at = self._clock() + min(PROBE_INTERVAL_S, blocks * pull_block_s / PROBE_SHARE)

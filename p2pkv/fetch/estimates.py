@@ -210,7 +210,9 @@ class _Measurements:
             self.received = int(STORAGE_HISTORY_S / pace)
         if is_latency_bound and pace > self.pace:
             return
-        self.pace = pace if self.unmeasured else min(pace, STORAGE_SLOWDOWN_MAX * self.pace)
+        # One stall ends all reads of a window together, and must count only once.
+        new_share = min(1.0, (now - self.at) / LATENCY_BOUND_S)
+        self.pace = min(pace, self.pace * STORAGE_SLOWDOWN_MAX**new_share)
         self.variance = min(pace - self.pace, DEFAULT_SPREAD * self.pace) ** 2
         self.unmeasured = False
         self.at = now

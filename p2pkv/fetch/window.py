@@ -36,10 +36,9 @@ BATCHES_MAX: Final = 16
 """Maximum number of batches in a window. A batch stays there until its slowest block has arrived."""
 UNSURE_SPREAD: Final = 0.4
 UNSURE_BYTES: Final = 8 << 20
-UNSURE_SHARED_BYTES: Final = 64 << 20
 UNSURE_GROWTH: Final = 4
 """While a source's estimate is uncertain, its window starts at ``UNSURE_BYTES``, and grows to this multiple of the
-bytes received. Shared storage starts higher, because each round costs it a long latency.
+bytes received. On a slow link, a larger start would complete no block before the stall timeout.
 """
 LONG_BATCH_S: Final = 0.5
 LONG_BATCH_BYTES: Final = 64 << 20
@@ -126,7 +125,7 @@ class Window:
             long_bytes = min(LONG_BATCH_BYTES, LONG_BATCH_S * estimate.bytes_per_s)
             batch_bytes = max(batch_bytes, long_bytes)
         elif estimate.spread >= UNSURE_SPREAD:
-            trusted_bytes = self._unsure_bytes(use)
+            trusted_bytes = max(UNSURE_BYTES, UNSURE_GROWTH * self._received_bytes)
         if self.is_staged:
             batch_bytes = _part_of(batch_bytes)
         batch_bytes = min(batch_bytes, batch_bytes_max, trusted_bytes)
@@ -153,11 +152,6 @@ class Window:
         if self._tier is Tier.SSD or self.is_staged:
             return DISK_WINDOW_S
         return 0.0
-
-    def _unsure_bytes(self, use: SourceUse) -> int:
-        starts_high = self._tier is Tier.SHARED and not use.is_urgent
-        first_bytes = UNSURE_SHARED_BYTES if starts_high else UNSURE_BYTES
-        return max(first_bytes, UNSURE_GROWTH * self._received_bytes)
 
 
 def _part_of(size_bytes: float) -> float:

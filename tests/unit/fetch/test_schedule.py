@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from p2pkv.agent.peers.probes import DISK_ESTIMATE, SHARED_ESTIMATE
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.fetch.schedule import BUSY_PAUSE_MAX_S, TAKEOVERS_MAX, TRIES_MAX, Schedule
-from p2pkv.fetch.window import SourceUse
 from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 from tests.unit.fetch.simulation import DEFAULT_ESTIMATE, MIB, Link, Simulation
@@ -176,14 +175,13 @@ def test_each_block_arrives_once_or_exhausts_its_attempts(data: st.DataObject) -
             assert position in done.landed_at
 
 
-def test_the_first_urgent_read_of_a_lower_tier_is_small() -> None:
+def test_the_first_read_of_a_lower_tier_is_small() -> None:
     """A batch's blocks are read concurrently, so in a large batch the first block would miss its deadline."""
     for estimate in DISK_ESTIMATE, SHARED_ESTIMATE:
         schedule = Schedule(
             lambda source, known=estimate: known,
             block_bytes=4 << 20,
             batch_bytes_max=lambda: 1 << 30,
-            use_of=lambda source: SourceUse(is_urgent=True),
         )
         schedule.offer(Ranges.span(0, 16), [Source(1, Tier.SHARED)])
         assert schedule.next(0.0).positions == Ranges.span(0, 2)

@@ -148,3 +148,15 @@ def test_only_lasting_slowness_makes_shared_storage_seem_slow(reads, bytes_per_s
         now += seconds
         estimates.end(IN_SHARED, int(size), RateSample(0.05, seconds, int(size)), now)
     assert math.isclose(estimates.of(IN_SHARED, now).bytes_per_s, bytes_per_s)
+
+
+@pytest.mark.parametrize("batches", [1, 10], ids=["a cold first read", "a stalled window"])
+def test_one_delay_lowers_the_estimate_of_shared_storage_once(batches):
+    estimates = Estimates(lambda _: SHARED_ESTIMATE)
+    for _ in range(batches):
+        estimates.begin(IN_SHARED, MIB, 0.0)
+    for _ in range(batches):
+        estimates.end(IN_SHARED, MIB, RateSample(0.0, 3.0, MIB), 3.0)
+    estimate = estimates.of(IN_SHARED, 3.0)
+    assert estimate.bytes_per_s == pytest.approx(SHARED_ESTIMATE.bytes_per_s / 2)
+    assert estimate.spread == pytest.approx(SHARED_ESTIMATE.spread)
