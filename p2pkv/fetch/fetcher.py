@@ -27,7 +27,7 @@ from p2pkv.fetch.admission import Admission
 from p2pkv.fetch.destination import Destination, Fetched, HoldersOf, OnFetched, PickTransport
 from p2pkv.fetch.exclusions import Exclusions
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import Estimate, Source
+from p2pkv.fetch.plan import SHARED_NODE, Estimate, Source
 from p2pkv.fetch.queues import SourceQueues
 from p2pkv.fetch.request import FetchRequest
 from p2pkv.fetch.single_flight import Flights
@@ -47,6 +47,7 @@ BATCH_LIMIT_DIVISOR: Final = 8
 """Divisor applied to the in-flight byte limit to get the maximum size of one block request while several fetches are
 running. Smaller requests let the fetches interleave.
 """
+_OWN_SOURCES: Final = {0: "a local tier", SHARED_NODE: "shared storage"}
 
 
 def _ignore_result(fetched: Fetched) -> None:
@@ -184,7 +185,8 @@ class Fetcher:
             )
         elif reason:
             total = counts.pulled + counts.failed
-            log.info("pull from node %s delivered %d of %d blocks: %s", self.label(node), counts.pulled, total, reason)
+            source = _OWN_SOURCES.get(node) or f"node {self.label(node)}"
+            log.info("pull from %s delivered %d of %d blocks: %s", source, counts.pulled, total, reason)
 
     def fetch(
         self,

@@ -401,10 +401,11 @@ class FetchRequest:
                 self._schedule_step()
             elif self._delivery is None:
                 self._delivery = self._loop.call_later(DELIVERY_DELAY_S, self._step)
-        if moved_bytes > pull.received_bytes:
-            fetcher.peers.on_bytes_received(batch.source, moved_bytes - pull.received_bytes)
+        new_bytes = max(0, moved_bytes - pull.received_bytes)
+        if new_bytes or not statuses:
+            fetcher.peers.on_bytes_received(batch.source, new_bytes)
             fetcher.queues.on_progress(batch.source, pull, now)
-            pull.received_bytes = moved_bytes
+            pull.received_bytes += new_bytes
             pull.node_responsive = False
             if pull.silent and not pull.cancel.cancelled:  # an aborted pull reports bytes from before the stall
                 pull.silent = False

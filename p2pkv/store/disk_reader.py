@@ -58,6 +58,9 @@ class _Read:
         self.poll = poll
         self.cancel = cancel
 
+    def is_receiving(self) -> bool:
+        return False  # a slow read looks like a hung one
+
     @property
     def first_block_at(self) -> float:
         return self._read.first_block_at

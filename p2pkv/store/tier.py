@@ -55,6 +55,10 @@ class RangeRead(Protocol):
         """The monotonic time at which the first block had been read, or 0."""
         ...
 
+    def is_receiving(self) -> bool:
+        """Return whether the tier is known to be sending blocks, for any read, that are not complete yet."""
+        ...
+
     def poll(self) -> bytes:
         """Return a :class:`ReadState` per block. The caller must poll after each report, until the read has ended."""
         ...

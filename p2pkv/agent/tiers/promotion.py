@@ -229,6 +229,8 @@ class _Pull:
                 self._wake.clear()
                 if not has_ended(states := self._read.poll()):
                     await self._verify(self._next_blocks(states))
+                    if self._read.is_receiving():  # on a slow link, many objects take seconds and end together
+                        self._request.on_progress(EMPTY, b"", b"", self._bytes_moved)
         finally:
             self._read.cancel()
         await self._verify(Ranges.where(states, ReadState.READ) - self.taken)

@@ -25,7 +25,7 @@ from obstore.store import S3Store, from_url
 
 from p2pkv import _native, memfd
 from p2pkv.errors import ConfigError
-from p2pkv.store.shared.destination import ReadBuffer, scatter
+from p2pkv.store.shared.destination import Destination, ReadBuffer, scatter
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength
 
 if TYPE_CHECKING:
@@ -109,6 +109,8 @@ class ObjectStoreBackend:
                 raise
             if found.meta["size"] != size:
                 raise WrongLength(name, found.meta["size"])
+            if isinstance(body, Destination):
+                body.on_response()
             reads = [self._ranges.submit(read_range, span) for span in others]
             try:
                 whole = _fill(found, head, body[:RANGE_BYTES])

@@ -22,6 +22,7 @@ class _Gate:
     def __init__(self) -> None:
         self.writing = threading.Lock()
         self.is_closed = False
+        self.is_arriving = False
 
 
 class Destination:
@@ -55,6 +56,14 @@ class Destination:
     @property
     def is_being_written(self) -> bool:
         return self._gate.writing.locked()
+
+    @property
+    def is_arriving(self) -> bool:
+        return self._gate.is_arriving
+
+    def on_response(self) -> None:
+        """Record that the storage has begun to send the block. Only for requests that time out by themselves."""
+        self._gate.is_arriving = True
 
     def claim(self) -> memoryview:
         """Wait for a write that has begun, refuse further ones, and return the memory.

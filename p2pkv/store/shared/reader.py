@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -56,7 +57,6 @@ class _Transfer:
     position: int
     block: SharedBlock
     destination: Destination
-    may_retry: bool
     began_at: float
     requested_at: float
     requests: int = 1
@@ -82,10 +82,11 @@ class SharedReader:
         self._transfers: dict[_Transfer, None] = {}  # oldest first
         self._requests = 0
         self._starting = 0
+        self._crowded_at = -math.inf  # when a block last began beyond the minimum concurrency
         self._hedge_budget = float(HEDGE_BURST)
 
     def start(self, slots: BlockRange, wanted: bytes, ttl_s: float, on_report: Callable[[], None]) -> RangeRead:
-        read = _Read(slots, wanted, on_report, self._lock)
+        read = _Read(slots, wanted, on_report, self._lock, self._is_receiving)
         with self._lock:
             self._reads.append(read)
         self._wake_thread()
@@ -98,6 +99,10 @@ class SharedReader:
             self._timer.cancel()
         ending = asyncio.create_task(FileThreads("stop").run(self._threads.shutdown, cancel_futures=True))
         await asyncio.wait([ending], timeout=timeout_s)
+
+    def _is_receiving(self) -> bool:
+        with self._lock:
+            return any(transfer.destination.is_arriving for transfer in self._transfers)
 
     # ---- the queue
 
@@ -120,9 +125,10 @@ class SharedReader:
         assert slot is not None  # every block of a pull has a slot
         block = SharedBlock(slot.namespace, slot.key, slot.length)
         destination = Destination(self._memory[slot.offset : slot.offset + block.length])
-        may_retry = self.concurrency.begin()
         now = time.monotonic()
-        transfer = _Transfer(read, position, block, destination, may_retry, began_at=now, requested_at=now)
+        if self.concurrency.begin():
+            self._crowded_at = now
+        transfer = _Transfer(read, position, block, destination, began_at=now, requested_at=now)
         self._transfers[transfer] = None
         self._requests += 1
         return transfer
@@ -199,7 +205,8 @@ class SharedReader:
             self.concurrency.on_failed(transfer.block.length, now)
         self.concurrency.end()
         del self._transfers[transfer]
-        if error is not None and not transfer.may_retry:
+        may_retry = self._crowded_at >= transfer.began_at  # later requests slow down the first ones too
+        if error is not None and not may_retry:
             self._store.backoff.record_failure("read", error)
         elif error is not None and not read.is_cancelled:
             # Each error halves the window, so the retries end when it has reached its minimum.
@@ -254,7 +261,15 @@ class SharedReader:
 class _Read:
     """A :class:`~p2pkv.store.tier.RangeRead` from shared storage. ``lock`` is the reader's."""
 
-    def __init__(self, slots: BlockRange, wanted: bytes, on_report: Callable[[], None], lock: threading.Lock) -> None:
+    def __init__(
+        self,
+        slots: BlockRange,
+        wanted: bytes,
+        on_report: Callable[[], None],
+        lock: threading.Lock,
+        is_receiving: Callable[[], bool],
+    ) -> None:
+        self.is_receiving = is_receiving
         self._on_report = on_report
         self._loop = asyncio.get_running_loop()
         self._lock = lock
