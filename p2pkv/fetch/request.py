@@ -19,7 +19,7 @@ from typing import Final
 
 from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.destination import HoldersOf, OnFetched
-from p2pkv.fetch.plan import ON_DISK, Source
+from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
 from p2pkv.fetch.pull import Pull, failures_of, rate_source
 from p2pkv.fetch.schedule import Schedule
 from p2pkv.fetch.single_flight import SingleFlight
@@ -402,7 +402,8 @@ class FetchRequest:
             elif self._delivery is None:
                 self._delivery = self._loop.call_later(DELIVERY_DELAY_S, self._step)
         new_bytes = max(0, moved_bytes - pull.received_bytes)
-        if new_bytes or not statuses:
+        is_still_arriving = batch.source == IN_SHARED and not statuses
+        if new_bytes or is_still_arriving:
             fetcher.peers.on_bytes_received(batch.source, new_bytes)
             fetcher.queues.on_progress(batch.source, pull, now)
             pull.received_bytes += new_bytes

@@ -77,7 +77,7 @@ The arguments are:
 * the number of payload bytes received so far.
 
 Each block is reported once. Reports may come in any order; within one, the bytes follow the ascending indices.
-A report without blocks says that data is still arriving.
+Shared storage cannot count partial blocks, and sends empty reports while they arrive.
 """
 
 

@@ -287,3 +287,24 @@ def test_default_agent_keeps_many_requests_in_flight(proxy: Proxy) -> None:
         visible(cache, keys)
         blocks = [bytearray(SIZE) for _ in keys]
         assert all(cache.get_into(keys, blocks, 60_000)) and blocks == blocks_of(keys, SIZE)
+
+
+@pytest.mark.cluster
+def test_bodies_that_outlast_the_stall_timeout_are_awaited(proxy: Proxy) -> None:
+    keys = new_keys(4)
+    with Cluster() as cluster:
+        writer = cluster.launch(settings={"shared.url": proxy.url, "shared.write": "through"}).ready()
+        eventually(lambda: writer.http("/readyz")[0] == 200, PATIENCE_S)
+        assert all(writer.open(make_layout(SIZE)).put(keys, blocks_of(keys, SIZE), deadline_ms=60_000))
+        eventually(lambda: writer.metric("p2pkv_shared_written_blocks_total") == len(keys), PATIENCE_S)
+        assert writer.terminate() == 0
+
+        cache = (
+            cluster.launch(settings={"shared.url": proxy.url, "peer.silence_ms": 3_000}).ready().open(make_layout(SIZE))
+        )
+        visible(cache, keys)
+        proxy.fault = lambda *request: "body"
+        threading.Timer(4.5, proxy.released.set).start()  # the time that the slow link takes
+        blocks = [bytearray(SIZE) for _ in keys]
+        assert all(cache.get_into(keys, blocks, 60_000))
+        assert blocks == blocks_of(keys, SIZE)
