@@ -7,6 +7,7 @@ per second, and a node's *price* is the value of the blocks that it would evict 
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import compress, islice
@@ -17,7 +18,7 @@ from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import BORROWED_KEPT_ONE_IN, DramStore
-from p2pkv.store.eviction.advisor import EvictionAdvisor, Room
+from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS, EvictionAdvisor, Room
 from p2pkv.store.eviction.checkpoints import CheckpointTable
 from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.reuse import Change, History, LeafLru, ReuseAware
@@ -30,6 +31,8 @@ RESERVE_FRACTION: Final = 3 / 32
 FULL_RESERVE_FRACTION: Final = 1 / 32
 """The same fraction in a full cell, where each spare slot costs a cached block."""
 POLL_WEIGHT: Final = 1 / 16
+SPARE_CHECKED_MAX: Final = 2 * STORE_BATCH_BLOCKS
+"""Number of spare blocks up to which their count is exact in an arena with several slot sizes."""
 
 _NOT: Final = bytes([1]) + bytes(255)
 
@@ -138,8 +141,26 @@ class PooledAdvisor(EvictionAdvisor):
 
     def spare_blocks(self, room: Room) -> int:
         """Return how many more blocks fit if only borrowed blocks are evicted."""
-        borrowed = self._store.borrowed_bytes() // room.slot_bytes - room.live // BORROWED_KEPT_ONE_IN
-        return room.free + max(0, min(room.queued, borrowed))
+        kept = room.live // BORROWED_KEPT_ONE_IN
+        spare = min(room.queued, self._store.borrowed_bytes() // room.slot_bytes - kept)
+        has_other_sizes = self._dram.stats().blocks_live > room.live
+        if spare > 0 and has_other_sizes:
+            # The borrowed bytes include other sizes, but the store evicts this size's queued last copies before those.
+            checked = kept + min(spare, SPARE_CHECKED_MAX)
+            borrowed = self._count_borrowed(room.namespace, checked)
+            if borrowed < checked:
+                spare = borrowed - kept
+        return room.free + max(0, spare)
+
+    def _count_borrowed(self, namespace: int, most: int) -> int:
+        """Count up to ``most`` borrowed blocks of a namespace's slot size. They come first in the eviction order."""
+
+        def is_owned(place: bytes) -> bool:
+            block_namespace = int.from_bytes(place[:8], "little")
+            return 1 in self._store.owned(block_namespace, [place[8:]])
+
+        _, places = self._store.next(namespace, most, True)
+        return bisect_left(places, True, key=is_owned)
 
     def shortage(self, room: Room) -> int:
         """Return how many owned blocks must go for the expected ones and the reserve. A surplus is negative."""
