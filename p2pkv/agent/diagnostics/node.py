@@ -11,7 +11,7 @@ from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.deletions import catch_up_findings, deletion_findings
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
-from p2pkv.agent.diagnostics.pool_limits import is_throttled, pool_faults, throttle_findings
+from p2pkv.agent.diagnostics.pool_limits import MOVED, is_throttled, pool_faults, throttle_findings
 from p2pkv.agent.diagnostics.tiers import discard_findings, tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.peers.link_speed import NO_DEVICE
@@ -274,7 +274,11 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
         level = WARNING if dropped.total() > BLOCKS_MIN else NOTE
         yield Finding("saves-dropped", level, text, "See p2pkv_hbm_dropped_saves_total for all causes.")
     seconds = min(time.monotonic() - plane.started_at, STEP_S * STEPS_MAX)
-    evicted, stats = counts["evicted"], plane.store.stats()
+    stats = plane.store.stats()
+    # Evicting a block that was moved to a peer, or read from one, does not remove it from the cell.
+    moved_blocks = counts[MOVED] * stats.blocks_live // max(1, stats.live_bytes)
+    copied_blocks = min(got.peer, counts["received"])  # several readers can share one copy
+    evicted = counts["evicted"] - moved_blocks - copied_blocks
     emptied = 2 * stats.live_bytes < stats.capacity_bytes  # as by p2pkv evict
     if (
         evicted > BLOCKS_MIN

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from collections.abc import Sequence
 from itertools import count
@@ -17,6 +18,7 @@ from p2pkv.agent.diagnostics.cell import cell_findings
 from p2pkv.agent.diagnostics.history import History
 from p2pkv.agent.diagnostics.layouts import mismatches_in_use
 from p2pkv.agent.diagnostics.node import FAILED, _blocks, is_short
+from p2pkv.agent.diagnostics.pool_limits import MOVED
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.gossip.mismatches import mismatches
 from p2pkv.gossip.views import PeerState, PeerView
@@ -90,6 +92,26 @@ def test_truncated_unreachable_list_does_not_imply_reachability() -> None:
     found = cell_findings(ME, [PeerExamination(peer(1), full), PeerExamination(peer(2), report(unheard=[1]))])
     [finding] = found  # only the failure that node 2 reports; nothing is inferred from node 1's list
     assert re.match(r"datagrams of \S*0001 .* do not reach \S*0002 ", finding.text)
+
+
+@pytest.mark.parametrize(
+    ("moved", "peer_hits", "received", "expected"),
+    [
+        (1_000, 0, 0, []),
+        (600, 400, 400, []),
+        (500, 0, 0, ["arena-full"]),
+        (0, 0, 1_000, ["arena-full"]),
+        (0, 1_000, 125, ["arena-full"]),
+    ],
+)
+def test_only_lost_blocks_make_the_arena_full(moved: int, peer_hits: int, received: int, expected: list[str]) -> None:
+    block_bytes = 20 << 20
+    counts = Counter({"evicted": 1_000, "received": received, MOVED: moved * block_bytes})
+    history = History(lambda: ServiceStats(hits_peer=peer_hits), counts.copy, time.monotonic)
+    stats = SimpleNamespace(blocks_live=10, live_bytes=10 * block_bytes, capacity_bytes=10 * block_bytes)
+    transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
+    plane: Any = SimpleNamespace(store=SimpleNamespace(stats=lambda: stats), transfers=transfers, started_at=0.0)
+    assert [finding.name for finding in _blocks(plane, history)] == expected
 
 
 def test_findings_expire_after_an_hour() -> None:
