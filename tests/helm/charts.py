@@ -72,9 +72,9 @@ def render(
     return [found for found in yaml.safe_load_all(done.stdout) if found]
 
 
-def render_error(values: Object) -> str:
+def render_error(values: Object, *, files: list[str] = PRESETS["defaults"]) -> str:
     """Assert that the chart rejects the values, and return helm's error output."""
-    done = helm("template", "p2pkv", str(CHART), *flags([], values))
+    done = helm("template", "p2pkv", str(CHART), *flags(files, values))
     assert done.returncode != 0, f"the chart accepted {values}"
     return done.stderr
 

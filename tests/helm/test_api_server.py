@@ -67,8 +67,11 @@ def test_a_released_trial_with_a_large_arena_can_still_be_upgraded(server: ApiSe
 
 def test_notes_warn_about_values_that_work_only_on_some_clusters(server: ApiServer) -> None:
     values = {"rdma.resource": "rdma/a", "config.shared.url": "s3://kv", "diskVolume": {"emptyDir": {}}}
+    values |= {"config.peer.host": "127.0.0.1", "memoryOverhead": "1MiB"}
     notes = release(server, "install", "doubtful", str(CHART), "--create-namespace", **values)
     repairs = {"memlock": True, "networkPolicy.egress": [{}], "config.disk.path": "/data/p2pkv"}
+    repairs |= {"config.peer.host": "0.0.0.0", "memoryOverhead": "auto"}
+    assert "the agent's own process" in notes
     assert [field for field in repairs if field not in notes] == []
     assert "WARNING" not in release(server, "upgrade", "doubtful", str(CHART), **values | repairs)
     release(server, "uninstall", "doubtful")

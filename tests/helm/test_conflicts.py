@@ -9,7 +9,7 @@ import yaml
 
 from p2pkv.config import Config, load
 from p2pkv.errors import ConfigError
-from tests.helm.charts import Object, one, render, render_error
+from tests.helm.charts import PRESETS, Object, one, render, render_error
 
 DEFAULTS = Config()
 
@@ -20,6 +20,10 @@ DEFAULTS = Config()
         ("peer.port", 7840, {"config.http.port": 7841}),
         ("peer.silence_ms", 3 * DEFAULTS.peer.heartbeat_ms - 1, {"config.peer.silence_ms": 600}),
         ("peer.heartbeat_ms", DEFAULTS.peer.silence_ms // 3 + 1, {"config.peer.silence_ms": "10s"}),
+        ("pool.bandwidth", "0%", {"config.pool.bandwidth": "0.5%"}),
+        ("pool.bandwidth", "101%", {"config.pool.bandwidth": "100%"}),
+        ("pool.bandwidth", "1KiB", {"config.pool.bandwidth": 1 << 20}),
+        ("pool.bandwidth", 0, {"config.pool.bandwidth": "auto"}),
         ("router.priorities", ["chat=1"], {"config.router.queue_size": 10}),
         ("router.tenant_header", "authorization", {"config.router.queue_size": DEFAULTS.router.requests_max - 1}),
         ("router.queue_size", DEFAULTS.router.requests_max, {"config.router.requests_max": 1_000_000}),
@@ -46,6 +50,7 @@ def test_the_chart_refuses_what_the_agent_refuses(setting: str, value: object, r
     [
         ({"config.disk.path": "/var/lib/p2pkv"}, "two volumes", {"config.disk.path": "/var/lib/p2pkv/disk"}),
         ({"config.events.publish": "ipc:///run/a/p2pkv/events"}, "read-only", {"engines.directory": "/run/a/p2pkv"}),
+        ({"config.store.extent": "1TiB"}, "one extent", {"config.store.capacity": "1024GiB"}),
         ({"resources.limits.cpu": "1500m"}, "resources.requests.cpu", {"resources.requests.cpu": 1.5}),
         (
             {"config.router.tenant_header": "authorization"},
@@ -57,3 +62,10 @@ def test_the_chart_refuses_what_the_agent_refuses(setting: str, value: object, r
 def test_a_conflict_is_refused_with_its_cause(values: Object, cause: str, repair: Object) -> None:
     assert cause in render_error(values)
     render(values | repair)
+
+
+def test_the_nvme_presets_disks_do_not_spread_to_every_node() -> None:
+    files = PRESETS["vllm-nvme"] + PRESETS["minimal"]
+    assert "root disk" in render_error({}, files=files)
+    render({"nodeSelector": {"disks": "nvme"}}, files=files)
+    render({"config.disk.path": "/data/p2pkv"}, files=PRESETS["minimal"])

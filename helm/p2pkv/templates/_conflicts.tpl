@@ -82,3 +82,34 @@
 {{- fail (printf "resources.limits.cpu: must be at least resources.requests.cpu, which is %v" $cores.requests) -}}
 {{- end -}}
 {{- end }}
+
+{{- /* Refuse sizes with which the agent would exit at startup. The schema checks only their form. */}}
+{{- define "p2pkv.checkSizes" -}}
+{{- $bandwidth := dig "bandwidth" "auto" (default dict .Values.config.pool) -}}
+{{- if hasSuffix "%" (toString $bandwidth) -}}
+{{- $percent := trimSuffix "%" $bandwidth | float64 -}}
+{{- if or (le $percent 0.0) (gt $percent 100.0) -}}
+{{- fail "config.pool.bandwidth: a percentage must be above 0% and at most 100%. To turn the pool off, set config.pool.enabled=false" -}}
+{{- end -}}
+{{- else if regexMatch "^[0-9]" (toString $bandwidth) -}}
+{{- if lt (include "p2pkv.bytes" $bandwidth | int64) 1048576 -}}
+{{- fail "config.pool.bandwidth: must be at least 1MiB. To turn the pool off, set config.pool.enabled=false" -}}
+{{- end -}}
+{{- end -}}
+
+{{- $store := .Values.config.store -}}
+{{- if regexMatch "^[0-9]" (toString $store.extent) -}}
+{{- if gt (include "p2pkv.bytes" $store.extent | int64) (include "p2pkv.bytes" $store.capacity | int64) -}}
+{{- fail "config.store.extent: must not exceed config.store.capacity, because the arena needs at least one extent" -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{- /* Refuse minimal.yaml on top of vllm-nvme.yaml. It cannot clear config.disk, because that would remove a user's own disks. */}}
+{{- define "p2pkv.checkPresets" -}}
+{{- $nvme := .Files.Get "presets/vllm-nvme.yaml" | fromYaml -}}
+{{- $hasPresetDisks := and (deepEqual .Values.config.disk $nvme.config.disk) (not .Values.diskVolume) -}}
+{{- if and $hasPresetDisks (include "p2pkv.isTrial" .) -}}
+{{- fail "minimal.yaml runs agents on every node, where the disk tier of vllm-nvme.yaml would fill the root disk. Use only one of these presets (in an upgrade, with --reset-values), or set nodeSelector" -}}
+{{- end -}}
+{{- end }}

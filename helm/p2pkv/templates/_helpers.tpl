@@ -134,6 +134,13 @@ nodeAffinity:
 {{- end -}}
 {{- end }}
 
+{{- /* Not empty if agents run on every node with the index budget of minimal.yaml. */}}
+{{- define "p2pkv.isTrial" -}}
+{{- $hasTrialBudget := eq (toString .Values.config.peer.index_budget) "64MiB" -}}
+{{- $onEveryNode := not (or .Values.gpuNodesOnly .Values.nodeSelector .Values.affinity) -}}
+{{- if and $hasTrialBudget $onEveryNode }}true{{ end -}}
+{{- end }}
+
 {{- /* The PriorityClass of agents and keepers, or empty. The chart's own is cluster-scoped, so its name includes the namespace. */}}
 {{- define "p2pkv.priorityClass" -}}
 {{- if .Values.priorityClassName -}}

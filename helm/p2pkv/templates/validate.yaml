@@ -16,7 +16,11 @@ The other templates would treat it as 0: the root user, no memory, port 0. */}}
 {{- end }}
 {{- include "p2pkv.checkMounts" . }}
 {{- include "p2pkv.checkCpu" . }}
+{{- include "p2pkv.checkPresets" . }}
 {{- /* Environment variables override the file's settings, so they may resolve a conflict. */}}
 {{- if not (regexMatch "P2PKV_(CONFIG|PEER_|HTTP_|ROUTER_|EVENTS_)" (toJson .Values.extraEnv)) }}
 {{- include "p2pkv.checkSettings" . }}
+{{- end }}
+{{- if not (regexMatch "P2PKV_(CONFIG|POOL_|STORE_)" (toJson .Values.extraEnv)) }}
+{{- include "p2pkv.checkSizes" . }}
 {{- end }}
