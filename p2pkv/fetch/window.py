@@ -40,6 +40,8 @@ UNSURE_GROWTH: Final = 4
 """While a source's estimate is uncertain, its window starts at ``UNSURE_BYTES``, and grows to this multiple of the
 bytes received. On a slow link, a larger start would complete no block before the stall timeout.
 """
+UNSURE_S_MAX: Final = 1.5
+"""Such a window holds at most this many seconds at the rate seen so far, which is half of the default stall timeout."""
 LONG_BATCH_S: Final = 0.5
 LONG_BATCH_BYTES: Final = 64 << 20
 """A batch that no other source could take over grows to this size, if that takes at most ``LONG_BATCH_S``. Smaller
@@ -87,6 +89,7 @@ class Window:
         self._tier = source.tier
         self._block_bytes = block_bytes
         self._received_bytes = 0
+        self._began_at = math.inf
         self.batches: list[Batch] = []
         self.left = EMPTY
         self.is_staged = source.is_peer and source.tier is Tier.SSD
@@ -98,6 +101,7 @@ class Window:
         if not self.batches:
             self.progress_at = batch.asked_at
             self.is_flowing = False
+        self._began_at = min(self._began_at, batch.asked_at)
         self.batches.append(batch)
         self.left |= batch.left
 
@@ -125,7 +129,7 @@ class Window:
             long_bytes = min(LONG_BATCH_BYTES, LONG_BATCH_S * estimate.bytes_per_s)
             batch_bytes = max(batch_bytes, long_bytes)
         elif estimate.spread >= UNSURE_SPREAD:
-            trusted_bytes = max(UNSURE_BYTES, UNSURE_GROWTH * self._received_bytes)
+            trusted_bytes = self._proven_bytes()
         if self.is_staged:
             batch_bytes = _part_of(batch_bytes)
         batch_bytes = min(batch_bytes, batch_bytes_max, trusted_bytes)
@@ -144,6 +148,12 @@ class Window:
             return batch_blocks
         fits = (len(self.left) + batch_blocks) * self._block_bytes <= window_bytes
         return batch_blocks if fits and len(self.batches) < BATCHES_MAX else 0
+
+    def _proven_bytes(self) -> float:
+        """Return the size of window that the blocks received so far justify, whatever the estimate says."""
+        elapsed_s = self.progress_at - self._began_at
+        growth = min(UNSURE_GROWTH, UNSURE_S_MAX / elapsed_s) if elapsed_s > 0 else UNSURE_GROWTH
+        return max(UNSURE_BYTES, growth * self._received_bytes)
 
     def _queue_s(self, estimate: Estimate) -> float:
         """Return the seconds of work that the source needs in its queue to reach its full throughput."""

@@ -160,3 +160,12 @@ def test_one_delay_lowers_the_estimate_of_shared_storage_once(batches):
     estimate = estimates.of(IN_SHARED, 3.0)
     assert estimate.bytes_per_s == pytest.approx(SHARED_ESTIMATE.bytes_per_s / 2)
     assert estimate.spread == pytest.approx(SHARED_ESTIMATE.spread)
+
+
+def test_a_slow_first_batch_limits_the_growth_of_an_uncertain_window():
+    schedule = Schedule(lambda _: SHARED_ESTIMATE, block_bytes=MIB, batch_bytes_max=lambda: 1 << 40)
+    schedule.offer(Ranges.span(0, 100), [IN_SHARED])
+    [first] = fill(schedule)
+    schedule.received(first, first.positions, 1.0)
+    schedule.ended(first)
+    assert len(schedule.next(1.0).positions) == 1.5 * len(first.positions)
