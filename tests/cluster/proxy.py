@@ -214,9 +214,11 @@ class Proxy:
             self._selector.register(sock, selectors.EVENT_READ, data)
 
     def _take_allowance(self, size: int) -> int:
-        assert self.rate is not None
+        rate = self.rate  # the test may lift the limit at any time
+        if rate is None:
+            return size
         now = time.monotonic()
-        self._allowance = min(self._allowance + (now - self._allowed_at) * self.rate, 4 * TICK_S * self.rate)
+        self._allowance = min(self._allowance + (now - self._allowed_at) * rate, 4 * TICK_S * rate)
         self._allowed_at = now
         size = min(size, int(self._allowance))
         self._allowance -= size
