@@ -2,17 +2,19 @@
 
 A peer that has not applied a deletion may still have the blocks, and one that has applied it has only blocks that were
 stored again. So a pull that may include deleted blocks first syncs the log with its source.
+
+A pull from this node's own tiers waits while its blocks are being deleted. A block that moves between the tiers could
+otherwise be absent from each one at the moment of its deletion.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from p2pkv.agent.deletions.changes import Change, Eviction, Gap, evictions_in, stream_of
 from p2pkv.agent.deletions.log import cost_bytes
@@ -66,6 +68,7 @@ class PullGate:
         self._evictions = deque[tuple[int, Eviction]]()
         self._confirmed: dict[int, int] = {}  # by peer, the arrival up to which it has applied all
         self._pulls: dict[asyncio.Future[None], PullRequest] = {}
+        self._holds: dict[asyncio.Future[Any], Sequence[Change]] = {}
 
     def open(self, position: Position) -> None:
         """Let pulls start, once this node has caught up to a position."""
@@ -122,6 +125,19 @@ class PullGate:
         """Return a future for the end of each running pull that may deliver blocks that these changes delete."""
         return {ended for ended, pull in self._pulls.items() if any(self._deletes(each, pull) for each in changes)}
 
+    def own_pulls_of(self, changes: Sequence[Change]) -> set[asyncio.Future[None]]:
+        """Return the part of :meth:`pulls_of` that reads this node's own tiers."""
+        return {ended for ended in self.pulls_of(changes) if self._pulls[ended].node <= SHARED_NODE}
+
+    def hold_own_pulls(self, changes: Sequence[Change], until: asyncio.Future[Any]) -> None:
+        """Delay new pulls from this node's own tiers that may deliver blocks that these changes delete."""
+        self._holds[until] = changes
+        until.add_done_callback(self._holds.pop)
+
+    def _holds_on(self, request: PullRequest) -> list[asyncio.Future[Any]]:
+        holds = self._holds.items()
+        return [until for until, changes in holds if any(self._deletes(change, request) for change in changes)]
+
     async def pull(self, transport: Transport, request: PullRequest) -> PullResult:
         """Pull blocks once their source cannot have deleted ones. Follows :mod:`p2pkv.transport.base`."""
         waited_s = 0.0
@@ -154,18 +170,24 @@ class PullGate:
         except (P2PKVError, TimeoutError) as error:
             status = Status.TIMEOUT if is_timeout(error) else Status.UNREACHABLE
             return status, f"cannot sync the deletion log: {str(error) or 'timed out'}"
-        return (Status.MISS, "the peer has not applied a deletion yet") if self._must_wait(request) else None
+        return (Status.MISS, "the source has not applied a deletion yet") if self._must_wait(request) else None
 
     async def _sync_source(self, request: PullRequest) -> None:
         await self._open.wait()
         for _ in range(SYNCS_MAX):  # a sync that was running may not cover the latest entries
-            if self._must_wait(request):
+            if not self._must_wait(request):
+                return
+            if request.node > SHARED_NODE:
                 await self._sync(request.node)
+            else:
+                await asyncio.wait(self._holds_on(request))
 
     def _must_wait(self, request: PullRequest) -> bool:
         if not self._open.is_set():
             return True
-        confirmed = self._confirmed.get(request.node, 0) if request.node > SHARED_NODE else math.inf
+        if request.node <= SHARED_NODE:
+            return bool(self._holds_on(request))
+        confirmed = self._confirmed.get(request.node, 0)
         if confirmed >= self._serial:
             return False
         arrivals = (each for _, each in self._by_key.runs(index_keys(request.namespace, request.hashes)))

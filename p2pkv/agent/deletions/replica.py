@@ -441,14 +441,25 @@ class Deletions:
             log.info(text, len(changes) - len(applicable))
         earlier_pulls = self.gate.pulls_of(changes)
         first_pass = asyncio.ensure_future(target.apply(applicable, arrival))
+        self.gate.hold_own_pulls(applicable, until=first_pass)
+
+        async def apply_again(again: Sequence[Change]) -> None:
+            # What the earlier pulls delivered may have reached a lower tier, and be on its way back.
+            own_pulls = self.gate.own_pulls_of(again)
+            if own_pulls:
+                await asyncio.wait(own_pulls)
+            await target.apply(again, arrival)
 
         async def finish() -> Appended:
             result = await first_pass
             pulls = earlier_pulls | self.gate.pulls_of(changes)
             if pulls:
+                # Nothing is held meanwhile, or two nodes that read each other's disks would wait for each other.
                 await asyncio.wait(pulls)  # each has a deadline
-                again = self.age_gossip.applicable(dated)
-                await target.apply(list(filterfalse(ends_leases, again)), arrival)
+                again = list(filterfalse(ends_leases, self.age_gossip.applicable(dated)))
+                second_pass = asyncio.create_task(apply_again(again), name="p2pkv-apply-deletions")
+                self.gate.hold_own_pulls(again, until=second_pass)
+                await second_pass
             self.removals.report()
             del self._applying[task]
             if self._recording is None:
