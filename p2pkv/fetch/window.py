@@ -20,8 +20,10 @@ BATCH_S: Final = 0.1
 """Target transfer time in seconds for one batch of blocks. This is long compared to the overhead of a request (0.3 ms
 plus a round trip), but shorter than a delay that users would notice.
 """
-OVERLAP: Final = 1.5
-"""Size of the window for a source in memory, in batches: the next batch is requested when half of the last is left."""
+LEAD_S: Final = 0.01
+"""Seconds, besides the source's latency, by which the next batch is requested before the last should end. A longer
+lead would assign blocks earlier, so that several holders finish less evenly.
+"""
 DISK_WINDOW_S: Final = 0.25
 """Size of the window for disks and for staged blocks. Blocks are spread over drives by hash, and only a deep queue
 keeps all drives busy.
@@ -136,7 +138,8 @@ class Window:
 
         # The fetches share the source's queue, so that their number does not multiply a new request's wait.
         share_bytes = self._queue_s(estimate) * estimate.bytes_per_s / (1 + use.other_readers)
-        window_bytes = min(trusted_bytes, max(OVERLAP * batch_bytes, share_bytes))
+        lead_bytes = min(batch_bytes / 2, (LEAD_S + 2 * estimate.first_byte_s) * estimate.bytes_per_s)
+        window_bytes = min(trusted_bytes, max(batch_bytes + lead_bytes, share_bytes))
         if use.is_urgent:  # later blocks would compete with the first one
             window_bytes = min(window_bytes, (BATCH_S + 2 * estimate.first_byte_s) * estimate.bytes_per_s)
         if bytes_max < window_bytes:

@@ -68,7 +68,7 @@ class ObjectStore(Link):
 @pytest.mark.parametrize(
     ("source", "link", "bytes_per_s"),
     [
-        (PEER, DistantPeer(11.5e9), 9.5e9),
+        (PEER, DistantPeer(11.5e9), 9e9),
         (ON_DISK, Drives(8), 42e9),
         (Source(7, Tier.SSD), PeerDrives(), 9e9),
         (IN_SHARED, ObjectStore(), 4e9),
