@@ -196,6 +196,8 @@ async def test_writes_yield_while_reads_are_slow(cell) -> None:
     tier = cell.agents[1].plane.tiers.blocks.shared
     size = 1 << 20
     writes = tier.store.write_concurrency
+    for _ in range(writes.limits.blocks_min):  # their throughput justifies the largest window
+        writes.begin()
     writes.on_transferred(size, 0.05, 0.0)
     reads = tier._reader.concurrency
     reads.begin()
