@@ -147,10 +147,9 @@ class Disk(Section, frozen=True):
     """
     capacity: Annotated[str, size(4 << 20, 1 << 60)] = "100GiB"
     """Size of the disk tier in each directory. The space is allocated at startup."""
-    write: Literal["reused", "all", "through"] = "reused"
-    """Write policy of the disk tier. `reused` writes a block on eviction from memory, but only if the block has been
-    reused. A block counts as reused if it was read, or if it was evicted earlier and then stored again. This policy
-    avoids SSD wear from single-use blocks. `all` writes every block on eviction. `through` writes every block as soon
+    write: Literal["reused", "all", "through"] = "all"
+    """[Write policy](tiers.md#what-is-written) of the disk tier. `all` writes every prompt before its eviction from
+    memory. `reused` skips prompts that occurred only once, which saves SSD wear. `through` writes every block as soon
     as an engine stores it, so that the block survives a crash.
     """
     quotas: Annotated[tuple[str, ...], pair("tenant", "size")] = ()
