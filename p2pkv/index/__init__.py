@@ -9,6 +9,8 @@ This package performs no I/O. It uses no clocks or threads, and its results are 
 * :mod:`.hashing`: converts block hashes to index keys.
 * :mod:`.prefix`: :class:`~p2pkv.index.prefix.PrefixIndex`, the typed wrapper of the C++ index in ``core/``.
 * :mod:`.ownership`: the log in which a node publishes changes to the set of blocks that it holds.
+* :mod:`.prompt_order`: the record of which block follows which.
+* :mod:`.prompt_walk`: the order in which blocks are moved, across the ranks and KV groups of :mod:`.siblings`.
 * :mod:`.budget`: how many of its blocks each node may announce.
 
 Importing the package does not import any of these modules.

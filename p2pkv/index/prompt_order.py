@@ -132,14 +132,19 @@ class PromptOrder:
             self._add(Chain.join(ranges))
         return Chain.join([*ranges, chain[1:]])
 
-    def ranges_to(self, key: int | None) -> Iterator[Chain]:
-        """Yield the ranges of the prompt that ends with a block, the last range first, up to ``KEYS_MAX`` blocks."""
-        return (known[run.start : run.stop] for known, run in self.runs_to(key))
+    def blocks_to(self, key: int) -> int:
+        """Return the length of the prompt that ends with a block, or 0 if the block is unknown."""
+        known = self._range_with(key)
+        return 0 if known is None else known.first + known.index(key) + 1
 
-    def runs_to(self, key: int | None) -> Iterator[tuple[Chain, range]]:
+    def ranges_to(self, key: int | None, blocks_max: int = KEYS_MAX) -> Iterator[Chain]:
+        """Yield the ranges of the prompt that ends with a block, the last range first, up to ``blocks_max``."""
+        return (known[run.start : run.stop] for known, run in self.runs_to(key, blocks_max))
+
+    def runs_to(self, key: int | None, blocks_max: int = KEYS_MAX) -> Iterator[tuple[Chain, range]]:
         """Yield the blocks of :meth:`ranges_to` without copying them: each recorded range, and the indices in it."""
         visited: set[Chain] = set()  # keys that do not depend on their prefix can form a cycle
-        left = KEYS_MAX
+        left = blocks_max
         while left and key is not None:
             known = self._range_with(key)
             if known is None or known in visited:

@@ -1,0 +1,222 @@
+"""The order in which every mover takes blocks. This module performs no I/O.
+
+A block is useful only with all blocks before it, in every rank and KV group. A mover therefore takes whole prompts from
+their beginnings, with the sibling namespaces side by side. Wherever it stops, it has moved usable prefixes.
+
+The walk names the blocks that a prompt can have, and the mover skips those that its source lacks. Of a group with a
+sliding window or a recurrent state, that leaves the blocks that the engine chose to store.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
+from p2pkv.index.key_map import KeyMap
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.siblings import Lane, Siblings, siblings_of
+from p2pkv.ranges import Ranges
+from p2pkv.types import Layout, Tier
+
+PROMPT_BLOCKS_MAX: Final = 1 << 17
+"""Number of blocks that the search for a prompt's beginning goes back: two million tokens, in blocks of 16."""
+
+
+class Part(NamedTuple):
+    """Blocks of one namespace, in the order of their prompt."""
+
+    namespace: int
+    hashes: Sequence[bytes]
+
+
+class _Row(NamedTuple):
+    """A prompt's blocks in one lane, and the token position at which each ends."""
+
+    lane: Lane
+    hashes: Sequence[bytes]
+    ends: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Prompt:
+    """The blocks of a prompt that a walk has not yielded before, in all siblings.
+
+    Attributes:
+        chain: those of the sibling whose recorded order was followed.
+        is_ordered: False for blocks of unknown order, which may belong to several prompts.
+    """
+
+    chain: Chain
+    is_ordered: bool
+    _rows: Sequence[_Row]
+
+    def parts(self) -> list[Part]:
+        """Return all blocks, by namespace."""
+        return [Part(namespace, row.hashes) for row in self._rows for namespace in row.lane.namespaces]
+
+    def stripes(self, blocks_max: int, bytes_max: float = math.inf) -> Iterator[list[Part]]:
+        """Yield the blocks from the beginning, in stripes that cover the same tokens in every sibling.
+
+        The limits apply to a whole stripe, but it always reaches a position at which all siblings' blocks end.
+        """
+        lanes = [row.lane for row in self._rows]
+        unit_tokens = math.lcm(*(lane.block_tokens for lane in lanes))
+        unit_blocks = sum(unit_tokens // lane.block_tokens * len(lane.namespaces) for lane in lanes)
+        unit_bytes = sum(unit_tokens // lane.block_tokens * lane.block_bytes for lane in lanes)
+        width = unit_tokens * max(1, int(min(blocks_max / unit_blocks, bytes_max / unit_bytes)))
+        first_token = min(row.ends[0] for row in self._rows) - 1
+        end_token = max(row.ends[-1] for row in self._rows)
+        for start in range(first_token - first_token % unit_tokens, end_token, width):
+            stripe: list[Part] = []
+            for row in self._rows:
+                hashes = row.hashes[bisect_right(row.ends, start) : bisect_right(row.ends, start + width)]
+                if hashes:
+                    stripe += [Part(namespace, hashes) for namespace in row.lane.namespaces]
+            if stripe:
+                yield stripe
+
+
+class PromptWalk:
+    """One pass of a mover, which yields each block once. It keeps about 17 bytes per block and lane. Not thread-safe.
+
+    Args:
+        layouts: callback that returns the layouts among which siblings are found.
+    """
+
+    def __init__(self, order: PromptOrder, layouts: Callable[[], Iterable[Layout]]) -> None:
+        self._order = order
+        self._layouts = layouts
+        self._taken = PrefixIndex(max_nodes=1)
+
+    def prompts(self, namespace: int, hashes: Sequence[bytes]) -> Iterator[Prompt]:
+        """Yield the prompts of some blocks in the order of their first mention, each up to its last block among them.
+
+        Blocks of unknown order come last, as given. The caller may yield to the event loop between two prompts.
+        """
+        siblings = siblings_of(namespace, self._layouts())
+        lane = siblings.lane_of(namespace)
+        given = self._untaken(Chain.of(lane.salt, hashes))
+        for lead in sorted(siblings.leads, key=lambda lead: lead != namespace):
+            if not given:
+                return
+            for last_hash in self._ends(_keys_in(lead, given)):
+                prompt = self._take_prompt(siblings, lead, last_hash)
+                if prompt is not None:
+                    yield prompt
+            given = self._untaken(given)
+        if given:
+            unordered = Chain.of(namespace, list(dict.fromkeys(given.hashes)))
+            yield Prompt(unordered, False, [self._take(_row_of(lane, unordered))])
+
+    def _untaken(self, blocks: Chain) -> Chain:
+        return blocks.select(self._taken.contains_any(blocks.keys), 0)
+
+    def _ends(self, keys: bytes) -> Iterator[bytes]:
+        """Yield the hash of the last block of each recorded run of keys, unless the next run continues that prompt."""
+        runs = [(run, known) for run, known in self._order.runs(keys) if known is not None]
+        following = [known.predecessor for _, known in runs[1:]]
+        for (run, known), continued in zip(runs, [*following, None], strict=False):
+            last = _last_index(keys[run.start * KEY_BYTES : run.stop * KEY_BYTES], known)
+            if known.unpacked[last] != continued:
+                yield known.hashes[last]
+
+    def _take_prompt(self, siblings: Siblings, lead: int, last_hash: bytes) -> Prompt | None:
+        """Take the prompt that ends with a block, or return None if that block has been taken."""
+        if 1 in self._taken.contains_any(index_keys(siblings.leads[lead].salt, [last_hash])):
+            return None
+        if len(siblings.leads) > 1:
+            # Often one rank looks up the whole prompt, and the others know only the batches that they stored.
+            known_tokens = {
+                sibling: self._order.blocks_to(_key_of(sibling, last_hash)) * lane.block_tokens
+                for sibling, lane in siblings.leads.items()
+            }
+            lead = max([lead, *known_tokens], key=known_tokens.__getitem__)
+        lead_lane = siblings.leads[lead]
+        chain = self._untaken_path(lead, lead_lane, last_hash)
+        if not chain:
+            return None
+        lead_row = _row_of(lead_lane, chain)
+        rows = [self._take(lead_row if lane is lead_lane else self._beside(lead_row, lane)) for lane in siblings.lanes]
+        return Prompt(chain, True, [row for row in rows if row.hashes])
+
+    def _untaken_path(self, namespace: int, lane: Lane, last_hash: bytes) -> Chain | None:
+        """Return the blocks up to a given one that follow the last taken block of its prompt."""
+        ranges: list[Chain] = []
+        for blocks in self._order.ranges_to(_key_of(namespace, last_hash), PROMPT_BLOCKS_MAX):
+            if blocks.namespace != namespace:  # index keys can collide
+                break
+            taken = self._taken.contains_any(_keys_in(lane.salt, blocks)).rfind(1) + 1
+            ranges.append(blocks[taken:])
+            if taken:
+                break
+        return Chain.join(ranges[::-1]) if ranges else None
+
+    def _beside(self, lead: _Row, lane: Lane) -> _Row:
+        """Return the blocks of a lane with another block size that cover the same tokens as ``lead``."""
+        unit_tokens = math.lcm(lead.lane.block_tokens, lane.block_tokens)
+        first = -lead.ends[0] % unit_tokens // lead.lane.block_tokens
+        common = slice(first, None, unit_tokens // lead.lane.block_tokens)
+        anchors = _Row(lane, lead.hashes[common], lead.ends[common])
+        if unit_tokens == lane.block_tokens:
+            return anchors
+        # The hashes between two common positions are known only from the lane's own records.
+        ends = dict(zip(anchors.hashes, anchors.ends, strict=True))
+        unit_blocks = unit_tokens // lane.block_tokens
+        for namespace in lane.namespaces:
+            if len(ends) >= unit_blocks * len(anchors.hashes):
+                break
+            ends = self._ends_between(anchors, namespace, unit_blocks) | ends
+        return _Row(lane, sorted(ends, key=ends.__getitem__), sorted(ends.values()))
+
+    def _ends_between(self, anchors: _Row, namespace: int, unit_blocks: int) -> dict[bytes, int]:
+        """Return the end positions of the ``unit_blocks`` recorded blocks up to each anchor, by hash."""
+        ends: dict[bytes, int] = {}
+        keys = index_keys(namespace, anchors.hashes)
+        block_tokens = anchors.lane.block_tokens
+        for run, _ in self._order.runs(keys):
+            end = anchors.ends[run[-1]]
+            for blocks in self._order.ranges_to(unpack_keys(keys)[run[-1]], len(run) * unit_blocks):
+                ends.update(zip(reversed(blocks.hashes), range(end, 0, -block_tokens), strict=False))
+                end -= len(blocks) * block_tokens
+        return ends
+
+    def _take(self, row: _Row) -> _Row:
+        """Mark a row's blocks as taken, and return those that were not."""
+        keys = index_keys(row.lane.salt, row.hashes)
+        taken = self._taken.contains_any(keys)
+        self._taken.apply(0, keys, Tier.DRAM)
+        if 1 not in taken:
+            return row
+        untaken = Ranges.where(taken, 0)
+        return _Row(row.lane, untaken.pick(row.hashes), untaken.pick(row.ends))
+
+
+def _row_of(lane: Lane, chain: Chain) -> _Row:
+    tokens = lane.block_tokens
+    return _Row(lane, chain.hashes, range((chain.first + 1) * tokens, (chain.end + 1) * tokens, tokens))
+
+
+def _key_of(namespace: int, block_hash: bytes) -> int:
+    return unpack_keys(index_keys(namespace, [block_hash]))[0]
+
+
+def _keys_in(namespace: int, blocks: Chain) -> bytes:
+    return blocks.keys if namespace == blocks.namespace else index_keys(namespace, blocks.hashes)
+
+
+def _last_index(keys: bytes, known: Chain) -> int:
+    """Return the highest index of any of ``keys`` in a range that has them all."""
+    unpacked = unpack_keys(keys)
+    first, last = sorted(map(known.index, (unpacked[0], unpacked[-1])))
+    between = known.keys[first * KEY_BYTES : (last + 1) * KEY_BYTES]
+    if between == keys or between == unpacked[::-1].tobytes():  # reads are in prompt order, and evictions in reverse
+        return last
+    given = KeyMap[bool]()
+    given.assign(keys, True)
+    return given.has(known.keys).rindex(1)
