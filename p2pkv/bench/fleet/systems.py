@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
@@ -9,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.caches import CACHES, seeds_of
-from p2pkv.bench.paced.engines import MODEL_NAME
+from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes
 from p2pkv.bench.paced.nodes import Nodes
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.launch.agent import cell_arguments
@@ -22,6 +24,10 @@ FAST_FAILOVER: Final = (
     "--health-success-threshold 1 --cb-failure-threshold 2 --cb-timeout-duration-secs 2"
 )
 """With their defaults, vllm-router and SMG need minutes to notice that an engine has died or returned."""
+ADMITTED_SHARE: Final = 0.95
+"""The share of an engine's KV cache that program scheduling may fill, as vllm-router's tuning guide advises."""
+PROGRAMS_MAX: Final = 1_024
+"""Its limit of sessions per engine, which is so high that only their tokens count."""
 
 
 class Router(NamedTuple):
@@ -30,6 +36,7 @@ class Router(NamedTuple):
     program: str
     flags: str = ""
     session_end: str = ""
+    schedules_programs: bool = False
 
     @property
     def reads_events(self) -> bool:
@@ -39,6 +46,7 @@ class Router(NamedTuple):
 
 ROUTERS: Final = {
     "cache-aware": Router("vllm-router", "--policy cache_aware --cache-threshold 0.5"),
+    "admission": Router("vllm-router", "--policy cache_aware --cache-threshold 0.5", schedules_programs=True),
     "kv-aware": Router("vllm-router", "--policy kv_aware --kv-penalty-host 1.0"),
     "sticky": Router("vllm-router", "--policy sticky_least_loaded", "/finish_session?session_id="),
     "hash": Router("vllm-router", "--policy consistent_hash"),
@@ -49,7 +57,7 @@ ROUTERS: Final = {
     ),
     "router": Router("p2pkv"),
 }
-BEST_ROUTER: Final = dict.fromkeys(CACHES, "kv-aware") | {"vllm": "cache-aware", "offload": "cache-aware"}
+BEST_ROUTER: Final = dict.fromkeys(CACHES, "cache-aware") | dict.fromkeys(["mooncake", "lmcache", "p2pkv"], "kv-aware")
 """The router of a system that is named by its cache alone: vllm-router with the policy that measured best for it."""
 P2PKV: Final = "p2pkv"
 ROUTED: Final = "p2pkv-router"
@@ -77,7 +85,8 @@ class System(NamedTuple):
 
     def router_command(self, nodes: Nodes, hosts: Sequence[int], port: int, block_tokens: int) -> list[str]:
         """Return the command of a router for the engines on ``hosts``, which need not all run."""
-        urls, router = list(map(nodes.url, hosts)), self.router
+        urls = list(map(nodes.url, hosts))
+        router = self.router
         if router.program == P2PKV:
             address = nodes.address(nodes.front)
             cell = cell_arguments(address, seeds_of(address, nodes.seeds)) if self.cache == P2PKV else []
@@ -86,12 +95,36 @@ class System(NamedTuple):
         flags = f"{router.flags} {FAST_FAILOVER} --host 127.0.0.1 --port {port} --prometheus-port {port + 1}"
         if router.program == "smg":
             flags = f"launch --backend vllm --disable-tokenizer-autoload --load-monitor-interval 1 {flags}"
+        if router.schedules_programs:
+            config = json.dumps(program_scheduling(nodes.spec.engine), separators=(",", ":"))
+            flags += f" --enable-program-scheduling --program-scheduling-config-json {config}"
         if router.reads_events:
             flags += f" --kv-event-model {MODEL_NAME} --kv-event-block-size {block_tokens}"
             for host in hosts:
                 source = f"{nodes.url(host)}=tcp://{nodes.address(host)}"
                 flags += f" --kv-event-source {source}:{EVENTS_PORT} --kv-event-replay-source {source}:{REPLAY_PORT}"
         return [find_program(router.program), *flags.split(), "--log-level", "error", "--worker-urls", *urls]
+
+
+def program_scheduling(engine: EngineSizes) -> dict[str, object]:
+    """Return the configuration of vllm-router's program scheduling, with the exact costs of the simulated GPU."""
+    return {
+        "program_scheduling_enable_key": "auto",
+        "global_queue": True,
+        "binding_strategy": "reasoning_token_balance",
+        "token_capacity_per_dp_rank": int(ADMITTED_SHARE * engine.gpu_tokens),
+        "max_active_programs_per_target": PROGRAMS_MAX,
+        "prefill_cost_model": {
+            "intercept_seconds": pace.STEP_S,
+            "linear_seconds_per_1k_tokens": 1_000 * (pace.TOKEN_S + pace.STEP_S / engine.step_tokens),
+            "quadratic_seconds_per_1k_tokens_squared": 1_000**2 * pace.PAIR_S / 2,
+        },
+        "decode_throughput_model": {
+            "fixed_step_seconds": pace.STEP_S,
+            "batch_step_seconds_per_request": pace.TOKEN_S,
+            "context_step_seconds_per_token": pace.CONTEXT_S + pace.PAIR_S,
+        },
+    }
 
 
 def parse(name: str) -> System:

@@ -7,17 +7,22 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.raw_nixl import NETWORK
+from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.engines import NEWEST, OLDEST, EngineSizes, Vllm, find_python
+from p2pkv.bench.paced.ssd import Ssd
 from p2pkv.connectors.vllm.common import sizes
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.cluster import REPLICA_S
 from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
+from p2pkv.store.disk_files import BLOCKS
+from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 
 COORDINATOR_PORT: Final = 7000
 PEER_PORT: Final = 7001
@@ -27,6 +32,12 @@ MOONCAKE_BUFFER_BYTES: Final = 1 << 20
 """Mooncake's staging buffer. vLLM's connector transfers from the KV cache itself, and hardly uses it."""
 MOONCAKE_LEASE_MS: Final = 3_000
 """Time for which Mooncake cannot evict a block after a read. With the default, most of a small cache is leased."""
+MOONCAKE_BUCKET_BYTES: Final = 256 << 20
+"""The default size of Mooncake's files on an SSD, before scaling. It writes only full ones."""
+MOONCAKE_SSD_BUFFER_BYTES: Final = 16 << 30
+"""Its buffer for reads from an SSD, before scaling. The default holds one batch, so concurrent readers would fail."""
+MOONCAKE_BATCH_SHARE: Final = 0.9
+"""The share of that default to which vLLM limits a batch."""
 
 
 class Node(NamedTuple):
@@ -39,6 +50,7 @@ class Node(NamedTuple):
         coordinator: the address of the host that runs the coordinator.
         memory_bytes: the host memory that the cache may use.
         settings: additional settings of p2pkv's agent.
+        to_scale, keeper: see :class:`NodeSpec`.
     """
 
     python: str
@@ -50,6 +62,9 @@ class Node(NamedTuple):
     engine: EngineSizes
     connector: Connector
     settings: Mapping[str, object]
+    ssd: Ssd | None
+    to_scale: bool
+    keeper: bool
 
 
 class Setup(NamedTuple):
@@ -62,6 +77,7 @@ class Setup(NamedTuple):
         coordinator: the command of the fleet's central service.
         variables: the environment of all those processes.
         misses: a URL that returns the node's computed tokens by cause.
+        keeper: the command of a process that keeps the cache server's memory while that restarts.
     """
 
     transfer_config: Mapping[str, object] | None = None
@@ -70,6 +86,7 @@ class Setup(NamedTuple):
     coordinator: Sequence[str] = ()
     variables: Mapping[str, str] = {}
     misses: str = ""
+    keeper: Sequence[str] = ()
 
 
 class Cache(NamedTuple):
@@ -122,15 +139,24 @@ def _offload(node: Node) -> Setup:
     # vLLM's own copy worker needs a GPU. p2pkv's spec replaces only that worker.
     spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
     options = {**spec, "cpu_bytes_to_use": node.memory_bytes, "self_describing_kv_events": True}
-    return Setup(_connector("OffloadingConnector", options) | {"engine_id": _engine_id(node)})
+    variables = {}
+    if node.ssd:
+        options["secondary_tiers"] = [{"type": "fs", "root_dir": str(node.ssd.directory), "enable_kv_events": True}]
+        variables = node.ssd.variables("*.bin*")
+    return Setup(_connector("OffloadingConnector", options) | {"engine_id": _engine_id(node)}, variables=variables)
+
+
+def _lazy_offload(node: Node) -> Setup:
+    """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory."""
+    return Setup(_connector("SimpleCPUOffloadConnector", {"cpu_bytes_to_use": node.memory_bytes, "lazy_offload": True}))
 
 
 def _mooncake(node: Node) -> Setup:
     """Run the store beside the engine, so that it outlives a restart, and save to the engine's own node first."""
-    master, segment = f"{node.coordinator}:{COORDINATOR_PORT}", f"{node.address}:{PEER_PORT}"
+    master = f"{node.coordinator}:{COORDINATOR_PORT}"
+    segment = f"{node.address}:{PEER_PORT}"
     common = {"metadata_server": "P2PHANDSHAKE", "master_server_address": master, "protocol": "tcp"}
     settings = {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": MOONCAKE_BUFFER_BYTES}
-    (path := node.directory / "mooncake.json").write_text(json.dumps(common | settings))
     store = [
         node.python, "-m", "mooncake.cli_client", *(f"-{name}={value}" for name, value in common.items()),
         f"-host={segment}", f"-port={CACHE_PORT}", f"-global_segment_size={node.memory_bytes - MOONCAKE_BUFFER_BYTES}",
@@ -140,13 +166,31 @@ def _mooncake(node: Node) -> Setup:
         node.python, "-m", "mooncake.cli", f"-rpc_port={COORDINATOR_PORT}", "-metrics_host=127.0.0.1",
         f"-default_kv_lease_ttl={MOONCAKE_LEASE_MS}", "-client_ttl=3", "-eviction_high_watermark_ratio=0.97",
     ]  # fmt: skip
-    return Setup(
-        _connector("MooncakeStoreConnector", {"preferred_segment": segment}),
-        store,
-        f"http://127.0.0.1:{CACHE_HTTP_PORT}/health",
-        coordinator,
-        {"MOONCAKE_CONFIG_PATH": str(path), "MC_TCP_ENABLE_CONNECTION_POOL": "1"},
-    )
+    path = node.directory / "mooncake.json"
+    variables = {"MOONCAKE_CONFIG_PATH": str(path), "MC_TCP_ENABLE_CONNECTION_POOL": "1"}
+    if node.ssd:
+        settings["enable_offload"] = True
+        store.append("-enable_offload")
+        coordinator.append("-enable_offload")
+        variables |= _mooncake_ssd_variables(node.ssd)
+    path.write_text(json.dumps(common | settings))
+    config = _connector("MooncakeStoreConnector", {"preferred_segment": segment})
+    return Setup(config, store, f"http://127.0.0.1:{CACHE_HTTP_PORT}/health", coordinator, variables)
+
+
+def _mooncake_ssd_variables(ssd: Ssd) -> dict[str, str]:
+    scale = pace.scale(ssd.token_bytes)
+    settings = {
+        "MOONCAKE_OFFLOAD_FILE_STORAGE_PATH": ssd.directory,
+        "MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE": ssd.capacity_bytes,
+        "MOONCAKE_OFFLOAD_BUCKET_EVICTION_POLICY": "lru",
+        "MOONCAKE_OFFLOAD_BUCKET_SIZE_LIMIT_BYTES": round(MOONCAKE_BUCKET_BYTES * scale),
+        "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": round(MOONCAKE_SSD_BUFFER_BYTES * scale),
+        # Blocks are pinned until a heartbeat writes them, by default for up to 10 s.
+        "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": 1,
+        "VLLM_MOONCAKE_DISK_STAGING_USABLE_RATIO": MOONCAKE_BATCH_SHARE * scale,
+    }
+    return {name: str(value) for name, value in settings.items()} | ssd.variables("*.bucket")
 
 
 def _lmcache(node: Node) -> Setup:
@@ -175,6 +219,18 @@ def _p2pkv(node: Node) -> Setup:
     capacity = node.memory_bytes - (_staging_bytes(node.engine) if node.connector is Connector.TIER else 0)
     if capacity <= 0:
         raise InvalidArgument("vLLM's CPU pool leaves the agent no host memory", hint="Raise --cache-tokens.")
+    settings: dict[str, object] = {}
+    variables = {}
+    keeper = []
+    if node.ssd:
+        # A scaled block fills only a part of the smallest slot, and a real one all of its slot.
+        padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.token_bytes))
+        settings |= {"disk.path": node.ssd.directory, "disk.capacity": node.ssd.capacity_bytes * padding}
+        variables = node.ssd.variables(BLOCKS)
+    if node.keeper:
+        keeper_socket = str(node.directory / "keeper.sock")
+        settings |= {"store.keeper": keeper_socket, "state_dir": node.directory / "state"}
+        keeper = [sys.executable, "-m", "p2pkv.cli", "keeper", "--socket", keeper_socket]
     seeds = seeds_of(node.address, node.seeds)
     arguments = agent_arguments(
         capacity=capacity,
@@ -182,12 +238,12 @@ def _p2pkv(node: Node) -> Setup:
         peer_port=PEER_PORT,
         http_port=CACHE_HTTP_PORT,
         seeds=seeds,
-        settings=node.settings,
+        settings={**settings, **node.settings},
     )
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
     url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
     agent = agent_command(socket, arguments)
-    return Setup(config, agent, f"{url}/readyz", misses=f"{url}/v1/misses")
+    return Setup(config, agent, f"{url}/readyz", variables=variables, misses=f"{url}/v1/misses", keeper=keeper)
 
 
 def seeds_of(address: str, hosts: Sequence[str]) -> list[str]:
@@ -202,6 +258,7 @@ def _engine_id(node: Node) -> str:
 CACHES: Final = {
     "vllm": Cache(lambda node: Setup()),
     "offload": Cache(_offload),
+    "lazy-offload": Cache(_lazy_offload),
     "mooncake": Cache(_mooncake, ["mooncake.store"], [".venv-mooncake"]),
     "lmcache": Cache(
         _lmcache,

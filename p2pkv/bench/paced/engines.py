@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.bench.paced import ssd
 from p2pkv.bench.paced.kv import FIRST_ID, WORDS
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import REPLY_S, Child, LineReader, log_tail
@@ -144,6 +145,7 @@ def launcher(
     variables = {**engine_environment(), **IN_PROCESS_WORKER, **VARIABLES, **variables}
     log.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="p2pkv-paced-", ignore_cleanup_errors=True) as private:
+        variables |= ssd.build_library(Path(private))
         server = Path(private, "fork.sock")
         command = [str(python), "-m", "p2pkv.bench.paced.fork_server", str(server), vllm.worker, *modules]
         with Child("the engines' fork server", command, log, {**variables, "TMPDIR": private}) as child:

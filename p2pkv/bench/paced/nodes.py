@@ -17,6 +17,7 @@ from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.caches import CACHES, COORDINATOR_PORT, Node, Setup
 from p2pkv.bench.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model
+from p2pkv.bench.paced.ssd import Ssd
 from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.launch.cluster import REPLICA_S, SHM
 from p2pkv.launch.engine import Connector
@@ -35,6 +36,10 @@ class NodeSpec(NamedTuple):
         arguments: additional arguments of the engine.
         settings: additional settings of p2pkv's agent.
         options: additional options of the connector.
+        ssd_tokens: the capacity of the node's simulated SSD, or 0. A cache without a disk tier leaves it unused.
+        link_gbit_s: the speed of the real link that the node's link stands for.
+        to_scale: whether host copies and p2pkv's constants in bytes shrink with the KV, as links and SSDs always do.
+        keeper: whether p2pkv's agent has a keeper and a lasting identity, as in the Helm chart.
     """
 
     cache: str
@@ -44,6 +49,10 @@ class NodeSpec(NamedTuple):
     arguments: Sequence[str] = ()
     settings: Mapping[str, object] = {}
     options: Mapping[str, object] = {}
+    ssd_tokens: int = 0
+    link_gbit_s: float = pace.LINK_GBIT_S
+    to_scale: bool = False
+    keeper: bool = False
 
 
 class Nodes:
@@ -62,6 +71,12 @@ class Nodes:
         logs.mkdir(parents=True)
         self._scratch = Path(tempfile.mkdtemp(prefix="p2pkv-nodes-"))
         self._model = write_model(self._scratch / "model", spec.engine)
+        self._ssds = SHM / f"{self._scratch.name}.ssds"
+
+    @property
+    def spec(self) -> NodeSpec:
+        """What each node runs."""
+        return self._spec
 
     def start(self) -> None:
         """Start the coordinator and the first nodes, and wait until they serve requests."""
@@ -79,6 +94,7 @@ class Nodes:
             process.kill()
         for left in SHM.glob(f"*{self._scratch.name}-*"):
             left.unlink(missing_ok=True)
+        shutil.rmtree(self._ssds, ignore_errors=True)
         shutil.rmtree(self._scratch, ignore_errors=True)
 
     def address(self, host: int) -> str:
@@ -91,13 +107,18 @@ class Nodes:
 
     def start_cache(self, host: int) -> None:
         """Limit a node's link speed, and start its cache server without waiting for it."""
-        self._network.rate(host, pace.link_bits_per_s(self._spec.engine.token_bytes))
-        if (setup := self._setup(host)).daemon:
+        self._network.rate(host, pace.link_bits_per_s(self._spec.engine.token_bytes, self._spec.link_gbit_s))
+        setup = self._setup(host)
+        if setup.keeper and ("keeper", host) not in self.processes:
+            self.run("keeper", host, setup.keeper, {})
+        if setup.daemon:
             self.run("cache", host, setup.daemon, setup.variables)
 
     def start_engine(self, host: int) -> None:
         """Start a node's engine once its cache server is ready, and wait until it serves requests."""
-        setup, namespace, log = self._setup(host), self._network.names[host], self._logs / f"engine-{host}.log"
+        setup = self._setup(host)
+        namespace = self._network.names[host]
+        log = self._logs / f"engine-{host}.log"
         with netns.inside(namespace):
             self.wait_until(lambda: not setup.daemon or responds_ok(setup.daemon_ready), f"the start of cache {host}")
         arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *self._spec.arguments]
@@ -106,9 +127,20 @@ class Nodes:
             config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **self._spec.options}
             arguments += ["--kv-transfer-config", json.dumps(config)]
         own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self._scratch / str(host))}
+        if self._spec.to_scale:
+            own[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * pace.scale(self._spec.engine.token_bytes))
         launch = Launch(arguments, {**own, **setup.variables}, namespace, str(log))
         self.processes["engine", host] = self._launcher.start(f"engine {host}", self._model, self._spec.engine, launch)
         self.wait_until(lambda: responds_ok(f"{self.url(host)}/health"), f"the start of engine {host}")
+
+    def restart(self, host: int) -> None:
+        """Stop a node's engine and cache server gracefully, as a rolling update does, and wait until new ones serve
+        requests. The SSD and the keeper stay, and the cache server's counters start again from 0.
+        """
+        self.stop("engine", host, gracefully=True)
+        self.stop("cache", host, gracefully=True)
+        self.start_cache(host)
+        self.start_engine(host)
 
     def run(self, role: str, host: int, command: Sequence[str], variables: Mapping[str, str]) -> None:
         """Start a program on a host."""
@@ -172,7 +204,8 @@ class Nodes:
 
     def _setup(self, host: int) -> Setup:
         if host not in self._setups:
-            spec, directory = self._spec, self._scratch / str(host)
+            spec = self._spec
+            directory = self._scratch / str(host)
             directory.mkdir()
             node = Node(
                 python=str(self._launcher.python),
@@ -184,9 +217,18 @@ class Nodes:
                 engine=spec.engine,
                 connector=spec.connector,
                 settings=spec.settings,
+                ssd=self._create_ssd(host) if spec.ssd_tokens else None,
+                to_scale=spec.to_scale,
+                keeper=spec.keeper,
             )
             self._setups[host] = CACHES[spec.cache].setup(node)
         return self._setups[host]
+
+    def _create_ssd(self, host: int) -> Ssd:
+        directory = self._ssds / str(host)
+        directory.mkdir(parents=True)
+        token_bytes = self._spec.engine.token_bytes
+        return Ssd(directory, self._spec.ssd_tokens * token_bytes, token_bytes)
 
 
 def _accepts(address: str, port: int) -> bool:

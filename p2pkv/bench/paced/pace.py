@@ -7,7 +7,13 @@ from typing import Final
 
 GPU: Final = "Qwen3-32B on one H200"
 TOKEN_BYTES: Final = 256 << 10
-LINK_BITS_PER_S: Final = 400e9
+LINK_GBIT_S: Final = 400.0
+HOST_COPY_BYTES_PER_S: Final = 50e9
+"""Speed of the GPU's PCIe link, in each direction."""
+HOST_COPY_VARIABLE: Final = "BENCH_HOST_COPY_BYTES_PER_S"
+"""Gives an engine that speed, to scale. Without it, copies are as fast as this machine's memory."""
+SSD_READ_BYTES_PER_S: Final = 6.5e9
+SSD_WRITE_BYTES_PER_S: Final = 4e9
 STEP_S: Final = 0.017
 """Time to read the weights, once per step."""
 TOKEN_S: Final = 9.71e-5
@@ -25,6 +31,11 @@ def step_s(batch: Iterable[tuple[int, int]]) -> float:
     return STEP_S + sum(new * (TOKEN_S + PAIR_S * (earlier + new / 2)) + CONTEXT_S * earlier for earlier, new in batch)
 
 
-def link_bits_per_s(token_bytes: int) -> float:
+def scale(token_bytes: int) -> float:
+    """Return the factor by which sizes and speeds shrink for tokens of this size."""
+    return token_bytes / TOKEN_BYTES
+
+
+def link_bits_per_s(token_bytes: int, real_gbit_s: float = LINK_GBIT_S) -> float:
     """Return the link speed at which tokens of this size move as fast as the real model's over the real link."""
-    return LINK_BITS_PER_S * token_bytes / TOKEN_BYTES
+    return real_gbit_s * 1e9 * scale(token_bytes)

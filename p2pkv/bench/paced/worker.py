@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 from unittest.mock import patch
 
@@ -11,6 +12,8 @@ from vllm.v1.worker.cpu import standalone_model_runner
 from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu.kv_connector import get_kv_connector
 
+from p2pkv.bench.paced import pace, simple_offload
+from p2pkv.bench.paced.host_link import HostLink
 from p2pkv.bench.paced.kv import Context
 from p2pkv.bench.paced.runner import PacedSteps, PendingOutput, Request, one_process_group
 from p2pkv.connectors.vllm.paged import worker as connector_worker
@@ -23,10 +26,21 @@ class PacedRunner(PacedSteps, standalone_model_runner.StandaloneCPUModelRunner):
         """Allocate the pages, and register them with the connector."""
 
         def as_on_gpu(config: Any, layers: Any) -> Any:
+            if config.kv_transfer_config:
+                self._attach_host_link(config.kv_transfer_config.kv_connector, layers)
             return get_kv_connector(config, cache, layers, None)
 
         with patch.object(standalone_model_runner, "get_kv_connector", as_on_gpu):
             super().initialize_kv_cache(cache, *arguments, **options)
+
+    def _attach_host_link(self, connector: str, layers: Any) -> None:
+        (layer,) = layers.values()
+        addresses = range(layer.data_ptr(), layer.data_ptr() + layer.nbytes)
+        link = HostLink(float(os.environ.get(pace.HOST_COPY_VARIABLE, "inf")), addresses)
+        if connector == "SimpleCPUOffloadConnector":
+            simple_offload.attach(link, self.record_event)
+        elif pace.HOST_COPY_VARIABLE in os.environ:
+            link.attach(connector)
 
     def _update_requests(self, step: SchedulerOutput) -> None:
         self.kv_connector.handle_preemptions(step)

@@ -17,13 +17,14 @@ from typing import Final
 
 from p2pkv.errors import Unavailable
 
+SOURCE: Final = Path(__file__).with_suffix(".c")
 COMPILERS: Final = ("cc", "gcc", "clang")
 COMPILE_TIMEOUT_S: Final = 120.0
 COMPILER_HINT: Final = "Install a C compiler and glibc's headers, for example: apt-get install gcc libc6-dev"
 
 
-def build(directory: Path) -> Path:
-    """Compile the library into a directory, and return its path.
+def build(directory: Path, source: Path = SOURCE) -> Path:
+    """Compile a library into a directory, and return its path.
 
     Raises:
         Unavailable: there is no working C compiler, or no library can be preloaded from that directory.
@@ -36,7 +37,7 @@ def build(directory: Path) -> Path:
         hint = "Set TMPDIR to a directory that is not mounted noexec, and has no space or colon in its path."
         raise Unavailable("cannot preload the simulated devices", directory=directory, hint=hint)
     library = directory / "preload.so"
-    command = [compiler, "-O1", "-shared", "-fPIC", "-o", str(library), str(Path(__file__).with_suffix(".c"))]
+    command = [compiler, "-O1", "-shared", "-fPIC", "-o", str(library), str(source)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S, check=False)
     if done.returncode:
         raise Unavailable("cannot build the simulated devices", output=done.stderr[-1000:], hint=COMPILER_HINT)
