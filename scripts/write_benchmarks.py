@@ -216,7 +216,8 @@ def fleet_table(report: Report) -> str:
     for scenario, own in _by_scenario(report).items():
         ttfts = [row and f"{row['ttft_mean_ms'] / 1e3:.2f} / {row['ttft_p95_ms'] / 1e3:.2f}" for row in own]
         rows.append([f"`{scenario}`", *ttfts, f"{next(filter(None, own))['floor_ms'] / 1e3:.2f}"])
-    failed, requests = (sum(row.get(name, 0) for row in report["rows"]) for name in ("failed", "requests"))
+    failed = sum(row["failed"] for row in report["rows"] if "workload" in row)
+    requests = sum(row["requests"] for row in report["rows"] if "workload" in row)
     head = ["Mean / p95 TTFT, s", *FLEET_SYSTEMS.values(), "Lowest possible mean"]
     return f"{table(head, rows)}\n\n{failed} of {requests:,} requests failed."
 
@@ -247,6 +248,37 @@ def ratios_table(report: Report) -> str:
     return table(["Scenario", *columns.values()], ([f"`{n}`", *map(own.get, columns)] for n, own in cells.items()))
 
 
+def capacity_tables(report: Report) -> str:
+    """Return each system's capacity in each scenario, the sweeps' plot, and the scenarios that have a single point."""
+    capacities = [row for row in report["rows"] if "capacity_in" in row]
+    if not capacities:
+        return "Not measured."
+    common = {
+        "tokens_per_s_gpu": "Tokens/s per GPU",
+        "longest_wait_s": "Longest wait, s",
+        "recomputed_percent": "Recomputed, %",
+    }
+    rows = []
+    for row in capacities:
+        bound = "" if row["relation"] == "=" else row["relation"]
+        rows.append(
+            [f"`{row['capacity_in']}`", f"`{row['system']}`", f"{bound}{row['sessions']:.0f}", *map(row.get, common)]
+        )
+    parts = [
+        table(["Scenario", "System", "Sessions", *common.values()], rows),
+        "![Latency, throughput and recomputation by sessions](capacity.svg)",
+    ]
+    searched = {row["capacity_in"] for row in capacities}
+    points = [
+        [f"`{row['point_of']}`", f"`{row['system']}`", row["sessions"], row["ttft_p90_s"], *map(row.get, common)]
+        for row in report["rows"]
+        if "point_of" in row and row["point_of"] not in searched
+    ]
+    if points:
+        parts.append(table(["Single point", "System", "Sessions", "p90 TTFT, s", *common.values()], points))
+    return "\n\n".join(parts)
+
+
 TABLES: dict[str, Callable[[Report], str]] = {
     "faults": faults_table,
     "fleet": fleet_table,
@@ -260,7 +292,7 @@ TABLES: dict[str, Callable[[Report], str]] = {
 }
 """The sections that show one report, by its name."""
 BY_TRACE = {"hit-rate": hit_rate_table, "eviction": eviction_table}
-OF_FLEET = {"headline": headline_table, "ratios": ratios_table}
+OF_FLEET = {"capacity": capacity_tables, "headline": headline_table, "ratios": ratios_table}
 
 
 def section(name: str, reports: dict[str, Report]) -> str:

@@ -86,7 +86,8 @@ def fleet(
         ),
     ] = "",
     scenario: Annotated[
-        str, typer.Option(metavar="NAME,...", help="Scenarios to run; default: all, or with --quick one.")
+        str,
+        typer.Option(metavar="NAME,...", help="Scenarios to run, such as steady or capacity; default: the main ones."),
     ] = "",
     replicas: Annotated[int, typer.Option(min=2, max=16, help="Replicas to start here for each system.")] = 4,
     connector: Annotated[
@@ -96,36 +97,64 @@ def fleet(
         bool, typer.Option(help="Also add, restart and kill parts of the systems that start here.")
     ] = True,
     cache_tokens: Annotated[
-        int | None, typer.Option(help="Tokens that all nodes' host memory holds together; default: 50 longest prompts.")
+        int | None,
+        typer.Option(
+            help="Tokens that all nodes' host memory holds together; default: 50 longest prompts, "
+            "or for capacity 6.4 per GPU."
+        ),
     ] = None,
     prompt_tokens: Annotated[
-        int | None, typer.Option(help="Tokens of the longest prompt; default: 40,000, or 3,072 with --engines.")
+        int | None,
+        typer.Option(
+            help="Tokens of the longest prompt; default: 40,000, 20,000 for capacity, or 3,072 with --engines."
+        ),
     ] = None,
     output_tokens: Annotated[int, typer.Option(min=4, help="Tokens of each response.")] = 40,
     concurrency: Annotated[
         int | None, typer.Option(min=1, max=4_096, help="Sessions at a time; default: 6 times --replicas.")
     ] = None,
     trace: Annotated[
-        list[Path] | None, typer.Option(help="A trace to scale down and replay as another scenario; repeatable.")
+        list[Path] | None,
+        typer.Option(help="A trace to replay as another scenario; repeatable. Capacity uses the first."),
     ] = None,
     working_set: Annotated[
         float, typer.Option(help="Under tight memory: all sessions' longest prompts, as a multiple of that memory.")
     ] = 1.5,
     runs: Annotated[
-        int | None, typer.Option(min=1, help="Runs of each scenario; default: 3, or 1 with --quick.")
+        int | None, typer.Option(min=1, help="Runs of each scenario; default: 3, or 1 for capacity and with --quick.")
+    ] = None,
+    sessions: Annotated[
+        str, typer.Option(metavar="N,...", help="For capacity: measure these numbers of sessions, without a search.")
+    ] = "",
+    ttft_s: Annotated[
+        float | None,
+        duration_option("--ttft", 0.001, 600, "The objective's p90 TTFT; default: 1 s per 10,000 --prompt-tokens."),
+    ] = None,
+    decode_speed: Annotated[
+        float, typer.Option(min=1, help="The objective's output tokens/s, for nine in ten requests.")
+    ] = 20.0,
+    window_s: Annotated[
+        float | None,
+        duration_option("--window", 1, 3_600, "The measured time of a point; default: 30 s, or more for long prompts."),
+    ] = None,
+    gpus: Annotated[
+        int | None, typer.Option(min=1, max=4_096, help="With --engines, for capacity: the GPUs of each system.")
     ] = None,
     seed: Annotated[int, typer.Option(help="The seed of the workloads.")] = 1,
     out: Annotated[Path, typer.Option(help="The directory for plots, measurements and logs.")] = Path("results/fleet"),
     add: Annotated[bool, typer.Option("--add", help="Compare with the measurements that --out has already.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Measure only what --out lacks or has as invalid.")] = False,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Compare a fleet's TTFT and throughput with different KV caches and routers. Without --engines, it starts vLLM
-    with simulated GPUs, and needs root and `make bench-setup`.
+    """Compare a fleet's capacity, TTFT and throughput with different KV caches and routers. Without --engines, it
+    starts vLLM with simulated GPUs, and needs root and `make bench-setup`.
     """
-    from p2pkv.bench.fleet import results, scenarios, systems
+    from p2pkv.bench.fleet import endpoints, results, selection, systems
     from p2pkv.bench.fleet import run as bench
+    from p2pkv.bench.fleet.capacity import profile, sizing
+    from p2pkv.bench.fleet.capacity import run as capacity
     from p2pkv.bench.fleet.records import ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, sizes
 
@@ -133,24 +162,49 @@ def fleet(
         raise InvalidArgument("--system cannot be combined with --engines")
     if model and not engines:
         raise InvalidArgument("--model requires --engines")
+    if gpus and not engines:
+        raise InvalidArgument("--gpus requires --engines", hint="Each of the --replicas has one simulated GPU.")
     tokens = sizes(cache_tokens, prompt_tokens, paced=not engines)
-    traces, runs = tuple(os.path.abspath(path) for path in trace or ()), runs or (1 if quick else 3)
-    shape = Shape(*tokens, output_tokens, concurrency or 6 * replicas, runs, seed, traces, working_set)
-    known = scenarios.available(shape)
-    possible = [each for each in known if not (each.needs_deployment if engines else each.change and not changes)]
-    chosen = scenarios.choose(possible, _names(scenario) or [known[0].name if traces else "steady"] * quick)
+    traces = tuple(os.path.abspath(path) for path in trace or ())
+    shape = Shape(
+        *tokens, output_tokens, concurrency or 6 * replicas, runs or (1 if quick else 3), seed, traces, working_set
+    )
+    chosen = selection.select(_names(scenario), shape, paced=not engines, changes=changes, quick=quick)
+    if not chosen.regimes and (sessions or ttft_s or window_s or gpus):
+        raise InvalidArgument(
+            "--sessions, --ttft, --window and --gpus need a capacity scenario", hint="Add --scenario capacity."
+        )
+    if engines and chosen.regimes and not gpus:
+        raise InvalidArgument("capacity on --engines requires --gpus")
+    if engines and chosen.scenarios and resume:
+        raise InvalidArgument("with --engines, --resume continues only --scenario capacity", hint="Use --add.")
+    sized = sizing.with_defaults(
+        prompt_tokens or min(shape.prompt_tokens, sizing.PACED_PROMPT_TOKENS),
+        host_tokens=cache_tokens,
+        gpus=gpus or replicas,
+        ttft_s=ttft_s,
+        decode_per_s=decode_speed,
+        window_s=window_s,
+    )
+    counts = capacity.parse_sessions(_names(sessions), sized)
+    followed = profile.from_trace(trace[0]) if trace and chosen.regimes else profile.AGENTIC
+    options = capacity.Options(shape, sized, followed, runs or 1, counts, resume, connector)
     started = list(dict.fromkeys(map(systems.parse, _names(system.lower()))))
-    directory = ResultDirectory(out, shape, add=add)
-    if any((each.cpu_busy is None) != bool(engines) for each in directory.samples):
+    urls = endpoints.parse_engines(engines or ())
+    directory = ResultDirectory(out, shape, add=add, resume=resume, sizing=sized if chosen.regimes else None)
+    if any((saved.cpu_busy is None) != bool(engines) for saved in directory.measurements):
         raise InvalidArgument("paced engines and --engines cannot share a table", hint="Choose another --out.")
+    sweeps = capacity.plan(chosen.regimes, [*urls, *(named.name for named in started)], options, directory)
     with interruptible():
         if engines:
-            bench.on_endpoints(engines, model, chosen, shape, directory)
+            bench.on_endpoints(urls, model, chosen.scenarios, shape, directory, sweeps)
         else:
-            bench.on_paced_engines(bench.plan(started, chosen, shape, replicas, connector), directory)
-    measured = bench.report(directory, [each.name for each in known], quick=quick)
-    unmeasured = any(isinstance(row, results.FleetRow) and row.requests_per_s is None for row in measured.rows)
-    finish(measured, json=json, check=check or unmeasured or not all(map(results.is_valid, directory.samples)))
+            jobs = bench.plan(started, chosen.scenarios, shape, replicas, connector)
+            bench.on_paced_engines(bench.unfinished(jobs, directory) if resume else jobs, directory, sweeps)
+    measured = bench.report(directory, chosen.order, quick=quick)
+    has_empty_run = any(isinstance(row, results.FleetRow) and row.requests_per_s is None for row in measured.rows)
+    is_valid = all(map(results.is_valid, directory.measurements))
+    finish(measured, json=json, check=check or has_empty_run or not is_valid)
 
 
 @app.command()

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import threading
 import time
 import urllib.request
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeVar
 
-from p2pkv.bench.fleet.records import Record, Sample
+from p2pkv.bench.fleet.records import Sample
 from p2pkv.bench.fleet.replay import Replay, fingerprint
 from p2pkv.bench.fleet.scenarios import Change, Hardware, Scenario, Script, scripts
 from p2pkv.bench.fleet.systems import EVENTS_PORT, P2PKV, REPLAY_PORT, System
@@ -39,8 +40,12 @@ HOST_OVER_GPU: Final = 2
 TIGHT_SHARE: Final = 0.25
 PRE_STOP_S: Final = 0.5
 """Time between an engine's removal from the router and its SIGTERM, for the requests that are on their way to it."""
+MIN_READY_S: Final = 3.0
+"""Time between a restarted node's return and the next restart, in which routers notice the return."""
 DEATH_AT: Final = 0.2
 """The share of its scenario after which a node dies."""
+
+_T = TypeVar("_T")
 
 
 class Job(NamedTuple):
@@ -68,8 +73,18 @@ class Job(NamedTuple):
 
 
 def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
-    """Start a fleet, and yield a sample of each scenario. Each replica has a host, and so has one that joins."""
-    spec, logs = job.node(), out / "logs" / f"{job.system.name}-{job.scenarios[0].hardware.value}-{job.run}"
+    """Start a fleet, and yield a sample of each scenario."""
+    spec = job.node()
+    logs = out / "logs" / f"{job.system.name}-{job.scenarios[0].hardware.value}-{job.run}"
+    with start(job, spec, launcher, logs) as fleet:
+        for script in scripts(job.scenarios, job.shape, job.run, spec.host_tokens * job.replicas):
+            yield fleet.serve(script)
+
+
+@contextlib.contextmanager
+def start(job: Job, spec: NodeSpec, launcher: Launcher, logs: Path) -> Iterator[_Fleet]:
+    """Run a fleet, with the calling thread on its router's host. Each replica has a host, and so has one that joins."""
+    os.environ["no_proxy"] = "*"  # the emulated hosts have no route to a proxy
     with (
         _launcher_for(job.system, launcher, logs.with_name(f"{logs.name}-fork-server.log")) as own,
         Network(job.replicas + 2) as network,
@@ -80,8 +95,7 @@ def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
         nodes.start()
         fleet = _Fleet(job, nodes)
         fleet.start_router("router")
-        for script in scripts(job.scenarios, job.shape, job.run, spec.host_tokens * job.replicas):
-            yield fleet.serve(script)
+        yield fleet
 
 
 def _launcher_for(system: System, shared: Launcher, log: Path) -> contextlib.AbstractContextManager[Launcher]:
@@ -94,8 +108,32 @@ def _launcher_for(system: System, shared: Launcher, log: Path) -> contextlib.Abs
 
 class _Fleet:
     def __init__(self, job: Job, nodes: Nodes) -> None:
-        self._job, self._nodes, self._program = job, nodes, job.system.router.program
-        self._hosts, self._joiner = list(range(job.replicas)), job.replicas
+        self._job = job
+        self._nodes = nodes
+        self._program = job.system.router.program
+        self._hosts = list(range(job.replicas))
+        self._joiner = job.replicas
+        self._computed_before_restarts = Counter[str]()
+
+    @property
+    def gpu_tokens(self) -> int:
+        return self._nodes.spec.engine.gpu_tokens * len(self._hosts)
+
+    def computed_tokens(self) -> Counter[str]:
+        """Return the tokens that the running nodes have computed, by cause. Raise if a process has exited."""
+        self._nodes.cpu_seconds()
+        return sum(map(self._nodes.computed_tokens, self._hosts), self._computed_before_restarts)
+
+    def restart_nodes(self) -> None:
+        """Restart each node's engine and cache server in turn, as a rolling update does."""
+        for host in self._hosts:
+            self._discover("remove", host)
+            time.sleep(PRE_STOP_S)
+            self._nodes.stop("engine", host, gracefully=True)
+            self._computed_before_restarts += self._nodes.computed_tokens(host)
+            self._nodes.restart(host)
+            self._discover("add", host)
+            time.sleep(MIN_READY_S)
 
     def start_router(self, role: str) -> None:
         job, nodes, port = self._job, self._nodes, ROUTER_PORTS[role]
@@ -118,7 +156,7 @@ class _Fleet:
             self.start_router("router2")
         causes = {host: nodes.computed_tokens(host) for host in self._hosts}
         cpu_s, busy, replay = nodes.cpu_seconds(), BusyMeter(), self._replay()
-        playing = _in_background(replay, script)
+        playing = in_background(replay.play(script))
         self._change(scenario.change)  # on this thread, because a child process ends with the thread that started it
         records = playing.result()
         used = {role: round(seconds - cpu_s[role], 2) for role, seconds in nodes.cpu_seconds().items()}
@@ -129,11 +167,14 @@ class _Fleet:
         names = job.system.name, scenario.name, job.run, fingerprint(script)
         return Sample(*names, records, MODEL_NAME, busy.share(), used, dict(counted))
 
+    def frontend(self) -> Frontend:
+        ports = (port for role, port in ROUTER_PORTS.items() if (role, self._nodes.front) in self._nodes.processes)
+        urls = [f"http://127.0.0.1:{port}" for port in ports]
+        router = self._job.system.router
+        return Frontend(urls, MODEL_NAME, "", router.needs_text, REQUEST_S, router.session_end)
+
     def _replay(self) -> Replay:
-        running = (port for role, port in ROUTER_PORTS.items() if (role, self._nodes.front) in self._nodes.processes)
-        urls, session_end = [f"http://127.0.0.1:{port}" for port in running], self._job.system.router.session_end
-        frontend = Frontend(urls, MODEL_NAME, "", self._program == "smg", REQUEST_S, session_end)
-        return Replay(frontend, self._job.shape, paced=True)
+        return Replay(self.frontend(), self._job.shape, paced=True)
 
     def _change(self, change: Change | None) -> None:
         nodes, seconds, started_at = self._nodes, self._job.shape.scenario_s, time.monotonic()
@@ -189,13 +230,13 @@ def _call(method: str, url: str, body: object = None) -> bytes:
         return bytes(response.read())
 
 
-def _in_background(replay: Replay, script: Script) -> Future[list[Record]]:
-    """Play a script on a thread that does not delay the exit of an interrupted process."""
-    played = Future[list[Record]]()
+def in_background(requests: Coroutine[object, object, _T]) -> Future[_T]:
+    """Send requests from a thread that does not delay the exit of an interrupted process."""
+    played = Future[_T]()
 
     def play() -> None:
         try:
-            played.set_result(asyncio.run(replay.play(script)))
+            played.set_result(asyncio.run(requests))
         except Exception as error:
             played.set_exception(error)
 

@@ -109,12 +109,7 @@ def measure(system: str, frontend: Frontend, scenarios: Sequence[Scenario], shap
         Unavailable: an engine does not respond, or rejects the first requests.
         ConfigError: an engine does not report cached tokens, or has this seed's prompts cached already.
     """
-    try:
-        _is_hit(frontend, frontend.urls[0], random_prompt("format", 8), 1)
-    except _Rejected:
-        Progress().say(f"{system} rejects a prompt of token IDs: sending text instead")
-        frontend = frontend._replace(as_text=True)
-    _require_measurable(frontend, shape, f"{shape.seed}/probe/{scenarios[0].name}")
+    frontend = probe(system, frontend, shape, f"{shape.seed}/probe/{scenarios[0].name}")
     for run in range(1, shape.runs + 1):
         for script in scripts(scenarios, shape, run, shape.cache_tokens):
             warm_up = Replay(frontend, shape, paced=False)
@@ -125,6 +120,17 @@ def measure(system: str, frontend: Frontend, scenarios: Sequence[Scenario], shap
             if script.scenario in GENERATED:  # a trace's sessions may share their new tokens
                 require_cold_start(records)
             yield Sample(system, script.scenario.name, run, fingerprint(script), records, frontend.model)
+
+
+def probe(system: str, frontend: Frontend, shape: Shape, content: str) -> Frontend:
+    """Return the frontend with a prompt format that its engines accept. Raise the errors of :func:`measure`."""
+    try:
+        _is_hit(frontend, frontend.urls[0], random_prompt("format", 8), 1)
+    except _Rejected:
+        Progress().say(f"{system} rejects a prompt of token IDs: sending text instead")
+        frontend = frontend._replace(as_text=True)
+    _require_measurable(frontend, shape, content)
+    return frontend
 
 
 def require_cold_start(records: Sequence[Record]) -> None:

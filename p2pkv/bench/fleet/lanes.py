@@ -24,7 +24,7 @@ from p2pkv.bench.paced.engines import Launcher
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.child import STOP_S, ProcessFailed, before_exec
 
-REPLICAS_PER_CPU: Final = 4
+REPLICAS_PER_CPU: Final = 2
 REPLICA_BYTES: Final = 3 << 29
 """The memory to allow for a replica, at the default sizes with large blocks."""
 
@@ -81,7 +81,6 @@ def _work(job: Job, launcher: Launcher, out: Path, results: Connection) -> None:
     os.setsid()  # only the parent handles Ctrl-C, so that a second signal does not interrupt the cleanup
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     before_exec(0)
-    os.environ["no_proxy"] = "*"  # the emulated hosts have no route to a proxy
     with contextlib.suppress(KeyboardInterrupt):
         try:
             for sample in deployment.measure(job, launcher, out):

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 from xml.sax.saxutils import escape
 
+from p2pkv.bench.fleet.capacity.results import PointRow
+from p2pkv.bench.fleet.capacity.sizing import Sizing
 from p2pkv.bench.fleet.results import FleetRow
 from p2pkv.bench.fleet.systems import P2PKV, ROUTED
 
@@ -21,6 +25,8 @@ LEFT: Final = 165
 PANEL: Final = 195
 BAR: Final = 140
 LINE: Final = 16
+CHART: Final = 150
+"""The width and height of one chart of a sweep."""
 
 
 def bars(rows: Sequence[FleetRow], note: str) -> str:
@@ -43,6 +49,62 @@ def bars(rows: Sequence[FleetRow], note: str) -> str:
                 parts.append(_text(x + width + 4, y, "failed" if value is None else _number(value)))
     parts.append(_text(10, y + 2 * LINE, note))
     return _svg(LEFT + len(PANELS) * PANEL, y + 3 * LINE, parts)
+
+
+def sweeps(rows: Sequence[PointRow], sizing: Sizing, note: str) -> str:
+    """Draw each scenario's figures against the number of sessions. ``rows`` must be sorted."""
+    figures: list[tuple[str, Callable[[PointRow], float | None], float]] = [
+        ("p90 TTFT, s", lambda row: row.ttft_p90_s, sizing.ttft_s),
+        ("p10 decode, tokens/s", lambda row: row.decode_p10_per_s, sizing.decode_per_s),
+        ("Tokens/s per GPU", lambda row: row.tokens_per_s_gpu, 0.0),
+        ("Recomputed, %", lambda row: row.recomputed_percent, 0.0),
+    ]
+    colors = _colors([row.system for row in rows])
+    parts = []
+    y = 22
+    for scenario, grouped in itertools.groupby(rows, lambda row: row.point_of):
+        group = list(grouped)
+        parts.append(_text(10, y, scenario, bold=True))
+        for line, system in enumerate(dict.fromkeys(row.system for row in group), start=1):
+            parts.append(f'<g fill="{colors[system]}">{_text(10, y + line * LINE, system)}</g>')
+        for number, (title, figure, limit) in enumerate(figures):
+            x = LEFT + number * PANEL
+            parts.append(_text(x, y, title, bold=True))
+            parts.append(f'<g transform="translate({x},{y + 10})">{_chart(group, figure, limit, colors)}</g>')
+        y += CHART + 4 * LINE
+    parts.append(_text(10, y, f"Dashed lines are the objective, and hollow points miss it. {note}"))
+    return _svg(LEFT + len(figures) * PANEL, y + LINE, parts)
+
+
+def _chart(
+    rows: Sequence[PointRow], figure: Callable[[PointRow], float | None], limit: float, colors: Mapping[str, str]
+) -> str:
+    fewest = math.floor(0.9 * min(row.sessions for row in rows))
+    most = math.ceil(1.05 * max(row.sessions for row in rows))
+    top = math.ceil(1.05 * max(limit, *(figure(row) or 0.0 for row in rows))) or 1
+    parts = [
+        f'<path d="M0 0V{CHART}H{CHART}" fill="none" stroke="#999999"/>',
+        _text(0, CHART + LINE, str(fewest)),
+        f'<g text-anchor="middle">{_text(CHART / 2, CHART + LINE, "sessions")}</g>',
+        f'<g text-anchor="end">{_text(CHART, CHART + LINE, str(most))}</g>',
+        f'<g text-anchor="end">{_text(-4, 8, str(top))}{_text(-4, CHART, "0")}</g>',
+    ]
+    if limit:
+        parts.append(f'<path d="M0 {CHART * (1 - limit / top):.1f}H{CHART}" stroke="#999999" stroke-dasharray="4"/>')
+    for (system, _), sweep in itertools.groupby(rows, lambda row: (row.system, row.run)):
+        corners = []
+        dots = []
+        for row in sweep:
+            value = figure(row)
+            if value is None:
+                continue
+            x = CHART * (row.sessions - fewest) / (most - fewest)
+            y = CHART * (1 - value / top)
+            corners.append(f"{x:.1f},{y:.1f}")
+            dots.append(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3" fill="{colors[system] if row.met else "white"}"/>')
+        line = f'<polyline points="{" ".join(corners)}" fill="none"/>'
+        parts.append(f'<g stroke="{colors[system]}">{line}{"".join(dots)}</g>')
+    return "".join(parts)
 
 
 def _colors(systems: Sequence[str]) -> dict[str, str]:

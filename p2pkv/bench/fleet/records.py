@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.bench.fleet.capacity.points import Point
+from p2pkv.bench.fleet.capacity.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.config.files import read_limited
 from p2pkv.errors import InvalidArgument
@@ -59,6 +61,8 @@ class Sample(msgspec.Struct, frozen=True):
 class _Saved(msgspec.Struct):
     shape: Shape
     samples: list[Sample]
+    sizing: Sizing | None = None
+    points: list[Point] = []
 
 
 class ResultDirectory:
@@ -67,35 +71,65 @@ class ResultDirectory:
     Args:
         add: whether to keep the measurements that the directory has. In either case, the earlier file is kept as
             ``measurements.previous.json``.
+        resume: as ``add``, but the directory may have none yet.
+        sizing: that of the points to save, if there will be any.
 
     Raises:
         InvalidArgument: the directory cannot be used, or its measurements are of other workloads.
     """
 
-    def __init__(self, path: Path, shape: Shape, *, add: bool) -> None:
-        self.path, self._file, self._shape = path, path / "measurements.json", shape
+    def __init__(
+        self, path: Path, shape: Shape, *, add: bool, resume: bool = False, sizing: Sizing | None = None
+    ) -> None:
+        self.path = path
+        self._file = path / "measurements.json"
+        self._shape = shape
         saved = _Saved(shape, [])
         try:
             path.mkdir(parents=True, exist_ok=True)
-            if add and self._file.exists():
+            if (add or resume) and self._file.exists():
                 text = read_limited(self._file, "the measurements file", FILE_BYTES_MAX)
                 saved = msgspec.json.decode(text, type=_Saved)
         except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as error:
             hint = "--add needs measurements by this version of p2pkv." if add else ""
             raise InvalidArgument("cannot use the output directory", path=path, reason=error, hint=hint) from error
-        if add and not saved.samples:
+        if add and not saved.samples and not saved.points:
             raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")
-        if other := {name: value for name, value in vars(saved.shape).items() if value != getattr(shape, name)}:
-            hint = "Pass these values as before, or omit --add."
+        other = _differences(saved.shape, shape)
+        if saved.points and saved.sizing and sizing:
+            other |= _differences(saved.sizing, sizing)
+        if other:
+            hint = "Pass these values as before, or omit --add and --resume."
             raise InvalidArgument("the saved measurements are of other workloads", **other, hint=hint)
-        self.samples, self._has_saved = saved.samples, False
+        self.samples = saved.samples
+        self.points = saved.points
+        self.sizing = sizing or saved.sizing
+        self._has_saved = False
+
+    @property
+    def measurements(self) -> list[Sample | Point]:
+        """All samples and points."""
+        return [*self.samples, *self.points]
 
     def save(self, samples: Sequence[Sample]) -> None:
         """Add samples, or replace those of the same system, scenario and run."""
+        latest = {(sample.system, sample.scenario, sample.run): sample for sample in (*self.samples, *samples)}
+        self.samples = list(latest.values())
+        self._write()
+
+    def save_sweep(self, points: Sequence[Point]) -> None:
+        """Replace the points of one sweep."""
+        self.points = [*(point for point in self.points if point.sweep != points[0].sweep), *points]
+        self._write()
+
+    def _write(self) -> None:
         if not self._has_saved and self._file.exists():
             shutil.copyfile(self._file, self._file.with_suffix(".previous.json"))
         self._has_saved = True
-        self.samples = list({(s.system, s.scenario, s.run): s for s in (*self.samples, *samples)}.values())
         partial = self._file.with_suffix(".part")
-        partial.write_bytes(msgspec.json.encode(_Saved(self._shape, self.samples)))
+        partial.write_bytes(msgspec.json.encode(_Saved(self._shape, self.samples, self.sizing, self.points)))
         partial.replace(self._file)
+
+
+def _differences(saved: Shape | Sizing, given: Shape | Sizing) -> dict[str, object]:
+    return {name: value for name, value in vars(saved).items() if value != getattr(given, name)}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import time
 from collections.abc import Sequence
@@ -26,6 +25,14 @@ WARM_UP_SHARE: Final = 4
 
 class WrongOutput(P2PKVError):
     """Raised when a paced engine's output shows that it has read wrong KV."""
+
+
+def require_right_output(response: Response, prompt: bytes, output_tokens: int) -> None:
+    """Raise :class:`WrongOutput` if a paced engine has answered a prompt wrongly."""
+    if not response.error and response.output != kv.right_output(prompt, output_tokens):
+        raise WrongOutput(
+            "an engine has read wrong KV", prompt_tokens=len(prompt), cached_tokens=response.cached_tokens
+        )
 
 
 class Replay:
@@ -67,18 +74,18 @@ class Replay:
             records.append(self._record(user, turn, sent_at, response))
             for fork in await asyncio.gather(*(self._user(http, user, each, pause_s) for each in turn.forks)):
                 records += fork
-            for url in self._frontend.urls if turn.last and self._frontend.session_end else ():
-                with contextlib.suppress(aiohttp.ClientError, TimeoutError):  # the next request would fail too
-                    (await http.post(f"{url}{self._frontend.session_end}{turn.session}")).release()
+            if turn.last:
+                await client.end_session(http, self._frontend, turn.session)
         return records
 
     def _record(self, user: int, turn: Turn, sent_at: float, response: Response) -> Record:
         ttft_s, prompt_tokens, cached_tokens, output, error = response
-        self.first_error, self._done = self.first_error or error, self._done + 1
+        self.first_error = self.first_error or error
+        self._done += 1
         if not self._paced:  # paced fleets run concurrently, and report each scenario instead
             self._progress.step("requests", self._done, self._total)
-        if self._paced and not error and output != kv.right_output(turn.prompt, self._shape.output_tokens):
-            raise WrongOutput("an engine has read wrong KV", prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
+        else:
+            require_right_output(response, turn.prompt, self._shape.output_tokens)
         digest = xxhash.xxh32_hexdigest(output.encode())
         return Record(user, sent_at, self._now(), ttft_s, prompt_tokens, cached_tokens, turn.new_tokens, digest)
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean, stdev
 from typing import Final
 
+from p2pkv.bench.fleet.capacity.points import Point
 from p2pkv.bench.fleet.records import Record, Sample
 from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
@@ -112,7 +113,7 @@ FIGURES: Final[Mapping[str, Callable[[Sample], float]]] = {
 }
 
 
-def is_valid(sample: Sample) -> bool:
+def is_valid(sample: Sample | Point) -> bool:
     """Return whether the machine had enough idle CPU time during a sample."""
     return (sample.cpu_busy or 0.0) <= CPU_BUSY_MAX
 

@@ -6,10 +6,12 @@ import contextlib
 import itertools
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
+from p2pkv.bench.fleet.capacity import results as capacity
+from p2pkv.bench.fleet.capacity.run import Sweep
 from p2pkv.bench.fleet.deployment import Job
 from p2pkv.bench.fleet.records import ResultDirectory, Sample
 from p2pkv.bench.fleet.scenarios import Hardware, Scenario
@@ -17,10 +19,11 @@ from p2pkv.bench.fleet.systems import System
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, make_report
+from p2pkv.bench.harness.report import Report, Row, Target, make_report
 from p2pkv.bench.paced import caches, engines, pace
 from p2pkv.bench.paced.client import Frontend
-from p2pkv.errors import Unavailable
+from p2pkv.errors import P2PKVError, Unavailable
+from p2pkv.launch.child import ProcessFailed
 from p2pkv.launch.engine import Connector
 
 INVALID_MAX: Final = 16
@@ -28,19 +31,28 @@ INVALID_MAX: Final = 16
 
 
 def on_endpoints(
-    settings: Sequence[str], model: str, scenarios: Sequence[Scenario], shape: Shape, out: ResultDirectory
+    named: Mapping[str, Sequence[str]],
+    model: str,
+    scenarios: Sequence[Scenario],
+    shape: Shape,
+    out: ResultDirectory,
+    sweeps: Sequence[Sweep] = (),
 ) -> None:
-    """Measure the systems that ``--engines`` names, after checking that all of them respond."""
-    key, named = os.environ.get("OPENAI_API_KEY", "").strip(), endpoints.parse_engines(settings)
+    """Measure the systems whose URLs ``--engines`` names, after checking that all of them respond."""
+    key = os.environ.get("OPENAI_API_KEY", "").strip()
     frontends = {name: Frontend(urls, endpoints.served_model(urls, model, key), key) for name, urls in named.items()}
     for name, frontend in frontends.items():
-        if others := {each.model for each in out.samples} - {frontend.model}:
-            Progress().say(f"warning: {name} serves {frontend.model!a}, but is compared with {min(others)!a}")
-        if any(each.system == name for each in out.samples):
+        if other_models := {sample.model for sample in out.samples} - {frontend.model}:
+            Progress().say(f"warning: {name} serves {frontend.model!a}, but is compared with {min(other_models)!a}")
+        if not scenarios:
+            continue
+        if any(sample.system == name for sample in out.samples):
             Progress().say(f"warning: this run replaces earlier results of {name} in the same scenarios")
         Progress().say(f"{name}: warming up")
         for number, sample in enumerate(endpoints.measure(name, frontend, scenarios, shape), start=1):
             _save(sample, number, len(scenarios) * shape.runs, out)
+    for sweep in sweeps:
+        sweep.on_engines(frontends[sweep.system])
 
 
 def plan(
@@ -57,23 +69,61 @@ def plan(
     return [job for job in jobs if chosen or shape.runs > 1 or not job.system.name.endswith(systems.AGAIN)]
 
 
-def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory) -> None:
-    """Run jobs on this machine, after checking that all their systems are installed."""
+def unfinished(jobs: Sequence[Job], out: ResultDirectory) -> list[Job]:
+    """Return jobs without the scenarios of which ``out`` has a valid sample."""
+    return _without(
+        jobs, {(sample.system, sample.scenario, sample.run) for sample in out.samples if results.is_valid(sample)}
+    )
+
+
+def _without(jobs: Sequence[Job], done: set[tuple[str, str, int]]) -> list[Job]:
+    left = []
+    for job in jobs:
+        scenarios = [scenario for scenario in job.scenarios if (job.system.name, scenario.name, job.run) not in done]
+        if scenarios:
+            left.append(job._replace(scenarios=scenarios))
+    return left
+
+
+def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory, sweeps: Sequence[Sweep] = ()) -> None:
+    """Run sweeps and jobs on this machine, after checking that all their systems are installed."""
+    needed = [*(job.system for job in jobs), *(systems.parse(sweep.system) for sweep in sweeps)]
+    if not needed:
+        return
     if why := netns.unavailable_reason(rates=True):
         hint = "Some of the systems listen on every interface. To measure engines that you run, pass --engines."
         raise Unavailable(f"cannot isolate the nodes in network namespaces: {why}", hint=hint)
-    for program in {job.system.router.program for job in jobs} - {systems.P2PKV}:
+    for program in {system.router.program for system in needed} - {systems.P2PKV}:
         systems.find_program(program)
-    variables, at_once = caches.environment_for(job.system.cache for job in jobs), lanes.count(jobs[0].replicas)
-    Progress().say(f"fleets to run: {len(jobs)}, up to {at_once} at a time; logs are in {out.path / 'logs'}")
+    variables = caches.environment_for(system.cache for system in needed)
+    Progress().say(f"fleets to run: {len(needed)}; logs are in {out.path / 'logs'}")
     (out.path / "logs").mkdir(exist_ok=True)
     with engines.launcher(out.path / "logs" / "fork-server.log", variables) as launcher:
-        run_jobs(jobs, at_once, launcher, out)
+        failures = _run_sweeps(sweeps, launcher)
+        if jobs:
+            run_jobs(jobs, lanes.count(jobs[0].replicas), launcher, out)
+    if failures:
+        Progress().say(f"sweeps that failed: {len(failures)}; the others are saved, and --resume keeps them")
+        raise failures[0]
+
+
+def _run_sweeps(sweeps: Sequence[Sweep], launcher: engines.Launcher) -> list[P2PKVError]:
+    """Measure sweeps in turn, and return the errors of the fleets that broke. Overload can crash a system."""
+    failures: list[P2PKVError] = []
+    for sweep in sweeps:
+        try:
+            sweep.on_paced_engines(launcher)
+        except (ProcessFailed, Unavailable) as error:
+            Progress().say(f"error: {sweep.system}: {error}")
+            failures.append(error)
+    return failures
 
 
 def run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out: ResultDirectory) -> None:
     """Measure jobs. Samples that found the CPUs too busy are measured again, with half as many fleets at a time."""
-    fewer, total = min(at_once, len(jobs)) // 2, sum(len(job.scenarios) for job in jobs)
+    total = sum(len(job.scenarios) for job in jobs)
+    fewer = min(at_once, len(jobs)) // 2
+    # A fleet that already runs alone would gain nothing from a retry.
     alone = {job.system.name for job in jobs if not fewer or caches.CACHES[job.system.cache].busy_waits}
     done: set[tuple[str, str, int]] = set()
     with contextlib.closing(lanes.measure(jobs, at_once, launcher, out.path)) as samples:
@@ -83,11 +133,7 @@ def run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out:
                 done.add((sample.system, sample.scenario, sample.run))
             elif number - len(done) >= INVALID_MAX:
                 break
-    left = [
-        job._replace(scenarios=scenarios)
-        for job in jobs
-        if (scenarios := [each for each in job.scenarios if (job.system.name, each.name, job.run) not in done])
-    ]
+    left = _without(jobs, done)
     if left and fewer:
         Progress().say(f"the CPUs were too busy; fleets left to run: {len(left)}, up to {fewer} at a time")
         run_jobs(left, fewer, launcher, out)
@@ -103,15 +149,29 @@ def _save(sample: Sample, number: int, total: int, out: ResultDirectory) -> None
 
 
 def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report:
-    """Compare all systems that ``out`` has, and write the plot. ``order`` has the names of the scenarios."""
-    table = results.tabulate(out.samples, [*order, *systems.DEFAULT])
-    rows, ratios = results.fleet_rows(table), list(results.ratio_rows(table))
-    paced = any(each.cpu_busy is not None for each in out.samples)
-    note = f"The GPU's time is simulated, at the pace of {pace.GPU}." if paced else ""
-    versions = {each.system: caches.CACHES[systems.parse(each.system).cache].vllm for each in out.samples if paced}
+    """Compare all systems that ``out`` has, and write the plots. ``order`` has the names of the scenarios."""
+    paced = {measured.system for measured in out.measurements if measured.cpu_busy is not None}
+    versions = {name: caches.CACHES[systems.parse(name).cache].vllm for name in sorted(paced)}
     older = {name: {"engine": vllm.name} for name, vllm in versions.items() if vllm != engines.NEWEST}
+    note = f"The GPU's time is simulated, at the pace of {pace.GPU}." if paced else ""
     note += "".join(f" {name} ran on {versions[name].name}." for name in older)
-    (out.path / "fleet.svg").write_text(plot.bars(rows, note), encoding="utf-8")
-    Progress().say(f"wrote {out.path / 'fleet.svg'}. {note}")
-    all_rows = [*rows, *results.slow_rows(table), *ratios]
-    return make_report("fleet", all_rows, list(results.targets(rows, ratios)), quick=quick, overrides=older)
+    rows: list[Row] = []
+    targets: list[Target] = []
+    plots = {}
+    if out.samples:
+        table = results.tabulate(out.samples, [*order, *systems.DEFAULT])
+        fleet_rows = results.fleet_rows(table)
+        ratios = list(results.ratio_rows(table))
+        rows += [*fleet_rows, *results.slow_rows(table), *ratios]
+        targets += results.targets(fleet_rows, ratios)
+        plots["fleet.svg"] = plot.bars(fleet_rows, note)
+    if out.points and out.sizing:
+        point_rows = capacity.point_rows(out.points, out.sizing)
+        capacity_rows = capacity.capacity_rows(out.points, out.sizing)
+        rows += [*point_rows, *capacity_rows]
+        targets += capacity.targets(out.points, capacity_rows)
+        plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
+    for name, svg in plots.items():
+        (out.path / name).write_text(svg, encoding="utf-8")
+        Progress().say(f"wrote {out.path / name}. {note}")
+    return make_report("fleet", rows, targets, quick=quick, overrides=older)

@@ -100,14 +100,15 @@ def available(shape: Shape) -> list[Scenario]:
     return found
 
 
-def choose(known: Sequence[Scenario], names: Sequence[str]) -> list[Scenario]:
+def choose(known: Sequence[Scenario], names: Sequence[str], others: Sequence[str] = ()) -> list[Scenario]:
     """Return the named scenarios, or all.
 
     Raises:
-        InvalidArgument: a name is not among the ``known`` ones.
+        InvalidArgument: a name is not among the ``known`` ones, or the ``others`` that the caller handles.
     """
-    if unknown := set(names) - {each.name for each in known}:
-        hint = f"With these options, choose from {', '.join(each.name for each in known)}."
+    possible = [*(scenario.name for scenario in known), *others]
+    if unknown := set(names) - set(possible):
+        hint = f"With these options, choose from {', '.join(possible)}."
         raise InvalidArgument("the scenario is not available", name=min(unknown), hint=hint)
     return [each for each in known if each.name in names or not names]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import time
 from collections.abc import Sequence
@@ -99,6 +100,16 @@ def connect(frontend: Frontend) -> aiohttp.ClientSession:
         headers={"content-type": "application/json", **key},
         timeout=aiohttp.ClientTimeout(total=frontend.timeout_s),
     )
+
+
+async def end_session(http: aiohttp.ClientSession, frontend: Frontend, session: str) -> None:
+    """Report the end of a session to the routers, if they have a route for that."""
+    if not frontend.session_end:
+        return
+    for url in frontend.urls:
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError):  # the next request would fail too
+            response = await http.post(f"{url}{frontend.session_end}{session}")
+            response.release()
 
 
 async def complete(http: aiohttp.ClientSession, url: str, body: bytes, output_tokens: int, session: str) -> Response:

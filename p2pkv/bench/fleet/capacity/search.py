@@ -1,0 +1,53 @@
+"""Searches for the most sessions that meet the objective. ``strains`` maps each measured number to its strain."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final, Literal, NamedTuple
+
+STEPS: Final = (1.2, 1.2, 1.44, 2.07)
+"""The factors between the first points, until two of them bracket the capacity. The last is repeated."""
+BRACKET_MAX: Final = 1.3
+POINTS_MAX: Final = 10
+
+
+class Capacity(NamedTuple):
+    """A number of sessions. ``relation`` says whether the capacity is that, or only bounded by it."""
+
+    relation: Literal["=", ">=", "<"]
+    sessions: float
+
+
+def bracket(strains: Mapping[int, float]) -> tuple[int | None, int | None]:
+    """Return the most sessions below any that missed the objective, and the fewest that missed it."""
+    missed = min((sessions for sessions, strain in strains.items() if strain > 1), default=None)
+    met = max((sessions for sessions in strains if missed is None or sessions < missed), default=None)
+    return met, missed
+
+
+def next_sessions(strains: Mapping[int, float], sessions_max: int) -> int | None:
+    """Return the number of sessions to measure after at least one point, or None if the search is over."""
+    met, missed = bracket(strains)
+    step = STEPS[min(len(strains), len(STEPS)) - 1]
+    if met and missed:
+        if missed <= BRACKET_MAX * met:
+            return None
+        sessions = round(math.sqrt(met * missed))
+    elif met:
+        sessions = math.ceil(met * step)
+    else:
+        sessions = math.floor(min(strains) / step)
+    sessions = max(1, min(sessions, sessions_max))
+    return None if sessions in strains or len(strains) >= POINTS_MAX else sessions
+
+
+def capacity(strains: Mapping[int, float]) -> Capacity:
+    """Return where the strain reaches 1, on a logarithmic line between two close points, or else a bound."""
+    met, missed = bracket(strains)
+    if met is None:
+        return Capacity("<", min(strains))
+    if missed is None or missed > max(BRACKET_MAX * met, met + 1):
+        return Capacity(">=", met)
+    share = math.log(1 / strains[met]) / math.log(strains[missed] / strains[met])
+    return Capacity("=", met * (missed / met) ** share)

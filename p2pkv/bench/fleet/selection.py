@@ -1,0 +1,51 @@
+"""Chooses the scenarios of one command."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from p2pkv.bench.fleet import scenarios
+from p2pkv.bench.fleet.capacity import regimes
+from p2pkv.bench.fleet.capacity.regimes import Regime
+from p2pkv.bench.fleet.scenarios import Scenario
+from p2pkv.bench.fleet.workloads import Shape
+
+ONLY_BY_NAME: Final = frozenset({"no-hits", "two-routers", "join", "tight-memory", "large-blocks"})
+"""Scenarios that add too little to the others to be worth their time."""
+
+
+class Selection(NamedTuple):
+    """The scenarios with a fixed load, and those of capacity. ``order`` has all names of the first kind."""
+
+    scenarios: list[Scenario]
+    regimes: list[Regime]
+    order: list[str]
+
+
+def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, quick: bool) -> Selection:
+    """Return the named scenarios, or the default ones.
+
+    Raises:
+        InvalidArgument: a trace cannot be read, or a scenario is not available.
+    """
+    known = scenarios.available(shape)
+    if paced:
+        fixed = [scenario for scenario in known if changes or not scenario.change]
+        swept = [regime for regime in regimes.PACED if changes or not regime.restarts]
+    else:
+        fixed = [scenario for scenario in known if not scenario.needs_deployment]
+        swept = [regimes.ON_ENGINES]
+    if not names and quick:
+        names = [known[0].name if shape.traces else "steady"]
+    elif not names:
+        names = [scenario.name for scenario in fixed if scenario.name not in ONLY_BY_NAME]
+        # A sweep would overload the user's engines unasked, and not every trace has sessions and outputs.
+        if paced and not shape.traces:
+            names.append(regimes.ALL)
+    capacity_names = sorted({regimes.ALL, *(regime.name for regime in swept)})
+    return Selection(
+        scenarios.choose(fixed, names, capacity_names),
+        [regime for regime in swept if regime.name in names or regimes.ALL in names],
+        [scenario.name for scenario in known],
+    )

@@ -1,0 +1,148 @@
+"""The capacity scenarios' users, objective, search and targets."""
+
+import itertools
+import json
+import math
+from statistics import fmean
+
+import pytest
+from msgspec.structs import replace
+
+from p2pkv.bench.fleet import selection, systems
+from p2pkv.bench.fleet.capacity import profile, regimes, results, run, search
+from p2pkv.bench.fleet.capacity.points import Point, Request
+from p2pkv.bench.fleet.capacity.sizing import Sizing
+from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.records import ResultDirectory
+from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.errors import InvalidArgument
+
+SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)
+FAST = Request(
+    1.0, wait_s=0.5, decode_s=1.0, prompt_tokens=7_000, cached_tokens=6_400, old_tokens=6_450, output_tokens=60
+)
+
+
+def point(requests, system="p2pkv", sessions=100, **fields):
+    usual = {"scenario": "capacity-ssd", "run": 1, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0}
+    return Point(system=system, sessions=sessions, requests=requests, **usual, **fields)
+
+
+def sweep(system, ttfts, **fields):
+    return [point([replace(FAST, wait_s=ttft_s)], system, sessions, **fields) for sessions, ttft_s in ttfts.items()]
+
+
+def claims(points):
+    targets = results.targets(points, results.capacity_rows(points, SIZING))
+    return {target.id.removeprefix("fleet.capacity-ssd."): target for target in targets}
+
+
+@pytest.mark.parametrize("seed", "123")
+def test_users_start_in_their_steady_state_with_the_long_tails(seed):
+    population = Population(profile.AGENTIC, SIZING, seed)
+    users = [population.user(number, "a") for number in range(100)]
+    assert fmean(len(user.history.prompt) for user in users) == pytest.approx(population.session_tokens, rel=0.04)
+    assert sum(user.due_s < 1.5 for user in users) == pytest.approx(150 / population.cycle_s, rel=0.25)
+    rounds = [[next(user.turns) for user in users] for _ in range(60)]
+    for turns in rounds:
+        assert fmean(len(turn.prompt) for turn in turns) == pytest.approx(population.session_tokens, rel=0.15)
+        assert 8 <= sum(turn.pause_s > 72 / 8 for turn in turns) <= 12
+        assert 8 <= sum(turn.output_tokens > 866 / 8 for turn in turns) <= 12
+        assert max(len(turn.prompt) + turn.output_tokens for turn in turns) <= SIZING.prompt_tokens
+    for before, after in itertools.pairwise(turns[0] for turns in rounds):
+        assert after.prompt.startswith(before.prompt) != before.last
+
+
+def test_only_the_seed_determines_lengths_and_pauses():
+    def drawn(seed, content):
+        user = Population(profile.AGENTIC, SIZING, seed).user(7, content)
+        return [(len(turn.prompt), turn.output_tokens, turn.pause_s) for turn in itertools.islice(user.turns, 50)]
+
+    assert drawn("1", "a") == drawn("1", "b") != drawn("2", "a")
+
+
+def test_a_traces_pauses_exclude_its_answers(tmp_path):
+    path = tmp_path / "trace.jsonl"
+    lines = [{"timestamp": 30_000 * turn, "hash_ids": list(range(5 + turn)), "output_length": 600} for turn in range(6)]
+    path.write_text("\n".join(map(json.dumps, lines)))
+    assert list(map(fmean, profile.from_trace(path))) == pytest.approx([80_000, 16_000, 600, 20, 6])
+    path.write_text(json.dumps(lines[0]))
+    with pytest.raises(InvalidArgument, match="sessions"):
+        profile.from_trace(path)
+
+
+@pytest.mark.parametrize(
+    ("count", "change", "met"),
+    [
+        (10, {"wait_s": 3.0}, True),
+        (11, {"wait_s": 3.0}, False),
+        (11, {"decode_s": 4.0}, False),
+        (2, {"decode_s": None}, False),
+        (2, {"wait_s": 31.0}, False),
+    ],
+)
+def test_late_slow_failed_and_starved_requests_count_against_the_objective(count, change, met):
+    requests = [replace(FAST, **change)] * count + [FAST] * (100 - count)
+    assert (point(requests).strain(SIZING) <= 1) == met
+
+
+def test_only_old_tokens_and_the_windows_outputs_count():
+    first_turn = replace(FAST, old_tokens=0, cached_tokens=0)
+    half_outside = replace(FAST, sent_at=29.0, cached_tokens=3_200)
+    measured = point([FAST, first_turn, half_outside])
+    assert measured.recomputed_percent == 25
+    assert measured.tokens_per_s == 150 / 30
+
+
+@pytest.mark.parametrize(("true", "points_max"), [(110, 2), (90, 2), (130, 3), (7, 10), (1_500, 10)])
+def test_the_search_finds_the_capacity(true, points_max):
+    strains = {}
+    sessions = 100
+    while sessions:
+        strains[sessions] = (sessions / true) ** 4
+        sessions = search.next_sessions(strains, 8_192)
+    assert search.capacity(strains) == ("=", pytest.approx(true))
+    assert len(strains) <= points_max
+
+
+@pytest.mark.parametrize(
+    ("strains", "expected"),
+    [
+        ({50: 0.5, 60: 0.9}, (">=", 60)),
+        ({50: 0.5, 100: 9.0}, (">=", 50)),
+        ({50: 1.1, 60: 0.9}, ("<", 50)),
+        ({50: 0.5, 60: math.inf}, ("=", 50)),
+    ],
+)
+def test_only_a_close_bracket_is_a_capacity(strains, expected):
+    assert search.capacity(strains) == expected
+
+
+def test_a_claim_needs_valid_bounds_on_the_right_side():
+    own = sweep("p2pkv", {100: 1, 120: 4})
+    assert claims(own + sweep("offload", {50: 1, 60: 4}))["p2pkv.sessions"].value == pytest.approx(2, rel=0.01)
+    assert not claims(own + sweep("offload", {50: 1}))["p2pkv.sessions"].ok
+    assert not claims(own + sweep("offload", {50: 1, 60: 4}, cpu_busy=0.9))["p2pkv.sessions"].ok
+    assert claims(own + sweep("p2pkv.again", {100: 1.5, 120: 4}))["p2pkv.repeat"].ok
+    assert not claims(own + sweep("p2pkv.again", {120: 1, 144: 4}))["p2pkv.repeat"].ok
+    assert claims([point([replace(FAST, cached_tokens=6_272)], is_first=True)])["p2pkv.recomputed"].value == 2
+
+
+@pytest.mark.parametrize(("resume", "cpu_busy", "expected"), [(True, 0.5, 60), (True, 0.9, 50), (False, 0.5, 50)])
+def test_a_resumed_sweep_keeps_its_valid_points(tmp_path, resume, cpu_busy, expected):
+    ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING).save_sweep(sweep("p2pkv", {50: 1}, cpu_busy=cpu_busy))
+    out = ResultDirectory(tmp_path, Shape(), add=True, sizing=SIZING)
+    options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[50, 60], resume=resume)
+    (left,) = run.plan([regimes.SSD], ["p2pkv"], options, out)
+    assert left.next_sessions() == expected
+
+
+def test_scenarios_outside_the_default_set_run_by_name():
+    def names(*given, paced=True):
+        chosen = selection.select(given, Shape(), paced=paced, changes=True, quick=False)
+        return [scenario.name for scenario in (*chosen.scenarios, *chosen.regimes)]
+
+    assert names() == ["steady", "busy", "fan-out", "death", "restarts", *names("capacity")]
+    assert names("tight-memory", "capacity-ssd") == ["tight-memory", "capacity-ssd"]
+    assert names(paced=False) == ["steady", "busy", "fan-out"]
+    assert all(systems.parse(name).name == name for regime in regimes.PACED for name in regime.systems)

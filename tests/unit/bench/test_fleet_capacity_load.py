@@ -1,0 +1,103 @@
+"""The capacity scenarios' client and command, against a server that the test scripts."""
+
+import asyncio
+import json
+import sys
+from subprocess import PIPE
+from xml.etree import ElementTree
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from p2pkv.bench.fleet.capacity.load import Load, Signals
+from p2pkv.bench.fleet.capacity.profile import AGENTIC
+from p2pkv.bench.fleet.capacity.sizing import Sizing
+from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.replay import WrongOutput
+from p2pkv.bench.paced import kv
+from p2pkv.bench.paced.client import Frontend
+
+SIZING = Sizing(prompt_tokens=400, host_tokens=2_000, gpus=2, ttft_s=0.1, decode_per_s=1_000.0, window_s=0.5)
+
+
+class Engine:
+    """An engine with an unlimited cache, until the test gives it a ``fault``."""
+
+    def __init__(self):
+        self.prompts = [b""]
+        self.fault = ""
+
+    async def handle(self, request):
+        if request.method == "GET":
+            return web.json_response({"data": [{"id": "m"}]})
+        body = await request.json()
+        if self.fault == "hangs":
+            await asyncio.Event().wait()
+        prompt = bytes(token - kv.FIRST_ID for token in body["prompt"])
+        details = {"cached_tokens": max(len(earlier) for earlier in self.prompts if prompt.startswith(earlier))}
+        self.prompts.append(prompt)
+        usage = {
+            "prompt_tokens": len(prompt),
+            "completion_tokens": body["max_tokens"],
+            "prompt_tokens_details": details,
+        }
+        text = self.fault or kv.right_output(prompt, body["max_tokens"])
+        event = json.dumps({"choices": [{"text": text}], "usage": usage})
+        return web.Response(text=f"data: {event}\n\n" if body.get("stream") else event)
+
+
+@pytest.fixture
+async def engine():
+    scripted = Engine()
+    async with RawTestServer(scripted.handle) as server:
+        scripted.url = str(server.make_url(""))
+        yield scripted
+
+
+@pytest.fixture
+async def load(engine):
+    warm = Load(Frontend([engine.url], "m"), Population(AGENTIC, SIZING, "1"), SIZING, "a", paced=True)
+    await warm.resize(6, 4_000)
+    return warm
+
+
+async def test_caches_are_filled_once_and_sessions_continue(engine, load):
+    assert sum(map(len, engine.prompts)) > 4_000 > 2 * load.open_tokens
+    sent = len(engine.prompts)
+    await load.resize(8, 4_000)
+    assert len(engine.prompts) == sent + 2 * 2
+
+
+async def test_a_request_that_never_ends_counts_as_failed(engine, load):
+    engine.fault = "hangs"
+    window = await load.play(Signals())
+    assert {request.decode_s for request in window.requests} == {None}
+    assert window.first_error == "the request did not finish"
+
+
+async def test_a_wrong_output_ends_a_point_and_releases_its_observer(engine, load):
+    engine.fault = "wrong"
+    signals = Signals()
+    signals.changing.set()
+    with pytest.raises(WrongOutput):
+        await load.play(signals)
+    assert signals.started.is_set() and signals.ended.is_set()
+
+
+async def test_the_command_measures_engines_and_resumes(engine, tmp_path):
+    async def bench(*more):
+        flags = "--scenario capacity --gpus 2 --prompt-tokens 400 --window 2 --ttft 600 --sessions 8 --resume --json"
+        command = ["-m", "p2pkv.cli", "bench", "fleet", f"--engines=a={engine.url}", "--out", tmp_path, *flags.split()]
+        process = await asyncio.create_subprocess_exec(sys.executable, *command, *more, stdout=PIPE, stderr=PIPE)
+        output, error = await process.communicate()
+        return json.loads(output or error)
+
+    point, capacity = (await bench())["rows"]
+    assert (point["failed"], point["recomputed_percent"]) == (0, 0)
+    assert (capacity["sessions"], capacity["sessions_per_gpu"]) == (8, 4)
+    assert ElementTree.parse(tmp_path / "capacity.svg").findall(".//{*}circle")
+    sent = len(engine.prompts)
+    assert (await bench())["rows"] == [point, capacity]
+    assert "other workloads" in str(await bench("--gpus=4"))
+    assert len(engine.prompts) == sent
