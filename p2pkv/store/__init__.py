@@ -11,6 +11,7 @@
 * :mod:`.tier`, :mod:`.backoff`, :mod:`.mounts`: the interface, error tracking and mount checks of the tiers below DRAM.
 * :mod:`.disks`, :mod:`.disk`, :mod:`.disk_reader`: the disk tier, one of its devices, and its reader threads.
 * :mod:`.disk_files`, :mod:`.disk_manifest`, :mod:`.journal`, :mod:`.disk_recovery`: a disk's files and their recovery.
+* :mod:`.disk_startup`, :mod:`.disk_guard`, :mod:`.disk_speed`: the handling of faulty disks, at startup and later.
 * :mod:`.shared`: the shared-storage tier and its backends.
 * :mod:`.eviction`: eviction policies.
 """

@@ -111,6 +111,11 @@ class Backoff:
         if failure is not None and failure.errors >= ERRORS_IN_A_ROW:
             log.info("%s %s work again", "writes to" if write else "reads from", self._name)
 
+    def resume_reads(self) -> None:
+        """End the pause of reads, because a test has shown that they work."""
+        self._until[False] = 0.0
+        self.record_success()
+
     def record_failure(self, operation: str, error: object, *, write: bool = False) -> None:
         """Record a failed storage operation, and pause access after several consecutive failures. Only the first error
         since startup and the first pause of an outage are logged.

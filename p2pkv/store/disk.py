@@ -15,22 +15,27 @@ import contextlib
 import errno
 import fcntl
 import logging
+import math
+import mmap
 import os
+import random
+import statistics
 import tempfile
 import threading
 import time
 from array import array
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import compress
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import xxhash
 
 from p2pkv import _native
 from p2pkv.store.backoff import Backoff
-from p2pkv.store.base import LeaseLimits, StoreStats
+from p2pkv.store.base import PAGE_BYTES, BlockRange, LeaseLimits, StoreStats
 from p2pkv.store.disk_files import (
     BLOCKS,
     JOURNAL_BYTES_MIN,
@@ -55,6 +60,7 @@ from p2pkv.store.disk_recovery import (
     drop_beyond,
     records_in_eviction_order,
 )
+from p2pkv.store.disk_speed import Activity
 from p2pkv.store.dram import BYTES_MAX, HotBlocksPage, StoreChanges
 from p2pkv.store.journal import RECORD_BYTES, Journal
 from p2pkv.store.mounts import MountGuard
@@ -64,6 +70,9 @@ log = logging.getLogger(__name__)
 
 POSITION_BYTES_MAX: Final = 4 << 20
 LEASE_S_MAX: Final = 600.0
+PROBE_BLOCKS: Final = 8
+PROBE_CANDIDATES: Final = 256
+"""A probe reads a random sample of this many recently used blocks, so that one bad sector cannot fail every probe."""
 _OPERATIONS: Final = ("read", "write to", "move a retained block in", "write the journal of")
 """The text for each ``Operation`` of native/disk/block_file.hpp."""
 
@@ -89,6 +98,12 @@ class DiskStore:
         self.directory = directory
         self.capacity_bytes = capacity_bytes
         self._bad_blocks = 0
+        self._corrupt_reads = 0
+        self.withdrawn = False
+        self.avoided = False
+        """This and ``withdrawn`` are set by the disk's :class:`~p2pkv.store.disk_guard.DiskGuard`."""
+        file_system = os.fstatvfs(lock_fd)
+        self.file_system_bytes = file_system.f_blocks * file_system.f_frsize
         self.restored_blocks = 0
         self.startup_loss: StartupLoss | None = None
         self.position = b""
@@ -194,6 +209,18 @@ class DiskStore:
         blocks = "any" if loss.blocks is None else loss.blocks
         return f"the disk tier in {self.directory} could not restore {blocks} blocks at startup: {loss.cause}"
 
+    def discard_all(self, cause: str) -> None:
+        """Delete all restored blocks permanently, and report why. Call this before any write. Raises OSError."""
+        for layout in self.layouts():
+            self._core.drop(layout.namespace)
+        self._layouts.drop_empty()
+        self._journal.begin(self._core.records)
+        self._layouts.save()
+        if self.restored_blocks:
+            blocks = f"{self.restored_blocks} blocks"
+            self.discards.report(f"dropped {blocks} from the disk tier in {self.directory}: {cause}")
+        self.restored_blocks = 0
+
     # ---- files that change under a running agent
 
     def check_files(self) -> None:
@@ -275,15 +302,13 @@ class DiskStore:
 
     @property
     def paused(self) -> bool:
-        """Whether the disk is temporarily out of use after consecutive read errors."""
-        return bool(self.backoff)
+        """Whether the disk is out of use, so that its blocks count as absent."""
+        return self.withdrawn or bool(self.backoff)
 
     @property
     def full(self) -> bool:
-        """Whether the disk currently rejects writes because of I/O errors. Reaching the configured capacity does not
-        make this True, because old blocks are then evicted.
-        """
-        return self.backoff.writes_paused or self._repair_failed
+        """Whether the disk gets no writes, because they fail or are slow. A disk at its capacity evicts instead."""
+        return self.avoided or self.backoff.writes_paused or self._repair_failed
 
     @property
     def write_failing(self) -> bool:
@@ -319,6 +344,23 @@ class DiskStore:
         found = self._core.hot(namespace, limit, place)
         return HotBlocksPage(found[:-1], found[-1]) if found else None
 
+    def pages(self, limit: int) -> Iterator[BlockRange]:
+        """Yield all blocks in pages of one namespace. If blocks are removed meanwhile, others may be repeated."""
+        for layout in self.layouts():
+            page = self._core.page_after(layout.namespace, BlockRange(), limit)
+            while page:
+                # Look ahead, because the caller may delete the whole page, which is the cursor.
+                following = self._core.page_after(layout.namespace, page, limit)
+                stored = self._core.lookup_range(layout.namespace, page.hashes()).compact()
+                if stored:
+                    yield stored
+                page = following
+
+    def delete_unretained(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Act like :meth:`delete_range` on the blocks that are neither retained nor being read."""
+        kept = self._core.spare_unevictable(namespace, keys)
+        self.delete_range(namespace, [key for key, is_kept in zip(keys, kept, strict=True) if not is_kept])
+
     def delete_range(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         """Delete blocks without I/O, and return the hashes of those that existed. Then call :meth:`update_journal`."""
         if existed := list(compress(keys, self._core.delete_range(namespace, keys))):
@@ -341,6 +383,15 @@ class DiskStore:
 
     # ---- health
 
+    @property
+    def read_faults(self) -> int:
+        """The number of reads since startup that failed or returned a corrupt block."""
+        return self.backoff.health.read_errors + self._corrupt_reads
+
+    def activity(self, *, writing: bool) -> Activity:
+        """Return the totals of this disk's writes or reads."""
+        return Activity(*self.file.activity(writing))
+
     def record_results(self) -> None:
         """Apply the results of the native reads and writes since the last call to this disk's error state."""
         with self._results_lock:
@@ -362,6 +413,32 @@ class DiskStore:
 
     # ---- blocking I/O, for worker threads
 
+    def probe(self) -> float:
+        """Read and verify a few blocks. Return the median seconds per byte, or infinity if one is bad."""
+        for layout in reversed(self.layouts()):
+            page = self.hot_page(layout.namespace, PROBE_CANDIDATES)
+            candidates = page.keys if page is not None else []
+            keys = random.sample(candidates, min(PROBE_BLOCKS, len(candidates)))
+            blocks = self._core.lookup_range(layout.namespace, keys)
+            costs = [self._probe_block(block) for block in blocks if block is not None]
+            if costs:
+                return math.inf if math.inf in costs else statistics.median(costs)
+        is_readable = self.file.probe(0, memoryview(mmap.mmap(-1, PAGE_BYTES)))
+        return 0.0 if is_readable else math.inf
+
+    def _probe_block(self, block: _native.Block) -> float:
+        size = math.ceil(block.length / PAGE_BYTES) * PAGE_BYTES
+        pages = memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE))
+        began = time.monotonic()
+        if not self.file.probe(block.offset, pages):
+            return math.inf
+        took_s = time.monotonic() - began
+        # The block is not pinned, so a disk that is in use may have overwritten it.
+        if self.withdrawn and xxhash.xxh3_128_digest(pages[: block.length]) != block.checksum:
+            self.discard_corrupt(block.namespace, block.key)
+            return math.inf
+        return took_s / size
+
     def rewrite_journal(self) -> None:
         """Compact and sync the journal, so that no crash restores a removed block. Errors are recorded, not raised."""
         try:
@@ -382,8 +459,11 @@ class DiskStore:
 
     def discard_corrupt(self, namespace: int, key: bytes) -> None:
         """Delete a block that failed checksum verification, and increment the corrupt block counter."""
-        self._bad_blocks += 1
-        log.warning("deleted a corrupt block from the disk tier: checksum mismatch")
+        with self._counters_lock:
+            self._bad_blocks += 1
+            self._corrupt_reads += 1
+        if not self.withdrawn:
+            log.warning("deleted a corrupt block from the disk tier in %s: checksum mismatch", self.directory)
         self.delete(namespace, [key])
 
     def save_position(self, position: bytes) -> None:
@@ -402,10 +482,23 @@ class DiskStore:
                 self._journal.file.append(self._unjournaled[0])
                 self._unjournaled.popleft()
 
+    @property
+    def has_unjournaled_deletions(self) -> bool:
+        """Whether :meth:`update_journal` has deletions to write."""
+        return bool(self._unjournaled)
+
     def update_journal(self) -> None:
         """Journal the deletions, and compact the journal if it has grown too large. Errors are recorded, not raised."""
         try:
             self._journal_deletions()
+        except OSError as error:
+            self.backoff.record_failure("write the journal of", error, write=True)
+        else:
+            self.compact_journal()
+
+    def compact_journal(self) -> None:
+        """Compact the journal if it has grown too large. A hung disk blocks only the first caller."""
+        try:
             needed = RECORD_BYTES * self._core.stats()["blocks_live"]
             too_long = self._journal.file.size > 2 * needed + JOURNAL_BYTES_MIN
             if too_long and not self._damaged and self._compaction_lock.acquire(blocking=False):

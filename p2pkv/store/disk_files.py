@@ -27,6 +27,20 @@ JOURNAL_SHARE: Final = 128
 The journal is compacted when it holds twice as many records as there are stored blocks.
 """
 JOURNAL_BYTES_MIN: Final = 64 << 10
+_DEVICE_ERRORS: Final = frozenset(
+    {errno.EIO, errno.ENXIO, errno.ENODEV, errno.ENODATA, errno.ENOMEDIUM, errno.EREMOTEIO}  # the device
+    | {errno.EUCLEAN, errno.EBADMSG}  # a damaged file system
+    | {errno.ESTALE, errno.ENOTCONN, errno.ETIMEDOUT}  # a lost mount
+)
+_UNWRITABLE_ERRORS: Final = frozenset({errno.EROFS, errno.ENOSPC, errno.EDQUOT})
+
+
+class DiskFault(ConfigError):
+    """A disk is unusable because of its device or file system, and not because of a setting."""
+
+
+class DiskFull(DiskFault, HostNotReady):
+    """Other files have taken the space that a disk needs for its metadata."""
 
 
 @contextlib.contextmanager
@@ -39,12 +53,15 @@ def as_config_errors(directory: Path) -> Iterator[None]:
         raise ConfigError("another agent uses this disk tier directory", path=directory, hint=hint) from error
     except NotMounted as error:
         hint = f"Mount it. To use the directory as it is, create the file {directory / LOCK}."
-        raise ConfigError("the disk tier is not mounted", path=directory, reason=error.strerror, hint=hint) from error
+        raise DiskFault("the disk tier is not mounted", path=directory, reason=error.strerror, hint=hint) from error
     except OSError as error:
         hint = "Set disk.path to a directory that the agent's user may write, on a local disk."
         if error.errno == errno.EROFS:
             hint += " The systemd unit makes /home, /usr and /etc read-only."
-        raise ConfigError("the disk tier cannot be opened", path=directory, reason=error.strerror, hint=hint) from error
+        # A directory that has never been writable is a mistake in the settings.
+        became_unwritable = error.errno in _UNWRITABLE_ERRORS and os.path.exists(directory / MANIFEST)
+        kind = DiskFault if error.errno in _DEVICE_ERRORS or became_unwritable else ConfigError
+        raise kind("the disk tier cannot be opened", path=directory, reason=error.strerror, hint=hint) from error
 
 
 def block_file_bytes(capacity_bytes: int) -> int:
@@ -76,7 +93,8 @@ def check_free_space(directory: Path, nearest_existing: Path, capacity_bytes: in
     available = blocks_bytes + metadata_bytes + free_bytes
     if capacity_bytes > available:
         hint = "Set a smaller disk.capacity, or free up disk space."
-        raise HostNotReady("disk.capacity exceeds the free disk space", path=directory, room=available, hint=hint)
+        kind = DiskFull if is_allocated else HostNotReady
+        raise kind("disk.capacity exceeds the free disk space", path=directory, room=available, hint=hint)
 
 
 def lock_directory(directory: Path) -> int:

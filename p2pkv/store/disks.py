@@ -1,36 +1,37 @@
 """The disk tier across one or more devices. Each device has its own store, and blocks are distributed by hash.
 
-Lookups check every device, so devices can be added, removed and reordered. Only the blocks on a removed device are
-lost. A failing device is paused while the other devices keep working.
+Lookups check every device, so devices can be added and reordered. A prompt is striped over all of them, so the loss of
+one breaks nearly every prompt until it is stored again. :mod:`.disk_guard` takes faulty devices out of use.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import math
-from array import array
 from collections.abc import Sequence
 from functools import reduce
 from operator import or_
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from p2pkv import _native
 from p2pkv.store.base import BlockRange, StoreStats
 from p2pkv.store.disk import DiskStats, DiskStore
-from p2pkv.store.dram import StoreChanges
+from p2pkv.store.disk_startup import open_disks
 from p2pkv.types import Layout
 
+TIMEOUT_SILENT_S: Final = 0.5
+"""A disk that has ended a read within this time is only busy, and is not blamed for a request's timeout."""
 _Stats = TypeVar("_Stats", DiskStats, StoreStats)
 
 
 class Disks:
     """A :class:`~p2pkv.store.tier.LowerTier` that combines one :class:`DiskStore` per directory. Thread-safe.
 
-    See :class:`DiskStore` for documentation of the methods.
+    See :class:`DiskStore` for documentation of the methods. Lookups skip paused disks. Deletions, and the listings and
+    counts that they and quotas rely on, cover all disks.
 
     Args:
         capacity_bytes: the capacity of each directory.
@@ -38,18 +39,23 @@ class Disks:
             mount can be detected after a restart.
 
     Raises:
-        ConfigError: a directory is unusable.
+        ConfigError: a setting is wrong, or no disk works.
     """
 
     def __init__(self, paths: Sequence[str], capacity_bytes: int, state_dir: Path | None = None) -> None:
-        with contextlib.ExitStack() as opened:
-            self.all = [
-                opened.enter_context(contextlib.closing(DiskStore.open(path, capacity_bytes, state_dir)))
-                for path in dict.fromkeys(paths)
-            ]
-            self.close = opened.pop_all().close
+        self.all, self.left_out = open_disks(paths, capacity_bytes, state_dir)
+        self._is_closed = False
         self.capacity_bytes = capacity_bytes * len(self.all)
         self.files = tuple(disk.file for disk in self.all)
+
+    def close(self) -> None:
+        """Close the disks, the faulty ones last, because they may hang."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        with contextlib.ExitStack() as closing:
+            for disk in sorted(self.all, key=self._writable().__contains__):
+                closing.callback(disk.close)
 
     @property
     def paused(self) -> bool:
@@ -67,6 +73,9 @@ class Disks:
         for disk in self.all:
             disk.touch(namespace, keys)
 
+    def _readable(self) -> list[DiskStore]:
+        return [disk for disk in self.all if not disk.paused]
+
     def _writable(self) -> list[DiskStore]:
         return [disk for disk in self.all if not disk.paused and not disk.full]
 
@@ -74,31 +83,34 @@ class Disks:
         return sum(disk.register(layout) for disk in self._writable()) > 0
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        return _on_any([disk.present(namespace, keys) for disk in self.all])
+        flags = [disk.present(namespace, keys) for disk in self._readable()]
+        return _on_any(flags) if flags else bytes(len(keys))
 
     def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
         return _on_any([disk.retain(namespace, keys, retained) for disk in self.all])
 
     def record_timeout(self) -> None:
-        """Record a read timeout against the disk with the oldest read in flight."""
-        began = {disk.file.busy_since(writing=False): disk for disk in self.all}
-        if (oldest := min(began)) < math.inf:
-            began[oldest].record_timeout()
+        """Record a read timeout against the disks that have stopped responding."""
+        for disk in self.all:
+            if disk.activity(writing=False).silent_s > TIMEOUT_SILENT_S:
+                disk.record_timeout()
 
     def discard_corrupt(self, namespace: int, key: bytes) -> None:
-        for disk in self.all:
+        for disk in (*self._readable(), *self.all):  # of two copies, the first readable one was read
             if any(disk.present(namespace, [key])):
                 disk.discard_corrupt(namespace, key)
+                return
 
     def has_copies(self, blocks: BlockRange) -> bytes:
-        return _native.find_on_disks(self.files, blocks)
+        return _native.find_on_disks([disk.file for disk in self._readable()], blocks)
 
     def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
         disks = self._writable()
-        outcomes = _native.write_to_disks([disk.file for disk in disks], self.files, blocks, memory, seconds)
+        readable_files = [disk.file for disk in self._readable()]
+        outcomes = _native.write_to_disks([disk.file for disk in disks], readable_files, blocks, memory, seconds)
         for disk in disks:
             disk.record_results()
-            disk.update_journal()
+            disk.compact_journal()
         return outcomes
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
@@ -114,15 +126,16 @@ class Disks:
         return sum(disk.count(namespace) for disk in self.all)
 
     def evictable(self, namespace: int, most: int) -> list[bytes]:
-        interleaved = itertools.zip_longest(*(disk.evictable(namespace, most) for disk in self.all))
+        interleaved = itertools.zip_longest(*(disk.evictable(namespace, most) for disk in self._readable()))
         return list(itertools.islice(filter(None, itertools.chain.from_iterable(interleaved)), most))
 
-    def take_changes(self) -> StoreChanges:
-        total = StoreChanges(array("Q"), array("Q"), array("Q"))
+    def delete_withdrawn(self, namespace: int, most: int) -> int:
+        """Delete up to ``most`` evictable blocks from paused disks only, without I/O. Return their number."""
+        deleted = 0
         for disk in self.all:
-            for keys, more in zip(total, disk.take_changes() or (), strict=False):
-                keys.extend(more)
-        return total
+            if disk.paused:
+                deleted += len(disk.delete_range(namespace, disk.evictable(namespace, most - deleted)))
+        return deleted
 
     def stats(self) -> StoreStats:
         return _total([disk.stats() for disk in self.all])

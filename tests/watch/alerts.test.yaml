@@ -97,6 +97,7 @@ tests:
     input_series:
       - { series: 'p2pkv_disk_errors_total{instance="failing"}', values: "0+6x90" }
       - { series: 'p2pkv_disk_errors_total{instance="one error"}', values: "0x55 1x35" }
+      - { series: 'p2pkv_disk_faulty_devices{instance="withdrawn"}', values: "1x90" }
       - { series: 'p2pkv_disk_bad_blocks_total{instance="corrupt"}', values: "0+1x90" }
       - { series: 'p2pkv_shared_errors_total{instance="failing"}', values: "0+6x90" }
       - { series: 'p2pkv_shared_errors_total{instance="recovered"}', values: "0+6x30 180x60" }
@@ -114,7 +115,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 68m
         exp_samples:
-          - { labels: '{alertname="P2pkvDiskFailing"}', value: 2 }
+          - { labels: '{alertname="P2pkvDiskFailing"}', value: 3 }
           - { labels: '{alertname="P2pkvSharedStorageFailing"}', value: 1 }
           - { labels: '{alertname="P2pkvTierNotWritten"}', value: 1 }
           - { labels: '{alertname="P2pkvLayoutsDiffer"}', value: 1 }

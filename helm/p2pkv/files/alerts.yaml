@@ -102,7 +102,7 @@ groups:
     rules:
       - alert: P2pkvDiskFailing
         # A failing tier is retried every 10 s while there is work for it. A single error does not fire.
-        expr: increase(p2pkv_disk_errors_total[5m]) > 0 or increase(p2pkv_disk_bad_blocks_total[5m]) > 0
+        expr: increase(p2pkv_disk_errors_total[5m]) > 0 or increase(p2pkv_disk_bad_blocks_total[5m]) > 0 or p2pkv_disk_faulty_devices > 0
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -55,12 +55,14 @@ def tier_faults(blocks: LocalBlocks) -> Counter[str]:
 
 def failing_tiers(blocks: LocalBlocks) -> list[str]:
     """Return the names ("ssd", "shared") of the tiers with a device or service that keeps failing."""
-    failing = (tier for _, tier in _tiers(blocks) if any(map(_is_failing, tier.health)))
+    failing = (tier for _, tier in _tiers(blocks) if any(map(_is_failing, tier.health)) or _lacks_a_disk(tier))
     return [tier.tier.name.lower() for tier in failing if not _is_read_only(tier)]
 
 
 def tier_findings(blocks: LocalBlocks, last_hour: Counter[str]) -> Iterator[Finding]:
     """Yield diagnostic findings for current storage tier problems and for problems within the last hour."""
+    if blocks.disk is not None:
+        yield from _unused_disks(blocks.disk)
     for name, tier in _tiers(blocks):
         problems = [each for health in tier.health for each in _errors(health, last_hour[f"{health.name}: errors"])]
         if _is_read_only(tier):
@@ -102,6 +104,20 @@ def discard_findings(blocks: LocalBlocks) -> Iterator[Finding]:
 
 def _tiers(blocks: LocalBlocks) -> list[tuple[str, DiskTier | SharedTier]]:
     return [(name, tier) for name, tier in ((DISK, blocks.disk), (SHARED, blocks.shared)) if tier is not None]
+
+
+def _lacks_a_disk(tier: DiskTier | SharedTier) -> bool:
+    return isinstance(tier, DiskTier) and any(finding.level == ERROR for finding in _unused_disks(tier))
+
+
+def _unused_disks(tier: DiskTier) -> Iterator[Finding]:
+    """Yield a finding for each disk that was left out at startup, is withdrawn or is avoided."""
+    for text in tier.store.left_out.values():
+        yield Finding("disk-failing", ERROR, text, "Repair, mount or replace the device, and restart the agent.")
+    for guard in tier.guards:
+        if guard.problem:
+            level = ERROR if guard.disk.withdrawn else WARNING
+            yield Finding("disk-failing", level, guard.problem, "Check the device: dmesg; smartctl; iostat -x")
 
 
 def _is_read_only(tier: DiskTier | SharedTier) -> bool:

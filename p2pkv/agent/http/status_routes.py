@@ -21,7 +21,7 @@ from p2pkv.agent.diagnostics.history import block_outcomes
 from p2pkv.agent.diagnostics.node import by_level
 from p2pkv.agent.diagnostics.node_stats import token_hits
 from p2pkv.agent.http.openapi import route_schema
-from p2pkv.agent.ops.types import DoctorResponse, ExaminedRow, KeptStatus, StatusResponse, TierUse
+from p2pkv.agent.ops.types import DiskStatus, DoctorResponse, ExaminedRow, KeptStatus, StatusResponse, TierUse
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState
 from p2pkv.monitor.examiner import PeerExamination
@@ -32,6 +32,7 @@ from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.wire.causes import MissTotals
 from p2pkv.wire.curve import CapacityCurve
 
+DAY_S: Final = 86_400
 NOTE: Final = "p2pkv-note"
 NOTE_CHARS_MAX: Final = 2_000
 _NOT_IN_HEADERS: Final = re.compile(r"[^ -~]")
@@ -80,6 +81,7 @@ def status_of(
         engines=[connection.name for connection in plane.engines.connections],
         engine_names=plane.engines.names(),
         tiers=_tiers(plane),
+        disks=_disks(plane),
         got=block_outcomes(plane.service.stats.totals()),
         lookup_tokens=lookup_tokens,
         hit_tokens=hit_tokens,
@@ -105,6 +107,20 @@ def _kept(plane: DataPlane) -> KeptStatus | None:
         unverified_blocks=verifier.pending,
         fenced_slots=adoption.table.fenced_slots,
     )
+
+
+def _disks(plane: DataPlane) -> list[DiskStatus]:
+    tier = plane.tiers.blocks.disk
+    if tier is None:
+        return []
+    uptime_days = max(1.0, time.monotonic() - plane.started_at) / DAY_S
+    rows = {path: DiskStatus(path=path, state=state) for path, state in tier.states().items()}
+    for disk in tier.store.all:
+        row = rows[str(disk.directory)]
+        row.written_bytes = disk.activity(writing=True).moved_bytes  # a discarded write wears the disk too
+        row.written_bytes_per_day = round(row.written_bytes / uptime_days)
+        row.file_system_bytes = disk.file_system_bytes
+    return list(rows.values())
 
 
 def _tiers(plane: DataPlane) -> list[TierUse]:

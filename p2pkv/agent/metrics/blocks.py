@@ -170,6 +170,9 @@ def disk(tier: DiskTier | None) -> Iterator[Metric]:
         counters.bad_blocks,
     )
     yield counter("p2pkv_disk_errors", "Failed disk reads and writes.", 0 if tier is None else tier.store.errors)
+    states = {} if tier is None else tier.states()
+    faulty = sum(state != "ok" for state in states.values())
+    yield gauge("p2pkv_disk_faulty_devices", "Disks that are not read or not written because of a fault.", faulty)
     yield gauge("p2pkv_disk_waiting_blocks", "Blocks queued for or being written to disk.", waiting)
     text = "Blocks selected for the disk that were evicted from memory before they were written."
     yield counter("p2pkv_disk_missed_blocks", text, missed)

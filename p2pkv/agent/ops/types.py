@@ -209,6 +209,16 @@ class TierUse(msgspec.Struct):
     blocks: int
 
 
+class DiskStatus(msgspec.Struct, kw_only=True):
+    """The state and the wear of one directory of ``disk.path``."""
+
+    path: str
+    state: Annotated[str, Meta(description="ok, avoided (for writes), withdrawn or absent (since startup)")]
+    written_bytes: Annotated[int, Meta(description="Since the agent started.")] = 0
+    written_bytes_per_day: Annotated[int, Meta(description="The mean over uptime_s; extrapolated below a day.")] = 0
+    file_system_bytes: int = 0
+
+
 class KeptStatus(msgspec.Struct, kw_only=True):
     """What the last restart did with the memory tier, and whether the next one keeps it."""
 
@@ -246,6 +256,7 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     misses: MissSummary | None = None
     curve: Annotated[CapacityCurve | None, Meta(description="Null without recent lookups.")] = None
     curve_advice: list[str] = []
+    disks: list[DiskStatus] = []
 
 
 class ExaminedRow(msgspec.Struct, kw_only=True):

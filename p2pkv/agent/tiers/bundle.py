@@ -117,13 +117,14 @@ async def open_tiers(
     if adoption is None:
         capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
         arena = Arena.create(capacity, huge=config.store.huge_pages)
-        store, prompts = create_store(config, arena), PromptOrder()
+        store = create_store(config, arena)
+        prompts = PromptOrder(store)
         if config.engine.directory:
             directory = DirectoryFiles(store, arena.capacity_bytes)
             exits.callback(directory.close)
     else:
         arena, store, directory = adoption.memory.arena, adoption.store, adoption.table.directory
-        prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES])
+        prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES], store)
         history = adoption.journal("eviction", list[History])
         checkpoints = KeptCheckpoints(adoption.journal(CHECKPOINTS, list[Saved]), store)
         verifier = Verifier(store, arena, on_dropped=publish, threads=copy_threads)
@@ -158,6 +159,7 @@ async def open_tiers(
             recently_evicted=recently_evicted,
             prompts=prompts,
             on_clear=clear_quarantine,
+            on_changes=publish,
             on_peer_disks=peer_disks.have,
         )
         exits.push_async_callback(disk.stop)

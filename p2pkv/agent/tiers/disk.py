@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.tier_order import TierOrder
@@ -16,11 +18,11 @@ from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
 from p2pkv.file_threads import FileThreads, FileWriter
 from p2pkv.index.chain import Chain
-from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import TierHealth
 from p2pkv.store.disk import DiskStore
+from p2pkv.store.disk_guard import DiskGuard
 from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore, StoreChanges
@@ -33,7 +35,8 @@ REORDER_S: Final = 0.05
 """Minimum interval in seconds between updates of the disks' eviction order."""
 BATCH_BYTES_MIN: Final = 32 << 20
 """Amount of queued blocks that one thread writes alone. An NVMe disk takes about 10 ms for it."""
-_SELF = 0
+SCAN_PAUSE_S: Final = 0.01
+"""Pause between the steps that withdraw a disk's blocks or announce them again. It also paces the gossip."""
 
 
 class DiskTier:
@@ -43,7 +46,9 @@ class DiskTier:
 
     tier = Tier.SSD
 
-    def __init__(self, disk: Disks, transport: TierTransport, demotion: Demotion, quotas: Quotas) -> None:
+    def __init__(
+        self, disk: Disks, transport: TierTransport, demotion: Demotion, quotas: Quotas, on_changes: Callable[[], None]
+    ) -> None:
         self.store = disk
         self.threads = FileThreads("disk-call", CALL_THREADS)
         self.transport = transport
@@ -53,7 +58,10 @@ class DiskTier:
         self._journals = {each: _journal_writer(each) for each in disk.all}
         self._checkers = ThreadPoolExecutor(len(disk.all), thread_name_prefix="p2pkv-disk-check")
         self._checks: dict[DiskStore, Future[None]] = {}
-        self._keys = PrefixIndex(max_nodes=1)
+        self.guards = [DiskGuard(device, disk.all) for device in disk.all]
+        self._index = DiskIndex(disk)
+        self._on_changes = on_changes
+        self._next_scan_step: asyncio.TimerHandle | None = None
 
     @classmethod
     async def open(
@@ -68,15 +76,18 @@ class DiskTier:
         prompts: PromptOrder,
         on_clear: Callable[[tuple[str, int]], None],
         on_peer_disks: Callable[[bytes], bytes],
+        on_changes: Callable[[], None],
     ) -> DiskTier:
         """Open the disk tier's directories, and recover the blocks in them.
+
+        ``on_changes`` is called when the result of :meth:`take_changes` should be published.
 
         Raises:
             ConfigError: a directory or a disk setting is unusable.
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
-        order = TierOrder(prompts, disk.touch, REORDER_S)
+        order = TierOrder(prompts, disk.touch, REORDER_S, store.layouts)
         reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)
         transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=order.on_used)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
@@ -95,18 +106,31 @@ class DiskTier:
             order=order,
             elsewhere=on_peer_disks,
         )
-        return cls(disk, transport, demotion, quotas)
+        return cls(disk, transport, demotion, quotas, on_changes)
 
     @property
     def health(self) -> list[TierHealth]:
         """The error state of each disk."""
         return [disk.backoff.health for disk in self.store.all]
 
+    def states(self) -> dict[str, str]:
+        """Return the state of each configured disk by path: ok, avoided (for writes), withdrawn or absent."""
+        states = {}
+        for guard in self.guards:
+            path = str(guard.disk.directory)
+            if guard.disk.paused:
+                states[path] = "withdrawn"
+            elif guard.problem or guard.disk.full:
+                states[path] = "avoided"
+            else:
+                states[path] = "ok"
+        return states | dict.fromkeys(self.store.left_out, "absent")
+
     def has(self, keys: bytes) -> bytes:
         """Return one flag per KV block, which is true if the block is on disk. ``keys`` holds the blocks' 8-byte index
         keys, concatenated.
         """
-        return self._keys.contains_any(keys)
+        return self._index.has(keys)
 
     def can_read(self, chain: Chain) -> bytes:
         """Return one flag per block that is on disk, including those written since :meth:`take_changes`."""
@@ -114,27 +138,41 @@ class DiskTier:
 
     def take_changes(self) -> StoreChanges:
         """Return the index keys that were removed from and added to the disk tier since the last call."""
-        changes = self.store.take_changes()
-        if changes.gone:
-            self._keys.apply(_SELF, changes.gone, Tier.GONE)
-        if changes.dram:
-            self._keys.apply(_SELF, changes.dram, Tier.SSD)
-        return changes
+        return self._index.take_changes()
 
     def tick(self) -> None:
         """Check the disks and their files, and enforce the tenants' quotas. Called about once a second."""
-        for disk in self.store.all:
-            disk.check_hangs()
-            if (last := self._checks.get(disk)) is None or last.done():
-                self._checks[disk] = self._checkers.submit(disk.check_files)
-                if last is not None:
-                    last.result()
-        if self._deleting is None and (excess := self.quotas.excess(self.store)):
-            self._deleting = asyncio.get_running_loop().create_task(self._delete(excess))
+        for guard in self.guards:
+            guard.tick(time.monotonic())
+            last_check = self._checks.get(guard.disk)
+            if last_check is None or last_check.done():
+                self._checks[guard.disk] = self._checkers.submit(_check, guard)
+                if last_check is not None:
+                    last_check.result()
+        if self._next_scan_step is None:
+            self._scan()
+        if self._deleting is None:
+            excess = self.quotas.excess(self.store)
+            if excess:
+                self._deleting = asyncio.get_running_loop().create_task(self._delete_excess(excess))
 
-    async def _delete(self, excess: dict[int, list[bytes]]) -> None:
+    def _scan(self) -> None:
+        self._next_scan_step = None
+        if self._index.step():
+            self._next_scan_step = asyncio.get_running_loop().call_later(SCAN_PAUSE_S, self._scan)
+            self._on_changes()
+
+    async def _delete_excess(self, excess: dict[int, list[bytes]]) -> None:
         for namespace, keys in excess.items():
-            await self.threads.run(self.store.delete, namespace, keys)
+            while keys:
+                # A withdrawn disk's blocks count toward the quota, but must not displace blocks that can be read.
+                spared = self.store.delete_withdrawn(namespace, min(len(keys), STEP_BLOCKS))
+                if spared:
+                    del keys[-spared:]
+                else:
+                    self.delete(namespace, keys[:STEP_BLOCKS])
+                    del keys[:STEP_BLOCKS]
+                await asyncio.sleep(0)
         self._deleting = None
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
@@ -158,9 +196,21 @@ class DiskTier:
         await asyncio.gather(self.demotion.stop(), shutdown_pool(self._checkers))
         if self._deleting is not None:
             await asyncio.wait([self._deleting])
+        if self._next_scan_step is not None:
+            self._next_scan_step.cancel()
+        await self.flush_deletions()
         await self.transport.stop()
         self.threads.close()
         await asyncio.to_thread(self.store.close)
+
+
+def _check(guard: DiskGuard) -> None:
+    """Run a disk's blocking maintenance."""
+    disk = guard.disk
+    disk.check_files()
+    guard.probe(time.monotonic())
+    if disk.has_unjournaled_deletions and not disk.backoff.writes_paused:
+        disk.update_journal()
 
 
 def _journal_writer(disk: DiskStore) -> FileWriter:

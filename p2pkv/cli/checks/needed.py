@@ -11,7 +11,7 @@ from p2pkv.cli.checks.base import Check, Group, PendingCheck, ok, warn
 from p2pkv.config import Config, Disk, Shared, parse_size
 from p2pkv.gossip.identity import Identity
 from p2pkv.query.tokenizers import Tokenizers
-from p2pkv.store.disk import DiskStore
+from p2pkv.store.disk_startup import check_disks
 from p2pkv.store.memory import available_memory
 from p2pkv.store.shared.urls import open_backend, without_password
 
@@ -70,8 +70,10 @@ def check_disk(settings: Disk, *, running: bool = False) -> Check:
     """Check that the disk tier can be opened. Raises P2PKVError if it cannot."""
     if not settings.path:
         return ok("none")
-    for path in settings.path:
-        DiskStore.check(path, parse_size(settings.capacity, key="disk.capacity"), running=running)
+    faults = check_disks(settings.path, parse_size(settings.capacity, key="disk.capacity"), running=running)
+    if faults:
+        problems = "; ".join(fault.problem for fault in faults.values())
+        return warn(problems, "The agent starts with the other disks. Check the device and its mount: dmesg; df -h")
     return ok(f"{settings.capacity} in {' and in '.join(settings.path)}")
 
 

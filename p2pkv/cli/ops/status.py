@@ -17,6 +17,7 @@ from p2pkv.cli.ops.status_hit_rate import bar, curve_lines, miss_lines, saved_li
 from p2pkv.cli.ops.top import pool_lines
 
 COLOURS: Final = {"error": "red", "warning": "yellow", "note": "blue"}
+DAY_S: Final = 86_400
 MARGIN: Final = 11
 LEFT_BEHIND: Final = {
     "hbm": "exist only in this node's engines (HBM), and are lost with them.",
@@ -67,6 +68,7 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         rows.append((tier["tier"], f"{full} {detail}, {size(tier['pinned_bytes'])} pinned"))
     if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
         rows.append(("shared", "configured; the node with the lowest ID reports its size"))
+    rows += _titled("disks", disk_lines(report))
     if memory := report.get("memory"):
         rows.append(("memory", _kept_text(memory)))
     rows += _hit_rows(report)
@@ -76,6 +78,24 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
     rows += _titled("prompts", miss_lines(report, _width() - MARGIN))
     rows += _titled("capacity", curve_lines(report, _width() - MARGIN))
     return [f"{name:<{MARGIN}}{plain(text)}" for name, text in rows]
+
+
+def disk_lines(report: dict[str, Any]) -> list[str]:
+    """Return the bytes written per day: in total, and for each disk in the units of endurance ratings."""
+    disks = report.get("disks")  # agents up to 1.3.0 do not report them
+    if not disks:
+        return []
+    written = size(sum(disk["written_bytes"] for disk in disks))
+    per_day = size(sum(disk["written_bytes_per_day"] for disk in disks))
+    basis = "if that rate continues" if report["uptime_s"] < DAY_S else "on average"
+    lines = [f"{written} written in {format_duration(report['uptime_s'])}: {per_day} per day {basis}"]
+    for disk in disks:
+        line = f"{disk['path']}: {disk['state']}"
+        if disk["file_system_bytes"]:
+            daily_bytes = disk["written_bytes_per_day"]
+            line += f", {daily_bytes / 1e12:.2f} TB per day ({daily_bytes / disk['file_system_bytes']:.2f} DWPD)"
+        lines.append(line)
+    return lines
 
 
 def _engines_text(report: dict[str, Any]) -> str:

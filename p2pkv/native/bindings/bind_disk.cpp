@@ -41,6 +41,13 @@ void append(JournalFile& journal, nb::handle records) {
     throw nb::python_error();
 }
 
+bool probe(const BlockFile& file, uint64_t offset, nb::handle memory) {
+    const Buffer pages(memory, true);
+    if (pages.size() % kPageBytes != 0) throw nb::value_error("a probe reads whole pages");
+    nb::gil_scoped_release unlocked;
+    return file.probe(offset, static_cast<char*>(pages.data()), pages.size()) == 0;
+}
+
 nb::bytes write_to_disks(const Files& writable, const Files& all, const BlockRange& range, nb::handle memory, double seconds) {
     const Buffer arena(memory, false);
     check_inside(range, arena);
@@ -92,6 +99,14 @@ void bind_disk(nb::module_& m) {
         .def(nb::init<int, p2pkv::store::Store&, JournalFile&>(), "fd"_a, "metadata"_a, "journal"_a, nb::keep_alive<1, 3>(),
              nb::keep_alive<1, 4>())
         .def("busy_since", &BlockFile::busy_since, "writing"_a)
+        .def("probe", &probe, "offset"_a, "pages"_a)
+        .def(
+            "activity",
+            [](const BlockFile& file, bool writing) {
+                const Activity activity = file.activity(writing);
+                return nb::make_tuple(activity.blocks, activity.bytes, activity.busy_s, activity.silent_s);
+            },
+            "writing"_a)
         .def("counters",
              [](const BlockFile& file) {
                  return nb::make_tuple(file.written_blocks.load(), file.written_bytes.load(), file.read_blocks.load(),
@@ -126,11 +141,32 @@ void bind_disk(nb::module_& m) {
         .def("cancel", [](DiskReaders& self, Read& read) { self.readers.cancel(read); }, "read"_a)
         .def("stop", [](DiskReaders& self, double timeout_s) { return self.readers.stop(timeout_s); }, "timeout_s"_a, WithoutGil());
 
+    static constexpr auto priority_of = [](uint8_t value) {
+        if (value > static_cast<uint8_t>(p2pkv::disk::Priority::early)) throw nb::value_error("unknown write priority");
+        return static_cast<p2pkv::disk::Priority>(value);
+    };
     nb::class_<WriteQueue>(m, "WriteQueue")
         .def(nb::init<>())
         .def("__len__", &WriteQueue::size)
         .def_prop_ro("tracked", &WriteQueue::tracked)
-        .def("add", [](WriteQueue& self, const BlockRange& range) { self.add(range.blocks); }, "blocks"_a)
+        .def_prop_ro("ready", &WriteQueue::ready)
+        .def(
+            "add", [](WriteQueue& self, const BlockRange& range, uint8_t priority) { self.add(range.blocks, priority_of(priority)); },
+            "blocks"_a, "priority"_a = 0)
+        .def(
+            "candidates",
+            [](WriteQueue& self, uint8_t priority, size_t most, bool newest) {
+                return BlockRange{self.candidates(priority_of(priority), most, newest)};
+            },
+            "priority"_a, "most"_a, "newest"_a)
+        .def(
+            "schedule",
+            [](WriteQueue& self, const BlockRange& range, uint8_t priority) { self.schedule(range.blocks, priority_of(priority)); },
+            "blocks"_a, "priority"_a)
+        .def("unschedule", &WriteQueue::unschedule)
+        .def(
+            "dismiss", [](WriteQueue& self, const BlockRange& range, bool is_loss) { self.dismiss(range.blocks, is_loss); },
+            "blocks"_a, "is_loss"_a)
         .def("cancel", [](WriteQueue& self, const BlockRange& range) { self.cancel(range.blocks); }, "blocks"_a)
         .def("clear", &WriteQueue::clear)
         .def("next_block_bytes",
@@ -143,7 +179,6 @@ void bind_disk(nb::module_& m) {
             "finish",
             [](WriteQueue& self, const BlockRange& range, nb::bytes follow_ups) { self.finish(range.blocks, bytes_view(follow_ups)); },
             "blocks"_a, "follow_ups"_a)
-        .def("rotate", &WriteQueue::rotate)
         .def("sweep", &WriteQueue::sweep)
         .def("take_lost", &WriteQueue::take_lost);
 }

@@ -334,6 +334,7 @@ void bind_store(nb::module_& m) {
             "namespace"_a, "keys"_a, "now"_a)
         .def("count", &Store::count, "namespace"_a)
         .def("keys", &keys_of, "namespace"_a, "limit"_a)
+        .def("page_after", &Store::page_after, "namespace"_a, "previous"_a, "limit"_a)
         .def("hot", &hot, "namespace"_a, "limit"_a, "after"_a)
         .def("count_marks", &count_marks, "namespace"_a, "from_key"_a, "most"_a, "now"_a)
         .def(

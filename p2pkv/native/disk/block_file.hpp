@@ -20,6 +20,14 @@ struct IoResult {
     int error;  // an errno, or 0
 };
 
+// A disk's reads or writes since it was opened.
+struct Activity {
+    uint64_t blocks = 0, bytes = 0;  // transferred without an error
+    double busy_s = 0;               // with at least one operation in flight, up to the end of the latest
+    double silent_s = 0;             // for how long operations have been in flight without one ending
+    size_t in_flight = 0;
+};
+
 double monotonic_s();
 // Direct I/O transfers whole pages.
 using store::kPageBytes;
@@ -34,11 +42,14 @@ class BlockFile {
     bool read(uint64_t offset, const store::Block& slot, char* arena);
     // Write an arena block. It needs no lease: the copy is discarded if the block is evicted meanwhile.
     WriteOutcome write(const store::Block& block, const char* arena);
+    // Read whole pages to test the device, without counting or reporting anything. Returns 0 or an errno.
+    int probe(uint64_t offset, char* pages, uint64_t bytes) const;
 
     // Return the errors since the last call, and the first success after each, in order.
     std::vector<IoResult> take_results();
     // Return when the oldest read or write in flight began, or infinity if there is none.
     double busy_since(bool writing) const;
+    Activity activity(bool writing) const;
 
     store::Store& metadata;
     std::atomic<uint64_t> written_blocks{0}, written_bytes{0}, read_blocks{0}, read_bytes{0};
@@ -55,13 +66,15 @@ class BlockFile {
     std::mutex reserve_mutex_;  // or several writers would move the same retained blocks
     mutable std::mutex mutex_;  // guards the rest, and is never held during I/O
     std::vector<IoResult> results_;
-    std::array<bool, 2> success_reported_{};  // this and the next: for reads, then for writes
+    std::array<bool, 2> success_reported_{};  // from here on: for reads, then for writes
     std::array<std::list<double>, 2> began_;
+    std::array<Activity, 2> totals_;
+    std::array<double, 2> silent_since_{};
 };
 
-// Write blocks in order, each to the `writable` disk that its hash selects, unless one of `all` has it. Stops after an
-// error or after `seconds`, and postpones the rest.
-std::vector<WriteOutcome> write_blocks(std::span<BlockFile* const> writable, std::span<BlockFile* const> all,
+// Write the blocks that no `readable` disk has, in order. Each goes to the `writable` disk that its hash selects, or to
+// another if that one is congested or fails. Stops if no disk can write a block or after `seconds`, and postpones the rest.
+std::vector<WriteOutcome> write_blocks(std::span<BlockFile* const> writable, std::span<BlockFile* const> readable,
                                        const store::Blocks& blocks, const char* arena, double seconds);
 
 }  // namespace p2pkv::disk

@@ -361,6 +361,23 @@ std::vector<std::string> Store::keys(uint64_t id, size_t limit) const {
     return out;
 }
 
+BlockRange Store::page_after(uint64_t id, const BlockRange& previous, size_t limit) const {
+    BlockRange page;
+    const std::lock_guard lock(mutex_);
+    const Space* space = find(id);
+    if (space == nullptr) return page;
+    const Block* block = space->listed.front();
+    for (size_t i = previous.blocks.size(); i-- != 0;) {
+        const Block* seen = previous.blocks[i].get();
+        if (seen == nullptr || find_live(*space, seen->key()) != seen) continue;
+        block = space->listed.after(*seen);
+        break;
+    }
+    for (; block != nullptr && page.blocks.size() < limit; block = space->listed.after(*block))
+        page.blocks.push_back(slots_.occupant(*block));
+    return page;
+}
+
 std::string Store::count_marks(uint64_t id, std::string_view from, size_t most, double now) {
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);

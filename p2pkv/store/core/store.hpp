@@ -175,6 +175,8 @@ class Store {
     size_t count(uint64_t space) const;
     // Return the keys of at most `limit` blocks, in insertion order.
     std::vector<std::string> keys(uint64_t space, size_t limit) const;
+    // Return the next page of blocks in insertion order. Starts at the oldest if no block of `previous` is still stored.
+    BlockRange page_after(uint64_t space, const BlockRange& previous, size_t limit) const;
     // Return at most `limit` keys, most recently used first (so a prefix precedes its continuation), followed by the next
     // page's cursor, which is empty at the end. The scan is bounded and covers all namespaces with this slot size, so a
     // page may hold only a cursor. A cursor is a place (namespace id plus key), or empty for the first page. Returns an

@@ -114,7 +114,7 @@ async def test_a_failing_disk_is_paused_before_it_loses_the_whole_range(node: No
     assert bad.paused and bad.count(SPACE) == len(on_bad) - backoff.ERRORS_IN_A_ROW and not bad.stats().leases
 
 
-async def test_a_hung_read_holds_only_its_own_slot(node: Node) -> None:
+async def test_a_hung_read_holds_only_its_own_slot(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     (on_good, on_hung), hung = node.demote(), node.disks.all[1]
     os.truncate(hung.directory / BLOCKS, 0)
     with hung_journal(hung):
@@ -124,6 +124,10 @@ async def test_a_hung_read_holds_only_its_own_slot(node: Node) -> None:
         pulled = await pulling
         assert Ranges.where(pulled.statuses, Status.TIMEOUT) == on_hung
         assert pulled.unsafe == on_hung[:1] and not node.cleared
+        monkeypatch.setattr("p2pkv.store.disks.TIMEOUT_SILENT_S", FOREVER_S)
+        node.disks.record_timeout()
+        assert "timed out" not in hung.backoff.health.reads.last_error, "a disk that is only busy is not blamed"
+        monkeypatch.setattr("p2pkv.store.disks.TIMEOUT_SILENT_S", 0.0)
         node.disks.record_timeout()
         assert "timed out" in hung.backoff.health.reads.last_error and not node.disks.all[0].backoff.errors
     await until(lambda: node.cleared == [("disk", pulled.token)])
@@ -147,8 +151,8 @@ async def test_a_write_postpones_the_rest_after_its_time_or_an_error(node: Node)
     for disk in node.disks.all:
         replace_fd(disk._fd, os.open("/dev/full", os.O_RDWR))
     assert node.write() == bytes([WriteOutcome.DECLINED, WriteOutcome.FAILED]) + bytes(62)
-    [failure] = filter(None, (disk.backoff.health.writes for disk in node.disks.all))
-    assert "No space left" in failure.last_error and not node.disks.stats().blocks_writing
+    assert all("No space left" in disk.backoff.health.writes.last_error for disk in node.disks.all)
+    assert not node.disks.stats().blocks_writing
 
 
 async def test_a_block_evicted_during_its_write_is_discarded(tmp_path: Path) -> None:
