@@ -417,9 +417,11 @@ $(VENV_ROUTERS)/.stamp: requirements/routers.txt
 	@$(VENV_ROUTERS)/bin/python -m pip install --quiet --no-deps -r $<
 	@touch $@
 
-$(VENV_MOONCAKE)/.stamp: requirements/rivals.txt | environments
-	@echo "setup: installing Mooncake for vLLM (requirements/rivals.txt)"
-	@$(PIP) --python $(VLLM_PYTHON) install --no-deps --upgrade --target $(VENV_MOONCAKE) $$(grep ^mooncake $<)
+$(VENV_MOONCAKE)/.stamp: requirements/mooncake.txt scripts/mooncake_without_gpu.sh | environments
+	@echo "setup: installing Mooncake for vLLM (requirements/mooncake.txt)"
+	@rm -rf $(VENV_MOONCAKE)
+	@$(PIP) --python $(VLLM_PYTHON) install --no-deps --target $(VENV_MOONCAKE) -r $<
+	@scripts/mooncake_without_gpu.sh $(VENV_MOONCAKE)
 	@touch $@
 
 .PHONY: screenshots

@@ -119,9 +119,12 @@ class _Fleet:
     def gpu_tokens(self) -> int:
         return self._nodes.spec.engine.gpu_tokens * len(self._hosts)
 
+    def cpu_seconds(self) -> dict[str, float]:
+        """Return the CPU time used so far, by role. Raise if a process has exited."""
+        return self._nodes.cpu_seconds()
+
     def computed_tokens(self) -> Counter[str]:
-        """Return the tokens that the running nodes have computed, by cause. Raise if a process has exited."""
-        self._nodes.cpu_seconds()
+        """Return the tokens that the running nodes have computed, by cause."""
         return sum(map(self._nodes.computed_tokens, self._hosts), self._computed_before_restarts)
 
     def restart_nodes(self) -> None:
@@ -171,7 +174,9 @@ class _Fleet:
         ports = (port for role, port in ROUTER_PORTS.items() if (role, self._nodes.front) in self._nodes.processes)
         urls = [f"http://127.0.0.1:{port}" for port in ports]
         router = self._job.system.router
-        return Frontend(urls, MODEL_NAME, "", router.needs_text, REQUEST_S, router.session_end)
+        return Frontend(
+            urls, MODEL_NAME, "", router.needs_text, REQUEST_S, router.session_end, router.schedules_programs
+        )
 
     def _replay(self) -> Replay:
         return Replay(self.frontend(), self._job.shape, paced=True)

@@ -67,7 +67,10 @@ class Replay:
         records, tokens = list[Record](), self._shape.output_tokens
         for number, turn in enumerate(turns):
             await asyncio.sleep(turn.pause * pause_s)
-            body, sent_at = client.request_body(self._frontend, turn.prompt, tokens, stream=True), self._now()
+            body = client.request_body(
+                self._frontend, turn.prompt, tokens, stream=True, session=turn.session, is_last=turn.last
+            )
+            sent_at = self._now()
             response = await client.complete(http, next(self._urls), body, tokens, turn.session)
             if response.error == client.TIMED_OUT:
                 return records + [self._record(user, each, sent_at, response) for each in flatten(turns[number:])]

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.bench.paced import pace
+from p2pkv.bench.paced import pace, scaled_cli
 from p2pkv.bench.paced.caches import CACHES, seeds_of
 from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes
 from p2pkv.bench.paced.nodes import Nodes
@@ -43,10 +43,15 @@ class Router(NamedTuple):
         """Whether the engines must publish KV events."""
         return "kv_aware" in self.flags
 
+    @property
+    def needs_text(self) -> bool:
+        """Whether prompts must be text. Program scheduling takes any list of token IDs for a few tokens."""
+        return self.program == "smg" or self.schedules_programs
+
 
 ROUTERS: Final = {
     "cache-aware": Router("vllm-router", "--policy cache_aware --cache-threshold 0.5"),
-    "admission": Router("vllm-router", "--policy cache_aware --cache-threshold 0.5", schedules_programs=True),
+    "admission": Router("vllm-router", "--policy consistent_hash", schedules_programs=True),
     "kv-aware": Router("vllm-router", "--policy kv_aware --kv-penalty-host 1.0"),
     "sticky": Router("vllm-router", "--policy sticky_least_loaded", "/finish_session?session_id="),
     "hash": Router("vllm-router", "--policy consistent_hash"),
@@ -90,7 +95,8 @@ class System(NamedTuple):
         if router.program == P2PKV:
             address = nodes.address(nodes.front)
             cell = cell_arguments(address, seeds_of(address, nodes.seeds)) if self.cache == P2PKV else []
-            command = [sys.executable, "-m", "p2pkv.cli", "router", "--port", str(port), "--set", "peer.port=0"]
+            program = scaled_cli.program("router", nodes.spec.engine.token_bytes, to_scale=nodes.spec.to_scale)
+            command = [sys.executable, *program, "--port", str(port), "--set", "peer.port=0"]
             return [*command, *cell, *(f"--endpoint={url}" for url in urls)]
         flags = f"{router.flags} {FAST_FAILOVER} --host 127.0.0.1 --port {port} --prometheus-port {port + 1}"
         if router.program == "smg":

@@ -1,5 +1,5 @@
 """The configuration of each KV cache that paced engines run with. Every cache gets the same host memory per node,
-including its staging buffers. Each node has a network namespace of its own, so ports can be fixed.
+and Mooncake its buffers in addition. Each node has a network namespace of its own, so ports can be fixed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.raw_nixl import NETWORK
-from p2pkv.bench.paced import pace
+from p2pkv.bench.paced import pace, scaled_cli
 from p2pkv.bench.paced.engines import NEWEST, OLDEST, EngineSizes, Vllm, find_python
 from p2pkv.bench.paced.ssd import Ssd
 from p2pkv.connectors.vllm.common import sizes
@@ -21,6 +21,7 @@ from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.cluster import REPLICA_S
 from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
+from p2pkv.store.base import EXTENT_BYTES_MAX
 from p2pkv.store.disk_files import BLOCKS
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 
@@ -30,8 +31,11 @@ CACHE_PORT: Final = 7002
 CACHE_HTTP_PORT: Final = 7003
 MOONCAKE_BUFFER_BYTES: Final = 1 << 20
 """Mooncake's staging buffer. vLLM's connector transfers from the KV cache itself, and hardly uses it."""
+MOONCAKE_SEGMENT_BYTES_MIN: Final = 16 << 20
 MOONCAKE_LEASE_MS: Final = 3_000
 """Time for which Mooncake cannot evict a block after a read. With the default, most of a small cache is leased."""
+MOONCAKE_DOWNTIME_S: Final = 6.0
+"""Time until the master has dropped a stopped store. A store that returns sooner loses its SSD's blocks."""
 MOONCAKE_BUCKET_BYTES: Final = 256 << 20
 """The default size of Mooncake's files on an SSD, before scaling. It writes only full ones."""
 MOONCAKE_SSD_BUFFER_BYTES: Final = 16 << 30
@@ -78,6 +82,7 @@ class Setup(NamedTuple):
         variables: the environment of all those processes.
         misses: a URL that returns the node's computed tokens by cause.
         keeper: the command of a process that keeps the cache server's memory while that restarts.
+        downtime_s: how long the cache server must stay down in a restart.
     """
 
     transfer_config: Mapping[str, object] | None = None
@@ -87,6 +92,7 @@ class Setup(NamedTuple):
     variables: Mapping[str, str] = {}
     misses: str = ""
     keeper: Sequence[str] = ()
+    downtime_s: float = 0.0
 
 
 class Cache(NamedTuple):
@@ -153,18 +159,24 @@ def _lazy_offload(node: Node) -> Setup:
 
 def _mooncake(node: Node) -> Setup:
     """Run the store beside the engine, so that it outlives a restart, and save to the engine's own node first."""
+    if node.memory_bytes < MOONCAKE_SEGMENT_BYTES_MIN:
+        tokens_min = MOONCAKE_SEGMENT_BYTES_MIN // node.engine.token_bytes
+        raise InvalidArgument(
+            f"Mooncake needs {tokens_min} tokens of host memory per node", hint="Raise --cache-tokens."
+        )
     master = f"{node.coordinator}:{COORDINATOR_PORT}"
     segment = f"{node.address}:{PEER_PORT}"
     common = {"metadata_server": "P2PHANDSHAKE", "master_server_address": master, "protocol": "tcp"}
     settings = {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": MOONCAKE_BUFFER_BYTES}
     store = [
         node.python, "-m", "mooncake.cli_client", *(f"-{name}={value}" for name, value in common.items()),
-        f"-host={segment}", f"-port={CACHE_PORT}", f"-global_segment_size={node.memory_bytes - MOONCAKE_BUFFER_BYTES}",
+        f"-host={segment}", f"-port={CACHE_PORT}", f"-global_segment_size={node.memory_bytes}",
         "-enable_http_server", f"-http_port={CACHE_HTTP_PORT}",
     ]  # fmt: skip
     coordinator = [
         node.python, "-m", "mooncake.cli", f"-rpc_port={COORDINATOR_PORT}", "-metrics_host=127.0.0.1",
-        f"-default_kv_lease_ttl={MOONCAKE_LEASE_MS}", "-client_ttl=3", "-eviction_high_watermark_ratio=0.97",
+        f"-default_kv_lease_ttl={MOONCAKE_LEASE_MS}", "-eviction_high_watermark_ratio=0.97",
+        "-client_active_ttl_sec=3", "-client_suspicion_ttl_sec=1",
     ]  # fmt: skip
     path = node.directory / "mooncake.json"
     variables = {"MOONCAKE_CONFIG_PATH": str(path), "MC_TCP_ENABLE_CONNECTION_POOL": "1"}
@@ -175,7 +187,8 @@ def _mooncake(node: Node) -> Setup:
         variables |= _mooncake_ssd_variables(node.ssd)
     path.write_text(json.dumps(common | settings))
     config = _connector("MooncakeStoreConnector", {"preferred_segment": segment})
-    return Setup(config, store, f"http://127.0.0.1:{CACHE_HTTP_PORT}/health", coordinator, variables)
+    ready = f"http://127.0.0.1:{CACHE_HTTP_PORT}/health"
+    return Setup(config, store, ready, coordinator, variables, downtime_s=MOONCAKE_DOWNTIME_S)
 
 
 def _mooncake_ssd_variables(ssd: Ssd) -> dict[str, str]:
@@ -222,6 +235,8 @@ def _p2pkv(node: Node) -> Setup:
     settings: dict[str, object] = {}
     variables = {}
     keeper = []
+    if node.to_scale:
+        settings["store.extent"] = round(EXTENT_BYTES_MAX * pace.scale(node.engine.token_bytes))
     if node.ssd:
         # A scaled block fills only a part of the smallest slot, and a real one all of its slot.
         padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.token_bytes))
@@ -242,7 +257,9 @@ def _p2pkv(node: Node) -> Setup:
     )
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
     url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
-    agent = agent_command(socket, arguments)
+    agent = agent_command(
+        socket, arguments, scaled_cli.program("agent", node.engine.token_bytes, to_scale=node.to_scale)
+    )
     return Setup(config, agent, f"{url}/readyz", variables=variables, misses=f"{url}/v1/misses", keeper=keeper)
 
 

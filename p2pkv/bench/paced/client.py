@@ -29,6 +29,7 @@ class Frontend(NamedTuple):
     Attributes:
         as_text: whether prompts are sent as text instead of token IDs.
         session_end: a route with which to report the end of a session, up to the session's ID.
+        agent_hints: whether requests tell vllm-router's program scheduling if their session will continue.
     """
 
     urls: Sequence[str]
@@ -37,6 +38,7 @@ class Frontend(NamedTuple):
     as_text: bool = False
     timeout_s: float = 600.0
     session_end: str = ""
+    agent_hints: bool = False
 
 
 class Response(NamedTuple):
@@ -81,12 +83,23 @@ def random_prompt(name: str, tokens: int) -> bytes:
     return hashlib.shake_128(name.encode(errors="replace")).digest(tokens).translate(_TO_INDEX)
 
 
-def request_body(frontend: Frontend, prompt: bytes, output_tokens: int, *, stream: bool, paced: bool = True) -> bytes:
+def request_body(
+    frontend: Frontend,
+    prompt: bytes,
+    output_tokens: int,
+    *,
+    stream: bool,
+    paced: bool = True,
+    session: str = "",
+    is_last: bool = False,
+) -> bytes:
     """Return the body of a completion request whose output is deterministic and of a fixed length."""
     indexes = np.frombuffer(prompt, np.uint8)
     encoded = b'"%s"' % _AS_TEXT[indexes].tobytes() if frontend.as_text else b"[%s]" % _AS_ID[indexes].tobytes()[:-1]
     fields = {"model": frontend.model, "max_tokens": output_tokens, "temperature": 0, "ignore_eos": True}
     fields |= {} if paced else {"request_id": f"{UNPACED}-{time.monotonic_ns()}"}
+    if frontend.agent_hints and session:
+        fields["agent_hint"] = {"session_id": session, "blocks_parent": False, "expected_resume": not is_last}
     streamed = {"stream": True, "stream_options": {"include_usage": True}} if stream else {}
     return msgspec.json.encode({**fields, **streamed, "prompt": msgspec.Raw(encoded)})
 

@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import gc
 import importlib
+import importlib.util
 import os
 import signal
 import socketserver
 import sys
 import threading
 import time
+from importlib.machinery import PathFinder
+from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -27,6 +30,7 @@ from p2pkv.bench.paced.engines import Launch
 from p2pkv.launch.engine import API_SERVER
 
 HOLD_S: Final = 0.25
+FILE_IO: Final = "vllm.fs_io_C"
 PRELOADED: Final = (
     API_SERVER,
     "vllm.v1.engine.async_llm",
@@ -102,8 +106,22 @@ def batch_decode_outputs() -> None:
     EngineCoreProc.step_with_batch_queue = step_with_batch_queue
 
 
+def borrow_file_io() -> None:
+    """Give a vLLM that was built from source the native file I/O of the wheel whose kernels it uses. Its file tier
+    would otherwise fall back to Python, and take the scheduler's GIL for every block.
+    """
+    if importlib.util.find_spec(FILE_IO):
+        return
+    for directory in sys.path:
+        spec = PathFinder.find_spec(FILE_IO, [str(Path(directory, "vllm"))])
+        if spec:
+            sys.modules[FILE_IO] = importlib.util.module_from_spec(spec)
+            return
+
+
 def main() -> None:
     """Import vLLM and the named modules, and serve until the process is killed."""
+    borrow_file_io()
     for name in (*sys.argv[2:], *PRELOADED):
         importlib.import_module(name)
     configure_as_on_gpus()

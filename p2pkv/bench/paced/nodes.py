@@ -139,6 +139,7 @@ class Nodes:
         """
         self.stop("engine", host, gracefully=True)
         self.stop("cache", host, gracefully=True)
+        time.sleep(self._setup(host).downtime_s)
         self.start_cache(host)
         self.start_engine(host)
 

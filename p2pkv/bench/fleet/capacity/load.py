@@ -213,7 +213,15 @@ class Load:
             user.history = turn
 
     async def _send(self, http: aiohttp.ClientSession, turn: Turn, *, takes_gpu_time: bool = True) -> Response:
-        body = client.request_body(self._frontend, turn.prompt, turn.output_tokens, stream=True, paced=takes_gpu_time)
+        body = client.request_body(
+            self._frontend,
+            turn.prompt,
+            turn.output_tokens,
+            stream=True,
+            paced=takes_gpu_time,
+            session=turn.session,
+            is_last=turn.last,
+        )
         response = await client.complete(http, next(self._urls), body, turn.output_tokens, turn.session)
         if self._paced:
             require_right_output(response, turn.prompt, turn.output_tokens)
