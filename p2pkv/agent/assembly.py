@@ -187,7 +187,7 @@ class Assembly:
             service=service,
             hbm=hbm,
             misses=misses,
-            hot=HotKeysServer(tiers.store, network),
+            hot=HotKeysServer(tiers.store, network, tiers.prompts),
             prefetcher=prefetcher,
             warmup=warmup,
             engines=engines,
@@ -246,12 +246,14 @@ class Assembly:
     def _record_store(self, batch: StoreBatch) -> None:
         self.plane.pool.borrower.on_store(batch)
         self.plane.curve.on_store(batch)
+        self.plane.tiers.blocks.on_store(batch.blocks)
 
     def _record_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
         """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
         self.plane.curve.on_lookup(prompt, start, counts=counts)
         self.prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
         self.plane.pool.on_lookup(prompt)
+        asyncio.get_running_loop().call_soon(self.plane.tiers.blocks.on_lookup, prompt)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown
             self.recordings.on_lookup(prompt.namespace, prompt.hashes)
             if self.plane.tiers.blocks.disk is not None:

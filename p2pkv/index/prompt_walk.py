@@ -13,6 +13,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, repeat
 from typing import Final, NamedTuple
 
 from p2pkv.index.chain import Chain
@@ -26,6 +27,9 @@ from p2pkv.types import Layout, Tier
 
 PROMPT_BLOCKS_MAX: Final = 1 << 17
 """Number of blocks that the search for a prompt's beginning goes back: two million tokens, in blocks of 16."""
+STRIPES_PER_PROMPT: Final = 16
+STRIPE_BLOCKS_MIN: Final = 32
+"""A mover that stops inside a stripe wastes that stripe, but narrow stripes make many small requests."""
 
 
 class Part(NamedTuple):
@@ -82,8 +86,48 @@ class Prompt:
                 yield stripe
 
 
+def batches(prompts: Iterable[Prompt], blocks_max: int) -> Iterator[Part]:
+    """Yield the stripes of some prompts as parts of about ``blocks_max`` blocks at most. Adjacent parts are merged."""
+    namespace = 0
+    pending: list[bytes] = []
+    for prompt in prompts:
+        lengths = [len(part.hashes) for part in prompt.parts()]
+        stripe_blocks = blocks_max
+        if len(lengths) > 1:
+            stripe_blocks = min(blocks_max, max(STRIPE_BLOCKS_MIN, sum(lengths) // STRIPES_PER_PROMPT))
+        for stripe in prompt.stripes(stripe_blocks):
+            for part in stripe:
+                if pending and (part.namespace != namespace or len(pending) + len(part.hashes) > blocks_max):
+                    yield Part(namespace, pending)
+                    pending = []
+                namespace = part.namespace
+                pending += part.hashes
+    if pending:
+        yield Part(namespace, pending)
+
+
+def side_by_side(siblings: Siblings, parts: Sequence[Part]) -> Prompt:
+    """Align non-empty lists of siblings' blocks with the first list, by the hashes that they share with it.
+
+    This serves movers whose blocks are already listed in order, by a peer or by the eviction policy.
+    """
+    chain = Chain.of(*parts[0])
+    lead = _row_of(siblings.lane_of(chain.namespace), chain)
+    lead_ends = dict(zip(lead.hashes, lead.ends, strict=True))
+    rows = []
+    for namespace, hashes in parts:
+        whole_lane = siblings.lane_of(namespace)
+        mean_bytes = whole_lane.block_bytes // len(whole_lane.namespaces)
+        lane = Lane((namespace,), whole_lane.block_tokens, mean_bytes, namespace)
+        if hashes == lead.hashes or lead_ends.keys().isdisjoint(hashes):
+            rows.append(_row_of(lane, Chain.of(namespace, hashes)))
+        else:
+            rows.append(_sorted_row(lane, _anchored(hashes, lead_ends, lead.ends[-1] + 1)))
+    return Prompt(chain, True, rows)
+
+
 class PromptWalk:
-    """One pass of a mover, which yields each block once. It keeps about 17 bytes per block and lane. Not thread-safe.
+    """One pass of a mover, which yields each block once. It keeps about 25 bytes per block and lane. Not thread-safe.
 
     Args:
         layouts: callback that returns the layouts among which siblings are found.
@@ -93,6 +137,14 @@ class PromptWalk:
         self._order = order
         self._layouts = layouts
         self._taken = PrefixIndex(max_nodes=1)
+        self._taken_keys: list[bytes] = []
+        self._blocks_max = PROMPT_BLOCKS_MAX
+
+    def restart(self, blocks_max: int = PROMPT_BLOCKS_MAX) -> None:
+        """Begin another pass, which yields only the last ``blocks_max`` of a prompt. A new walk costs far more."""
+        self._taken.apply(0, b"".join(self._taken_keys), Tier.GONE)
+        self._taken_keys.clear()
+        self._blocks_max = blocks_max
 
     def prompts(self, namespace: int, hashes: Sequence[bytes]) -> Iterator[Prompt]:
         """Yield the prompts of some blocks in the order of their first mention, each up to its last block among them.
@@ -148,7 +200,7 @@ class PromptWalk:
     def _untaken_path(self, namespace: int, lane: Lane, last_hash: bytes) -> Chain | None:
         """Return the blocks up to a given one that follow the last taken block of its prompt."""
         ranges: list[Chain] = []
-        for blocks in self._order.ranges_to(_key_of(namespace, last_hash), PROMPT_BLOCKS_MAX):
+        for blocks in self._order.ranges_to(_key_of(namespace, last_hash), self._blocks_max):
             if blocks.namespace != namespace:  # index keys can collide
                 break
             taken = self._taken.contains_any(_keys_in(lane.salt, blocks)).rfind(1) + 1
@@ -166,31 +218,25 @@ class PromptWalk:
         if unit_tokens == lane.block_tokens:
             return anchors
         # The hashes between two common positions are known only from the lane's own records.
-        ends = dict(zip(anchors.hashes, anchors.ends, strict=True))
+        anchor_ends = dict(zip(anchors.hashes, anchors.ends, strict=True))
         unit_blocks = unit_tokens // lane.block_tokens
-        for namespace in lane.namespaces:
-            if len(ends) >= unit_blocks * len(anchors.hashes):
-                break
-            ends = self._ends_between(anchors, namespace, unit_blocks) | ends
-        return _Row(lane, sorted(ends, key=ends.__getitem__), sorted(ends.values()))
-
-    def _ends_between(self, anchors: _Row, namespace: int, unit_blocks: int) -> dict[bytes, int]:
-        """Return the end positions of the ``unit_blocks`` recorded blocks up to each anchor, by hash."""
         ends: dict[bytes, int] = {}
-        keys = index_keys(namespace, anchors.hashes)
-        block_tokens = anchors.lane.block_tokens
-        for run, _ in self._order.runs(keys):
-            end = anchors.ends[run[-1]]
-            for blocks in self._order.ranges_to(unpack_keys(keys)[run[-1]], len(run) * unit_blocks):
-                ends.update(zip(reversed(blocks.hashes), range(end, 0, -block_tokens), strict=False))
-                end -= len(blocks) * block_tokens
-        return ends
+        for namespace in lane.namespaces:
+            if len(ends) >= unit_blocks * len(anchor_ends):
+                break
+            keys = index_keys(namespace, anchors.hashes)
+            for run, _ in self._order.runs(keys):
+                ranges = list(self._order.ranges_to(unpack_keys(keys)[run[-1]], len(run) * unit_blocks))
+                if ranges:
+                    ends |= _anchored(Chain.join(ranges[::-1]).hashes, anchor_ends, anchors.ends[run[-1]])
+        return _sorted_row(lane, ends | anchor_ends)
 
     def _take(self, row: _Row) -> _Row:
         """Mark a row's blocks as taken, and return those that were not."""
         keys = index_keys(row.lane.salt, row.hashes)
         taken = self._taken.contains_any(keys)
         self._taken.apply(0, keys, Tier.DRAM)
+        self._taken_keys.append(keys)
         if 1 not in taken:
             return row
         untaken = Ranges.where(taken, 0)
@@ -200,6 +246,17 @@ class PromptWalk:
 def _row_of(lane: Lane, chain: Chain) -> _Row:
     tokens = lane.block_tokens
     return _Row(lane, chain.hashes, range((chain.first + 1) * tokens, (chain.end + 1) * tokens, tokens))
+
+
+def _anchored(hashes: Sequence[bytes], anchor_ends: dict[bytes, int], last_end: int) -> dict[bytes, int]:
+    """Give each block the position of the next anchor in the list, or ``last_end`` if none follows."""
+    backwards = map(anchor_ends.get, reversed(hashes), repeat(0))
+    ends = list(accumulate(backwards, lambda following, own: own or following, initial=last_end))
+    return dict(zip(hashes, reversed(ends), strict=False))
+
+
+def _sorted_row(lane: Lane, ends: dict[bytes, int]) -> _Row:
+    return _Row(lane, sorted(ends, key=ends.__getitem__), sorted(ends.values()))
 
 
 def _key_of(namespace: int, block_hash: bytes) -> int:

@@ -6,7 +6,7 @@ Methods documented as blocking perform I/O and must be called from worker thread
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from p2pkv.store.base import BlockRange
@@ -106,6 +106,10 @@ class LowerTier(Protocol):
         """Prepare the storage tier to store blocks with the given KV cache layout. Return False if the tier cannot
         store such blocks. Performs blocking I/O.
         """
+        ...
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return one byte per block hash: 1 if the tier has the block, else 0."""
         ...
 
     def has_copies(self, blocks: BlockRange) -> bytes:

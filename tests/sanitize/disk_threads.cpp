@@ -50,13 +50,14 @@ int main() {
                 arena[slot->offset] = slot->key()[0];
                 memory.commit(slot, {}, 0);
             }
-            queue.add(slots);
+            queue.add(slots, Priority::due);
+            queue.schedule(queue.candidates(Priority::due, kRange, round % 2), Priority::due);
             const Blocks batch = queue.take(kRange - 1);
             write_blocks(files, files, batch, arena.data(), 60);
-            queue.finish(batch, std::string(batch.size(), char(random() % 5)));
+            queue.finish(batch, std::string(batch.size(), char(random() % 6)));
             for (const BlockRef& slot : slots) arena[slot->offset] = 0;
             memory.erase_range(kSpace, keys);
-            queue.rotate();
+            queue.unschedule();
             queue.sweep();
             queue.take_lost();
             require(queue.tracked() == 0, "the queue keeps evicted blocks");

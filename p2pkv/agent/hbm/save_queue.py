@@ -122,6 +122,7 @@ class SaveQueue:
         """Queue the KV blocks of a prompt prefix to be saved to the arena, after the prefix hit in the engine's own GPU
         prefix cache. Blocks that the engine has not yet reported to the agent are skipped.
         """
+        self._service.blocks.on_engine_hit(namespace, keys)
         if self._needs_save(namespace, keys):
             self._service.store.touch(namespace, keys, time.monotonic())  # or saving the tail would evict the head
             self._enqueue(namespace, self._pool.holding(namespace, keys))

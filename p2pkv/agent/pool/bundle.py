@@ -35,7 +35,6 @@ def pool_bytes_per_s(config: Config, transfers: Transfers) -> int | None:
 
 def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: Transfers) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
-    disk = tiers.blocks.disk.store if tiers.blocks.disk is not None else None
     announce_s = (config.peer.hold_ms + 2 * config.peer.flush_ms) / 1000
     member: PoolMember = PoolMember(
         store=tiers.store,
@@ -46,7 +45,7 @@ def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: 
         enabled=takes_part(config),
         bytes_per_s=pool_bytes_per_s(config, transfers),
         link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, tiers.eviction.clock),
-        reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,
+        reuse=ReuseMarks(tiers.store, tiers.reuse, tiers.blocks.disk) if tiers.blocks.below else None,
     )
     if takes_part(config):
         for request, handler in member.handlers.items():

@@ -16,6 +16,7 @@ from p2pkv.agent.tiers.intake import Intake, Room
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import FREE_FRACTION, PooledAdvisor
 from p2pkv.types import Layout, Tier
@@ -46,6 +47,7 @@ class Home:
         peers: Peers,
         intake: Intake,
         quota: QuotaRoom,
+        order: PromptOrder,
         reuse: ReuseMarks | None,
         link: LinkShare,
         on_promised: Callable[[int, Sequence[bytes]], None],
@@ -56,6 +58,7 @@ class Home:
         self._peers = peers
         self._intake = intake
         self._quota = quota
+        self._order = order
         self._reuse = reuse
         self._link = link
         self._on_promised = on_promised
@@ -76,7 +79,9 @@ class Home:
             self._reuse.add(namespace, list(compress(keep.hashes, owned)))
         self.borrowers.add(node)
         self._on_promised(namespace, keep.hashes)
-        advisor.use(Chain.of(namespace, keep.hashes), self._eviction.clock())
+        prompt = Chain.of(namespace, keep.hashes)
+        self._order.record(prompt)
+        advisor.use(prompt, self._eviction.clock())
         self._eviction.schedule_step()
         return Kept(owned[:depth] + self._store.core.owned(namespace, keep.hashes[depth:]))
 
@@ -100,7 +105,9 @@ class Home:
         )
         if accepted:
             self._on_promised(namespace, offer.hashes)
-            advisor.adopt(Chain.of(namespace, offer.hashes), offer.usage, self._eviction.clock())
+            prompt = Chain.of(namespace, offer.hashes)
+            self._order.record(prompt)
+            advisor.adopt(prompt, offer.usage, self._eviction.clock())
             self._eviction.schedule_step()
         return Offered(accepted, self._price(advisor, namespace, len(offer.hashes)) if accepted else price)
 
@@ -124,6 +131,8 @@ class Home:
 
         if node in dict(self._peers.holders(Chain.of(namespace, hashes).keys, infer=True)):
             self._peers.announce_soon()
+        if self._reuse is not None:
+            self._reuse.on_arrived(namespace, list(compress(hashes, collect.reused)))
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
         owned = self._store.core.owned(namespace, hashes)

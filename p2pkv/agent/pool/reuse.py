@@ -1,14 +1,15 @@
-"""Carries a block's reuse over to its next owner, whose lower tiers write only reused blocks by default."""
+"""Carries a block's reuse over to its next owner, whose lower tiers prefer reused blocks."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
 
-from p2pkv.agent.tiers.demotion import RecentlyEvicted
+from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.ranges import Ranges
-from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 
 
@@ -20,7 +21,7 @@ class ReuseMarks:
         disk: the node's disk tier, if it has one.
     """
 
-    def __init__(self, store: DramStore, history: RecentlyEvicted, disk: Disks | None) -> None:
+    def __init__(self, store: DramStore, history: ReuseHistory, disk: DiskTier | None) -> None:
         self._store = store
         self._history = history
         self._disk = disk
@@ -29,11 +30,16 @@ class ReuseMarks:
         """Return a byte per block: 1 if it was reused and is not on this node's disk. A peer's pull counts as a use, so
         call this before the pull.
         """
-        marked = self._history.has(index_keys(namespace, hashes))
-        written = self._disk.present(namespace, hashes) if self._disk is not None else bytes(len(hashes))
+        marked = self._history.reused(index_keys(namespace, hashes))
+        written = self._disk.store.present(namespace, hashes) if self._disk is not None else bytes(len(hashes))
         read = self._store.core.reused(namespace, hashes, time.monotonic())
-        return ((Ranges.where(bytes(marked)) | Ranges.where(read)) - Ranges.where(written)).flags(len(hashes))
+        return ((marked | Ranges.where(read)) - Ranges.where(written)).flags(len(hashes))
 
     def add(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Mark blocks that were reused on another node. They need not be stored yet."""
-        self._history.add(index_keys(namespace, hashes))
+        self._history.mark(Chain.of(namespace, hashes))
+
+    def on_arrived(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Offer the disk the marked blocks that this node has taken over."""
+        if self._disk is not None:
+            self._disk.demotion.offer_early(namespace, hashes)

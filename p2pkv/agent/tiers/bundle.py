@@ -13,7 +13,6 @@ from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kept.checkpoints import FILE as CHECKPOINTS
 from p2pkv.agent.kept.checkpoints import KeptCheckpoints, Saved
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
-from p2pkv.agent.tiers.demotion import RecentlyEvicted
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.eviction import NONE, Eviction
 from p2pkv.agent.tiers.holders import KnownHolders
@@ -21,6 +20,7 @@ from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks, OnPublished
 from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
@@ -50,7 +50,7 @@ class Tiers:
     holders: KnownHolders
     eviction: Eviction
     quotas: Quotas
-    recently_evicted: RecentlyEvicted
+    reuse: ReuseHistory
     prompts: PromptOrder
     peer_disks: PeerDisks
     directory: DirectoryFiles | None
@@ -147,7 +147,9 @@ async def open_tiers(
     exits.callback(io.stop)
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
-    recently_evicted, disk, shared = RecentlyEvicted(), None, None
+    reuse = ReuseHistory(index)
+    disk = None
+    shared = None
     peer_disks = PeerDisks(index, network)
     if config.disk.path:
         disk = await DiskTier.open(
@@ -156,7 +158,7 @@ async def open_tiers(
             store=store,
             arena=arena,
             io=io,
-            recently_evicted=recently_evicted,
+            reuse=reuse,
             prompts=prompts,
             on_clear=clear_quarantine,
             on_changes=publish,
@@ -173,7 +175,7 @@ async def open_tiers(
             index=index,
             own_slot=SELF_SLOT,
             ownership=ownership,
-            recently_evicted=recently_evicted,
+            reuse=reuse,
             prompts=prompts,
             network=network,
             on_changes=publish,
@@ -191,7 +193,7 @@ async def open_tiers(
         prompts=prompts,
         disk=disk,
         shared=shared,
-        recently_evicted=recently_evicted,
+        reuse=reuse,
         on_layouts=on_layouts_changed,
         on_stored=on_blocks_stored,
         on_published=on_blocks_changed,
@@ -208,7 +210,7 @@ async def open_tiers(
         holders=holders,
         eviction=eviction,
         quotas=quotas,
-        recently_evicted=recently_evicted,
+        reuse=reuse,
         prompts=prompts,
         peer_disks=peer_disks,
         directory=directory,

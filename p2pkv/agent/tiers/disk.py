@@ -9,10 +9,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
@@ -72,7 +73,7 @@ class DiskTier:
         store: DramStore,
         arena: Arena,
         io: IoWorkers,
-        recently_evicted: RecentlyEvicted,
+        reuse: ReuseHistory,
         prompts: PromptOrder,
         on_clear: Callable[[tuple[str, int]], None],
         on_peer_disks: Callable[[bytes], bytes],
@@ -95,8 +96,10 @@ class DiskTier:
             store,
             arena,
             disk,
-            recently_evicted,
+            reuse,
+            prompts,
             write=settings.write,
+            early=True,
             write_max=parse_size(settings.write_max_per_day or "0", key="disk.write_max_per_day"),
             stop_s=settings.stop_s,
             devices=len(disk.all),

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable, group_keys, select_keys
 from p2pkv.agent.tiers.arena_sample import ArenaSample
-from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, cold_blocks
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.errors import Busy, P2PKVError
-from p2pkv.fetch.plan import ON_DISK, Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import hbm_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
@@ -90,8 +90,7 @@ class LocalBlocks:
     interface, and stores the blocks fetched from peers.
 
     Args:
-        recently_evicted: the history in which blocks are recorded once they have left every tier. The policy for
-            writing blocks to lower tiers consults the history.
+        reuse: the history that the write policies of the lower tiers consult.
         on_layouts: callback invoked when the set of KV-cache layouts in the block store has changed.
         on_stored: callback invoked with the index keys of blocks that were added to the arena.
         on_published: callback invoked after the storage tier announced to peers has changed for some blocks.
@@ -109,7 +108,7 @@ class LocalBlocks:
         tenants: Collection[str] = (),
         disk: DiskTier | None = None,
         shared: SharedTier | None = None,
-        recently_evicted: RecentlyEvicted | None = None,
+        reuse: ReuseHistory | None = None,
         on_layouts: Callable[[], None] = lambda: None,
         on_stored: Callable[[Sequence[int]], None] = lambda keys: None,
         on_published: OnPublished | None = None,
@@ -124,7 +123,7 @@ class LocalBlocks:
         self.sample = ArenaSample(store)
         self.disk = disk
         self.shared = shared
-        self._recently_evicted = RecentlyEvicted() if recently_evicted is None else recently_evicted
+        self._reuse = ReuseHistory(index) if reuse is None else reuse
         self._on_stored = on_stored
         self._on_published = on_published
         self._published = array("Q")
@@ -170,15 +169,27 @@ class LocalBlocks:
         """Reserve arena slots. Return an entry and a status per key; the entry is a hole unless the status is OK."""
         return self.store.reserve_range(namespace, keys, time.monotonic())
 
-    def make_room(self, source: Source, namespace: int, count: int) -> None:
-        """Prepare the arena for ``count`` blocks that a fetch is about to reserve slots for."""
-        if source == ON_DISK and self.disk is not None:
-            self.disk.demotion.spare_unwritten(namespace, count)
+    def on_lookup(self, prompt: Chain) -> None:
+        """Record the reuse that a request's lookup shows."""
+        if self.below:
+            self._offer_early(self._reuse.on_lookup(prompt))
+
+    def on_store(self, blocks: Chain) -> None:
+        """Record that an engine is about to store the next blocks of a prompt."""
+        if self.below:
+            self._reuse.on_store(blocks)
+
+    def on_engine_hit(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Record that blocks were reused in an engine's own cache."""
+        if self.below and not self._reuse.reused(Chain.of(namespace, hashes[-1:]).keys):
+            self._offer_early(self._reuse.mark(Chain.of(namespace, hashes)))
+
+    def _offer_early(self, blocks: Chain) -> None:
+        if blocks and self.disk is not None:
+            self.disk.demotion.offer_early(blocks.namespace, blocks.hashes)
 
     def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Announce to peers the KV blocks that an engine has just stored, and queue the blocks for writing to any lower
-        tier with a write-through policy.
-        """
+        """Announce to peers the KV blocks that an engine has just stored, and offer them to the lower tiers."""
         self.publish()
         for each in self.below:
             each.demotion.stored(namespace, keys)
@@ -335,7 +346,7 @@ class LocalBlocks:
                 self._advertise(select_keys(keys, present), each.tier)
                 keys = select_keys(keys, present.translate(_NOT))
             if below and keys:
-                self._recently_evicted.add(keys)
+                self._reuse.evicted.add(keys)
             self._advertise(keys, Tier.GONE)
 
     @contextlib.contextmanager

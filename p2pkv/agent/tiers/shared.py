@@ -16,13 +16,15 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import compress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, Writers
+from p2pkv.agent.tiers.demotion import Demotion, Writers
 from p2pkv.agent.tiers.promotion import CALL_THREADS, SHUTDOWN_TIMEOUT_S, TierTransport
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.agent.tiers.shared_index import SharedAnnouncements
 from p2pkv.agent.tiers.shared_misses import FEATURE as CURRENT
@@ -43,7 +45,7 @@ from p2pkv.store.backoff import PAUSE_S, TierHealth
 from p2pkv.store.dram import DramStore
 from p2pkv.store.shared.blocks import ANNOUNCED_BLOCKS_MAX, SharedListing, SharedStore
 from p2pkv.store.shared.changes import ChangeSignals, ListingSchedule
-from p2pkv.store.shared.objects import Touchable
+from p2pkv.store.shared.objects import Rewritable
 from p2pkv.store.shared.reader import SharedReader
 from p2pkv.store.shared.urls import open_backend
 from p2pkv.transport.io_workers import IoWorkers
@@ -103,6 +105,8 @@ FORGET_S: Final = 600.0
 the leader node has found those blocks in the storage and announces them instead.
 """
 ANNOUNCE_PAUSE_S: Final = 0.01
+RENEW_SHARE: Final = 1 / 4
+"""Share of ``shared.keep_hours`` after which a block in use is rewritten at the latest."""
 REORDER_S: Final = 1.0
 """Minimum interval in seconds between updates of the timestamps of recently written or read prompts."""
 
@@ -171,7 +175,7 @@ class SharedTier:
         own_slot: int,
         ownership: OwnershipLog,
         network: PeerNetwork,
-        recently_evicted: RecentlyEvicted,
+        reuse: ReuseHistory,
         prompts: PromptOrder,
         on_changes: Callable[[], None],
         on_clear: Callable[[tuple[str, int]], None],
@@ -200,14 +204,23 @@ class SharedTier:
                     for watcher in self._write_watchers:
                         self._loop.call_soon_threadsafe(watcher, layout, [key])
 
+        def touch(namespace: int, keys: Sequence[bytes]) -> None:
+            layout = store.layout(namespace)
+            if layout is not None and layout.window_tokens:  # few of them exist, and each would cost a request
+                keys = list(compress(keys, present(namespace, keys)))
+            self.store.touch(namespace, keys)
+
         self._write_watchers: list[OnWriting] = []
         self._announcements = announcements = SharedAnnouncements()
         self._recent = RecentWrites(announcements.has)
         self._allowance = AllowanceRequests()
         self.capacity_bytes = parse_size(settings.capacity or "0", key="shared.capacity")
         self.threads = FileThreads("shared-call", CALL_THREADS)
+        objects = open_backend(settings.url, state_dir)
+        if settings.keep_hours and isinstance(objects, Rewritable):
+            objects.renew_s = min(objects.renew_s, RENEW_SHARE * settings.keep_hours * 3600.0)
         self.store = SharedStore(
-            open_backend(settings.url, state_dir),
+            objects,
             block_bytes=store.block_bytes,
             bounded=self.capacity_bytes > 0,
             present=present,
@@ -217,9 +230,13 @@ class SharedTier:
             on_written=on_written,
             on_deleted=lambda namespace, keys: announcements.deleted(index_keys(namespace, keys)),
             on_missing=self._on_missing,
+            may_renew=lambda: not self.demotion.suspended,
         )
-        reorders = isinstance(self.store.objects, Touchable) and settings.write != "none"
-        order = TierOrder(prompts, self.store.touch, REORDER_S) if reorders else None
+        order = None
+        if self.store.renewals is not None:
+            order = TierOrder(prompts, self.store.renewals.add, REORDER_S, store.layouts, beginnings_first=True)
+        elif settings.write != "none":
+            order = TierOrder(prompts, touch, REORDER_S, store.layouts)
         self._read_watchers: list[OnRead] = [order.on_used] if order else []
         self._reader = SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads)
         self.transport = TierTransport(
@@ -234,7 +251,8 @@ class SharedTier:
             store,
             arena,
             self.store,
-            recently_evicted,
+            reuse,
+            prompts,
             write=settings.write,
             stop_s=settings.stop_s,
             writers=Writers(self.store.write_concurrency.limits.blocks_max, self._write_limit),
@@ -564,6 +582,8 @@ class SharedTier:
             self._check_task.cancel()
         if self._announcements.waiting:  # the latest writes would otherwise be repeated
             self._on_changes()
+        if self.store.renewals is not None:
+            self.store.renewals.stop()
         self.store.end_quota_pause()  # the quota may have been renewed, and a paused tier is not flushed
         await self.demotion.stop()
 

@@ -9,8 +9,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from p2pkv.agent.cache.delete import delete_local
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.file_threads import FileThreads
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
 from p2pkv.store.tier import WriteOutcome
@@ -35,7 +38,10 @@ class SlowTier:
         return True
 
     def has_copies(self, blocks: BlockRange) -> bytes:
-        return bytes(key in self.keys for key in blocks.hashes())
+        return self.present(blocks.namespace, blocks.hashes())
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return bytes(key in self.keys for key in keys)
 
     def write_range(self, blocks: BlockRange, *_: object) -> bytes:
         self.uploading.set()
@@ -57,7 +63,9 @@ def put(store: DramStore) -> None:
 async def test_a_deletion_outlasts_transfers_in_flight() -> None:
     store, tier = DramStore(1_000 * PAGE), SlowTier()
     arena: Any = SimpleNamespace(capacity_bytes=PAGE, view=lambda offset, length: memoryview(bytes(length)))
-    demotion = Demotion(store, arena, tier, RecentlyEvicted(), write="through", stop_s=0.0)
+    demotion = Demotion(
+        store, arena, tier, ReuseHistory(PrefixIndex(max_nodes=1)), PromptOrder(), write="through", stop_s=0.0
+    )
     blocks: Any = SimpleNamespace(
         store=store,
         disk=None,

@@ -11,10 +11,12 @@ import pytest
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers import demotion as demotion_module
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.demotion import Demotion, cold_blocks
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.chain import Chain
+from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
@@ -43,13 +45,25 @@ class Node:
         self.store.register(LAYOUT)
         arena: Any = SimpleNamespace(capacity_bytes=0, view=lambda offset, length: None)
         tier: Any = self
-        self.demotion = Demotion(self.store, arena, tier, RecentlyEvicted(), write=write, stop_s=10, **limits)
+        self.demotion = Demotion(
+            self.store,
+            arena,
+            tier,
+            ReuseHistory(PrefixIndex(max_nodes=1)),
+            PromptOrder(),
+            write=write,
+            stop_s=10,
+            **limits,
+        )
 
     def register(self, layout: Layout) -> bool:
         return True
 
     def has_copies(self, blocks: BlockRange) -> bytes:
-        return bytes(key in self.writes[-8:] for key in blocks.hashes())
+        return self.present(blocks.namespace, blocks.hashes())
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return bytes(key in self.writes[-8:] for key in keys)
 
     def write_range(self, blocks: BlockRange, *_: object) -> bytes:
         self.writes += blocks.hashes()

@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 
 from p2pkv.agent.tiers import promotion
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.promotion import TierTransport
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
@@ -107,7 +110,15 @@ async def test_corrupt_adopted_block_is_not_demoted(tmp_path: Path) -> None:
         good, bad = kept.put(1), kept.put(2)
         kept.view(bad)[0] ^= 1
         kept.restart()
-        demotion = Demotion(kept.store, kept.arena, disk, RecentlyEvicted(), write="through", stop_s=0)
+        demotion = Demotion(
+            kept.store,
+            kept.arena,
+            disk,
+            ReuseHistory(PrefixIndex(max_nodes=1)),
+            PromptOrder(),
+            write="through",
+            stop_s=0,
+        )
         demotion.stored(good.namespace, keys := [good.key, bad.key])
         await until(lambda: not demotion.waiting)
         await demotion.stop()
@@ -121,7 +132,9 @@ async def test_rejected_layout_counts_as_missed_and_is_logged_once(
     namespace = store.register(LAYOUT.replace(block_bytes=6 * MIB))
     store.commit_range(store.reserve_range(namespace, KEYS, 0.0)[0], bytes(16 * len(KEYS)), 0.0)
     with closing(Disks([str(tmp_path)], 4 * MIB)) as disk:
-        demotion = Demotion(store, arena, disk, RecentlyEvicted(), write="through", stop_s=0)
+        demotion = Demotion(
+            store, arena, disk, ReuseHistory(PrefixIndex(max_nodes=1)), PromptOrder(), write="through", stop_s=0
+        )
         demotion.stored(namespace, KEYS)
         await until(lambda: not demotion.waiting)
         await demotion.stop()

@@ -1,0 +1,118 @@
+"""Selects the blocks that a lower tier should get, and decides whose prompt is written next. Performs no I/O."""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, Literal
+
+from p2pkv._native import WriteQueue
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.agent.tiers.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, STRIPE_SHARE, Rules, WritePlanner
+from p2pkv.ranges import Ranges
+from p2pkv.store.base import BlockRange
+
+WritePolicy = Literal["reused", "all", "through", "none"]
+
+CANDIDATES_MAX: Final = 512
+"""Number of candidates that one step considers."""
+PLANS_MAX: Final = 8
+"""Number of prompts that one step plans, at 0.1 to 1 ms each."""
+
+
+class Priority(enum.IntEnum):
+    """Why a block waits, the most urgent reason first. Mirrors native/disk/write_queue.hpp.
+
+    A block is *due* when its policy demands the write. An *early* write only uses a disk that has nothing else to do.
+    """
+
+    REQUIRED = 0  # written as given, whatever the policy
+    REUSED_DUE = 1
+    REUSED_EARLY = 2
+    DUE = 3
+    EARLY = 4
+
+
+class FollowUp(enum.IntEnum):
+    """What the queue does with a block after a write attempt. Mirrors native/disk/write_queue.hpp."""
+
+    FORGET = 0
+    RETRY_NOW = 1
+    RETRY_IF_OFFERED = 2  # it is lost if it leaves memory before that
+    NEVER_AGAIN = 3  # for as long as it stays in memory
+    LOST = 4
+    REMEMBER = 5  # it is written again if it is offered, but not for the sake of later blocks
+
+
+_REUSED: Final = (Priority.REUSED_DUE, Priority.REUSED_EARLY)
+_ALL: Final = (*_REUSED, Priority.DUE, Priority.EARLY)
+
+
+class WriteBacklog:
+    """Turns a queue's candidates into scheduled prompts, only as fast as they are written. Not thread-safe."""
+
+    def __init__(self, queue: WriteQueue, planner: WritePlanner, history: ReuseHistory, policy: WritePolicy) -> None:
+        self._queue = queue
+        self._planner = planner
+        self._history = history
+        self._policy = policy
+        self._is_overtaken = False
+        self._may_have_holes = False
+
+    def add(self, blocks: BlockRange, *, early: bool) -> None:
+        """Make the blocks that the policy selects candidates."""
+        if not blocks:
+            return
+        keys = blocks.index_keys()
+        selected = Ranges.span(0, len(blocks))
+        if self._policy != "through":
+            selected -= self._planner.on_peer_disks(keys)
+        reused = selected & (Ranges.where(blocks.used()) | self._history.reused(keys))
+        others = Ranges() if self._policy == "reused" else selected - reused
+        self._queue.add(
+            blocks.select(reused.flags(len(blocks))), Priority.REUSED_EARLY if early else Priority.REUSED_DUE
+        )
+        self._queue.add(blocks.select(others.flags(len(blocks))), Priority.EARLY if early else Priority.DUE)
+
+    def on_overtaken(self) -> None:
+        """Take the newest prompt next, because eviction has reached the oldest, and would cut it short."""
+        self._is_overtaken = True
+
+    def on_hole(self) -> None:
+        """Plan the scheduled prompts again, because one of their blocks was evicted."""
+        self._queue.unschedule()
+        self._may_have_holes = True
+
+    def on_idle(self) -> None:
+        """Forget past pressure."""
+        self._is_overtaken = False
+        self._may_have_holes = False
+
+    def schedule_next(self, *, only_reused: bool) -> bool:
+        """Schedule the most urgent prompt, or a batch of short ones. Return False if there is no candidate."""
+        for priority in _REUSED if only_reused else _ALL:
+            candidates = self._queue.candidates(priority, CANDIDATES_MAX, self._is_overtaken)
+            if candidates:
+                break
+        else:
+            return False
+        self._is_overtaken = False
+        batch_bytes = min(BATCH_BYTES_MAX, STRIPE_SHARE * self._planner.memory_bytes)
+        batch_blocks = min(BATCH_BLOCKS_MAX, batch_bytes / candidates.block_bytes)
+        for count, blocks in enumerate(self._planner.split(candidates), 1):
+            self._schedule(blocks, priority)
+            if self._queue.ready >= batch_blocks or count == PLANS_MAX:
+                break
+        return True
+
+    def _schedule(self, blocks: BlockRange, priority: Priority) -> None:
+        is_early = priority in (Priority.REUSED_EARLY, Priority.EARLY)
+        rules = Rules(duplicates=self._policy == "through", as_home=is_early)
+        room_bytes = self._planner.tenant_capacity(blocks.namespace)
+        is_whole = True
+        for prompt in self._planner.prompts_of(blocks, rules, thorough=self._may_have_holes):
+            plan = self._planner.plan(prompt, blocks.namespace, rules, room_bytes)
+            is_whole &= plan.is_whole
+            for planned in plan.ranges:
+                self._queue.schedule(planned, priority)
+        # Early candidates get another chance when they are due.
+        self._queue.dismiss(blocks, is_loss=not is_whole and not is_early)

@@ -1,0 +1,197 @@
+"""Decides which blocks of a prompt are written to a lower tier, and in which order. This module performs no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.prompt_walk import Part, Prompt, PromptWalk
+from p2pkv.ranges import Ranges
+from p2pkv.store.base import BlockRange, slot_bytes_for
+from p2pkv.store.dram import DramStore
+from p2pkv.store.tier import LowerTier
+from p2pkv.types import Layout
+
+BATCH_BLOCKS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 128 << 20
+"""Maximum size of the range that one thread writes at a time. Each batch costs the event loop about 0.2 ms."""
+STRIPE_SHARE: Final = 1 / 64
+"""Fraction of the arena by which one rank or KV group may get ahead of the others, if that is less than a batch."""
+LOOKBACK_BLOCKS: Final = 8
+"""Number of blocks before new ones at which the planner checks whether their prompt's beginning needs attention."""
+LARGE_TIER_FACTOR: Final = 2
+"""Multiple of the arena's size from which a tier can afford a copy of everything that is in memory."""
+
+
+class Rules(NamedTuple):
+    """How a plan treats a prompt's blocks.
+
+    Attributes:
+        duplicates: whether blocks are also written if they are borrowed, or on a peer's disk.
+        as_home: whether the plan ends at a block that is only in a peer's memory, which leaves the prompt to that peer.
+    """
+
+    duplicates: bool = False
+    as_home: bool = False
+
+
+class Plan(NamedTuple):
+    """The blocks to write in their order, and the tier's space for the prompt, including the copies that it has."""
+
+    ranges: list[BlockRange]
+    size_bytes: int
+    is_whole: bool
+
+
+class _Survey(NamedTuple):
+    """A prompt's blocks in one namespace. ``usable`` is the fraction of the prompt that precedes their first hole."""
+
+    blocks: BlockRange
+    wanted: Ranges
+    usable: float
+
+
+class WritePlanner:
+    """Plans the writes to one tier. Runs on the event loop thread.
+
+    Args:
+        capacity_bytes: the tier's capacity, or 0 for no limit.
+        elsewhere: callback that flags, given index keys, the blocks that a peer has on its disk.
+    """
+
+    def __init__(
+        self,
+        store: DramStore,
+        tier: LowerTier,
+        history: ReuseHistory,
+        prompts: PromptOrder,
+        *,
+        capacity_bytes: int,
+        quotas: Quotas | None,
+        elsewhere: Callable[[bytes], bytes] | None,
+    ) -> None:
+        self._store = store
+        self._tier = tier
+        self._history = history
+        self._prompts = prompts
+        self._quotas = quotas
+        self._elsewhere = elsewhere
+        self._walk = PromptWalk(prompts, store.layouts)
+        self.capacity_bytes = capacity_bytes or math.inf
+        self.memory_bytes = store.stats().capacity_bytes
+
+    def tenant_capacity(self, namespace: int) -> float:
+        """Return the number of bytes that a namespace's tenant may occupy in the tier."""
+        layout = self._store.layout(namespace)
+        quota = self._quotas.limit(layout.tenant) if self._quotas and layout is not None else None
+        return self.capacity_bytes if quota is None else min(quota, self.capacity_bytes)
+
+    def is_large(self, namespace: int) -> bool:
+        """Return whether the tier can afford a copy of all that a namespace's tenant may have in memory."""
+        return self.tenant_capacity(namespace) >= LARGE_TIER_FACTOR * self.memory_bytes
+
+    def on_peer_disks(self, keys: bytes) -> Ranges:
+        """Return the indices of the blocks that a peer has on its disk."""
+        return Ranges.where(self._elsewhere(keys)) if self._elsewhere and keys else Ranges()
+
+    def split(self, blocks: BlockRange) -> Iterator[BlockRange]:
+        """Divide blocks wherever another prompt may begin."""
+        return (blocks[run.start : run.stop] for run, _ in self._prompts.runs(blocks.index_keys()))
+
+    def prompts_of(self, blocks: BlockRange, rules: Rules, *, thorough: bool) -> list[Prompt]:
+        """Return the prompts that lead to some blocks.
+
+        Unless ``thorough``, a beginning that needs no attention is omitted. Otherwise each block of an answer would
+        take time for its whole context.
+        """
+        hashes = blocks.hashes()
+        if not thorough:
+            self._walk.restart(len(blocks) + LOOKBACK_BLOCKS)
+            ends = list(self._walk.prompts(blocks.namespace, hashes))
+            if len(ends) == 1 and self._is_enough(ends[0].chain[:1], rules):
+                return ends
+        self._walk.restart()
+        return list(self._walk.prompts(blocks.namespace, hashes))
+
+    def _is_enough(self, first: Chain, rules: Rules) -> bool:
+        """Return whether a plan that starts at a block can ignore those before it."""
+        if first.predecessor is None or 1 in self._tier.present(first.namespace, first.hashes):
+            return True
+        return rules.as_home and 0 in self._store.core.owned(first.namespace, first.hashes)
+
+    def plan(self, prompt: Prompt, namespace: int, rules: Rules, room_bytes: float) -> Plan:
+        """Plan a prompt up to its first hole in any rank or KV group, and as far as it fits into ``room_bytes``.
+
+        Args:
+            namespace: that of the blocks for whose sake the prompt is written.
+        """
+        # Blocks that were stored together without a lookup may be unrelated to each other.
+        is_chain = prompt.is_ordered and (
+            prompt.chain.predecessor is not None or self._prompts.was_looked_up(prompt.chain)
+        )
+        surveys = {part.namespace: self._survey(part, namespace, rules, is_chain) for part in prompt.parts()}
+        size_bytes = sum(_slot_bytes(survey.blocks) for survey in surveys.values())
+        share = min(max(0, room_bytes) / max(1, size_bytes), *(survey.usable for survey in surveys.values()))
+        wanted: dict[int, bytes] = {}
+        for sibling, survey in surveys.items():
+            count = len(survey.blocks)
+            kept = survey.wanted & Ranges.span(0, math.floor(share * count + 1e-6))
+            if kept:
+                wanted[sibling] = kept.flags(count)
+        return Plan(list(self._interleave(prompt, surveys, wanted)), round(share * size_bytes), share == 1)
+
+    def _survey(self, part: Part, origin: int, rules: Rules, is_chain: bool) -> _Survey:
+        chain = Chain.of(*part)
+        blocks = self._store.lookup_range(*part)
+        lacking = Ranges.where(self._tier.present(*part), 0)
+        in_memory = Ranges.where(blocks.found)
+        writable = in_memory
+        if lacking and not rules.duplicates:
+            lacking -= self.on_peer_disks(chain.keys)
+            writable &= Ranges.where(self._store.core.owned(*part))
+        holes = lacking - (writable if rules.as_home else in_memory)
+        if not holes or not is_chain or not _depends_on(self._store.layout(origin), self._store.layout(part.namespace)):
+            return _Survey(blocks, lacking & writable, 1.0)
+        is_origin = part.namespace == origin
+        if not (rules.as_home and is_origin):
+            holes = holes.at(self._history.missing_in_cell(chain.pick(holes).keys))
+        if rules.duplicates or not is_origin:  # blocks that were never stored may still be on their way
+            holes &= self._history.evicted.among(chain.keys)
+        return _Survey(blocks, lacking & writable, holes.start / len(chain) if holes else 1.0)
+
+    def _interleave(
+        self, prompt: Prompt, surveys: dict[int, _Survey], wanted: dict[int, bytes]
+    ) -> Iterator[BlockRange]:
+        """Yield the flagged blocks of each namespace, so that the namespaces advance together."""
+        if len(wanted) <= 1:
+            yield from (surveys[namespace].blocks.select(flags) for namespace, flags in wanted.items())
+            return
+        stripe_bytes = min(BATCH_BYTES_MAX * len(surveys), STRIPE_SHARE * self.memory_bytes)
+        done = Counter[int]()
+        for stripe in prompt.stripes(BATCH_BLOCKS_MAX * len(surveys), stripe_bytes):
+            for namespace, hashes in stripe:
+                indices = slice(done[namespace], done[namespace] + len(hashes))
+                done[namespace] = indices.stop
+                flags = wanted.get(namespace, b"")[indices]
+                if 1 in flags:
+                    yield surveys[namespace].blocks[indices].select(flags)
+
+
+def _slot_bytes(blocks: BlockRange) -> int:
+    return blocks.count * slot_bytes_for(blocks.block_bytes or 1)
+
+
+def _depends_on(layout: Layout | None, sibling: Layout | None) -> bool:
+    """Return whether a block of ``layout`` is useless without every earlier block of ``sibling``."""
+    if layout is None or sibling is None:
+        return False
+    # SGLang's further pools may hold windows or states, which their layouts do not tell.
+    is_sparse = sibling.window_tokens or (sibling.group and sibling.engine.startswith("sglang"))
+    is_same_engine = layout.world == sibling.world and layout.kv_dtype == sibling.kv_dtype
+    return is_same_engine and not is_sparse
