@@ -50,6 +50,8 @@ def tier_faults(blocks: LocalBlocks) -> Counter[str]:
         if disk.startup_loss is not None:
             counts[f"{DISK}: corrupt"] -= disk.startup_loss.counted
             counts[LOST_AT_STARTUP] += disk.startup_loss.counted
+    if blocks.shared is not None and not blocks.shared.read_only:
+        counts[f"{SHARED}: unrenewed"] = blocks.shared.store.unrenewed_blocks
     return counts
 
 
@@ -87,6 +89,9 @@ def tier_findings(blocks: LocalBlocks, last_hour: Counter[str]) -> Iterator[Find
         for disk in blocks.disk.store.all:
             if disk.startup_loss is not None:
                 yield Finding("disk-failing", WARNING, disk.describe_loss(disk.startup_loss), todo)
+    if unrenewed := last_hour[f"{SHARED}: unrenewed"]:
+        text = f"{unrenewed} blocks in use were not renewed in {SHARED} in the last hour, so they may expire early"
+        yield Finding("shared-storage-failing", WARNING, text, "Check the storage's write speed, and the agent's log.")
     if blocks.shared is not None and blocks.shared.has_too_many_blocks:
         text = f"{SHARED} has more blocks than can be announced, so the oldest ones are never read"
         yield Finding("shared-storage-failing", WARNING, text, "Lower shared.capacity, or use larger blocks.")
@@ -151,7 +156,7 @@ def _not_written(name: str, tier: DiskTier | SharedTier, last_hour: Counter[str]
     """Yield a diagnostic finding if KV blocks are not being written to an otherwise healthy storage tier."""
     missed, written = last_hour[f"{name}: missed"], last_hour[f"{name}: written"]
     if tier.demotion.write_limit_reached:
-        text = f"{name} has reached its daily write limit, and takes no blocks until the next day"
+        text = f"{name} has reached its daily write limit, except for any remaining reserve for reused prompts"
         yield Finding("tier-not-written", WARNING, text, "Raise disk.write_max_per_day, or set disk.write to reused.")
     elif isinstance(tier, SharedTier) and tier.is_full:
         text = f"{name} has no room for new blocks"
