@@ -89,7 +89,9 @@ def fleet(
         str,
         typer.Option(metavar="NAME,...", help="Scenarios to run, such as steady or capacity; default: the main ones."),
     ] = "",
-    replicas: Annotated[int, typer.Option(min=2, max=16, help="Replicas to start here for each system.")] = 4,
+    replicas: Annotated[
+        int | None, typer.Option(min=2, max=16, help="Replicas to start here; default: 4, or 3 for capacity.")
+    ] = None,
     connector: Annotated[
         Connector, typer.Option(help="The connector of the p2pkv replicas that start here.")
     ] = Connector.PAGES,
@@ -100,7 +102,7 @@ def fleet(
         int | None,
         typer.Option(
             help="Tokens that all nodes' host memory holds together; default: 50 longest prompts, "
-            "or for capacity 6.4 per GPU."
+            "or for capacity 4.8 per GPU."
         ),
     ] = None,
     prompt_tokens: Annotated[
@@ -164,6 +166,8 @@ def fleet(
         raise InvalidArgument("--model requires --engines")
     if gpus and not engines:
         raise InvalidArgument("--gpus requires --engines", hint="Each of the --replicas has one simulated GPU.")
+    sweep_gpus = gpus or replicas or sizing.PACED_REPLICAS
+    replicas = replicas or 4
     tokens = sizes(cache_tokens, prompt_tokens, paced=not engines)
     traces = tuple(os.path.abspath(path) for path in trace or ())
     shape = Shape(
@@ -181,7 +185,7 @@ def fleet(
     sized = sizing.with_defaults(
         prompt_tokens or min(shape.prompt_tokens, sizing.PACED_PROMPT_TOKENS),
         host_tokens=cache_tokens,
-        gpus=gpus or replicas,
+        gpus=sweep_gpus,
         ttft_s=ttft_s,
         decode_per_s=decode_speed,
         window_s=window_s,

@@ -44,6 +44,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
         fill: the size of the open sessions at the end, over the fleet's host memory.
         gpu_tokens: the capacity of all engines' own KV caches, if the system ran here.
         cpu_busy: the busy share of this machine's CPUs, if the system ran here.
+        cpu_s: the CPU time of the system's processes in the window, by role.
         causes: the computed tokens by cause, if the system counts them.
     """
 
@@ -58,6 +59,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     is_first: bool = False
     gpu_tokens: int | None = None
     cpu_busy: float | None = None
+    cpu_s: dict[str, float] = {}
     causes: dict[str, int] = {}
 
     @property

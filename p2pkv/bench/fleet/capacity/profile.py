@@ -41,10 +41,10 @@ def _interpolate(*quantiles: float) -> list[float]:
 
 AGENTIC: Final = Profile(
     first_tokens=_interpolate(8_090, 13_400, 16_600, 31_000, 78_700, 109_000, 120_000, 132_000, 144_000),
-    added_tokens=_interpolate(112, 112, 449, 449, 1_350, 2_700, 4_940, 8_990, 13_900),
+    added_tokens=_interpolate(112, 112, 449, 449, 1_350, 3_150, 5_840, 8_990, 13_900),
     output_tokens=_interpolate(1, 104, 139, 218, 425, 866, 1_410, 2_530, 3_630),
-    pause_s=_interpolate(1, 4.62, 6.53, 10.2, 20.4, 72, 142, 332, 616),
-    turns=_interpolate(1, 1, 6.5, 21, 43.5, 74.2, 95.1, 113, 121),
+    pause_s=_interpolate(1, 4.75, 6.81, 10.9, 21.9, 73, 147, 346, 630),
+    turns=_interpolate(1, 1, 6.5, 21, 43, 73.6, 94, 110, 121),
 )
 """What :func:`from_trace` finds in the coding-agent sessions of callanjfox/kv-cache-tester (Apache-2.0)."""
 
@@ -60,16 +60,16 @@ def from_trace(path: Path) -> Profile:
     block_tokens = FULL_TOKENS / longest_blocks
     sessions: dict[int, list[trace.Request]] = {}
     for request in requests:
-        if len(request.chain) <= longest_blocks:
-            sessions.setdefault(trace.session_of(request), []).append(request)
+        sessions.setdefault(trace.session_of(request), []).append(request)
     pairs = [pair for turns in sessions.values() for pair in itertools.pairwise(turns)]
     if not pairs or all(request.output_tokens == 1 for request in requests):
         hint = "Omit --trace, or name other scenarios with --scenario."
         raise InvalidArgument("capacity needs a trace with sessions and output_length", path=path, hint=hint)
+    firsts = [len(turns[0].chain) * block_tokens for turns in sessions.values()]
     added = [(len(after.chain) - len(before.chain)) * block_tokens for before, after in pairs]
     pauses = [after.at_s - before.at_s - before.output_tokens / TRACED_TOKENS_PER_S for before, after in pairs]
     return Profile(
-        first_tokens=_summarize([len(turns[0].chain) * block_tokens for turns in sessions.values()], 1),
+        first_tokens=_summarize([tokens for tokens in firsts if tokens <= FULL_TOKENS] or [FULL_TOKENS], 1),
         added_tokens=_summarize(added, block_tokens / 4),  # a turn that fills no block still adds tokens
         output_tokens=_summarize([request.output_tokens for request in requests], 1),
         pause_s=_summarize(pauses, PAUSE_MIN_S),

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.bench.fleet.capacity.sizing import Sizing
-from p2pkv.bench.fleet.deployment import HOST_OVER_GPU
+from p2pkv.bench.fleet.capacity.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED
 from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.engines import EngineSizes
@@ -14,7 +13,7 @@ from p2pkv.bench.paced.nodes import NodeSpec
 
 ALL: Final = "capacity"
 """The name of all capacity scenarios together, and of the only one on the user's engines."""
-SSD_OVER_HOST: Final = 16
+SSD_OVER_HOST: Final = 24
 """The size of an SSD, as a multiple of the host memory. No sweep fills it, because vLLM's file tier has no limit."""
 STEP_TOKENS: Final = 1_024
 """vLLM's default of 8,192, at the default scale."""
@@ -46,7 +45,7 @@ class Regime(NamedTuple):
     def node(self, usual: NodeSpec, sizing: Sizing) -> NodeSpec:
         """Return a system's ``usual`` node with this scenario's hardware."""
         host_tokens = sizing.host_tokens // sizing.gpus
-        gpu_tokens = max(host_tokens // HOST_OVER_GPU, 2 * sizing.prompt_tokens)
+        gpu_tokens = max(round(host_tokens / HOST_OVER_GPU), 2 * sizing.prompt_tokens)
         return usual._replace(
             engine=EngineSizes(sizing.prompt_tokens, gpu_tokens, STEP_TOKENS),
             host_tokens=self.host_factor * host_tokens,
@@ -61,13 +60,13 @@ SSD: Final = Regime(
     "capacity-ssd", 2.0, (*RIVALS, P2PKV, ROUTED, ROUTED + AGAIN), has_ssd=True, recomputed_percent_max=1.0
 )
 PACED: Final = (
-    Regime("capacity-gpu", 2.0, (*RIVALS, ROUTED), host_factor=8),
+    Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12),
     # Plain vLLM uses only the GPUs, so one sweep stands for all scenarios.
-    Regime("capacity-host", 1.15, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED)),
+    Regime("capacity-host", 1.05, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED)),
     SSD,
     Regime(
         "ssd-restarts", 2.0, (P2PKV, ROUTED), searches=False, has_ssd=True, restarts=True, recomputed_percent_max=2.0
     ),
-    Regime("slow-link", 1.15, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
+    Regime("slow-link", 1.05, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
 )
 ON_ENGINES: Final = Regime(ALL, 1.0)

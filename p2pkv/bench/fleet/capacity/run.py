@@ -18,7 +18,7 @@ from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
 from p2pkv.bench.fleet.capacity.points import Point
 from p2pkv.bench.fleet.capacity.profile import Profile
 from p2pkv.bench.fleet.capacity.regimes import Regime
-from p2pkv.bench.fleet.capacity.sizing import Sizing
+from p2pkv.bench.fleet.capacity.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.scenarios import Scenario
@@ -31,7 +31,7 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.launch.engine import Connector
 from p2pkv.launch.procfs import BusyMeter
 
-FULL_CACHES: Final = 1 + 1 / deployment.HOST_OVER_GPU
+FULL_CACHES: Final = 1 + 1 / HOST_OVER_GPU
 """The tokens that fill the host and GPU memory, over the host memory."""
 WARM_UP_SSD_SHARE: Final = 0.7
 """The share of the SSDs' write speed at which a warm-up stores tokens. A faster one would make caches drop writes."""
@@ -92,7 +92,7 @@ class Sweep:
         """Return the number of sessions of the next point, or None if the sweep is complete."""
         guess = self._first_sessions
         if self._regime.searches and self.system.partition("+")[0] == "vllm":
-            guess = math.ceil(self._sizing.host_tokens / deployment.HOST_OVER_GPU / self._population.session_tokens)
+            guess = math.ceil(self._sizing.host_tokens / HOST_OVER_GPU / self._population.session_tokens)
         for sessions in self._options.sessions or [min(guess, self._sizing.sessions_max)]:
             if sessions not in self._done:
                 return sessions
@@ -151,15 +151,19 @@ class Sweep:
         playing = deployment.in_background(load.play(signals, ends_if_hopeless=self._may_end_early()))
         signals.started.wait()
         busy = BusyMeter()
+        cpu_s_before = fleet.cpu_seconds()
         causes_before = fleet.computed_tokens()
         if self._regime.restarts:
             fleet.restart_nodes()  # on this thread, because a child process ends with the thread that started it
         signals.changing.clear()
         signals.ended.wait()
         cpu_busy = busy.share()
+        cpu_s = {role: round(seconds - cpu_s_before[role], 2) for role, seconds in fleet.cpu_seconds().items()}
         point = self._point(sessions, playing.result(), load)
         causes = fleet.computed_tokens() - causes_before
-        return replace(point, cpu_busy=cpu_busy, causes=dict(causes.most_common()), gpu_tokens=fleet.gpu_tokens)
+        return replace(
+            point, cpu_busy=cpu_busy, cpu_s=cpu_s, causes=dict(causes.most_common()), gpu_tokens=fleet.gpu_tokens
+        )
 
     def _may_end_early(self) -> bool:
         """Return whether the next point only serves the search. The first one is also compared between systems."""

@@ -11,7 +11,10 @@ from p2pkv.bench.fleet.workloads import TOKENS_MAX
 from p2pkv.errors import InvalidArgument
 
 PACED_PROMPT_TOKENS: Final = 20_000
-HOST_PROMPTS: Final = 6.4
+PACED_REPLICAS: Final = 3
+HOST_OVER_GPU: Final = 1.5
+"""With more host memory, running requests would fill the GPUs before an SSD has much to hold."""
+HOST_PROMPTS: Final = 4.8
 """The default host memory of a replica, in longest prompts. More would need more requests than two cores can serve."""
 FULL_OUTPUT_TOKENS: Final = 4_000
 """The longest answer at full size."""
