@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import importlib
 import importlib.util
+import math
 import os
 import signal
 import socketserver
@@ -26,10 +27,12 @@ from unittest.mock import patch
 import msgspec
 
 from p2pkv.bench.harness import netns
+from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.engines import Launch
 from p2pkv.launch.engine import API_SERVER
 
 HOLD_S: Final = 0.25
+IDLE_POLL_S: Final = 0.005
 FILE_IO: Final = "vllm.fs_io_C"
 PRELOADED: Final = (
     API_SERVER,
@@ -53,6 +56,8 @@ class _Handler(socketserver.StreamRequestHandler):
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
         os.environ.update(launch.variables)
+        if pace.HOST_COPY_VARIABLE in launch.variables:
+            poll_loads_slowly()
         sys.argv[1:] = launch.arguments
         self.wfile.write(b"%d\n" % os.getpid())
         threading.Thread(target=self._die_with_client, daemon=True).start()
@@ -106,6 +111,36 @@ def batch_decode_outputs() -> None:
     EngineCoreProc.step_with_batch_queue = step_with_batch_queue
 
 
+def poll_loads_slowly() -> None:
+    """Make an engine that only waits for loads poll less often. vLLM runs its scheduler every millisecond, and a load
+    over the simulated devices takes hundreds.
+    """
+    from vllm.v1.engine.core import EngineCoreProc
+
+    process = EngineCoreProc._process_engine_step
+    was_waiting = False
+
+    def process_engine_step(core: Any) -> bool:
+        nonlocal was_waiting
+        executed: bool = process(core)
+        is_waiting = not executed and core.scheduler.has_unfinished_requests() and not core.scheduler.running
+        if is_waiting and was_waiting:
+            time.sleep(IDLE_POLL_S)
+        was_waiting = is_waiting
+        return executed
+
+    EngineCoreProc._process_engine_step = process_engine_step
+
+
+def drop_histogram_buckets() -> None:
+    """Keep only the sum and count of each histogram. No router reads the buckets, which are most of a scrape's cost."""
+
+    def prepare_buckets(histogram: Any, _bounds: object) -> None:
+        histogram._upper_bounds = [math.inf]
+
+    patch("prometheus_client.Histogram._prepare_buckets", prepare_buckets).start()
+
+
 def borrow_file_io() -> None:
     """Give a vLLM that was built from source the native file I/O of the wheel whose kernels it uses. Its file tier
     would otherwise fall back to Python, and take the scheduler's GIL for every block.
@@ -126,6 +161,7 @@ def main() -> None:
         importlib.import_module(name)
     configure_as_on_gpus()
     batch_decode_outputs()
+    drop_histogram_buckets()
     gc.freeze()  # a collection in an engine would otherwise copy every shared page
     patch.object(gc, "unfreeze").start()  # vLLM calls it when it exits
     _Server(sys.argv[1], _Handler).serve_forever()
