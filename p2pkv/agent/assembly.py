@@ -101,7 +101,15 @@ class Assembly:
         events = self._build_kv_events(index, blocks)
         pages = PagesTransport(Pools(blocks.pages, blocks.on_pages_changed), blocks, tiers.io)
         boot_id = Moment.now().boot_id
-        deletions = Deletions(network, self._roster, identity.directory, tiers.store.layout, random.Random(), boot_id)
+        deletions = Deletions(
+            network,
+            self._roster,
+            identity.directory,
+            tiers.store.layout,
+            random.Random(),
+            boot_id,
+            peers_holding=tiers.holders.peers_holding,
+        )
         await asyncio.to_thread(deletions.load)
         absent_keys = AbsentKeys(network, self._roster, deletions.log, state)
         transfers = Transfers(

@@ -1,7 +1,8 @@
 """Keeps fetches from bringing deleted blocks back.
 
 A peer that has not applied a deletion may still have the blocks, and one that has applied it has only blocks that were
-stored again. So a pull that may include deleted blocks first syncs the log with its source.
+stored again. So a pull that may include deleted blocks first syncs the log with its source. In shared storage,
+any holder of the blocks may have written them after this node's deletion, so all holders count as sources.
 
 A pull from this node's own tiers waits while its blocks are being deleted. A block that moves between the tiers could
 otherwise be absent from each one at the moment of its deletion.
@@ -12,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -29,6 +30,9 @@ from p2pkv.wire.deletions import DeleteBlocks, Entry, Position, RetireOrigins, S
 RECENT_BYTES_MAX: Final = 1 << 20
 """Size of the latest entries, whose blocks are tracked. A peer that may lack an older one is synced before any pull."""
 SYNCS_MAX: Final = 3
+
+PeersHolding = Callable[[bytes], Collection[int]]
+"""Callback that returns the live peers that announce any of some index keys, in any tier."""
 
 
 @dataclass(eq=False, slots=True)
@@ -54,7 +58,9 @@ class PullGate:
         layout: Callable[[int], Layout | None],
         sync: Callable[[int], Coroutine[object, None, object]],
         on_pull: Callable[[int, Layout | None], None] = lambda node, layout: None,
+        peers_holding: PeersHolding = lambda keys: (),
     ) -> None:
+        self._peers_holding = peers_holding
         self._layout = layout
         self._sync = sync
         self._open = asyncio.Event()
@@ -179,23 +185,35 @@ class PullGate:
                 return
             if request.node > SHARED_NODE:
                 await self._sync(request.node)
+            elif holds := self._holds_on(request):
+                await asyncio.wait(holds)
             else:
-                await asyncio.wait(self._holds_on(request))
+                await asyncio.gather(*map(self._sync, self._late_writers(request)))
 
     def _must_wait(self, request: PullRequest) -> bool:
         if not self._open.is_set():
             return True
         if request.node <= SHARED_NODE:
-            return bool(self._holds_on(request))
-        confirmed = self._confirmed.get(request.node, 0)
+            return bool(self._holds_on(request) or self._late_writers(request))
+        may_lack_untracked = self._confirmed.get(request.node, 0) < self._untracked
+        return may_lack_untracked or self._may_lack_deletion(request.node, request)
+
+    def _late_writers(self, request: PullRequest) -> list[int]:
+        """Return the peers that may have written deleted blocks that a pull would read from shared storage."""
+        if request.node != SHARED_NODE or not self._arrivals:
+            return []
+        holders = self._peers_holding(index_keys(request.namespace, request.hashes))
+        return [node for node in holders if self._may_lack_deletion(node, request)]
+
+    def _may_lack_deletion(self, node: int, request: PullRequest) -> bool:
+        """Return whether a peer has not confirmed a tracked entry that deletes any of a pull's blocks."""
+        confirmed = self._confirmed.get(node, 0)
         if confirmed >= self._serial:
             return False
-        arrivals = (each for _, each in self._by_key.runs(index_keys(request.namespace, request.hashes)))
-        return (
-            confirmed < self._untracked
-            or any(each is not None and each.serial > confirmed for each in arrivals)
-            or any(serial > confirmed and self._deletes(each, request) for serial, each in self._evictions)
-        )
+        runs = self._by_key.runs(index_keys(request.namespace, request.hashes))
+        if any(arrival is not None and arrival.serial > confirmed for _, arrival in runs):
+            return True
+        return any(serial > confirmed and self._deletes(eviction, request) for serial, eviction in self._evictions)
 
     def _deletes(self, change: Change, pull: PullRequest) -> bool:
         if isinstance(change, DeleteBlocks):

@@ -24,7 +24,7 @@ from p2pkv.agent.deletions.ages import CLOCK_DRIFT, BlockAge
 from p2pkv.agent.deletions.changes import Change, ends_leases
 from p2pkv.agent.deletions.contact import Contact
 from p2pkv.agent.deletions.files import FORMAT, LogFile, Mark, Record
-from p2pkv.agent.deletions.gate import PullGate
+from p2pkv.agent.deletions.gate import PeersHolding, PullGate
 from p2pkv.agent.deletions.legacy import LegacyPeers
 from p2pkv.agent.deletions.log import Dated, DeletionLog, changes_since
 from p2pkv.agent.deletions.removals import Removals
@@ -127,13 +127,14 @@ class Deletions:
         rng: random.Random,
         boot_id: str,
         clock: Callable[[], float] = boot_s,
+        peers_holding: PeersHolding = lambda keys: (),
     ) -> None:
         self.log = DeletionLog(rng, clock)
         self.file = LogFile(directory, network.cell.name, self.log, boot_id)
         self.shared_writes = SharedWrites(directory, network.cell.name, clock)
         self._age = BlockAge(rng, clock)
         self.age_gossip = AgeGossip(self._age, network, clock, self._record, self._sync_later)
-        self.gate = PullGate(layout, self.sync, self.age_gossip.receive_from)
+        self.gate = PullGate(layout, self.sync, self.age_gossip.receive_from, peers_holding)
         self.removals = Removals()
         self.contact = Contact(network, roster, clock)
         self.unconfirmed = False

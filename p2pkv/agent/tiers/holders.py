@@ -108,6 +108,11 @@ class KnownHolders:
         """Return the announced sources of each index key: this node's GPU pages or disk, peers, and shared storage."""
         return self.index.holders(keys).map(self._sources)
 
+    def peers_holding(self, keys: bytes) -> list[int]:
+        """Return the reachable peers that announce any of the index keys, in any tier."""
+        nodes = (self.slot_node(slot) for slot in self.index.presence(keys) if slot != SELF_SLOT)
+        return [int(node) for node in nodes if node is not None]
+
     def inferred(self, namespace: int, keys: bytes) -> Runs:
         """Return the announced and the inferred sources for the index keys of a prompt."""
         return merged(self._holders(namespace, keys).map_runs(self._sources))

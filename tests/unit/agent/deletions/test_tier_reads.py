@@ -1,12 +1,14 @@
-"""A read from a node's own disk does not carry blocks past their deletion, on a real agent."""
+"""A read from a node's own disk or from shared storage does not carry blocks past their deletion, on real agents."""
 
 import asyncio
 
 import pytest
 
+from p2pkv.fetch.fetcher import wait_for_fetch
+from p2pkv.fetch.plan import IN_SHARED
 from p2pkv.index.chain import Chain
 from p2pkv.wire.deletions import DeleteBlocks
-from tests.unit.agent.deletions.actions import disk_in, held
+from tests.unit.agent.deletions.actions import call, disk_in, held, join, shared_blocks, shared_in
 from tests.unit.agent.nodes import BLUE, PATIENCE_S, until
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
@@ -105,3 +107,32 @@ async def test_block_that_returns_to_the_disk_and_is_read_again_stays_deleted(no
     late_commit.set()
     await asyncio.gather(deleting, late_read)
     assert not held(node, keys)
+
+
+async def test_object_that_a_slower_peer_writes_after_the_deletion_is_not_read(start, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPLY_S", 0)
+    storage = tmp_path / "shared"
+    writer = await start(shared=shared_in(storage, write="reused"))
+    reader = await start(shared=shared_in(storage, write="reused"))
+    await join(reader, writer)
+    keys = await writer.put(2)
+    passes = PausedCalls(monkeypatch, writer.plane.deletions._target, "apply")
+    deleting = delete(reader, keys[:1])
+    writers_pass = await passes.next()
+    await until(lambda: not reader.plane.deletions._applying)
+
+    blocks = writer.plane.tiers.blocks
+    blocks.shared.demotion.write_now(BLUE.namespace, keys)
+    await until(lambda: shared_blocks(storage) == 2)
+    blocks.store.delete_range(BLUE.namespace, keys)
+    blocks.publish()
+    chain = Chain.of(BLUE.namespace, keys)
+    await until(lambda: reader.plane.tiers.holders.of(chain.keys) == [(IN_SHARED,)] * 2)
+    await call(reader, "get_into", [bytes(len(keys[0]))])  # opens the cache
+    for block in chain[1:], chain[:1]:
+        await wait_for_fetch(reader.plane.transfers.fetcher.fetch(block, PATIENCE_S, lambda fetched: None))
+
+    writers_pass.set()
+    await deleting
+    await until(lambda: shared_blocks(storage) == 1)
+    assert reader.plane.tiers.store.present(BLUE.namespace, keys) == b"\0\1"
