@@ -57,11 +57,11 @@ OVERLAP_SAMPLE_S: Final = 0.05
 late, so a shorter interval would be credited with too many or too few.
 """
 LATENCY_BOUND_S: Final = 0.5
-"""A shorter read of shared storage shows its latency, and only a lower bound of its throughput."""
+"""A shorter read of a disk or shared storage shows its latency, and only a lower bound of its throughput."""
 STORAGE_HISTORY_S: Final = 2.0
-"""Time over which shared storage's throughput is averaged, so that a hit's last, slowest objects do not decide it."""
+"""Time over which their throughput is averaged, so that a hit's last, slowest blocks do not decide it."""
 STORAGE_SLOWDOWN_MAX: Final = 2.0
-"""Maximum factor by which one read lowers that throughput. Single objects are often slow."""
+"""Maximum factor by which ``LATENCY_BOUND_S`` of slow reading lowers that throughput."""
 TYPICAL_PEERS: Final = 9
 """Number of most recently measured peers over which the median peer throughput is computed."""
 SECONDS_MIN: Final = 1e-6
@@ -192,27 +192,36 @@ class _Measurements:
             self.pace = min(self.pace, max(SECONDS_MIN, moved.seconds) / moved.bytes_moved)
             self.variance = (DEFAULT_SPREAD * self.pace) ** 2
 
-    def measure_storage(self, moved: RateSample, now: float) -> None:
-        """Update the estimate of shared storage, whose throughput grows with the number of objects in flight.
+    def measure_storage(self, tier: Tier, moved: RateSample, now: float) -> None:
+        """Update the estimate of a disk or shared storage, whose throughput grows with the number of blocks in flight.
 
-        If short hits lowered the throughput, long ones would seem slower to fetch than to recompute.
+        A short read mostly waits, for example behind a disk's writes and other readers. If that lowered the throughput,
+        long hits would seem slower to fetch than to recompute.
         """
-        is_latency_bound = moved.seconds < LATENCY_BOUND_S
+        busy_s = max(SECONDS_MIN, now - self.since, min(moved.seconds, STORAGE_HISTORY_S))
+        if tier is Tier.SHARED:
+            is_latency_bound = moved.seconds < LATENCY_BOUND_S
+            observed_s = LATENCY_BOUND_S  # single objects are often slow, however long they take
+        else:  # a disk's long reads consist of short batches
+            is_latency_bound = busy_s < LATENCY_BOUND_S and moved.seconds - moved.first_byte_s < WEIGHT_S
+            observed_s = min(busy_s, STORAGE_HISTORY_S)
         if not moved.was_queued:
             unexplained_s = max(0.0, moved.seconds - moved.bytes_moved * self.pace)
-            latency_s = unexplained_s if is_latency_bound else moved.first_byte_s
+            latency_s = unexplained_s if is_latency_bound else min(unexplained_s, moved.first_byte_s)
             self.first_byte_s += FIRST_BYTE_WEIGHT * (latency_s - self.first_byte_s)
         self.received += moved.bytes_moved - moved.landed
-        busy_s = max(SECONDS_MIN, now - self.since)
         pace = busy_s / max(1, self.received)
         if busy_s > STORAGE_HISTORY_S:
             self.since = now - STORAGE_HISTORY_S
             self.received = int(STORAGE_HISTORY_S / pace)
         if is_latency_bound and pace > self.pace:
+            if pace < STORAGE_SLOWDOWN_MAX * self.pace:  # close enough to confirm the estimate
+                self.unmeasured = False
+                self.at = now
             return
         # One stall ends all reads of a window together, and must count only once.
-        new_share = min(1.0, (now - self.at) / LATENCY_BOUND_S)
-        self.pace = min(pace, self.pace * STORAGE_SLOWDOWN_MAX**new_share)
+        periods = min(observed_s, now - self.at) / LATENCY_BOUND_S
+        self.pace = min(pace, self.pace * STORAGE_SLOWDOWN_MAX**periods)
         self.variance = min(pace - self.pace, DEFAULT_SPREAD * self.pace) ** 2
         self.unmeasured = False
         self.at = now
@@ -297,8 +306,8 @@ class Estimates:
         if moved is None or moved.bytes_moved <= 0:
             return
         known.track_stall(moved)
-        if source.tier is Tier.SHARED:
-            known.measure_storage(moved, now)
+        if source.tier in (Tier.SSD, Tier.SHARED):
+            known.measure_storage(source.tier, moved, now)
             self._known.move_to_end(source)
             return
         is_staged = source.is_peer and source.tier is not Tier.DRAM

@@ -74,7 +74,9 @@ class Transfers:
             arena_ready=tiers.prefaulter.wait_until_placed,
             encrypted=bool(config.peer.tls_certificate),
         )
-        self.sources = SourceMonitor(network, self.transports, on_answer=self._on_probe_answered)
+        self.sources = SourceMonitor(
+            network, self.transports, drives=len(config.disk.path), on_answer=self._on_probe_answered
+        )
         self.estimates_file = EstimatesFile(identity.directory, self.sources.peers)
         self.estimates_file.load()
         self.corruption = CorruptionReports(

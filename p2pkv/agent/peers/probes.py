@@ -30,7 +30,7 @@ POLL_INTERVAL_S: Final = 0.1
 """Interval in seconds between checks of whether to probe a peer whose circuit breaker is open."""
 PROBE_S: Final = 0.5
 DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=3e9, spread=DEFAULT_SPREAD)
-"""Default latency and throughput estimate for this node's disk tier, based on one PCIe 3 NVMe drive."""
+"""Default latency and throughput estimate for each of this node's disks, based on a PCIe 3 NVMe drive."""
 PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=20e9, spread=DEFAULT_SPREAD)
 """Default latency and throughput estimate for reading local GPU pages, based on one GPU's PCIe 4 link. Diagnostic
 output also shows these values for KV blocks that are already in the local arena.
@@ -49,13 +49,20 @@ class SourceMonitor:
     event loop.
 
     Args:
+        drives: the number of this node's disks.
         on_answer: callback invoked with the node id of a peer that responded to a probe. It must close the peer's
             circuit breaker. If omitted, the circuit breaker is closed and no other action is taken.
     """
 
     def __init__(
-        self, network: PeerNetwork, transports: Transports, *, on_answer: Callable[[int], None] | None = None
+        self,
+        network: PeerNetwork,
+        transports: Transports,
+        *,
+        drives: int = 1,
+        on_answer: Callable[[int], None] | None = None,
     ) -> None:
+        self._disk_estimate = DISK_ESTIMATE._replace(bytes_per_s=max(1, drives) * DISK_ESTIMATE.bytes_per_s)
         self._network = network
         self._transports = transports
         self._probing: dict[int, asyncio.Task[None]] = {}
@@ -76,7 +83,7 @@ class SourceMonitor:
     def default_estimate(self, source: Source) -> Estimate:
         """Return the default latency and throughput estimate for a block source that has not been measured yet."""
         if source.node == 0:
-            return DISK_ESTIMATE if source == ON_DISK else PAGES_ESTIMATE
+            return self._disk_estimate if source == ON_DISK else PAGES_ESTIMATE
         if source.node == SHARED_NODE:
             return SHARED_ESTIMATE
         card, peer = self._network.card, self._network.peer(source.node)

@@ -150,7 +150,11 @@ def test_a_short_pull_does_not_replace_the_estimate_of_a_fast_link() -> None:
 def test_the_time_that_a_peer_takes_to_stage_blocks_counts_for_every_block() -> None:
     disk = Source(7, Tier.SSD)
     node = Node({disk: 50e9})
-    transfer(node.peers, disk, 100 * BLOCK, 50e9, first_byte_s=100 * BLOCK / 3e9)
+    size = LONG * BLOCK
+    node.peers.on_pull_started(disk, size)
+    staging_s = size / 3e9
+    node.now += staging_s + size / 50e9
+    node.peers.on_pull_ended(disk, size, RateSample(staging_s, node.now, size))
     assert node.plan([[disk]] * LONG).stop == 0
 
 
@@ -172,7 +176,7 @@ def test_batches_from_an_unmeasured_peer_grow_to_full_size(block_bytes: int) -> 
     assert (sizes[0], sizes[-1]) == (1, int(BATCH_S * 50e9) // block_bytes)
 
 
-def make_sources(*, tcp: float, rdma: float) -> SourceMonitor:
+def make_sources(*, tcp: float, rdma: float, drives: int = 1) -> SourceMonitor:
     """Build the sources of a host with these links. Only PEER is reached over RDMA."""
     peer = SimpleNamespace(card=SimpleNamespace(host_id="b", rack="", link_mbps=0), rtt_ms=0.1)
     network: Any = SimpleNamespace(
@@ -185,12 +189,18 @@ def make_sources(*, tcp: float, rdma: float) -> SourceMonitor:
         setup_s=lambda node: 0.0,
         pick=lambda node: "nixl" if node == PEER.node else "tcp",
     )
-    return SourceMonitor(network, transports)
+    return SourceMonitor(network, transports, drives=drives)
+
+
+def test_unmeasured_disks_are_estimated_by_their_number() -> None:
+    sources = make_sources(tcp=50e9, rdma=0.0, drives=8)
+    assert sources.default_estimate(ON_DISK).bytes_per_s == 24e9
+    assert sources.default_estimate(Source(OTHER.node, Tier.SSD)).bytes_per_s == 24e9
 
 
 def test_an_unmeasured_peer_is_estimated_by_the_path_that_its_blocks_take() -> None:
     sources = make_sources(tcp=12.5e9, rdma=400e9)
-    transfer(sources.peers, ON_DISK, 100 * BLOCK, 6e9)
+    transfer(sources.peers, ON_DISK, 100 * BLOCK, 6e9, first_byte_s=0.0)
     rates = [sources.default_estimate(source).bytes_per_s for source in (PEER, OTHER, Source(PEER.node, Tier.SSD))]
     assert rates == pytest.approx([50e9, 12.5e9, 6e9])
 

@@ -264,3 +264,47 @@ def test_overlapping_transfers_that_report_late_give_their_total_rate() -> None:
         estimates.on_bytes_received(source, size)
         estimates.end(source, 0, RateSample(0.0, now, size, size), now)
         assert estimates.of(source, now).bytes_per_s == pytest.approx(2e9)
+
+
+DISKS = [Source(0, Tier.SSD), Source(7, Tier.SSD)]
+
+
+def read(known, source, size, *, began_at, waited_s, bytes_per_s):
+    seconds = waited_s + size / bytes_per_s
+    first_byte_s = seconds if source.is_peer else waited_s  # a peer stages all blocks before it sends any
+    known.begin(source, size, began_at)
+    known.end(source, size, RateSample(first_byte_s, seconds, size), began_at + seconds)
+
+
+def planned_s(estimate, size):
+    return estimate.safety_factor * (estimate.start_s + size / estimate.bytes_per_s)
+
+
+@pytest.mark.parametrize("disk", DISKS)
+@pytest.mark.parametrize("block_bytes", [16 << 10, 16 * MIB])
+def test_short_reads_that_wait_in_a_disks_queue_do_not_make_long_hits_seem_slow(disk, block_bytes):
+    known = Estimates(stranger)
+    for second in range(20):
+        read(known, disk, block_bytes, began_at=second, waited_s=0.2, bytes_per_s=1e9)
+    actual_s = 0.2 + 200 * block_bytes / 1e9
+    assert actual_s < planned_s(known.of(disk, 20.0), 200 * block_bytes) < 2 * actual_s
+
+
+@pytest.mark.parametrize("disk", DISKS)
+def test_disk_estimate_follows_a_slowdown_and_recovers_with_one_read(disk):
+    known = Estimates(stranger)
+    for second in range(5):
+        read(known, disk, 64 * MIB, began_at=second, waited_s=0.001, bytes_per_s=1e8)
+    assert known.of(disk, 5.0).bytes_per_s == pytest.approx(1e8, rel=0.05)
+    read(known, disk, 64 * MIB, began_at=5.0, waited_s=0.001, bytes_per_s=2e9)
+    assert known.of(disk, 6.0).bytes_per_s == pytest.approx(2e9, rel=0.05)
+
+
+@pytest.mark.parametrize("disk", DISKS)
+def test_long_read_in_short_batches_measures_a_slow_disk(disk):
+    known = Estimates(stranger)
+    known.begin(disk, MIB, 0.0)
+    for batch in range(1, 301):
+        known.begin(disk, MIB, batch / 100)
+        known.end(disk, MIB, RateSample(0.01, 0.02, MIB, was_queued=True), batch / 100)
+    assert known.of(disk, 3.0).bytes_per_s == pytest.approx(100 * MIB, rel=0.05)
