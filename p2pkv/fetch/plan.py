@@ -86,12 +86,13 @@ class Prefill(NamedTuple):
 
     The first block of a prompt takes ``block_s``. Each later block takes ``more_s`` longer than the previous block,
     because it attends to more tokens. ``overhead_s`` is the engine's fixed cost of loading external KV blocks,
-    excluding the transfer time.
+    excluding the transfer time. A second of prefill costs as much as ``weight`` seconds of fetching.
     """
 
     block_s: float
     more_s: float = 0.0
     overhead_s: float = 0.0
+    weight: int = 1
 
     def of(self, first: int, last: int) -> float:
         """Return the seconds needed to prefill the blocks from position ``first`` up to, but excluding, ``last``."""
@@ -337,7 +338,7 @@ def ranges_to_fetch(arrivals: Iterable[tuple[int, float]], local: int, prefill: 
     overhead_s = 0.0 if local else prefill.overhead_s  # a local prefix is loaded in any case
     best, best_saving_s = 0, 0.0
     for count, (last, end_s) in enumerate(arrivals, 1):
-        saving_s = (1.0 - SAVING_MIN) * prefill.of(local, last) - end_s - overhead_s
+        saving_s = (1.0 - SAVING_MIN) * prefill.weight * prefill.of(local, last) - end_s - overhead_s
         if saving_s >= best_saving_s:
             best, best_saving_s = count, saving_s
     return best

@@ -243,7 +243,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     The engine's estimated prefill time for block ``i`` is ``prefill_us`` microseconds plus ``i * prefill_more_ns``
     nanoseconds. ``overhead_us`` is the engine's fixed overhead per load. If ``prefill_us`` is not 0, the keys must be
     consecutive blocks of one prompt. The agent then reports remote blocks as absent if they are faster to recompute
-    than to fetch.
+    than to fetch. Prefill time counts ``prefill_weight`` times, because it may also delay other requests.
 
     An engine may omit the leading blocks of a prompt that it has already cached. ``first`` is then the position of
     ``keys[0]`` in the prompt, and ``before`` optionally lists the keys of the omitted blocks. Eviction policies and
@@ -276,6 +276,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     covered: bool = False
     trace: TraceContext | None = None
     synthetic: bool = False
+    prefill_weight: U32 = 1
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):

@@ -143,6 +143,18 @@ def test_declined_blocks_are_a_slow_fetch_up_to_the_first_miss(fleet, monkeypatc
     fleet.expect(slow_fetch=112, evicted=16, gap=32, uncacheable=5)
 
 
+@pytest.mark.parametrize(("is_busy", "load_s", "loads"), [(False, 150, False), (True, 150, True), (True, 250, False)])
+def test_busy_engine_prefers_a_load_that_is_somewhat_slower_than_prefill(fleet, monkeypatch, is_busy, load_s, loads):
+    prompt = fleet.computed_by(fleet.start([0]))
+    engine = fleet.start([1], {"cost_aware": True})
+    prefill_in_100_s = PrefillRate(block_us=10_000_000, overhead_us=load_s * 1_000_000)
+    monkeypatch.setattr(PrefillPace, "of", lambda *_: prefill_in_100_s)
+    if is_busy:
+        running = engine.add(prompt_of(5), max_tokens=8)
+        eventually(lambda: (engine.step(), running.num_output_tokens)[1])
+    assert (engine.computes(prompt) < len(prompt)) == loads
+
+
 @pytest.mark.parametrize(("arrived", "retry_works"), [(0, False), (6, True), (6, False)])
 def test_failed_load_counts_the_tokens_that_its_retry_does_not_load(fleet, monkeypatch, arrived, retry_works):
     a, b, load = fleet.start([0]), fleet.start([1]), PageWorker.load

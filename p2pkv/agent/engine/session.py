@@ -373,5 +373,7 @@ def _prefill(message: MatchKeys | Load) -> Prefill | None:
     """Return the prefill rate that the engine reported in a request, or None if it reported none."""
     if not message.prefill_us:
         return None
-    overhead_us = message.overhead_us if isinstance(message, MatchKeys) else 0
-    return Prefill(message.prefill_us / 1e6, message.prefill_more_ns / 1e9, overhead_us / 1e6)
+    prefill = Prefill(message.prefill_us / 1e6, message.prefill_more_ns / 1e9)
+    if isinstance(message, Load):
+        return prefill
+    return prefill._replace(overhead_s=message.overhead_us / 1e6, weight=max(1, message.prefill_weight))

@@ -38,6 +38,10 @@ from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.engine_types import BlockOrigin, PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 
+PREFILL_WEIGHT_MAX: Final = 2
+"""On a busy engine, a load may take this many times as long as the prefill that it replaces. More would favor the
+running requests further, but a waiting load holds its pages, and its own TTFT must stay bounded.
+"""
 REFRESH_S: Final = 0.25
 """The age at which a waiting request's lookup is repeated. Gossip takes about as long to announce a new block."""
 
@@ -135,6 +139,8 @@ class Lookups:
         """Number of blocks treated as misses because their lookup failed, keyed by reason. The caller resets the counts
         after reading them.
         """
+        self.prefill_weight = 1
+        """The number of requests for which a prefill's time counts."""
         self._step = 0
         self._wait_left_s = options.lookup_wait_ms / 1000
 
@@ -209,6 +215,10 @@ class Lookups:
     def discard(self, name: str) -> None:
         """Discard a request's lookups, if it has any."""
         self._waiting.pop(name, None)
+
+    def on_scheduled(self, requests: int) -> None:
+        """Record how many requests a step computes. A prefill would delay them all, whereas a load delays none."""
+        self.prefill_weight = min(1 + requests, PREFILL_WEIGHT_MAX)
 
     def end_step(self) -> None:
         """Let the next scheduler step block on lookups for ``lookup_wait_ms`` again."""
@@ -374,4 +384,5 @@ class Lookups:
             covered=resumes or synthetic,
             synthetic=synthetic,
             trace=trace,
+            prefill_weight=self.prefill_weight,
         )

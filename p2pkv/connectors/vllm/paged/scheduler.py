@@ -292,6 +292,7 @@ class SchedulerSide:
         for new in planned.scheduled_new_reqs:
             self.retention.on_scheduled(new.req_id)
         self._outcomes.on_scheduled(planned.num_scheduled_tokens)
+        self.lookups.on_scheduled(len(planned.num_scheduled_tokens))
         self.checkpoints.scheduled(planned.num_scheduled_tokens)
         decodes_only = planned.total_num_scheduled_tokens == len(planned.num_scheduled_tokens)
         if prefills := not decodes_only and max(planned.num_scheduled_tokens.values()) >= PREFILL_TOKENS_MIN:
