@@ -1,4 +1,4 @@
-"""Remembers which block follows which in recent prompts. This module performs no I/O."""
+"""Remembers which block follows which, in recent prompts and in the arena. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -9,13 +9,10 @@ from typing import Final
 
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import GrowingPrompt, StoreBatch
-from p2pkv.index.key_map import KeyMap, latest_runs
+from p2pkv.index.prompt_ranges import RECENT_BLOCKS, HeldBlocks, PromptRanges
+from p2pkv.index.siblings import siblings_of
 from p2pkv.wire.limits import KEYS_MAX
 
-GENERATION_BLOCKS: Final = 1 << 17
-"""Number of blocks in each of the two generations of a :class:`PromptOrder`, at about 150 bytes each."""
-RANGE_BLOCKS: Final = 2
-"""A range itself takes as much memory as this many blocks."""
 PROMPTS_MAX: Final = 4_096
 RANGES_MAX: Final = 64
 """Number of ranges of one prompt beyond which they are merged, so that finding the prompt's start stays cheap."""
@@ -26,13 +23,16 @@ class PromptOrder:
 
     A prompt is kept as the ranges by which it grew, so recording a turn takes time only for its new blocks. The order
     affects eviction alone: a wrong or forgotten position can cost hits, and nothing else.
+
+    Args:
+        store: the arena, whose blocks are never forgotten.
+        recent_blocks: the number of the latest blocks that are remembered wherever they are.
     """
 
-    def __init__(self, generation_blocks: int = GENERATION_BLOCKS) -> None:
-        self._generation_blocks = generation_blocks
-        self._recent: KeyMap[Chain] = KeyMap()  # by index key, the range that has the block
-        self._older: KeyMap[Chain] = KeyMap()
-        self._added = 0
+    def __init__(self, store: HeldBlocks | None = None, recent_blocks: int = RECENT_BLOCKS) -> None:
+        self._store = store
+        self._recent_blocks = recent_blocks
+        self._ranges = PromptRanges(store, recent_blocks)
         self._end_max = 0  # of all ranges so far
         self._looked_up: OrderedDict[int, None] = OrderedDict()  # the first block of each recent prompt
         self._growing: OrderedDict[int, GrowingPrompt] = OrderedDict()  # recently stored prompts, by their last block
@@ -43,11 +43,15 @@ class PromptOrder:
 
     def runs(self, keys: bytes) -> list[tuple[range, Chain | None]]:
         """Return the indices of each run of index keys that were recorded in one range, and that range or None."""
-        return latest_runs(self._recent, self._older, keys)
+        return self._ranges.by_key.runs(keys)
 
     def record(self, prompt: Chain) -> None:
         """Record a lookup of a prompt, or its next batch. This corrects the positions that stores have implied."""
-        known = bisect_left(range(len(prompt)), True, key=lambda at: not _has_position(self._recent, prompt, at))
+        recorded = (self._ranges.by_key.has(prompt.keys) + b"\0").index(0)
+        known = bisect_left(range(recorded), True, key=lambda at: not self.agrees(prompt, at))
+        last_range = self._range_with(prompt.unpacked[known - 1]) if known else None
+        if last_range is not None:
+            self._ranges.refresh(last_range)
         self._add(prompt[known:])
         if prompt and not prompt.first:
             key = prompt.unpacked[0]
@@ -56,21 +60,29 @@ class PromptOrder:
         if len(self._looked_up) > PROMPTS_MAX:
             self._looked_up.popitem(last=False)
 
+    def record_window(self, blocks: Chain) -> None:
+        """Record a lookup without its prompt's beginning, if it names blocks that no sibling's lookup names."""
+        siblings = siblings_of(blocks.namespace, [] if self._store is None else self._store.layouts())
+        block_tokens = siblings.lane_of(blocks.namespace).block_tokens
+        if all(block_tokens % lead.block_tokens for lead in siblings.leads.values()):
+            self.extend(blocks)
+
     def was_looked_up(self, prompt: Chain) -> bool:
         """Return whether a recent lookup began with the first block of a non-empty chain."""
         return prompt.unpacked[0] in self._looked_up
 
     def reaches_beyond(self, keys: bytes, blocks: int) -> bool:
         """Return whether any of the keys was recorded in a range that ends after a prompt's first ``blocks`` blocks."""
-        return self._end_max > blocks and any(
-            known is not None and known.end > blocks
-            for ranges in (self._recent, self._older)
-            for _, known in ranges.runs(keys)
-        )
+        return self._end_max > blocks and any(known is not None and known.end > blocks for _, known in self.runs(keys))
 
     def agrees(self, chain: Chain, at: int) -> bool:
         """Return whether the block at an index of a chain is recorded at the position that the chain gives it."""
-        return _has_position(self._recent, chain, at) or _has_position(self._older, chain, at)
+        key = chain.unpacked[at]
+        position = chain.first + at
+        known = self._range_with(key)
+        if known is None or not known.first <= position < known.end:
+            return False
+        return known.unpacked[position - known.first] == key
 
     def record_store(self, blocks: Chain, before: Sequence[bytes]) -> StoreBatch:
         """Record a store, given any hashes that directly precede it, and return it as a batch of its prompt.
@@ -92,7 +104,7 @@ class PromptOrder:
         self._take_growing(key := blocks.unpacked[-1])
         self._growing[key] = batch.prompt
         self._growing_blocks += len(batch.prompt)
-        while len(self._growing) > PROMPTS_MAX or self._growing_blocks > self._generation_blocks:
+        while len(self._growing) > PROMPTS_MAX or self._growing_blocks > self._recent_blocks:
             self._take_growing(next(iter(self._growing)))
         return batch
 
@@ -115,11 +127,11 @@ class PromptOrder:
         return prompt
 
     def _range_with(self, key: int) -> Chain | None:
-        return self._recent.get(key) or self._older.get(key)
+        return self._ranges.by_key.get(key)
 
     def extend(self, prompt: Chain) -> None:
         """Record the unknown blocks at the end of a store. Known ones stay, because a store may mix several prompts."""
-        start = max(ranges.has(prompt.keys).rfind(1) for ranges in (self._recent, self._older)) + 1
+        start = self._ranges.by_key.has(prompt.keys).rfind(1) + 1
         self._add(prompt[start:])
 
     def complete(self, chain: Chain) -> Chain:
@@ -139,10 +151,6 @@ class PromptOrder:
 
     def ranges_to(self, key: int | None, blocks_max: int = KEYS_MAX) -> Iterator[Chain]:
         """Yield the ranges of the prompt that ends with a block, the last range first, up to ``blocks_max``."""
-        return (known[run.start : run.stop] for known, run in self.runs_to(key, blocks_max))
-
-    def runs_to(self, key: int | None, blocks_max: int = KEYS_MAX) -> Iterator[tuple[Chain, range]]:
-        """Yield the blocks of :meth:`ranges_to` without copying them: each recorded range, and the indices in it."""
         visited: set[Chain] = set()  # keys that do not depend on their prefix can form a cycle
         left = blocks_max
         while left and key is not None:
@@ -151,19 +159,12 @@ class PromptOrder:
                 return
             visited.add(known)
             end = known.index(key) + 1
-            run = range(max(0, end - left), end)
-            yield known, run
-            key, left = known.predecessor, left - len(run)
+            blocks = known[max(0, end - left) : end]
+            yield blocks
+            key = known.predecessor
+            left -= len(blocks)
 
     def _add(self, blocks: Chain) -> None:
-        self._recent.assign(blocks.keys, blocks)
-        self._end_max = max(self._end_max, blocks.end)
-        self._added += len(blocks) + RANGE_BLOCKS * bool(blocks)
-        if self._added >= self._generation_blocks:
-            self._recent, self._older, self._added = KeyMap(), self._recent, 0
-
-
-def _has_position(ranges: KeyMap[Chain], chain: Chain, at: int) -> bool:
-    key, position = chain.unpacked[at], chain.first + at
-    known = ranges.get(key)
-    return known is not None and known.first <= position < known.end and known.unpacked[position - known.first] == key
+        if blocks:
+            self._ranges.add(blocks)
+            self._end_max = max(self._end_max, blocks.end)

@@ -71,7 +71,9 @@ class EnginePrompts:
             lookup.ranges.append(blocks)
         else:
             lookup.ranges = [blocks := self._prompt_of(message)]
-        if not lookup.ranges[0].first:
+        if lookup.ranges[0].first:
+            self._order.record_window(blocks)
+        else:
             self._order.record(blocks)
         asked = blocks[len(blocks) - len(message.keys) :]
         lookup.start = asked.first if lookup.start is None else max(lookup.start, lookup.ranges[0].first)

@@ -15,6 +15,16 @@ namespace p2pkv::index {
 template <class Value>
 class FlatMap {
  public:
+  FlatMap() = default;
+  /// `cells` must be a power of two.
+  explicit FlatMap(std::size_t cells) : cells_(cells) {}
+
+  template <class Visit>
+  void for_each(Visit&& visit) const {
+    for (const Cell& cell : cells_)
+      if (cell.used()) visit(cell.key, cell.value);
+  }
+
   std::size_t size() const { return size_; }
 
   /// Returns the key's value, or null. The pointer is valid until the map changes.

@@ -8,7 +8,7 @@
 #include <utility>
 #include <vector>
 
-#include "flat_map.hpp"
+#include "sharded_map.hpp"
 
 namespace p2pkv::index {
 
@@ -92,9 +92,9 @@ class KeyTags {
     return out;
   }
 
-  FlatMap<std::size_t> places_;
-  std::vector<Entry> entries_ = std::vector<Entry>(1);  // the first is never used
-  std::deque<std::size_t> unused_;                      // reused oldest first, which keeps their order
+  ShardedMap<std::size_t> places_;
+  std::deque<Entry> entries_ = std::deque<Entry>(1);  // the first is never used
+  std::deque<std::size_t> unused_;                    // reused oldest first, which keeps their order
 };
 
 }  // namespace p2pkv::index

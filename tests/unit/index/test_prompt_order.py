@@ -27,7 +27,7 @@ def test_lookup_corrects_a_position_and_a_store_does_not() -> None:
 
 
 def test_forgotten_start_shows_in_the_position() -> None:
-    order = PromptOrder(generation_blocks=8)
+    order = PromptOrder(recent_blocks=8)
     order.record(chain(*range(8)))
     order.extend(chain(*range(16)))
     assert order.complete(chain(12)).first == 8
@@ -66,7 +66,7 @@ def test_continued_store_learns_of_an_earlier_beginning() -> None:
 
 
 def test_stored_prompts_are_forgotten() -> None:
-    order = PromptOrder(generation_blocks=8)
+    order = PromptOrder(recent_blocks=8)
     first = weakref.ref(order.record_store(chain(*range(5)), []).prompt)
     assert first() is not None
     order.record_store(chain(*range(5, 10)), [])

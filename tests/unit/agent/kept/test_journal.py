@@ -126,14 +126,24 @@ def test_failed_write_invalidates_the_file(new_file, monkeypatch):
 
 
 def test_prompt_order_is_the_same_with_restarts(new_file):
-    files, plain, rng, prompts = (new_file(), new_file()), PromptOrder(40), random.Random(1), [[]]
+    files, plain, rng, prompts = (new_file(), new_file()), PromptOrder(), random.Random(1), [[]]
     for _ in range(60):
-        kept = KeptPromptOrder([journal(fd, list[Range]) for fd in files], 40)
+        kept = KeptPromptOrder([journal(fd, list[Range]) for fd in files])
         for last in (Chain.of(1, each[-1:]) for each in prompts):
             assert kept.complete(last).hashes == plain.complete(last).hashes
         prompts.append(rng.choice(prompts) + [rng.randbytes(16) for _ in range(rng.randint(1, 5))])
         for order in kept, plain:
             order.record(Chain.of(1, prompts[-1]))
+
+
+def test_prompt_order_in_two_files_of_an_earlier_release_is_resumed(new_file):
+    files = (new_file(), new_file())
+    prompt = Chain.of(1, [bytes([number]) * 16 for number in range(9)])
+    for fd, part in zip(files, (prompt[6:], prompt[:6]), strict=True):
+        journal(fd, list[Range]).replace([Range(1, part.hashes, part.keys, part.first, part.predecessor)])
+    for _ in range(2):
+        kept = KeptPromptOrder([journal(fd, list[Range]) for fd in files])
+        assert kept.complete(prompt[-1:]).hashes == prompt.hashes
 
 
 def decoded(parts):
