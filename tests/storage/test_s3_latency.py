@@ -48,6 +48,7 @@ class Proxy(ThreadingHTTPServer):
         self.released = threading.Event()
         self.requests: list[tuple[str, bytes]] = []
         self.note_reads = 0
+        self.is_old = False  # whether all blocks seem to have been written long ago
 
     def count(self, method: str) -> int:
         return Counter(sent for sent, _ in list(self.requests))[method]
@@ -75,8 +76,9 @@ class Handler(BaseHTTPRequestHandler):
             response = server.getresponse()
             content = response.read()
             self.send_response_only(response.status)
-            for header in response.getheaders():
-                self.send_header(*header)
+            for name, value in response.getheaders():
+                is_backdated = proxy.is_old and name.lower() == "last-modified"
+                self.send_header(name, "Wed, 01 Jan 2020 00:00:00 GMT" if is_backdated else value)
             self.end_headers()
             self.wfile.write(content[: len(content) // 2])
             if fault == "body":
@@ -308,3 +310,27 @@ def test_bodies_that_outlast_the_stall_timeout_are_awaited(proxy: Proxy) -> None
         blocks = [bytearray(SIZE) for _ in keys]
         assert all(cache.get_into(keys, blocks, 60_000))
         assert blocks == blocks_of(keys, SIZE)
+
+
+@pytest.mark.cluster
+def test_reading_the_end_of_an_old_prompt_renews_all_of_it_in_every_rank(proxy: Proxy) -> None:
+    keys = new_keys(20)
+    layouts = [make_layout(SIZE).replace(rank=rank, world=2) for rank in range(2)]
+    with Cluster() as cluster:
+        writer = cluster.launch(settings={"shared.url": proxy.url, "shared.write": "through"}).ready()
+        eventually(lambda: writer.http("/readyz")[0] == 200, PATIENCE_S)
+        for layout in layouts:
+            assert all(writer.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=60_000))
+        eventually(lambda: writer.metric("p2pkv_shared_written_blocks_total") == 40, PATIENCE_S)
+        assert writer.terminate() == 0
+
+        agent = cluster.launch(settings={"shared.url": proxy.url}).ready()
+        caches = [agent.open(layout) for layout in layouts]
+        for cache in caches:
+            visible(cache, keys)
+        proxy.is_old = True
+        assert all(caches[0].get_into(keys[15:], [bytearray(SIZE) for _ in range(5)], 60_000))
+        eventually(lambda: all(proxy.requests.count(("PUT", key)) == 4 for key in keys), PATIENCE_S)
+        blocks = [bytearray(SIZE) for _ in keys]
+        assert all(caches[1].get_into(keys, blocks, 60_000)) and blocks == blocks_of(keys, SIZE)
+        assert not agent.metric("p2pkv_shared_unrenewed_blocks_total")

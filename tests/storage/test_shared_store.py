@@ -10,11 +10,11 @@ import os
 import random
 import shutil
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import xxhash
@@ -292,6 +292,8 @@ def test_read_refreshes_last_use_time(url: str, monkeypatch: pytest.MonkeyPatch)
         monkeypatch.setattr(store.objects, "renew_s", -1e9)
     time.sleep(1.1)  # object stores have timestamps with one-second resolution
     assert get(store, 1) == content(1)
+    if store.renewals is not None:
+        store.renewals.add(SPACE, [key(1)])
     eventually(lambda: next(iter(open_store(url).objects.entries())).used_at > before + 0.5)
     store.objects.close()
     assert get(open_store(url), 1) == content(1)
@@ -331,18 +333,43 @@ def test_a_block_that_is_deleted_during_its_upload_does_not_stay(store: SharedSt
 @pytest.mark.parametrize("fate", ["deleted", "replaced"])
 @pytest.mark.parametrize("url", ["s3"], indirect=True)
 def test_renewing_restores_neither_a_deleted_block_nor_a_bad_one(store: SharedStore, fate: str) -> None:
-    cloud, go_on = store.objects, threading.Event()
     if fate == "deleted":
         assert put(store, 1)
     else:
         assert store.write(SPACE, key(1), memory(content(2)), xxhash.xxh3_128_digest(content(1)), lambda: True)
+    cloud = store.objects
     cloud.renew_s = -1e9
-    cloud._renewing.submit(go_on.wait, 10)
-    get(store, 1)
-    assert store.delete(SPACE, [key(1)]) and (fate == "deleted" or put(store, 1))
-    go_on.set()
-    cloud._renewing.submit(lambda: None).result()
+    cloud._has_conditional_writes = False
+    client = cloud._store
+
+    def get_then_delete(name: str) -> object:
+        cloud._store = client
+        found = client.get(name).bytes()
+        client.delete(name)  # as another node would
+        assert fate == "deleted" or put(store, 1)
+        return Mock(bytes=lambda: found)
+
+    cloud._store = Mock(wraps=client, get=get_then_delete)
+    store._renew(cloud, SPACE, key(1))
     assert get(store, 1) == (None if fate == "deleted" else content(1))
+
+
+@pytest.mark.parametrize("deleter", ["this node", "another node"])
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_a_block_that_is_deleted_during_its_rewrite_stays_deleted(store: SharedStore, url: str, deleter: str) -> None:
+    assert put(store, 1)
+    cloud = store.objects
+    cloud.renew_s = -1e9
+    cloud._has_conditional_writes = deleter == "another node"
+    replace = cloud._replace
+
+    def delete_then_replace(*arguments: object) -> None:
+        assert (store if deleter == "this node" else open_store(url)).delete(SPACE, [key(1)])
+        replace(*arguments)
+
+    cloud._replace = delete_then_replace
+    store._renew(cloud, SPACE, key(1))
+    assert get(store, 1) is None
 
 
 def test_a_directory_interns_no_names_of_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

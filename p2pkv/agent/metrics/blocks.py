@@ -202,6 +202,8 @@ def shared(tier: SharedTier | None) -> Iterator[Metric]:
     )
     text = "Requests to shared storage that were sent again because they were slow, or failed beside many others."
     yield counter("p2pkv_shared_repeated_requests", text, counters.repeated_requests)
+    text = "Blocks in use whose renewal in an object store was given up."
+    yield counter("p2pkv_shared_unrenewed_blocks", text, 0 if tier is None else tier.store.unrenewed_blocks)
     text = "Requests to shared storage that failed or timed out."
     yield counter("p2pkv_shared_errors", text, 0 if tier is None else tier.store.backoff.errors)
     yield gauge("p2pkv_shared_waiting_blocks", "Blocks queued for or being written to shared storage.", waiting)

@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from array import array
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
-from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
-from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.prompt_walk import Prompt, PromptWalk, batches
 from p2pkv.store.base import BlockRange
+from p2pkv.types import Layout
 
 USED_MAX: Final = 1 << 17
 """Maximum number of used blocks that wait for the next round. Older ones are dropped."""
@@ -30,54 +28,43 @@ REORDER_STOP_S: Final = 2.0
 
 
 class _Use(NamedTuple):
-    """Blocks that were used together, with their index keys."""
+    """Blocks that were used together."""
 
     namespace: int
-    keys: bytes
     blocks: Sequence[bytes] | BlockRange
-
-
-class _Run(NamedTuple):
-    """Consecutive indices of some blocks. Their hashes are copied only once, by the thread that touches them."""
-
-    blocks: Sequence[bytes] | BlockRange
-    indices: range
-
-
-def _steps(runs: Sequence[_Run]) -> Iterator[list[bytes]]:
-    """Yield the hashes of the runs in lists of up to :data:`STEP_BLOCKS`, the last list first."""
-    step: list[bytes] = []
-    for blocks, indices in reversed(runs):
-        stop = indices.stop
-        while stop > indices.start:
-            part = blocks[max(indices.start, stop - STEP_BLOCKS + len(step)) : stop]
-            step[:0] = part.hashes() if isinstance(part, BlockRange) else part
-            stop -= len(part)
-            if len(step) == STEP_BLOCKS:
-                yield step
-                step = []
-    if step:
-        yield step
 
 
 class TierOrder:
     """Keeps a prompt's earlier blocks more recently used than its later ones in a lower tier, so that the tier evicts
-    the prompt from its end. Runs on the event loop thread.
+    the prompt from its end, in all ranks and KV groups. Runs on the event loop thread.
 
-    This covers only recent prompts of this node's engines that fit in the tier. The order is approximate with several
+    This covers only prompts of known order that fit in the tier. The order is approximate with several
     disks, which evict independently, and with Redis, which counts idle time in whole seconds.
 
     Args:
         touch: blocking callback that marks a namespace's blocks as used, the last one first.
         pause_s: minimum interval between two rounds of ``touch`` calls. A longer one merges more uses of a prompt.
+        layouts: callback that returns the layouts among which a namespace's siblings are found.
+        beginnings_first: pass the blocks to ``touch`` from each prompt's beginning, because it may not reach them all.
     """
 
-    def __init__(self, prompts: PromptOrder, touch: Callable[[int, Sequence[bytes]], None], pause_s: float) -> None:
+    def __init__(
+        self,
+        prompts: PromptOrder,
+        touch: Callable[[int, Sequence[bytes]], None],
+        pause_s: float,
+        layouts: Callable[[], Iterable[Layout]] = tuple,
+        *,
+        beginnings_first: bool = False,
+    ) -> None:
+        self._layouts = layouts
+        self._beginnings_first = beginnings_first
         self._touch = touch
         self._pause_s = pause_s
         self._prompts = prompts
         self._used: deque[_Use] = deque()
         self._used_blocks = 0
+        self._yield_at = 0.0
         self._stopped = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-order")
         self._task: asyncio.Task[None] | None = None
@@ -93,9 +80,10 @@ class TierOrder:
 
     def on_used(self, namespace: int, blocks: Sequence[bytes] | BlockRange) -> None:
         """Schedule marking the blocks as used, followed by all known blocks before them."""
-        if blocks := blocks[:USED_MAX] if len(blocks) > USED_MAX else blocks:
-            keys = blocks.index_keys() if isinstance(blocks, BlockRange) else index_keys(namespace, blocks)
-            self._used.append(_Use(namespace, keys, blocks))
+        if len(blocks) > USED_MAX:
+            blocks = blocks[:USED_MAX]
+        if blocks:
+            self._used.append(_Use(namespace, blocks))
             self._used_blocks += len(blocks)
         if 2 * self._used_blocks > USED_MAX:
             self._urgent.set()
@@ -116,45 +104,36 @@ class TierOrder:
                 self._urgent.clear()
             self._written_share = 0.0
             began = time.monotonic()
-            await loop.run_in_executor(self._thread, self._touch_all, await self._take_prompts())
+            await loop.run_in_executor(self._thread, self._touch_all, await self._used_prompts())
             took_s = time.monotonic() - began
 
-    def _touch_all(self, prompts: dict[int, list[_Run]]) -> None:
-        for namespace, runs in prompts.items():
-            for hashes in _steps(runs):
-                if self._stopped:
-                    return
-                self._touch(namespace, hashes)
+    def _touch_all(self, prompts: list[Prompt]) -> None:
+        parts = list(batches(prompts, STEP_BLOCKS))
+        for part in parts if self._beginnings_first else reversed(parts):
+            if self._stopped:
+                return
+            self._touch(part.namespace, part.hashes)
 
-    async def _take_prompts(self) -> dict[int, list[_Run]]:
-        """Return the used blocks and their predecessors: recent prompts first, and each prompt from its start."""
-        used, self._used, self._used_blocks = self._used, deque(), 0
-        ordered: dict[int, list[_Run]] = defaultdict(list)
-        taken: dict[int, int] = {}  # by the first key of a recorded range, how many of its blocks are in ``ordered``
-        yield_at = time.monotonic() + STEP_S
-        for blocks in reversed(used):
-            runs = ordered[blocks.namespace]
-            for run, known in self._prompts.runs(blocks.keys):
-                if known is None:
-                    runs.append(_Run(blocks.blocks, run))
-                elif taken.get(known.unpacked[0], 0) < len(known):
-                    keys = blocks.keys[run.start * KEY_BYTES : run.stop * KEY_BYTES]
-                    runs += self._take_path(_last_of(keys, known), taken)
-                if time.monotonic() >= yield_at:
-                    await asyncio.sleep(0)
-                    yield_at = time.monotonic() + STEP_S
-        return ordered
+    async def _used_prompts(self) -> list[Prompt]:
+        """Take the pending uses, and return their prompts, the most recent one first."""
+        used = self._used
+        self._used = deque()
+        self._used_blocks = 0
+        walk = PromptWalk(self._prompts, self._layouts)
+        prompts: list[Prompt] = []
+        self._yield_at = time.monotonic() + STEP_S
+        for namespace, blocks in reversed(used):
+            hashes = blocks.hashes() if isinstance(blocks, BlockRange) else blocks
+            for prompt in walk.prompts(namespace, hashes):
+                prompts.append(prompt)
+                await self._yield_if_due()
+            await self._yield_if_due()
+        return prompts
 
-    def _take_path(self, key: int, taken: dict[int, int]) -> list[_Run]:
-        """Return the blocks of the prompt that ends with ``key``, except those already taken, and mark them taken."""
-        path = []
-        for known, run in self._prompts.runs_to(key):
-            before = taken.get(first := known.unpacked[run.start], 0)
-            taken[first] = max(before, len(run))
-            path.append(_Run(known.hashes, run[before:]))
-            if before:
-                break
-        return path[::-1]
+    async def _yield_if_due(self) -> None:
+        if time.monotonic() >= self._yield_at:
+            await asyncio.sleep(0)
+            self._yield_at = time.monotonic() + STEP_S
 
     async def stop(self) -> None:
         """Apply the pending uses, for at most :data:`REORDER_STOP_S` seconds."""
@@ -165,17 +144,3 @@ class TierOrder:
             self._task.cancel()
         self._stopped = True
         self._thread.shutdown(wait=False, cancel_futures=True)
-
-
-def _last_of(keys: bytes, known: Chain) -> int:
-    """Return the one of ``keys`` that comes last in a range that has them all."""
-    if keys.rfind(known.keys[-KEY_BYTES:]) % KEY_BYTES == 0:
-        return known.unpacked[-1]
-    unpacked = unpack_keys(keys)
-    first, last = sorted(map(known.index, (unpacked[0], unpacked[-1])))
-    between = known.keys[first * KEY_BYTES : (last + 1) * KEY_BYTES]
-    (backwards := array("Q", keys)).reverse()
-    if between not in (keys, backwards.tobytes()):  # reads are in prompt order, and evictions in reverse
-        (used := KeyMap[bool]()).assign(keys, True)
-        last = used.has(known.keys).rindex(1)
-    return known.unpacked[last]

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import msgspec
 import xxhash
@@ -28,7 +28,8 @@ from p2pkv.store.shared.changes import ChangeSignals, read_marker, write_marker
 from p2pkv.store.shared.concurrency import Concurrency, limits_for
 from p2pkv.store.shared.destination import Destination, ReadBuffer
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
-from p2pkv.store.shared.objects import FORMAT, ObjectInfo, StorageBackend, Touchable, WrongLength, WrongType
+from p2pkv.store.shared.objects import FORMAT, ObjectInfo, Rewritable, StorageBackend, Touchable, WrongLength, WrongType
+from p2pkv.store.shared.renewal import Renewals
 from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
 from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, BLOCK_HASH_BYTES_MIN, Layout
@@ -67,6 +68,8 @@ MISSING_MAX: Final = 65_536
 
 A block's entry is removed when the block is successfully written or read.
 """
+CHECKS_PER_RENEWAL: Final = 6
+"""Maximum number of requests for the age of a block in use, per interval between its renewals."""
 _NAME: Final = re.compile(rf"{FORMAT}/([0-9a-f]{{16}})/([0-9a-f]{{2}})/(\2(?:[0-9a-f]{{2}})+)")
 
 OnError = Callable[[OSError], None]
@@ -148,6 +151,7 @@ class SharedStore:
             runs in the writing thread.
         on_missing: callback that receives the namespace and hash of a block that a read found to be missing or corrupt.
             It runs in the reading thread.
+        may_renew: callback that returns False while no object may be rewritten. It runs in the renewing thread.
     """
 
     def __init__(
@@ -163,8 +167,13 @@ class SharedStore:
         on_deleted: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
         on_writing: Callable[[int, bytes], None] = lambda namespace, key: None,
         on_missing: Callable[[int, bytes], None] = lambda namespace, key: None,
+        may_renew: Callable[[], bool] = lambda: True,
     ) -> None:
         self.objects = objects
+        self.renewals: Renewals | None = None
+        if isinstance(objects, Rewritable):
+            self.renewals = Renewals(partial(self._renew, objects), objects.renew_s / CHECKS_PER_RENEWAL)
+        self._may_renew = may_renew
         self.backoff = Backoff("the shared storage")
         self.counters = SharedStats()
         _, write_limits = limits_for(threads, is_parallel=objects.is_parallel)
@@ -205,6 +214,11 @@ class SharedStore:
     def write_failing(self) -> bool:
         return self.backoff.health.writes is not None
 
+    @property
+    def unrenewed_blocks(self) -> int:
+        """The number of blocks in use whose renewal was given up."""
+        return 0 if self.renewals is None else self.renewals.dropped_blocks
+
     def touch(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Mark blocks as recently used, the last one first, if the backend supports that. Blocking.
 
@@ -221,6 +235,30 @@ class SharedStore:
                     "cannot mark blocks as used in the shared storage, so prompts may lose their first blocks: %s",
                     error.strerror or error,
                 )
+
+    def _renew(self, objects: Rewritable, namespace: int, key: bytes) -> None:
+        """Rewrite a block if it is old and intact. Blocking."""
+        block = SharedBlock(namespace, key, self._block_bytes(namespace))
+
+        def may_write(content: memoryview) -> bool:
+            is_intact = read_head(content[:HEAD_BYTES], block) == xxhash.xxh3_128_digest(content[HEAD_BYTES:])
+            if not is_intact:
+                return False
+            if not self._may_renew():
+                raise OSError("writes are suspended until this node has applied all deletions")
+            self._on_writing(namespace, key)  # a deletion that this node learns of later must cover the new object
+            return True
+
+        if not self._is_new(namespace, key):
+            objects.rewrite(object_name(namespace, key), HEAD_BYTES + block.length, may_write)
+
+    def _record_read(self, block: SharedBlock, renewed_at: float) -> None:
+        """Refresh an old block's timestamp. If that takes a rewrite, the block waits to be queued with its prompt."""
+        is_fresh = abs(time.time() - renewed_at) <= self.objects.renew_s  # a wrong clock only renews more often
+        if self.renewals is not None:
+            self.renewals.record_age(block.namespace, block.key, is_fresh=is_fresh)
+        elif not is_fresh:
+            cast(Touchable, self.objects).renew(object_name(block.namespace, block.key))
 
     def end_quota_pause(self) -> None:
         """Resume writes that an exhausted quota has paused. Each write still checks the quota."""
@@ -321,7 +359,7 @@ class SharedStore:
         name = object_name(block.namespace, block.key)
         try:
             renewed_at = self.objects.read(name, head, destination)
-            body = destination.claim()
+            destination.claim()
             self.backoff.record_success()
             if renewed_at is None:
                 self._layouts.discard(block.namespace)  # its description may have been deleted, too
@@ -332,8 +370,7 @@ class SharedStore:
             if not checksum:
                 self.discard_corrupt(block.namespace, block.key, "its header is wrong")
                 return b""
-            if abs(time.time() - renewed_at) > self.objects.renew_s:  # a wrong clock only renews more often
-                self.objects.renew(name, head, body, lambda copy: xxhash.xxh3_128_digest(copy) == checksum)
+            self._record_read(block, renewed_at)
         except WrongLength as error:
             destination.claim()
             self.backoff.record_success()
@@ -421,6 +458,8 @@ class SharedStore:
             self.changed = True
             self.counters.written_blocks += 1
             self.counters.written_bytes += block.length
+            if self.renewals is not None:
+                self.renewals.record_age(namespace, key, is_fresh=True)
         return written
 
     def _needs_write(self, namespace: int, key: bytes) -> bool:

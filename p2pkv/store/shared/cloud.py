@@ -12,6 +12,7 @@ import mmap
 import os
 import re
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
@@ -20,16 +21,16 @@ from functools import cached_property, partial
 from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Final, cast
 
-from obstore.exceptions import BaseError, InvalidPathError, UnknownConfigurationKeyError
+from obstore.exceptions import BaseError, InvalidPathError, PreconditionError, UnknownConfigurationKeyError
 from obstore.store import S3Store, from_url
 
-from p2pkv import _native, memfd
+from p2pkv import memfd
 from p2pkv.errors import ConfigError
 from p2pkv.store.shared.destination import Destination, ReadBuffer, scatter
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength
 
 if TYPE_CHECKING:
-    from obstore import GetResult
+    from obstore import GetResult, UpdateVersion
     from obstore.store import ObjectStore
 
 log = logging.getLogger(__name__)
@@ -51,10 +52,11 @@ byte of the block hash into 256 name prefixes.
 
 Listing objects sequentially is slow because each list request returns at most 1,000 objects.
 """
-RENEWING_MAX: Final = 4
-"""Maximum number of running or queued object rewrites. An object is rewritten to refresh its timestamp."""
+LARGE_BYTES: Final = 64 << 20
+"""Size above which objects are rewritten one at a time, because each is held in memory."""
 _NO_SUCH_RANGE: Final = "416 Range Not Satisfiable"
 _REFUSED: Final = re.compile("400 Bad Request|403 Forbidden|501 Not Implemented")
+_UNSUPPORTED: Final = re.compile("400 Bad Request|501 Not Implemented")
 _CAUSE: Final = re.compile(r'InvalidCertificate\(\s*(?P<certificate>\w+)|\bOs \{[^}]*message: "(?P<system>[^"]+)"')
 
 
@@ -67,8 +69,10 @@ class ObjectStoreBackend:
 
     def __init__(self, url: str) -> None:
         self._spare_buffers: list[memoryview] = []  # at most one for each upload that has run concurrently
-        self._may_renew = threading.Semaphore(RENEWING_MAX)
-        self._renewing = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-renew")
+        self._rewriting: dict[str, bool] = {}  # by name, whether this node has deleted the object meanwhile
+        self._rewriting_lock = threading.Lock()
+        self._large_rewrite = threading.Lock()
+        self._has_conditional_writes = True
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="p2pkv-range")
         endpoints = [os.environ.get(name, "") for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3")]
         is_plain_http = any(endpoint.startswith("http://") for endpoint in endpoints)
@@ -165,23 +169,52 @@ class ObjectStoreBackend:
                 return False
             return True
 
-    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
-        if not self._may_renew.acquire(blocking=False):
-            return  # a later read will renew the object
-        copy = self._take_buffer(len(body))
-        _native.copy(copy, body)  # the reader does not wait, and may reuse its buffer
-        self._renewing.submit(self._renew, name, bytes(head), copy, is_whole)
-
-    def _renew(self, name: str, head: bytes, copy: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
+    def rewrite(self, name: str, size: int, may_write: Callable[[memoryview], bool]) -> None:
+        with self._rewriting_lock:
+            if name in self._rewriting:
+                return
+            self._rewriting[name] = False
+        turn = self._large_rewrite if size > LARGE_BYTES else contextlib.nullcontext()
         try:
-            with contextlib.suppress(OSError):  # renewal is best effort
-                # Not all stores have conditional writes, so a delete during the upload itself is undone.
-                if is_whole(copy) and self.exists(name):
-                    self._upload(name, head, copy)
+            with turn, _as_os_errors(), contextlib.suppress(FileNotFoundError, PreconditionError):
+                self._rewrite_if_old(name, size, may_write)
         finally:
-            self._may_renew.release()
+            with self._rewriting_lock:
+                del self._rewriting[name]
+
+    def _rewrite_if_old(self, name: str, size: int, may_write: Callable[[memoryview], bool]) -> None:
+        meta = self._store.head(name)
+        age_s = abs(time.time() - meta["last_modified"].timestamp())  # a wrong clock only renews more often
+        if age_s <= self.renew_s or meta["size"] != size:
+            return
+        content = memoryview(self._store.get(name).bytes())
+        # A store without conditional writes would restore a deleted object, so look again as late as possible.
+        if not may_write(content) or not self.exists(name):
+            return
+        version: UpdateVersion = {"e_tag": meta["e_tag"]}
+        if meta["version"] is not None:  # the library rejects None
+            version["version"] = meta["version"]
+        try:
+            self._replace(name, content, version)
+        finally:
+            if self._rewriting[name]:
+                self.delete([name])
+
+    def _replace(self, name: str, content: memoryview, version: UpdateVersion) -> None:
+        """Write an object, on the condition that it still has this version if the store supports that."""
+        if self._has_conditional_writes and version["e_tag"]:
+            try:
+                self._store.put(name, cast(bytes, content), mode=version, use_multipart=False)
+                return
+            except (BaseError, NotImplementedError) as error:
+                if isinstance(error, BaseError) and not _UNSUPPORTED.search(str(error)):
+                    raise
+        self._upload(name, b"", content)
+        self._has_conditional_writes = False
 
     def delete(self, names: Sequence[str]) -> None:
+        with self._rewriting_lock:
+            self._rewriting.update(dict.fromkeys(self._rewriting.keys() & names, True))
         with _as_os_errors(), contextlib.suppress(FileNotFoundError):
             try:
                 self._store.delete(names)
@@ -240,7 +273,6 @@ class ObjectStoreBackend:
                 yield ObjectInfo(each["path"], each["size"], each["last_modified"].timestamp())
 
     def close(self) -> None:
-        self._renewing.shutdown(wait=False, cancel_futures=True)
         self._ranges.shutdown(wait=False)
 
 

@@ -165,7 +165,7 @@ class DirectoryBackend:
         self._check_mounted()
         return False
 
-    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
+    def renew(self, name: str) -> None:
         with contextlib.suppress(OSError):  # another user's file or a read-only mount: the write time applies
             os.utime(self._top + name)
 

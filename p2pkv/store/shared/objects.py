@@ -46,8 +46,24 @@ class WrongType(WrongLength):
 class Touchable(Protocol):
     """A backend that can refresh an object's timestamp without rewriting it. Object stores cannot."""
 
+    def renew(self, name: str) -> None:
+        """Mark an object that has just been read as used. Failures are ignored."""
+        ...
+
     def touch(self, names: Sequence[str]) -> None:
         """Mark objects as used, in the given order, ignoring those that do not exist."""
+        ...
+
+
+@runtime_checkable
+class Rewritable(Protocol):
+    """A backend in which only a write refreshes an object's timestamp."""
+
+    def rewrite(self, name: str, size: int, may_write: Callable[[memoryview], bool]) -> None:
+        """Write an object again, if it exists, has ``size`` bytes and is older than ``renew_s``.
+
+        ``may_write`` is a callback that receives the object's content just before the write, and can cancel it.
+        """
         ...
 
 
@@ -55,7 +71,7 @@ class StorageBackend(Protocol):
     """A shared-storage backend: a directory, an object store or Redis. Thread-safe."""
 
     renew_s: float
-    """The age in seconds beyond which reading an object also refreshes its timestamp."""
+    """The age in seconds beyond which using an object also refreshes its timestamp."""
     is_parallel: bool
     """Whether the throughput can grow with far more than a few requests in flight."""
     has_cheap_lookups: bool
@@ -85,15 +101,6 @@ class StorageBackend(Protocol):
 
         Raises:
             WrongType: the name refers to a non-object, such as a directory.
-        """
-        ...
-
-    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
-        """Refresh an object's timestamp to delay its eviction.
-
-        ``head`` and ``body`` are the object's contents, whose checksum has not been verified yet. ``is_whole`` is a
-        callback that verifies the checksum of a buffer. A backend that refreshes the timestamp by rewriting the object
-        must first pass its copy of ``body`` to ``is_whole``.
         """
         ...
 

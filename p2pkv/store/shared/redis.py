@@ -108,7 +108,7 @@ class RedisBackend:
             raise WrongType(name, NOT_A_STRING)
         return bool(kind == b"string")
 
-    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
+    def renew(self, name: str) -> None:
         """Do nothing: reading a key already resets its idle time."""
 
     def touch(self, names: Sequence[str]) -> None:
