@@ -24,7 +24,10 @@ PEERS_MAX: Final = 16
 """Maximum number of peers that pull concurrently."""
 BATCH_BYTES: Final = 1 << 30
 BATCH_BLOCKS: Final = 256
-"""Small enough that the layouts of one model, which are useless without each other, advance together."""
+OVERTAKEN_SHARE: Final = 1 / 8
+"""A batch has one layout, so it overtakes listed blocks of other ranks and KV groups, and is useless if those do not
+follow. It may overtake this share of the number of blocks handed over so far.
+"""
 QUEUED_MAX: Final = 2 * PEERS_MAX * BATCH_BLOCKS
 """Number of blocks that are listed ahead of the offers. A layout is dropped once no peer has taken that many."""
 STALL_S: Final = 10.0
@@ -103,14 +106,22 @@ class Offers:
                 while len(pulling) < PEERS_MAX and (choice := self._next(queues, set(pulling))):
                     node, layout = choice
                     queue = queues[layout]
-                    count = min(BATCH_BLOCKS, max(1, BATCH_BYTES // layout.block_bytes))
-                    batch = [heapq.heappop(queue) for _ in range(min(count, len(queue)))]
+                    batch = self._take_batch(layout, queue)
                     pulling[node] = group.create_task(self._offer_batch(node, layout, batch, queue))
                 if more and sum(map(len, queues.values())) < QUEUED_MAX:
                     continue
                 if not pulling:
                     return
                 await asyncio.wait(pulling.values(), return_when=asyncio.FIRST_COMPLETED)
+
+    def _take_batch(self, layout: Layout, queue: _Queue) -> _Queue:
+        """Remove and return the first blocks of a non-empty queue."""
+        blocks_max = min(BATCH_BLOCKS, BATCH_BYTES // layout.block_bytes)
+        rank_max = queue[0][0] + OVERTAKEN_SHARE * self.came
+        batch = [heapq.heappop(queue)]
+        while queue and len(batch) < blocks_max and queue[0][0] <= rank_max + len(batch):
+            batch.append(heapq.heappop(queue))
+        return batch
 
     async def _enqueue(self, queues: dict[Layout, _Queue], listing: Listing) -> bool:
         """Queue the next listed blocks, or after the last ones those to retry. Return False if there are none."""

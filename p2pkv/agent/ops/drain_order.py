@@ -15,11 +15,9 @@ import msgspec
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.errors import Busy, InvalidArgument
-from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import index_keys
-from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
-from p2pkv.types import Layout, Tier
+from p2pkv.index.prompt_walk import PromptWalk, batches
+from p2pkv.types import Layout
 
 RESTARTS_MAX: Final = 8
 """Maximum number of times that a scan restarts because the block at its cursor has been evicted."""
@@ -28,6 +26,7 @@ AHEAD_PAGES_MAX: Final = 4_096
 the scan has to record it early.
 """
 AHEAD_STEP_PAGES: Final = 32
+STEP_BLOCKS: Final = 1_024
 
 Pages = Callable[[int, bytes], Awaitable[list[bytes]]]
 """Async callback that lists a namespace's KV blocks in the arena or on one disk, most recently used first. It takes the
@@ -45,13 +44,13 @@ class DrainOrder:
 
     def __init__(self, service: CacheService, prompts: PromptOrder, wanted: Callable[[Layout], bool]) -> None:
         self._service = service
-        self._prompts = prompts
         self._wanted = wanted
-        self._listed = PrefixIndex(max_nodes=1)
+        self._walk = PromptWalk(prompts, service.store.layouts)
 
     async def blocks(self, stores: Sequence[Pages]) -> Listing:
         """Yield the blocks of some stores in batches. Layouts that a running engine uses come first."""
-        scan, ahead = self._scan(stores), deque[tuple[Layout, bytes]]()
+        scan = self._scan(stores)
+        ahead = deque[tuple[Layout, bytes]]()
         while True:
             for _ in range(min(AHEAD_STEP_PAGES, AHEAD_PAGES_MAX - len(ahead))):
                 if (found := await anext(scan, None)) is None:
@@ -61,7 +60,8 @@ class DrainOrder:
                 return
             layout, packed = ahead.popleft()
             if self._wanted(layout):
-                yield layout, self._with_beginnings(layout.namespace, msgspec.msgpack.decode(packed))
+                async for batch in self._prompts_of(layout.namespace, msgspec.msgpack.decode(packed)):
+                    yield batch
             await asyncio.sleep(0)  # reading a page may not yield to the event loop
 
     async def _scan(self, stores: Sequence[Pages]) -> Listing:
@@ -75,30 +75,14 @@ class DrainOrder:
                     turns.append((layout, reader))
                     yield layout, page
 
-    def _with_beginnings(self, namespace: int, page: list[bytes]) -> list[bytes]:
-        """Return a page's unlisted blocks, each after the unlisted blocks that precede it in its prompt.
-
-        An engine that has a prompt's beginning in HBM saves only its end, so the beginning may be cold or on disk.
-        """
-        blocks = Chain.of(namespace, self._unlisted(namespace, page))
-        paths, covered = list[Sequence[bytes]](), set[bytes]()
-        for block, key in zip(reversed(blocks.hashes), blocks.unpacked[::-1], strict=True):
-            if block in covered:
-                continue
-            paths.append([block])
-            for part in self._prompts.ranges_to(key) if key in self._prompts else ():
-                listed = self._listed.contains_any(part.keys).rfind(1)
-                paths.append(part.hashes[listed + 1 :])
-                covered.update(paths[-1])
-                if listed >= 0:
-                    break
-        ordered = list(dict.fromkeys(block for path in reversed(paths) for block in path))
-        self._listed.apply(0, index_keys(namespace, ordered), Tier.DRAM)
-        return list(compress(ordered, self._service.blocks.present(namespace, ordered)))
-
-    def _unlisted(self, namespace: int, keys: list[bytes]) -> list[bytes]:
-        listed = self._listed.contains_any(index_keys(namespace, keys))
-        return [key for key, flag in zip(keys, listed, strict=True) if not flag]
+    async def _prompts_of(self, namespace: int, page: list[bytes]) -> Listing:
+        """Yield what this node has of a page's prompts. Their beginnings may be cold or on disk."""
+        for part in batches(self._walk.prompts(namespace, page), STEP_BLOCKS):
+            layout = self._service.store.layout(part.namespace)
+            if layout is not None and self._wanted(layout):
+                present = self._service.blocks.present(part.namespace, part.hashes)
+                yield layout, list(compress(part.hashes, present))
+            await asyncio.sleep(0)
 
 
 async def _read_pages(pages: Pages, namespace: int) -> AsyncIterator[list[bytes]]:

@@ -2,7 +2,8 @@
 
 Asking for prices, instead of choosing a random peer, raised the hit rate from 62.1 to 65.6 % (agentic trace, random
 routing). Displacing a peer's older prompts, instead of using only its spare memory, raised it from 25.2 to 37.3 %
-(synthetic trace, half of the nodes idle).
+(synthetic trace, half of the nodes idle). Moving all ranks together, and skipping prompts that one of them has lost,
+raised it from 44 to 50 % (simulation of four ranks, with a link for 30 % of the stores).
 """
 
 from __future__ import annotations
@@ -19,13 +20,17 @@ from p2pkv.agent.pool.borrow import Borrower, Spawn
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.home import GAIN_MIN
 from p2pkv.agent.pool.losses import Losses
-from p2pkv.agent.pool.moves import Mover, PoolStats
+from p2pkv.agent.pool.moves import BATCH_BLOCKS, Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.quota import QuotaRoom
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.index.hashing import KEY_BYTES, index_keys
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.prompt_walk import Part, side_by_side
+from p2pkv.index.siblings import siblings_of
+from p2pkv.query.engine_prompts import is_sglang
 from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import HEADROOM_FRACTION
@@ -46,15 +51,16 @@ STRAGGLER_S: Final = POLL_WAIT_S / 4
 
 @dataclass
 class _Outgoing:
-    """The blocks that this node gives up if a peer takes their prompt."""
+    """A prompt in one rank and KV group, which this node gives up if a peer takes it."""
 
-    namespace: int
-    hashes: Sequence[bytes]
+    victim: Victim
+    prompt: Chain
+    is_kept: bool = False  # because it has been used meanwhile
 
     @cached_property
     def hash_set(self) -> frozenset[bytes]:
-        """Built on demand, because a refused offer usually ends before the next lookup."""
-        return frozenset(self.hashes)
+        """Its unshared blocks. Built on demand, because a refused offer usually ends before the next lookup."""
+        return frozenset(self.prompt.hashes[self.victim.shared :])
 
 
 class Forwarder:
@@ -69,6 +75,7 @@ class Forwarder:
         borrower: Borrower,
         checkpoints: Checkpoints,
         quota: QuotaRoom,
+        order: PromptOrder,
         stats: PoolStats,
         spawn: Spawn,
     ) -> None:
@@ -79,6 +86,7 @@ class Forwarder:
         self._borrower = borrower
         self._checkpoints = checkpoints
         self._quota = quota
+        self._order = order
         self._stats = stats
         self._spawn = spawn
         self._losses = Losses(store, mover)
@@ -87,14 +95,14 @@ class Forwarder:
         self._waiting_blocks = 0  # of the stores that wait for room
         self._running: asyncio.Future[None] | None = None
         self._wait_until = -math.inf
-        self._outgoing: _Outgoing | None = None
+        self._outgoing: dict[int, _Outgoing] = {}  # by namespace
 
     def on_use(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were used or promised to a peer. If they are being forwarded, this node keeps them."""
         self._namespace = namespace
-        outgoing = self._outgoing
-        if outgoing is not None and outgoing.namespace == namespace and not outgoing.hash_set.isdisjoint(hashes):
-            self._outgoing = None
+        outgoing = self._outgoing.get(namespace)
+        if outgoing is not None and not outgoing.hash_set.isdisjoint(hashes):
+            outgoing.is_kept = True
 
     def count_losses(self) -> None:
         """Account for the blocks that the latest stores have evicted."""
@@ -226,52 +234,132 @@ class Forwarder:
         return {node: prices[node].value for node in answered}
 
     async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
-        """Offer a prompt to a peer, and return whether this node gave it up.
+        """Offer a prompt to a peer in all ranks and full-attention groups, and return whether this node gave it up.
 
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
         prompt = advisor.chain_of(victim.keys)
         if prompt is None or 1 not in self._store.core.owned(prompt.namespace, prompt.hashes[victim.shared :]):
             return False
+        if self._mover.binding_limit() is not None and self._is_broken(prompt, victim.shared):
+            return False
         holders = self._peers.holders(victim.keys)
         if holders and holders[0][1] == len(prompt) and prices.get(holders[0][0]) == prices[node]:
             node = holders[0][0]  # its copy may be borrowed, but need not be sent again
-        namespace, chain = prompt.namespace, list(prompt.hashes)
-        self._outgoing = outgoing = _Outgoing(namespace, chain[victim.shared :])
-
-        def on_batch(batch: list[bytes]) -> None:
-            if self._outgoing is outgoing:  # new blocks then take these slots, and spare the rest of the prompt
-                with self._losses.marking(namespace):
-                    self._store.core.borrow(namespace, list(outgoing.hash_set.intersection(batch)))
-
+        first = _Outgoing(victim, prompt)
+        self._outgoing = {part.prompt.namespace: part for part in (first, *self._siblings(advisor, first))}
         try:
-            response = await self._peers.request(node, Offer(namespace, chain, victim.usage))
-            assert isinstance(response, Offered)
-            prices[node] = response.price
-            if not response.accepted:
-                return False
-            present = self._store.present(namespace, chain)
-            stored = list(compress(chain, present))
-            moved = await self._mover.move(node, namespace, stored, on_batch)
-            self._stats.forwarded_bytes += len(moved) * self._store.block_bytes(namespace)
-            if len(moved) < len(stored):
-                # If eviction has overtaken the move, the peer is not at fault, and the next prompt is urgent.
-                was_overtaken = 0 in self._store.present(namespace, stored[len(moved) :])
-                if not was_overtaken:
-                    del prices[node]
-            elif self._outgoing is outgoing:
-                advisor.release(prompt, victim.shared, self._eviction.clock())
-                lacking = Ranges.where(present[victim.shared :], 0)
-                with self._losses.marking(namespace):
-                    self._borrower.on_given_up(node, prompt[victim.shared :], lacking)
-                await self._checkpoints.follow(advisor, node, prompt[victim.shared :])
-                return True
+            accepted = []
+            for part in self._outgoing.values():
+                offer = Offer(part.prompt.namespace, list(part.prompt.hashes), part.victim.usage)
+                response = await self._peers.request(node, offer)
+                assert isinstance(response, Offered)
+                prices[node] = response.price
+                if not response.accepted:
+                    break  # another peer may have room for the rest
+                accepted.append(part)
+            return bool(accepted) and await self._hand_over(advisor, node, accepted, prices)
         except P2PKVError:
             self._stats.failed_requests += 1
             del prices[node]
+            return False
         finally:
-            self._outgoing = None
+            self._outgoing = {}
+
+    def _is_broken(self, prompt: Chain, shared: int) -> bool:
+        """Return whether the cell has lost most of a prompt's unshared blocks in another rank or KV group."""
+        leads = siblings_of(prompt.namespace, self._store.layouts()).leads
+        own = self._store.layout(prompt.namespace)
+        if own is None or len(leads) == 1 or not self._peers.announce_all():
+            return False
+        middle_tokens = (shared + len(prompt)) // 2 * own.block_tokens
+        for namespace in leads.keys() - {prompt.namespace}:
+            layout = self._store.layout(namespace)
+            # SGLang's layouts do not tell which of its other pools need every block.
+            if layout is None or layout.window_tokens or (is_sglang(layout) and layout.group != own.group):
+                continue
+            position = middle_tokens - middle_tokens % math.lcm(layout.block_tokens, own.block_tokens)
+            if not position:
+                continue
+            block = Chain.of(namespace, [prompt.hashes[position // own.block_tokens - 1]])
+            was_looked_up = block.unpacked[0] in self._order
+            if was_looked_up and 1 not in self._store.present(namespace, block.hashes) + self._peers.cached(block):
+                return True
         return False
+
+    def _siblings(self, advisor: PooledAdvisor, first: _Outgoing) -> list[_Outgoing]:
+        """Return the same prompt in the other ranks and full-attention groups, where it is close to eviction too."""
+        prompt = first.prompt
+        leads = dict(siblings_of(prompt.namespace, self._store.layouts()).leads)
+        own_lane = leads.pop(prompt.namespace, None)
+        if own_lane is None or not leads:
+            return []
+        now = self._eviction.clock()
+        tokens = len(prompt) * own_lane.block_tokens
+        reach = len(prompt) + sum(tokens // lane.block_tokens for lane in leads.values())
+        shortage = max(0, advisor.shortage(advisor.room(prompt.namespace)))
+        in_arena = advisor.next_victims(shortage + 2 * reach, PROMPTS_PER_ROUND * len(leads), now)
+        found = []
+        for namespace, lane in leads.items():
+            # The first unshared position at which both have a hash identifies the prompt.
+            unit_tokens = math.lcm(lane.block_tokens, own_lane.block_tokens)
+            position = (first.victim.shared * own_lane.block_tokens // unit_tokens + 1) * unit_tokens
+            if position > tokens:
+                continue
+            key = index_keys(namespace, [prompt.hashes[position // own_lane.block_tokens - 1]])
+            offset = (position // lane.block_tokens - 1) * KEY_BYTES
+            candidates = in_arena + self._quota.next_victims(advisor, namespace, PROMPTS_PER_ROUND, now, reach)
+            matching = [victim for victim in candidates if victim.keys.startswith(key, offset)]
+            if matching:
+                victim = max(matching, key=lambda victim: victim.blocks)
+                chain = advisor.chain_of(victim.keys)
+                if chain is not None and chain.namespace == namespace and len(chain) <= KEYS_MAX:
+                    found.append(_Outgoing(victim, chain))
+        return found
+
+    async def _hand_over(
+        self, advisor: PooledAdvisor, node: int, accepted: Sequence[_Outgoing], prices: dict[int, float]
+    ) -> bool:
+        """Move a prompt that a peer has accepted, and return whether this node gave it up."""
+        prompts = [part.prompt for part in accepted]
+        present = {prompt.namespace: self._store.present(prompt.namespace, prompt.hashes) for prompt in prompts}
+        stored = [
+            Part(prompt.namespace, list(compress(prompt.hashes, present[prompt.namespace]))) for prompt in prompts
+        ]
+        moved = await self._mover.move_parts(node, self._in_stripes(node, stored), self._on_batch)
+        for namespace, hashes in moved.items():
+            self._stats.forwarded_bytes += len(hashes) * self._store.block_bytes(namespace)
+        left = b"".join(self._store.present(namespace, hashes[len(moved[namespace]) :]) for namespace, hashes in stored)
+        if left:
+            # If eviction has overtaken the move, the peer is not at fault, and the next prompt is urgent.
+            was_overtaken = 0 in left
+            if not was_overtaken:
+                del prices[node]
+            return False
+        given_up = [part for part in accepted if not part.is_kept]
+        for part in given_up:
+            namespace = part.prompt.namespace
+            shared = part.victim.shared
+            advisor.release(part.prompt, shared, self._eviction.clock())
+            with self._losses.marking(namespace):
+                self._borrower.on_given_up(node, part.prompt[shared:], Ranges.where(present[namespace][shared:], 0))
+        for part in given_up:
+            await self._checkpoints.follow(advisor, node, part.prompt[part.victim.shared :])
+        return bool(given_up)
+
+    def _in_stripes(self, node: int, parts: list[Part]) -> list[Part]:
+        """Interleave a prompt's siblings, about one batch of each at a time."""
+        if len(parts) == 1 or not all(part.hashes for part in parts):
+            return parts
+        prompt = side_by_side(siblings_of(parts[0].namespace, self._store.layouts()), parts)
+        stripes = prompt.stripes(len(parts) * BATCH_BLOCKS, len(parts) * self._mover.batch_bytes(node))
+        return [part for stripe in stripes for part in stripe]
+
+    def _on_batch(self, namespace: int, batch: list[bytes]) -> None:
+        outgoing = self._outgoing[namespace]
+        if not outgoing.is_kept:  # new blocks then take these slots, and spare the rest of the prompt
+            with self._losses.marking(namespace):
+                self._store.core.borrow(namespace, list(outgoing.hash_set.intersection(batch)))
 
 
 def _worth(victims: Sequence[Victim], price: float) -> list[Victim]:

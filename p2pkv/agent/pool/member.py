@@ -75,13 +75,13 @@ class PoolMember:
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         quota = QuotaRoom(store, intake, order)
-        self._home = home = Home(store, eviction, peers, intake, quota, reuse, link, self._on_promised)
+        self._home = home = Home(store, eviction, peers, intake, quota, order, reuse, link, self._on_promised)
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
         self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn, home.has_free_memory)
         self.forwarder = Forwarder(
-            store, eviction, peers, mover, self.borrower, self._checkpoints, quota, self.stats, self._spawn
+            store, eviction, peers, mover, self.borrower, self._checkpoints, quota, order, self.stats, self._spawn
         )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
 from typing import Final
 
@@ -17,6 +17,7 @@ from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.errors import P2PKVError
+from p2pkv.index.prompt_walk import Part
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.pool import Collect, Collected, Turn
@@ -105,37 +106,56 @@ class Mover:
             log.warning("the pool cannot move all prompts that peers have room for: %s. %s", limit.cause, limit.todo)
         self._stats.throttled[limit] += size
 
-    async def move(
-        self, node: int, namespace: int, hashes: Sequence[bytes], on_batch: Callable[[list[bytes]], None] | None = None
-    ) -> list[bytes]:
-        """Ask a peer to pull blocks, and return those that it owns afterwards. Stop at the first failed batch.
+    def batch_bytes(self, node: int) -> int:
+        """Return the size of the next batch to a peer."""
+        return BATCH_BYTES if self._link is None else self._link.outgoing.throughputs.batch_bytes(node)
 
-        ``on_batch`` is invoked with each confirmed batch but the last.
+    async def move(self, node: int, namespace: int, hashes: Sequence[bytes]) -> list[bytes]:
+        """Ask a peer to pull blocks, and return those that it owns afterwards. Stop at the first failed batch."""
+        moved = await self.move_parts(node, [Part(namespace, hashes)])
+        return moved[namespace]
+
+    async def move_parts(
+        self, node: int, parts: Sequence[Part], on_batch: Callable[[int, list[bytes]], None] | None = None
+    ) -> dict[int, list[bytes]]:
+        """Move parts in order, like :meth:`move`, and return the moved blocks by namespace.
+
+        ``on_batch`` is invoked with the namespace and hashes of each confirmed batch but the last.
         """
-        block_bytes = max(1, self._store.block_bytes(namespace))
-        moved: list[bytes] = []
-        while len(moved) < len(hashes):
-            first = len(moved)
-            batch_bytes = BATCH_BYTES if self._link is None else self._link.outgoing.throughputs.batch_bytes(node)
-            batch_blocks = max(1, min(BATCH_BLOCKS, batch_bytes // block_bytes))
-            batch = list(hashes[first : first + batch_blocks])
+        moved: dict[int, list[bytes]] = {part.namespace: [] for part in parts}
+        block_bytes = {namespace: max(1, self._store.block_bytes(namespace)) for namespace in moved}
+        left_bytes = sum(len(part.hashes) * block_bytes[part.namespace] for part in parts)
+        for namespace, batch in self._batches(node, parts, block_bytes):
             try:
-                owned = await self._send(node, namespace, batch, block_bytes)
+                owned = await self._send(node, namespace, batch, block_bytes[namespace])
             except P2PKVError:
                 self._stats.failed_requests += 1
                 break
             if owned is None:
-                self.count_throttled(self.binding_limit() or Limit.LINK, (len(hashes) - first) * block_bytes)
+                self.count_throttled(self.binding_limit() or Limit.LINK, left_bytes)
                 break
-            moved += compress(batch, owned)
-            self._peers.on_moved(node, namespace, moved[first:])
-            if len(moved) < first + len(batch):
+            confirmed = list(compress(batch, owned))
+            moved[namespace] += confirmed
+            self._peers.on_moved(node, namespace, confirmed)
+            if len(confirmed) < len(batch):
                 break
-            if len(moved) < len(hashes):
+            left_bytes -= len(batch) * block_bytes[namespace]
+            if left_bytes:
                 self._delayed_at[Limit.LINK] = self._clock()  # the remaining blocks have waited for this transfer
                 if on_batch is not None:
-                    on_batch(batch)
+                    on_batch(namespace, batch)
         return moved
+
+    def _batches(
+        self, node: int, parts: Sequence[Part], block_bytes: dict[int, int]
+    ) -> Iterator[tuple[int, list[bytes]]]:
+        """Divide parts into batches, each of the size that suits the link at its time."""
+        for namespace, hashes in parts:
+            first = 0
+            while first < len(hashes):
+                count = max(1, min(BATCH_BLOCKS, self.batch_bytes(node) // block_bytes[namespace]))
+                yield namespace, list(hashes[first : first + count])
+                first += count
 
     async def _send(self, node: int, namespace: int, batch: list[bytes], block_bytes: int) -> bytes | None:
         """Move a batch in its turn. Return a byte per block that is 1 if the peer owns it, or None without a turn."""

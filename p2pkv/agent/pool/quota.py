@@ -10,9 +10,9 @@ from typing import Final
 from p2pkv._native import BlockRange
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import unpack_keys
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.prompt_walk import PromptWalk
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EXPECTED_FRACTION
@@ -54,16 +54,22 @@ class QuotaRoom:
         lost = self.displaced(advisor, namespace, blocks)[-blocks:]
         return advisor.value(_usage(lost, blocks, now), blocks) * len(lost) / blocks if lost else 0.0
 
-    def next_victims(self, advisor: PooledAdvisor, namespace: int, most: int, now: float) -> list[Victim]:
-        """Return up to ``most`` prompts that the quota is about to shorten, among those that engines have used here."""
-        blocks, victims = self.displaced(advisor, namespace), list[Victim]()
-        if not blocks or not (prompts := list(islice(self._prompts_of(blocks), most))):
+    def next_victims(
+        self, advisor: PooledAdvisor, namespace: int, most: int, now: float, more: int = 0
+    ) -> list[Victim]:
+        """Return up to ``most`` prompts that the quota is about to shorten, or would for ``more`` further blocks."""
+        blocks = self.displaced(advisor, namespace, min(more, SPARE_BLOCKS_MAX))
+        prompts = list(islice(self._prompts_of(blocks), most)) if blocks else []
+        if not prompts:
             return []
         # A prompt's blocks are adjacent in LRU order, except those that another prompt has used since.
-        reach, cold = 2 * max(len(prompt) for _, prompt in prompts), KeyMap[bool]()
+        reach = 2 * max(len(prompt) for _, prompt in prompts)
+        cold = KeyMap[bool]()
         cold.assign(self._store.core.evictable(namespace, self._shortage(advisor, namespace, reach)).index_keys(), True)
+        victims = []
         for at, prompt in prompts:
-            if 2 * (shared := cold.has(prompt.keys).rfind(0) + 1) <= len(prompt):
+            shared = cold.has(prompt.keys).rfind(0) + 1
+            if 2 * shared <= len(prompt):
                 usage = _usage(blocks[at : at + 1], len(prompt), now)
                 victims.append(Victim(prompt.keys, usage, shared, advisor.value(usage, len(prompt)), False))
         return victims
@@ -75,15 +81,14 @@ class QuotaRoom:
         return max(0, int(more + spare - self._intake.free_quota(layout.tenant) / _slot_bytes(layout)))
 
     def _prompts_of(self, blocks: BlockRange) -> Iterator[tuple[int, Chain]]:
-        """Yield each known prompt that ends among the blocks, after the index of its first block among them."""
-        keys, listed = unpack_keys(packed := blocks.index_keys()), KeyMap[bool]()
-        for run, known in self._order.runs(packed):
-            if known is not None and not listed.get(keys[run.start]):
-                last = max(known.index(keys[run[0]]), known.index(keys[run[-1]]))
-                prompt = self._order.complete(known[last : last + 1])
-                listed.assign(prompt.keys, True)
+        """Yield each known prompt that ends among the blocks, after the index of its last block among them."""
+        given = Chain(blocks.namespace, blocks.hashes(), blocks.index_keys())
+        # The policy has a history for each sibling, so the forwarder asks for them one by one.
+        for walked in PromptWalk(self._order, layouts=tuple).prompts(given.namespace, given.hashes):
+            if walked.is_ordered:
+                prompt = self._order.complete(walked.chain)
                 if not prompt.first:
-                    yield run.start, prompt
+                    yield given.index(prompt.unpacked[-1]), prompt
 
 
 def _slot_bytes(layout: Layout) -> int:

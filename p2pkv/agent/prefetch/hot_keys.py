@@ -3,8 +3,7 @@
 A new node uses the lists to warm up its cache. The lists are paginated, and the pages from all peers are merged. Blocks
 listed by more peers rank first, and ties are broken by recency.
 
-Within a page, a prompt's earlier blocks precede its later blocks. A warm-up that runs out of memory or time therefore
-still leaves usable prefixes.
+A prompt's earlier blocks precede its later ones, so a warm-up that runs out of memory or time leaves usable prefixes.
 """
 
 from __future__ import annotations
@@ -13,12 +12,16 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import compress
 from typing import Final
 
 import msgspec
 
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.prompt_walk import PromptWalk
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.dram import DramStore
 from p2pkv.types import mix64
@@ -40,6 +43,9 @@ MARKS_PER_STEP: Final = 256
 that engines have read directly from shared memory. One batch holds the block store's lock for about 50 us.
 """
 MARKS_INTERVAL_S: Final = 5.0
+LISTINGS_MAX: Final = 256
+LISTING_IDLE_S: Final = 30.0
+"""Limits on the listings that wait for a peer's next request. A forgotten one continues from the peer's cursor."""
 
 
 def rank(pages: Sequence[Sequence[bytes]]) -> list[bytes]:
@@ -80,17 +86,60 @@ async def next_page(store: DramStore | DiskStore, namespace: int, after: bytes) 
     raise Busy("cannot list the most recently used blocks: their order changes too fast")
 
 
+@dataclass
+class _Listing:
+    """A peer's progress through the prompts of one namespace."""
+
+    walk: PromptWalk
+    scanned: bytes  # the cursor in the LRU order
+    sent: bytes = b""  # the peer's cursor
+    unsent: list[bytes] = field(default_factory=list)
+    expiry: asyncio.TimerHandle | None = None
+
+
 class HotKeysServer:
     """Serves peers' requests for this node's most recently used blocks. Runs on the event loop's thread."""
 
-    def __init__(self, store: DramStore, network: PeerNetwork) -> None:
+    def __init__(self, store: DramStore, network: PeerNetwork, order: PromptOrder) -> None:
         self._store = store
+        self._order = order
+        self._listings: dict[tuple[int, int], _Listing] = {}  # by the identity of the link, and namespace
         self._counted_at: dict[int, float] = {}
         network.on(HotKeysRequest, self._on_hot)
 
     async def _on_hot(self, sender: object, hot: msgspec.Struct) -> HotKeys:
         assert isinstance(hot, HotKeysRequest)
-        return HotKeys((await self.page(hot.namespace, hot.after))[: hot.blocks_max])
+        name = (id(sender), hot.namespace)
+        listing = self._take_listing(name)
+        if listing is None or listing.sent != hot.after:
+            listing = _Listing(PromptWalk(self._order, self._store.layouts), hot.after)
+        await self._fill(listing, hot.namespace)
+        hashes = listing.unsent[: hot.blocks_max]
+        del listing.unsent[: hot.blocks_max]
+        if hashes and len(self._listings) < LISTINGS_MAX:
+            listing.sent = hashes[-1]
+            listing.expiry = asyncio.get_running_loop().call_later(LISTING_IDLE_S, self._take_listing, name)
+            self._listings[name] = listing
+        return HotKeys(hashes)
+
+    def _take_listing(self, name: tuple[int, int]) -> _Listing | None:
+        listing = self._listings.pop(name, None)
+        if listing is not None and listing.expiry is not None:
+            listing.expiry.cancel()
+        return listing
+
+    async def _fill(self, listing: _Listing, namespace: int) -> None:
+        """List the next prompts, unless some blocks are unsent. Their beginnings may be colder than their ends."""
+        while not listing.unsent:
+            page = await self.page(namespace, listing.scanned)
+            if not page:
+                return
+            listing.scanned = page[-1]
+            for prompt in listing.walk.prompts(namespace, page):
+                hashes = dict(prompt.parts()).get(namespace, [])
+                listing.unsent += compress(hashes, self._store.present(namespace, hashes))
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)
 
     async def page(self, namespace: int, after: bytes = b"") -> list[bytes]:
         """Return the next page of a namespace's block hashes, most recently used first. An empty list marks the end.

@@ -14,10 +14,12 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.prefetch.hot_keys import HotKeysClient
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
+from p2pkv.agent.prefetch.warm_plan import plan_warm_up
 from p2pkv.agent.tiers.intake import FREE, Intake
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import is_replaced, layouts_in_use
+from p2pkv.index.siblings import siblings_of
 from p2pkv.query.shards import lookup_only
 from p2pkv.types import DEFAULT_TENANT, Layout
 from p2pkv.wire.engine import Warm, Warming
@@ -175,23 +177,27 @@ class WarmUp:
         LRU order, which would restart the pagination.
         """
         capacity_bytes = self._service.store.stats().capacity_bytes
-        left_bytes = min(run.top_bytes, capacity_bytes)
-        pages: list[tuple[Layout, list[bytes]]] = []
-        seen: set[tuple[int, bytes]] = set()
-        while listings := [(layout, peers) for layout, peers in listings if peers.left and self._adopt(run, layout)]:
-            listed = []
+        budget_bytes = min(run.top_bytes, capacity_bytes)
+        listed: dict[Layout, dict[bytes, None]] = {layout: {} for layout, _ in listings}
+        reason = "peers have no more blocks in memory; disks and shared storage are read on demand"
+        lead_bytes = 0  # a page of a windowed group can span far more prompts than the budget does
+        while listings and lead_bytes < budget_bytes:
+            if sum(map(len, listed.values())) > SEEN_MAX:
+                reason = "the limit of blocks per warm-up was reached"
+                break
+            listings = [(layout, peers) for layout, peers in listings if peers.left and self._adopt(run, layout)]
             for layout, peers in listings:
-                namespace = layout.namespace
-                listed.append((layout, [key for key in await peers.page() if (namespace, key) not in seen]))
-                seen.update((namespace, key) for key in listed[-1][1])
-            if (size := sum(len(page) * layout.block_bytes for layout, page in listed)) >= left_bytes:
-                pages += _share(listed, left_bytes)
-                return pages, "the requested size was reached" if run.top_bytes <= capacity_bytes else NO_FREE_MEMORY
-            pages += listed
-            left_bytes -= size
-            if len(seen) > SEEN_MAX:
-                return pages, "the limit of blocks per warm-up was reached"
-        return pages, "peers have no more blocks in memory; disks and shared storage are read on demand"
+                leads = siblings_of(layout.namespace, listed).leads
+                lead_tokens = max(lane.block_tokens for lane in leads.values())
+                known = len(listed[layout])
+                for _ in range(-(-lead_tokens // layout.block_tokens)):  # smaller blocks need more pages to keep up
+                    listed[layout] |= dict.fromkeys(await peers.page())
+                if layout.namespace in leads:
+                    lead_bytes += (len(listed[layout]) - known) * layout.block_bytes
+        if sum(len(hashes) * layout.block_bytes for layout, hashes in listed.items()) >= budget_bytes:
+            reason = "the requested size was reached" if run.top_bytes <= capacity_bytes else NO_FREE_MEMORY
+        in_order = {layout: list(hashes) for layout, hashes in listed.items()}
+        return await asyncio.to_thread(plan_warm_up, in_order, budget_bytes), reason
 
     def _adopt(self, run: _Progress, layout: Layout) -> bool:
         """Register a peer's layout on this node. Return False if this node cannot store its blocks."""
@@ -233,16 +239,3 @@ class WarmUp:
                 run.full_tenants.add(layout.tenant or DEFAULT_TENANT)
                 break
         return True
-
-
-def _share(pages: list[tuple[Layout, list[bytes]]], budget_bytes: int) -> list[tuple[Layout, list[bytes]]]:
-    """Shorten the pages of all layouts by the same fraction, so that they fit in a budget.
-
-    No layout may take the whole budget, because a KV cache group or shard is useless without the others.
-    """
-    counts = [0] * len(pages)
-    for _, at in sorted((n / len(page), at) for at, (_, page) in enumerate(pages) for n in range(len(page))):
-        if (block_bytes := pages[at][0].block_bytes) <= budget_bytes:
-            counts[at] += 1
-            budget_bytes -= block_bytes
-    return [(layout, page[:count]) for (layout, page), count in zip(pages, counts, strict=True)]

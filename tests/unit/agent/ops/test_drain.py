@@ -28,6 +28,7 @@ from p2pkv.types import Layout, Status, Tier
 from p2pkv.wire.engine import Warm
 from p2pkv.wire.hand_over import FEATURE, HandedOver, HandOver
 from p2pkv.wire.peer import HOT_MAX
+from tests.unit.engine_shapes import SHAPES, blocks_of, hashes_of, hit_tokens, record
 from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
@@ -76,9 +77,10 @@ class Leaving:
             ),
         )
         self.warmup: Any = SimpleNamespace(warm=self.warmed.append)
-        self.hot = HotKeysServer(self.store, self.network)
-        no_leases: Any = SimpleNamespace(hand_over=lambda: asyncio.sleep(0), leases_left=lambda: 0)
         self.prompts = PromptOrder()
+        self.taken: set[tuple[int, bytes]] = set()
+        self.hot = HotKeysServer(self.store, self.network, self.prompts)
+        no_leases: Any = SimpleNamespace(hand_over=lambda: asyncio.sleep(0), leases_left=lambda: 0)
         self.drain = Drain(
             state=self.state,
             service=self.service,
@@ -111,6 +113,7 @@ class Leaving:
             self.room[node] -= len(taken)
             self.has[node] += taken
             self.shown.update(taken)
+            self.taken.update((request.layout.namespace, key) for key in taken)
         return HandedOver(bytes(Status.OK if key in self.shown else Status.NO_SPACE for key in request.hashes))
 
 
@@ -233,3 +236,16 @@ async def test_shutdown_logs_a_drain_that_it_cuts_short(
         await leaving.drain.hand_over(0.01)
     await leaving.drain.stop()
     assert "peers took 0 blocks" in caplog.text
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_full_peer_has_usable_prefixes_of_all_ranks_and_groups(shape: str) -> None:
+    layouts = SHAPES[shape]
+    leaving = Leaving(n2=len(blocks_of(layouts, "any", 1920)) * 3 // 2)
+    for prompt in "cold", "warm", "hot":
+        record(leaving.prompts, layouts, prompt, 1920)
+        for layout in layouts:
+            leaving.put(hashes_of(layout, prompt, 1920), layout)
+    await leaving.drain.hand_over(600.0)
+    assert hit_tokens(layouts, "hot", 1920, leaving.taken) == 1920
+    assert hit_tokens(layouts, "warm", 1920, leaving.taken) >= 576

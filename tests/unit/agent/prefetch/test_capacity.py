@@ -22,6 +22,7 @@ from p2pkv.store.base import Reservation
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Warm, Warming
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest, Replicate, Replicated
+from tests.unit.engine_shapes import SHAPES, blocks_of, hashes_of, hit_tokens
 from tests.unit.store.single_blocks import SingleBlockStore
 
 MIB = 1 << 20
@@ -256,3 +257,16 @@ async def test_a_hand_over_does_not_evict_its_own_blocks(used: int, room: int) -
         accepted += scene._handlers[Replicate](scene, Replicate(LAYOUT.namespace, offered[accepted:], True)).begun
         await scene.idle()
     assert scene.here(offered) == accepted == room
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_warm_up_that_runs_out_of_memory_leaves_usable_prefixes(shape: str) -> None:
+    layouts = [layout.replace(block_bytes=MIB) for layout in SHAPES[shape]]
+    told = {layout: [key for prompt in "abc" for key in hashes_of(layout, prompt, 1920)] for layout in layouts}
+    prompt_blocks = len(blocks_of(layouts, "a", 1920))
+    scene = Scene(3 * prompt_blocks, told)
+    scene.put(keys_of("mine", 3 * prompt_blocks // 2))
+    await scene.warmed()
+    held = {(layout.namespace, key) for layout in layouts for key in told[layout] if scene.here([key], layout)}
+    assert hit_tokens(layouts, "a", 1920, held) == 1920
+    assert hit_tokens(layouts, "b", 1920, held) >= 384

@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysClient, HotKeysServer, rank
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.gossip.net.link import error_from_peer, peer_error
+from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation
 from p2pkv.types import Layout, NodeId
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest
@@ -63,7 +65,8 @@ class Owner:
         network: Any = SimpleNamespace(
             on=self._handlers.__setitem__, peers=lambda: [peer], live_with=lambda _: [peer], call=self._call, label=str
         )
-        HotKeysServer(self.store, network)
+        self.order = PromptOrder()
+        HotKeysServer(self.store, network, self.order)
         self.peers = HotKeysClient(network, LAYOUT.namespace, lambda node: True, 1)
 
     async def _call(self, node: int, hot: HotKeysRequest, response: type, timeout_s: float) -> HotKeys:
@@ -181,3 +184,13 @@ async def test_listing_ends_if_the_cursor_is_always_lost() -> None:
     owner.before_answer = lose
     await owner.told()
     assert [bool(hot.after) for hot in owner.asked] == [False, True, False, True]
+
+
+async def test_chats_are_listed_from_their_cold_beginnings() -> None:
+    owner = Owner(2_000)
+    hot = keys_of("hot", 700)
+    cold = keys_of("cold", 700)
+    for chat in hot, cold:
+        owner.order.record(Chain.of(owner.namespace, chat))
+    owner.put(hot[:600] + cold + hot[600:], owner.namespace)
+    assert await owner.told() == hot + cold
