@@ -47,8 +47,8 @@ class PromptOrder:
 
     def record(self, prompt: Chain) -> None:
         """Record a lookup of a prompt, or its next batch. This corrects the positions that stores have implied."""
-        recorded = (self._ranges.by_key.has(prompt.keys) + b"\0").index(0)
-        known = bisect_left(range(recorded), True, key=lambda at: not self.agrees(prompt, at))
+        known = bisect_left(range(len(prompt)), True, key=lambda at: not self.agrees(prompt, at))
+        known = (self._ranges.by_key.has(prompt.unpacked[:known]) + b"\0").index(0)  # some may have been forgotten
         last_range = self._range_with(prompt.unpacked[known - 1]) if known else None
         if last_range is not None:
             self._ranges.refresh(last_range)

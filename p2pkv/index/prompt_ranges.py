@@ -98,6 +98,9 @@ class PromptRanges:
         """Keep a range, remove it, or replace it with the parts that are still needed."""
         held_blocks = 0 if self._store is None else self._store.stats().blocks_live
         is_crowded = self._weight > 2 * self._recent_max + ENTRIES_PER_HELD_BLOCK * held_blocks
+        if not is_crowded and self._holds_end(known):
+            self._older.move_to_end(known)
+            return
         current = Ranges()
         for run, latest in self.by_key.runs(known.keys):
             if latest is known:
@@ -111,6 +114,14 @@ class PromptRanges:
             self._insert(known[run.start : run.stop])
         self._remove(known)
 
+    def _holds_end(self, known: Chain) -> bool:
+        """Return whether a range's last block is held and needs all the others. This settles most reviews."""
+        if self._store is None or self.by_key.get(known.unpacked[-1]) is not known:
+            return False
+        layout = self._store.layout(known.namespace)
+        needs_prefix = layout is not None and not layout.window_tokens
+        return needs_prefix and 1 in self._store.present(known.namespace, known.hashes[-1:])
+
     def _needed(self, known: Chain, is_crowded: bool) -> Ranges:
         """Return the indices of a range's held blocks, and of those on the way to their prompts' beginnings."""
         held = bytes(len(known))
@@ -121,6 +132,8 @@ class PromptRanges:
         if is_crowded or is_windowed:
             return Ranges.where(held)
         held_end = held.rfind(1) + 1
+        if self._continued.keys().isdisjoint(known.unpacked[held_end:]):
+            return Ranges.span(0, held_end)
         continued = bytes(map(self._continued.__contains__, known.unpacked[held_end:]))
         return Ranges.span(0, held_end + continued.rfind(1) + 1)
 

@@ -19,11 +19,10 @@ from typing import Final, NamedTuple
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.key_map import KeyMap
-from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.index.siblings import Lane, Siblings, siblings_of
 from p2pkv.ranges import Ranges
-from p2pkv.types import Layout, Tier
+from p2pkv.types import Layout
 
 PROMPT_BLOCKS_MAX: Final = 1 << 17
 """Number of blocks that the search for a prompt's beginning goes back: two million tokens, in blocks of 16."""
@@ -127,7 +126,7 @@ def side_by_side(siblings: Siblings, parts: Sequence[Part]) -> Prompt:
 
 
 class PromptWalk:
-    """One pass of a mover, which yields each block once. It keeps about 25 bytes per block and lane. Not thread-safe.
+    """One pass of a mover, which yields each block once. It keeps about 80 bytes per block and lane. Not thread-safe.
 
     Args:
         layouts: callback that returns the layouts among which siblings are found.
@@ -136,14 +135,17 @@ class PromptWalk:
     def __init__(self, order: PromptOrder, layouts: Callable[[], Iterable[Layout]]) -> None:
         self._order = order
         self._layouts = layouts
-        self._taken = PrefixIndex(max_nodes=1)
-        self._taken_keys: list[bytes] = []
+        self._taken = KeyMap[bool]()
         self._blocks_max = PROMPT_BLOCKS_MAX
 
+    @property
+    def taken_blocks(self) -> int:
+        """The number of blocks that this pass remembers."""
+        return len(self._taken)
+
     def restart(self, blocks_max: int = PROMPT_BLOCKS_MAX) -> None:
-        """Begin another pass, which yields only the last ``blocks_max`` of a prompt. A new walk costs far more."""
-        self._taken.apply(0, b"".join(self._taken_keys), Tier.GONE)
-        self._taken_keys.clear()
+        """Begin another pass, which yields only the last ``blocks_max`` of a prompt."""
+        self._taken = KeyMap()
         self._blocks_max = blocks_max
 
     def prompts(self, namespace: int, hashes: Sequence[bytes]) -> Iterator[Prompt]:
@@ -167,7 +169,7 @@ class PromptWalk:
             yield Prompt(unordered, False, [self._take(_row_of(lane, unordered))])
 
     def _untaken(self, blocks: Chain) -> Chain:
-        return blocks.select(self._taken.contains_any(blocks.keys), 0)
+        return blocks.select(self._taken.has(blocks.keys), 0)
 
     def _ends(self, keys: bytes) -> Iterator[bytes]:
         """Yield the hash of the last block of each recorded run of keys, unless the next run continues that prompt."""
@@ -180,7 +182,7 @@ class PromptWalk:
 
     def _take_prompt(self, siblings: Siblings, lead: int, last_hash: bytes) -> Prompt | None:
         """Take the prompt that ends with a block, or return None if that block has been taken."""
-        if 1 in self._taken.contains_any(index_keys(siblings.leads[lead].salt, [last_hash])):
+        if 1 in self._taken.has(index_keys(siblings.leads[lead].salt, [last_hash])):
             return None
         if len(siblings.leads) > 1:
             # Often one rank looks up the whole prompt, and the others know only the batches that they stored.
@@ -203,7 +205,7 @@ class PromptWalk:
         for blocks in self._order.ranges_to(_key_of(namespace, last_hash), self._blocks_max):
             if blocks.namespace != namespace:  # index keys can collide
                 break
-            taken = self._taken.contains_any(_keys_in(lane.salt, blocks)).rfind(1) + 1
+            taken = self._taken.has(_keys_in(lane.salt, blocks)).rfind(1) + 1
             ranges.append(blocks[taken:])
             if taken:
                 break
@@ -234,9 +236,8 @@ class PromptWalk:
     def _take(self, row: _Row) -> _Row:
         """Mark a row's blocks as taken, and return those that were not."""
         keys = index_keys(row.lane.salt, row.hashes)
-        taken = self._taken.contains_any(keys)
-        self._taken.apply(0, keys, Tier.DRAM)
-        self._taken_keys.append(keys)
+        taken = self._taken.has(keys)
+        self._taken.assign(keys, True)
         if 1 not in taken:
             return row
         untaken = Ranges.where(taken, 0)

@@ -44,8 +44,9 @@ that engines have read directly from shared memory. One batch holds the block st
 """
 MARKS_INTERVAL_S: Final = 5.0
 LISTINGS_MAX: Final = 256
+LISTED_BLOCKS_MAX: Final = 1 << 21
 LISTING_IDLE_S: Final = 30.0
-"""Limits on the listings that wait for a peer's next request. A forgotten one continues from the peer's cursor."""
+"""Limits on the listings that wait for a peer's next request. Beyond them, blocks are listed in LRU order."""
 
 
 def rank(pages: Sequence[Sequence[bytes]]) -> list[bytes]:
@@ -91,7 +92,7 @@ class _Listing:
     """A peer's progress through the prompts of one namespace."""
 
     walk: PromptWalk
-    scanned: bytes  # the cursor in the LRU order
+    scanned: bytes = b""  # the cursor in the LRU order
     sent: bytes = b""  # the peer's cursor
     unsent: list[bytes] = field(default_factory=list)
     expiry: asyncio.TimerHandle | None = None
@@ -111,12 +112,16 @@ class HotKeysServer:
         assert isinstance(hot, HotKeysRequest)
         name = (id(sender), hot.namespace)
         listing = self._take_listing(name)
-        if listing is None or listing.sent != hot.after:
-            listing = _Listing(PromptWalk(self._order, self._store.layouts), hot.after)
+        remembered_blocks = sum(other.walk.taken_blocks for other in self._listings.values())
+        has_room = len(self._listings) < LISTINGS_MAX and remembered_blocks < LISTED_BLOCKS_MAX
+        if not hot.after:
+            listing = _Listing(PromptWalk(self._order, self._store.layouts))
+        if listing is None or listing.sent != hot.after or not has_room:
+            return HotKeys((await self.page(hot.namespace, hot.after))[: hot.blocks_max])
         await self._fill(listing, hot.namespace)
         hashes = listing.unsent[: hot.blocks_max]
         del listing.unsent[: hot.blocks_max]
-        if hashes and len(self._listings) < LISTINGS_MAX:
+        if hashes:
             listing.sent = hashes[-1]
             listing.expiry = asyncio.get_running_loop().call_later(LISTING_IDLE_S, self._take_listing, name)
             self._listings[name] = listing

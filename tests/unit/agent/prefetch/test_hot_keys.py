@@ -194,3 +194,12 @@ async def test_chats_are_listed_from_their_cold_beginnings() -> None:
         owner.order.record(Chain.of(owner.namespace, chat))
     owner.put(hot[:600] + cold + hot[600:], owner.namespace)
     assert await owner.told() == hot + cold
+
+
+async def test_listing_beyond_the_limit_is_still_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.prefetch.hot_keys.LISTINGS_MAX", 0)
+    owner = Owner(2_000)
+    chat = keys_of("chat", 700)
+    owner.order.record(Chain.of(owner.namespace, chat))
+    owner.put(chat, owner.namespace)
+    assert await owner.told() == chat[::-1]

@@ -223,7 +223,7 @@ async def test_touches_are_bounded_and_span_recorded_ranges(monkeypatch: pytest.
         prompts.record(Chain.of(1, KEYS[:end]))
     order.on_used(1, [KEYS[9]])
     await order.stop()
-    assert steps == [KEYS[6:10], KEYS[2:6], KEYS[:2]]
+    assert steps == [KEYS[8:10], KEYS[4:8], KEYS[:4]]
 
 
 async def test_writes_make_pending_uses_urgent(monkeypatch: pytest.MonkeyPatch) -> None:
