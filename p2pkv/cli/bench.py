@@ -153,9 +153,9 @@ def fleet(
     """Compare a fleet's capacity, TTFT and throughput with different KV caches and routers. Without --engines, it
     starts vLLM with simulated GPUs, and needs root and `make bench-setup`.
     """
-    from p2pkv.bench.fleet import endpoints, results, selection, systems
+    from p2pkv.bench.fleet import endpoints, results, selection, sizing, systems
     from p2pkv.bench.fleet import run as bench
-    from p2pkv.bench.fleet.capacity import profile, sizing
+    from p2pkv.bench.fleet.capacity import profile
     from p2pkv.bench.fleet.capacity import run as capacity
     from p2pkv.bench.fleet.records import ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, sizes

@@ -9,8 +9,8 @@ from typing import Final
 from xml.sax.saxutils import escape
 
 from p2pkv.bench.fleet.capacity.results import PointRow
-from p2pkv.bench.fleet.capacity.sizing import Sizing
 from p2pkv.bench.fleet.results import FleetRow
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.systems import P2PKV, ROUTED
 
 OWN_COLORS: Final = {P2PKV: "#e08214", ROUTED: "#b2182b"}

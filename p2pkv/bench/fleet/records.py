@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.bench.fleet.capacity.points import Point
-from p2pkv.bench.fleet.capacity.sizing import Sizing
+from p2pkv.bench.fleet.points import Point
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.config.files import read_limited
 from p2pkv.errors import InvalidArgument

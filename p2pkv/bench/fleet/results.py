@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean, stdev
 from typing import Final
 
-from p2pkv.bench.fleet.capacity.points import Point
+from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import Record, Sample
 from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded

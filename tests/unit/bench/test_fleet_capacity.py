@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from p2pkv.bench.fleet import selection, systems
 from p2pkv.bench.fleet.capacity import profile, regimes, results, run, search
-from p2pkv.bench.fleet.capacity.points import Point, Request
-from p2pkv.bench.fleet.capacity.sizing import Sizing
 from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.errors import InvalidArgument
 

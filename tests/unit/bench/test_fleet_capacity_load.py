@@ -12,9 +12,9 @@ from aiohttp.test_utils import RawTestServer
 
 from p2pkv.bench.fleet.capacity.load import Load, Signals
 from p2pkv.bench.fleet.capacity.profile import AGENTIC
-from p2pkv.bench.fleet.capacity.sizing import Sizing
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.replay import WrongOutput
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.paced import kv
 from p2pkv.bench.paced.client import Frontend
 

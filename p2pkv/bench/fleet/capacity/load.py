@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 import aiohttp
 from msgspec.structs import replace
 
-from p2pkv.bench.fleet.capacity.points import BLOCK_TOKENS, Request
-from p2pkv.bench.fleet.capacity.sizing import Sizing
 from p2pkv.bench.fleet.capacity.users import OUTPUT_TOKENS_MIN, Population, Turn, User
+from p2pkv.bench.fleet.points import BLOCK_TOKENS, Request
 from p2pkv.bench.fleet.replay import require_right_output
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.paced import client
 from p2pkv.bench.paced.client import Frontend, Response
 from p2pkv.errors import Unavailable

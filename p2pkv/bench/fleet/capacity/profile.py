@@ -9,13 +9,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from p2pkv.bench.fleet.sizing import FULL_TOKENS
 from p2pkv.bench.harness import trace
 from p2pkv.bench.harness.report import percentile
 from p2pkv.bench.harness.sessions import with_sessions
 from p2pkv.errors import InvalidArgument
 
-FULL_TOKENS: Final = 160_000
-"""The longest prompt at full size."""
 TRACED_TOKENS_PER_S: Final = 60.0
 """The assumed decode speed in a trace. A trace has only arrival times, so its gaps include the answers."""
 PAUSE_MIN_S: Final = 1.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.bench.fleet.capacity.sizing import HOST_OVER_GPU, Sizing
+from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED
 from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.engines import EngineSizes

@@ -9,9 +9,9 @@ from statistics import fmean
 from typing import Final
 
 from p2pkv.bench.fleet.capacity import regimes, search
-from p2pkv.bench.fleet.capacity.points import Point
-from p2pkv.bench.fleet.capacity.sizing import Sizing
+from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.results import CPU_BUSY_MAX, is_valid
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, ratio, rounded
 

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from p2pkv.bench.fleet import deployment, endpoints, results, systems
 from p2pkv.bench.fleet.capacity import search
 from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
-from p2pkv.bench.fleet.capacity.points import Point
 from p2pkv.bench.fleet.capacity.profile import Profile
 from p2pkv.bench.fleet.capacity.regimes import Regime
-from p2pkv.bench.fleet.capacity.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.scenarios import Scenario
+from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.paced import pace

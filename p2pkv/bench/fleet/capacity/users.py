@@ -17,7 +17,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.capacity.profile import Profile
-from p2pkv.bench.fleet.capacity.sizing import FULL_OUTPUT_TOKENS, Sizing
+from p2pkv.bench.fleet.sizing import FULL_OUTPUT_TOKENS, Sizing
 from p2pkv.bench.paced.client import random_prompt
 
 OUTPUT_TOKENS_MIN: Final = 4

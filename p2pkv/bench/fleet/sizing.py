@@ -6,7 +6,6 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from p2pkv.bench.fleet.capacity.profile import FULL_TOKENS
 from p2pkv.bench.fleet.workloads import TOKENS_MAX
 from p2pkv.errors import InvalidArgument
 
@@ -16,6 +15,8 @@ HOST_OVER_GPU: Final = 1.5
 """With more host memory, running requests would fill the GPUs before an SSD has much to hold."""
 HOST_PROMPTS: Final = 4.8
 """The default host memory of a replica, in longest prompts. More would need more requests than two cores can serve."""
+FULL_TOKENS: Final = 160_000
+"""The longest prompt at full size."""
 FULL_OUTPUT_TOKENS: Final = 4_000
 """The longest answer at full size."""
 FULL_TTFT_S: Final = 16.0

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.bench.fleet.capacity.sizing import Sizing
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.harness.report import percentile, ratio
 
 FAILED_SHARE_MAX: Final = 0.01
