@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from p2pkv._native import WriteQueue
+from p2pkv.agent.tiers.arrivals import Arrivals
 from p2pkv.agent.tiers.flush_order import FlushOrder
 from p2pkv.agent.tiers.promotion import shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
@@ -112,6 +113,7 @@ class Demotion:
         self._write_policy = write
         self._exact = exact
         self._early = early
+        self._arrivals = Arrivals(store, self._on_gathered)
         self._order = order
         self._planner = WritePlanner(
             store, tier, history, prompts, capacity_bytes=capacity_bytes, quotas=quotas, elsewhere=elsewhere
@@ -145,7 +147,7 @@ class Demotion:
     @property
     def waiting(self) -> int:
         """Number of KV blocks that are queued or being written. Evicted ones are included until they are swept."""
-        return len(self._queue) + sum(map(len, self._writing.values()))
+        return len(self._arrivals) + len(self._queue) + sum(map(len, self._writing.values()))
 
     @property
     def write_limit_reached(self) -> bool:
@@ -187,10 +189,13 @@ class Demotion:
 
     def offer_early(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue blocks that have arrived or were found to be reused, if the tier is written early."""
-        if self._is_open and self._early and self._planner.is_large(namespace):
-            blocks = self._store.lookup_range(namespace, keys).compact()
+        if keys and self._is_open and self._early and self._planner.is_large(namespace):
+            self._arrivals.add(namespace, keys)
+
+    def _on_gathered(self, arrivals: list[BlockRange]) -> None:
+        for blocks in arrivals:
             self._backlog.add(blocks.select(self._tier.has_copies(blocks).translate(_NOT)), early=True)
-            self._start_writes()
+        self._start_writes()
 
     def write_now(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue blocks ahead of all others, even if they were not reused or a peer has them."""
@@ -363,6 +368,7 @@ class Demotion:
         if self._stopped:
             return
         self._stopping = True
+        self._arrivals.clear()
         self._queue.clear()
         if self._write_policy != "none":
             await self._flush(self._clock() + self._stop_s)

@@ -46,6 +46,15 @@ async def test_large_arrival_evicts_nothing_that_an_idle_disk_could_have_had(wit
     assert all(on_disk(node, keys) == len(keys) for keys in prompts)
 
 
+async def test_reused_counts_a_hit_that_needs_no_lookup(with_disk):
+    node = await with_disk(write="reused")
+    keys = new_keys(8)
+    await request(node, [], keys)
+    assert not on_disk(node, keys)
+    node.plane.tiers.blocks.on_engine_hit(BLUE.namespace, keys)
+    await until(lambda: on_disk(node, keys) == len(keys))
+
+
 async def test_reused_covers_a_whole_chat_but_not_what_follows_a_system_prompt(with_disk):
     node = await with_disk(write="reused")
     system = new_keys(8)
