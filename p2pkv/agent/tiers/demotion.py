@@ -182,9 +182,8 @@ class Demotion:
             self.offer_early(namespace, keys)
         elif self._is_open:
             blocks = self._store.lookup_range(namespace, keys).compact()
-            if not self._exact:  # a plan would trust the copies that the tier appears to have
-                self._queue.add(blocks.select(self._tier.has_copies(blocks)), Priority.REQUIRED)
-            self._backlog.add(self._absent(blocks), early=False)
+            wanted = self._absent(blocks) if self._exact else blocks
+            self._backlog.add(wanted, early=False, duplicates=True)
             self._start_writes()
 
     def offer_early(self, namespace: int, keys: Sequence[bytes]) -> None:

@@ -32,7 +32,7 @@ class FlushOrder:
         """Yield the next blocks to write. A step may be empty, so that the caller can keep its deadline."""
         # The time rarely suffices for everything, so the blocks that would be lost with this node go first.
         yield from self._pass(Rules())
-        yield from self._pass(Rules(duplicates=True))
+        yield from self._pass(Rules(duplicates=True, expects_more=True))  # peers may only be restarting
 
     def _pass(self, rules: Rules) -> Iterator[list[BlockRange]]:
         planner = self._planner

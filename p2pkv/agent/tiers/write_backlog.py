@@ -58,13 +58,13 @@ class WriteBacklog:
         self._is_overtaken = False
         self._may_have_holes = False
 
-    def add(self, blocks: BlockRange, *, early: bool) -> None:
-        """Make the blocks that the policy selects candidates."""
+    def add(self, blocks: BlockRange, *, early: bool, duplicates: bool = False) -> None:
+        """Make the blocks that the policy selects candidates. With ``duplicates``, a peer's disk may have them."""
         if not blocks:
             return
         keys = blocks.index_keys()
         selected = Ranges.span(0, len(blocks))
-        if self._policy != "through":
+        if not duplicates:
             selected -= self._planner.on_peer_disks(keys)
         reused = selected & (Ranges.where(blocks.used()) | self._history.reused(keys))
         others = Ranges() if self._policy == "reused" else selected - reused
@@ -106,7 +106,8 @@ class WriteBacklog:
 
     def _schedule(self, blocks: BlockRange, priority: Priority) -> None:
         is_early = priority in (Priority.REUSED_EARLY, Priority.EARLY)
-        rules = Rules(duplicates=self._policy == "through", as_home=is_early)
+        is_through = self._policy == "through" and not is_early
+        rules = Rules(as_home=is_early, expects_more=is_through)
         room_bytes = self._planner.tenant_capacity(blocks.namespace)
         is_whole = True
         for prompt in self._planner.prompts_of(blocks, rules, thorough=self._may_have_holes):
@@ -114,5 +115,7 @@ class WriteBacklog:
             is_whole &= plan.is_whole
             for planned in plan.ranges:
                 self._queue.schedule(planned, priority)
+        if is_through and is_whole:  # the plan leaves out those that a peer keeps
+            self._queue.schedule(blocks, priority)
         # Early candidates get another chance when they are due.
         self._queue.dismiss(blocks, is_loss=not is_whole and not is_early)

@@ -35,10 +35,12 @@ class Rules(NamedTuple):
     Attributes:
         duplicates: whether blocks are also written if they are borrowed, or on a peer's disk.
         as_home: whether the plan ends at a block that is only in a peer's memory, which leaves the prompt to that peer.
+        expects_more: whether blocks that were never stored are assumed to follow, as they always are in other ranks.
     """
 
     duplicates: bool = False
     as_home: bool = False
+    expects_more: bool = False
 
 
 class Plan(NamedTuple):
@@ -161,7 +163,7 @@ class WritePlanner:
         is_origin = part.namespace == origin
         if not (rules.as_home and is_origin):
             holes = holes.at(self._history.missing_in_cell(chain.pick(holes).keys))
-        if rules.duplicates or not is_origin:  # blocks that were never stored may still be on their way
+        if rules.expects_more or not is_origin:
             holes &= self._history.evicted.among(chain.keys)
         return _Survey(blocks, lacking & writable, holes.start / len(chain) if holes else 1.0)
 

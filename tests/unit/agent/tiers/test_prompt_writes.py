@@ -101,7 +101,8 @@ class Node:
 
 
 @pytest.fixture
-def make_node(tmp_path):
+def make_node(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.fdatasync", lambda fd: None)  # closing would wait seconds for the scattered writes
     nodes = []
 
     def make(layouts=(BASE,), **options):
@@ -150,6 +151,18 @@ async def test_borrower_leaves_new_blocks_to_the_home(make_node):
     node.demotion.resume()
     await node.write()
     assert node.written() == set(blocks_of([BASE], "older", TOKENS))
+
+
+async def test_write_through_does_not_copy_a_borrowed_beginning(make_node):
+    node = make_node(write="through")
+    hashes = hashes_of(BASE, "a", TOKENS)
+    node.demotion.suspended = True
+    node.request("a")
+    node.demotion.cancel(BASE.namespace, hashes[:40])  # as if they had been fetched
+    node.store.core.borrow(BASE.namespace, hashes)
+    node.demotion.resume()
+    await node.write()
+    assert set(node.disk.keys(BASE.namespace)) == set(hashes[40:])
 
 
 async def test_small_disk_is_not_written_early(make_node):
