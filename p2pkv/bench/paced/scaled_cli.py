@@ -24,7 +24,7 @@ CONSTANTS: Final = {
         "p2pkv.agent.pool.borrow": ["WINDOW_BYTES_MAX"],
         "p2pkv.agent.pool.throughput": ["FIRST_BATCH_BYTES", "BATCH_BYTES_MIN", "SAMPLE_BYTES_MIN"],
         "p2pkv.agent.prefetch.warmup": ["STEP_BYTES_MIN"],
-        "p2pkv.agent.tiers.demotion": ["BATCH_BYTES_MAX"],
+        "p2pkv.agent.tiers.write_plan": ["BATCH_BYTES_MAX"],
         "p2pkv.agent.tiers.disk": ["BATCH_BYTES_MIN"],
         "p2pkv.agent.tiers.intake": ["BATCH_BYTES_MIN"],
         "p2pkv.fetch.estimates": ["WEIGHT_BYTES", "STREAM_BYTES_PER_S", "AGENT_BYTES_PER_S"],
