@@ -5,8 +5,11 @@ import os
 import pytest
 
 from p2pkv.bench.fleet import run, systems
+from p2pkv.bench.fleet.capacity import profile, regimes
+from p2pkv.bench.fleet.capacity import run as capacity
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.scenarios import GENERATED, choose
+from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
 from p2pkv.errors import P2PKVError
@@ -60,3 +63,14 @@ def test_a_flipped_byte_in_a_loaded_block_fails_the_benchmark(tmp_path, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with pytest.raises(P2PKVError, match="wrong KV"):
         measured(tmp_path, "restarts", "p2pkv-router")
+
+
+def test_sessions_beyond_host_memory_hit_only_with_an_ssd(tmp_path):
+    sizing = Sizing(prompt_tokens=8_000, host_tokens=76_800, gpus=2, ttft_s=60.0, decode_per_s=1.0, window_s=12.0)
+    out = ResultDirectory(tmp_path, SHAPE, add=False, sizing=sizing)
+    chosen = [regime for regime in regimes.PACED if regime.name in ("capacity-host", "capacity-ssd")]
+    options = capacity.Options(SHAPE, sizing, profile.AGENTIC, sessions=[40])
+    run.on_paced_engines([], out, capacity.plan(chosen, ["offload"], options, out))
+    without_ssd, with_ssd = out.points
+    assert without_ssd.failed == with_ssd.failed == 0
+    assert without_ssd.recomputed_percent > 20 > with_ssd.recomputed_percent

@@ -70,15 +70,15 @@ AGAIN: Final = ".again"
 """The suffix of a system's second measurement, which shows the benchmark's noise."""
 DEFAULT: Final[Mapping[str, Sequence[str]]] = {
     "offload": (),
-    "offload+sticky": ("steady", "busy"),
+    "offload+sticky": ("busy",),
     "offload+hash": ("two-routers",),
     "mooncake": (),
-    "offload+router": ("steady", "busy", "fan-out"),
+    "offload+router": ("busy",),
     P2PKV: (),
     ROUTED: (),
     ROUTED + AGAIN: ("steady",),
 }
-"""The systems that run unless others are named. Some run only in the listed scenarios, to keep within an hour."""
+"""The systems that run unless others are named. Some run only in the listed scenarios, to save time."""
 
 
 class System(NamedTuple):

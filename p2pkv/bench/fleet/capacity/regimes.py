@@ -62,11 +62,11 @@ SSD: Final = Regime(
 PACED: Final = (
     Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12),
     # Plain vLLM uses only the GPUs, so one sweep stands for all scenarios.
-    Regime("capacity-host", 1.05, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED)),
+    Regime("capacity-host", 1.15, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED)),
     SSD,
     Regime(
         "ssd-restarts", 2.0, (P2PKV, ROUTED), searches=False, has_ssd=True, restarts=True, recomputed_percent_max=2.0
     ),
-    Regime("slow-link", 1.05, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
+    Regime("slow-link", 1.15, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
 )
 ON_ENGINES: Final = Regime(ALL, 1.0)
