@@ -44,8 +44,9 @@ def test_users_start_in_their_steady_state_with_the_long_tails(seed):
     assert fmean(len(user.history.prompt) for user in users) == pytest.approx(population.session_tokens, rel=0.04)
     assert sum(user.due_s < 1.5 for user in users) == pytest.approx(150 / population.cycle_s, rel=0.25)
     rounds = [[next(user.turns) for user in users] for _ in range(60)]
+    later_tokens = fmean(len(turn.prompt) for turn in itertools.chain(*rounds))
+    assert later_tokens == pytest.approx(population.session_tokens, rel=0.08)
     for turns in rounds:
-        assert fmean(len(turn.prompt) for turn in turns) == pytest.approx(population.session_tokens, rel=0.15)
         assert 8 <= sum(turn.pause_s > 72 / 8 for turn in turns) <= 12
         assert 8 <= sum(turn.output_tokens > 866 / 8 for turn in turns) <= 12
         assert max(len(turn.prompt) + turn.output_tokens for turn in turns) <= SIZING.prompt_tokens
