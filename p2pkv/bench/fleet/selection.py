@@ -40,8 +40,10 @@ def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, qu
         names = [known[0].name if shape.traces else "steady"]
     elif not names:
         names = [scenario.name for scenario in fixed if scenario.name not in ONLY_BY_NAME]
-        # A sweep would overload the user's engines unasked, and not every trace has sessions and outputs.
-        if paced and not shape.traces:
+        # A sweep would overload the user's engines unasked. Not every trace has sessions and outputs, and sizes that
+        # suit the fixed loads can leave a sweep's nodes too little memory to start.
+        has_default_sizes = shape.prompt_tokens == Shape.prompt_tokens and shape.cache_tokens == Shape.cache_tokens
+        if paced and has_default_sizes and not shape.traces:
             names.append(regimes.ALL)
     capacity_names = sorted({regimes.ALL, *(regime.name for regime in swept)})
     return Selection(

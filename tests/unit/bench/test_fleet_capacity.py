@@ -112,7 +112,8 @@ def test_the_search_finds_the_capacity(true, points_max):
         ({50: 0.5, 60: 0.9}, (">=", 60)),
         ({50: 0.5, 100: 9.0}, (">=", 50)),
         ({50: 1.1, 60: 0.9}, ("<", 50)),
-        ({50: 0.5, 60: math.inf}, ("=", 50)),
+        ({50: 0.5, 60: math.inf}, (">=", 50)),
+        ({50: 0.5, 55: math.inf}, ("=", 50)),
     ],
 )
 def test_only_a_close_bracket_is_a_capacity(strains, expected):
@@ -147,3 +148,22 @@ def test_scenarios_outside_the_default_set_run_by_name():
     assert names("tight-memory", "capacity-ssd") == ["tight-memory", "capacity-ssd"]
     assert names(paced=False) == ["steady", "busy", "fan-out"]
     assert all(systems.parse(name).name == name for regime in regimes.PACED for name in regime.systems)
+
+
+def test_sizes_for_the_fixed_loads_start_no_sweep():
+    small = Shape(cache_tokens=400_000, prompt_tokens=8_000)
+    assert not selection.select([], small, paced=True, changes=True, quick=False).regimes
+
+
+def test_the_search_comes_closer_to_a_point_that_failed():
+    assert search.next_sessions({50: 0.5, 60: math.inf}, 8_192) == 55
+
+
+def test_resuming_drops_an_invalid_point_beyond_the_bracket(tmp_path):
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
+    options = run.Options(Shape(), SIZING, profile.AGENTIC, resume=True)
+    first = run.Sweep(regimes.SSD, "p2pkv", 1, options, out).next_sessions()
+    valid = sweep("p2pkv", {first: 1, first + 10: 4})
+    out.save_sweep(valid + sweep("p2pkv", {2 * first: 9}, cpu_busy=0.9))
+    assert run.plan([regimes.SSD], ["p2pkv"], options, out) == []
+    assert ResultDirectory(tmp_path, Shape(), add=True).points == valid

@@ -101,6 +101,10 @@ class Sweep:
         strains = {sessions: point.strain(self._sizing) for sessions, point in self._done.items()}
         return search.next_sessions(strains, self._sizing.sessions_max)
 
+    def save(self) -> None:
+        """Replace the saved sweep with the points that count."""
+        self._out.save_sweep(list((self._kept | self._done).values()))
+
     def on_engines(self, frontend: Frontend) -> None:
         """Measure the remaining points on the user's engines."""
         # Their caches outlive the benchmark, so each sweep has new tokens.
@@ -138,7 +142,7 @@ class Sweep:
             asyncio.run(load.resize(sessions, round(FULL_CACHES * self._sizing.host_tokens)))
             point = measure(sessions)
             self._done[sessions] = point
-            self._out.save_sweep(list((self._kept | self._done).values()))
+            self.save()
             verdict = "met" if point.strain(self._sizing) <= 1 else "missed"
             figures = f"p90 TTFT {point.ttft_p90_s:.2f} s, recomputed {point.recomputed_percent:.1f} %"
             Progress().say(f"{what}: objective {verdict}, {figures}")
@@ -192,4 +196,10 @@ def plan(regimes: Sequence[Regime], names: Sequence[str], options: Options, out:
         for run, regime in itertools.product(range(1, options.runs + 1), regimes)
         for system in names or regime.systems
     ]
-    return [sweep for sweep in sweeps if sweep.next_sessions()]
+    unfinished = []
+    for sweep in sweeps:
+        if sweep.next_sessions():
+            unfinished.append(sweep)
+        else:
+            sweep.save()  # an invalid point that the search no longer needs would keep the report invalid
+    return unfinished

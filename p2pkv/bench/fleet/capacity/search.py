@@ -9,6 +9,8 @@ from typing import Final, Literal, NamedTuple
 STEPS: Final = (1.2, 1.2, 1.44, 2.07)
 """The factors between the first points, until two of them bracket the capacity. The last is repeated."""
 BRACKET_MAX: Final = 1.3
+FAILED_BRACKET_MAX: Final = 1.15
+"""Nothing can be interpolated toward a point whose requests failed, so a wide bracket would understate the capacity."""
 POINTS_MAX: Final = 10
 
 
@@ -26,12 +28,17 @@ def bracket(strains: Mapping[int, float]) -> tuple[int | None, int | None]:
     return met, missed
 
 
+def _is_close(strains: Mapping[int, float], met: int, missed: int) -> bool:
+    factor = BRACKET_MAX if math.isfinite(strains[missed]) else FAILED_BRACKET_MAX
+    return missed <= max(factor * met, met + 1)
+
+
 def next_sessions(strains: Mapping[int, float], sessions_max: int) -> int | None:
     """Return the number of sessions to measure after at least one point, or None if the search is over."""
     met, missed = bracket(strains)
     step = STEPS[min(len(strains), len(STEPS)) - 1]
     if met and missed:
-        if missed <= BRACKET_MAX * met:
+        if _is_close(strains, met, missed):
             return None
         sessions = round(math.sqrt(met * missed))
     elif met:
@@ -47,7 +54,7 @@ def capacity(strains: Mapping[int, float]) -> Capacity:
     met, missed = bracket(strains)
     if met is None:
         return Capacity("<", min(strains))
-    if missed is None or missed > max(BRACKET_MAX * met, met + 1):
+    if missed is None or not _is_close(strains, met, missed):
         return Capacity(">=", met)
     share = math.log(1 / strains[met]) / math.log(strains[missed] / strains[met])
     return Capacity("=", met * (missed / met) ** share)
