@@ -16,6 +16,7 @@ NEEDED = (
     "p2pkv/py.typed",
     "p2pkv/client",
     "p2pkv/bench/node/simulated/preload.c",
+    "p2pkv/bench/paced/ssd.c",
     "p2pkv/launch/tiny_model.py",
     "p2pkv/agent/dashboard/static/index.html",
     "/licenses/LICENSE",

@@ -124,7 +124,7 @@ def environment_for(names: Iterable[str]) -> dict[str, str]:
         command = ["unshare", "--net", str(find_python(cache.vllm)), "-c", f"import {', '.join(cache.modules)}"]
         done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=REPLICA_S)
         if done.returncode:
-            hint = "`make bench-setup` installs it. Mooncake also needs the packages libibverbs1 and librdmacm1."
+            hint = "`make bench-setup` installs it. Mooncake also needs ibverbs-providers, librdmacm1 and libcurl4."
             raise Unavailable(f"cannot load {name}", reason=done.stderr.strip().rpartition("\n")[2], hint=hint)
     return variables
 
