@@ -408,7 +408,7 @@ bench-setup: ## install what the benchmarks on paced engines need: the newest vL
 	@$(MAKE) --no-print-directory --jobs=$(JOBS) vllm-newest $(addsuffix /.stamp,$(ENGINES) $(VENV_MOONCAKE) $(VENV_ROUTERS)) >&2
 
 .PHONY: bench-fleet
-bench-fleet: bench-setup ## a fleet's TTFT and throughput beside other caches (needs root); BENCH_ARGS="--json"
+bench-fleet: bench-setup ## a fleet's capacity, TTFT and throughput beside other caches (needs root); BENCH_ARGS="--json"
 	@$(BIN)/p2pkv bench fleet $(BENCH_ARGS)
 
 $(VENV_ROUTERS)/.stamp: requirements/routers.txt

@@ -2,6 +2,7 @@
 
 `make bench` writes results/NAME.json. Benchmarks without a new file keep their published result. Quick runs are
 rejected, because they have too few samples. A benchmark that runs once per trace has files named NAME.TRACE.json.
+`p2pkv bench fleet` is published as two runs, "fleet" and "capacity", each with `--out results/NAME` for its plot.
 """
 
 from __future__ import annotations
@@ -251,8 +252,6 @@ def ratios_table(report: Report) -> str:
 def capacity_tables(report: Report) -> str:
     """Return each system's capacity in each scenario, the sweeps' plot, and the scenarios that have a single point."""
     capacities = [row for row in report["rows"] if "capacity_in" in row]
-    if not capacities:
-        return "Not measured."
     common = {
         "tokens_per_s_gpu": "Tokens/s per GPU",
         "longest_wait_s": "Longest wait, s",
@@ -280,6 +279,7 @@ def capacity_tables(report: Report) -> str:
 
 
 TABLES: dict[str, Callable[[Report], str]] = {
+    "capacity": capacity_tables,
     "faults": faults_table,
     "fleet": fleet_table,
     "hit": hit_table,
@@ -292,7 +292,9 @@ TABLES: dict[str, Callable[[Report], str]] = {
 }
 """The sections that show one report, by its name."""
 BY_TRACE = {"hit-rate": hit_rate_table, "eviction": eviction_table}
-OF_FLEET = {"capacity": capacity_tables, "headline": headline_table, "ratios": ratios_table}
+OF_FLEET = {"headline": headline_table, "ratios": ratios_table}
+FLEET_RUNS = {"fleet": "workload", "capacity": "capacity_in"}
+"""The published runs of the fleet benchmark, and the field that marks the rows of each one's table."""
 
 
 def section(name: str, reports: dict[str, Report]) -> str:
@@ -331,14 +333,20 @@ def main() -> int:
         if any(each["id"].endswith(".cpu_busy") and not each["ok"] for each in report["claims"]):
             print(f"error: invalid runs are not published: {name}.json was measured on busy CPUs", file=sys.stderr)
             return 1
+    plots = {name: RESULTS / name / f"{name}.svg" for name in FLEET_RUNS if name in new}
+    for name, plot in plots.items():
+        has_rows = any(FLEET_RUNS[name] in row for row in new[name]["rows"])
+        if not has_rows or not plot.exists():
+            print(f"error: {name}.json needs the scenarios of its table, and {plot}", file=sys.stderr)
+            print("hint: benchmarks/README.md has the commands.", file=sys.stderr)
+            return 1
     for name, report in new.items():
         (PUBLISHED / f"{name}.json").write_text(json.dumps(report, indent=1) + "\n")
     reports = load(PUBLISHED)
     for name in PAGES:
         (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
-    if "fleet" in new:
-        for plot in (RESULTS / "fleet").glob("*.svg"):
-            shutil.copy(plot, DOCS)
+    for plot in plots.values():
+        shutil.copy(plot, DOCS)
     print(f"published {len(new)} new result(s), and regenerated {', '.join(PAGES)}")
     return 0
 

@@ -7,6 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.bench.fleet import run as fleet
+from p2pkv.bench.fleet.points import Point, Request
+from p2pkv.bench.fleet.records import ResultDirectory
+from p2pkv.bench.fleet.sizing import Sizing
+from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
 from p2pkv.bench.node.cases import Measured
@@ -113,3 +118,29 @@ def test_overrides_are_listed_until_the_run_is_replaced(script):
     old = make_report("faults", [], [], overrides={"agents": {"store.eviction": "reuse"}})
     assert "`store.eviction=reuse` (agents)" in publish(script, "faults", faults=old)
     assert "reuse" not in publish(script, "faults", faults=make_report("faults", [], []))
+
+
+def capacity_report(directory):
+    out = ResultDirectory(directory, Shape(), add=False, sizing=Sizing(20_000, 288_000, 3, 2.0, 20.0, 30.0))
+    request = Request(1.0, 0.5, 1.0, prompt_tokens=700, cached_tokens=320, old_tokens=640, output_tokens=90)
+    usual = {"system": "p2pkv", "run": 1, "sessions": 60, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0}
+    for scenario in ("capacity-ssd", "slow-link"):
+        out.save_sweep([Point(scenario=scenario, requests=[request], **usual)])
+    return fleet.report(out, [], quick=False)
+
+
+def test_capacity_is_published_apart_from_the_fixed_loads(script):
+    page = publish(script, "capacity", capacity=capacity_report(script.RESULTS / "capacity"))
+    assert "| `capacity-ssd` | `p2pkv` | >=60 | 1 | 0.5 | 50 |" in page
+    assert "| `slow-link` | `p2pkv` | 60 | 0.5 | 1 | 0.5 | 50 |" in page
+    assert list(script.load(script.PUBLISHED)) == ["capacity"]
+    assert (script.DOCS / "capacity.svg").exists()
+
+
+@pytest.mark.parametrize("name", ["fleet", "capacity"])
+def test_a_fleet_run_without_its_rows_or_its_plot_is_rejected(script, name):
+    report = capacity_report(script.RESULTS / "fleet")
+    (script.RESULTS / "fleet" / "fleet.svg").write_text("of an earlier run")
+    (script.RESULTS / f"{name}.json").write_text(report.to_json())
+    assert script.main() == 1
+    assert list(script.PUBLISHED.iterdir()) == []
