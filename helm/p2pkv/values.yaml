@@ -25,7 +25,8 @@ config:
     socket_mode: "0660"
   store:
     # Memory for KV blocks on each node. Keeper and agent together request this value, plus 1/256 of it for page tables,
-    # plus memoryOverhead. The agent's limit adds config.peer.index_budget (default: 4GiB). A change empties the memory tier.
+    # plus memoryOverhead. The agent's limit adds config.peer.index_budget (default: 4GiB), and another 1/256 for block metadata.
+    # A change empties the memory tier.
     capacity: 32GiB
     # Allocate the arena at startup, because writes to resident pages are several times faster. A keeper always does.
     prefault: 100%

@@ -140,19 +140,21 @@ def test_memory_limit_follows_capacity(capacity: str | int) -> None:
     resources = container(render({"config.store.capacity": capacity, "keeper.enabled": False}))["resources"]
     page_tables = parse_size(capacity) // 256
     assert int(resources["requests"]["memory"]) == parse_size(capacity) + page_tables + parse_size("2GiB")
-    assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(Peer().index_budget)
+    tables = parse_size(Peer().index_budget) + parse_size(capacity) // 256
+    assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + tables
 
 
 @pytest.mark.parametrize("budget", ["64MiB", "10GB", "8gib", "8gb", 1 << 34])
 def test_memory_limit_follows_index_budget(budget: str | int) -> None:
     resources = container(render({"config.peer.index_budget": budget, "keeper.enabled": False}))["resources"]
-    assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(budget)
+    tables = parse_size(budget) + parse_size("32GiB") // 256
+    assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + tables
 
 
 def test_huge_pages_are_requested() -> None:
     values = {"config.store.capacity": "3G", "config.store.huge_pages": "huge", "keeper.enabled": False}
     limits = container(render(values))["resources"]["limits"]
-    assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str((9 << 30) + (3 << 16))}
+    assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str((9 << 30) + (3 << 22) + (3 << 16))}
 
 
 def test_disk_tier_uses_host_path_or_disk_volume() -> None:

@@ -12,6 +12,8 @@ So are reserved huge pages, which count against it on nodes with systemd 259 or 
 {{- $process := 67108864 -}}
 {{- $request := add $arena (div $arena 256) (include "p2pkv.overheadBytes" .) -}}
 {{- $limit := add $request (include "p2pkv.bytes" (default "4GiB" .Values.config.peer.index_budget)) -}}
+{{- /* Metadata and prompt order take up to 900 bytes per block, which this covers for blocks of 256 KiB or more. */ -}}
+{{- $limit = add $limit (div $capacity 256) -}}
 {{- /* Transfers to and from an object store are buffered while they run (docs/tiers.md). */ -}}
 {{- $storage := dig "shared" "url" "" .Values.config -}}
 {{- $isObjectStore := and (contains "://" $storage) (not (regexMatch "^(file|redis|valkey|unix)" $storage)) -}}
