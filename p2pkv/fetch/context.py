@@ -21,6 +21,7 @@ class FetchContext(FlightTable, Protocol):
     pull: RunPull
     estimate: Callable[[Source], Estimate]
     lower_sources: Callable[[Source], Sequence[Source]]
+    make_room: Callable[[Source, int, int], None]
     label: Callable[[int], str]
     on_pulled: Callable[[Pulled], None]
     on_rejected: Callable[[int, int, list[bytes]], None]

@@ -77,6 +77,7 @@ class Fetcher:
             Defaults to ``peers.estimate``.
         lower_sources: callback that returns the slower tiers to try after a miss at the given source. Those tiers may
             hold the block, because a node announces only its fastest copy.
+        make_room: callback invoked with the source, the namespace and the number of slots before each reservation.
         pull: function that runs each pull on its transport.
         label: function that formats a node id for log lines.
     """
@@ -100,12 +101,14 @@ class Fetcher:
         batch_limit_divisor: int = BATCH_LIMIT_DIVISOR,
         estimate: Callable[[Source], Estimate] | None = None,
         lower_sources: Callable[[Source], Sequence[Source]] = lambda source: (),
+        make_room: Callable[[Source, int, int], None] = lambda source, namespace, count: None,
         pull: RunPull = lambda transport, request: transport.pull(request),
         label: Callable[[int], str] = format_node,
     ) -> None:
         self.label = label
         self.pull = pull
         self.lower_sources = lower_sources
+        self.make_room = make_room
         self.beside = beside
         self.stall_s = stall_s
         self.lost_s = lost_s

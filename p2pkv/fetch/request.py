@@ -279,6 +279,7 @@ class FetchRequest:
         stored, and otherwise the block store's error status.
         """
         keys = batch.positions.pick(self._hashes)
+        self._fetcher.make_room(batch.source, self.namespace, len(keys))
         slots, statuses = self._fetcher.destination.reserve_range(self.namespace, keys)
         for positions, status in batch.positions.split(statuses):
             if status != Status.OK:

@@ -94,6 +94,7 @@ class Transfers:
         self.reads = LinkReads(pull, self._peer_leases, self.transports.served_bytes, direct_reads)
         self.fetcher = Fetcher(
             destination=tiers.blocks,
+            make_room=tiers.blocks.make_room,
             holders=tiers.holders.sources,
             lower_sources=self._lower_sources,
             transport=self.transports.for_source,

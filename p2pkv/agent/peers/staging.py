@@ -123,6 +123,7 @@ class Stager:
         self._blocks = blocks
         self.fetcher = Fetcher(
             destination=blocks,
+            make_room=blocks.make_room,
             holders=holders.own_sources,
             transport=transport,
             peers=peers,

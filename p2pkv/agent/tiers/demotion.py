@@ -47,6 +47,9 @@ SWEEP_S: Final = 0.5
 """
 PLAN_S: Final = 0.002
 """Seconds after which the search for blocks to write yields to the event loop."""
+SEARCH_FACTOR: Final = 8
+SEARCH_BLOCKS_MIN: Final = 1_024
+"""A read looks for written blocks among ``SEARCH_FACTOR`` times as many victims as it needs, but at least this many."""
 _NOT: Final = bytes([1]) + bytes(255)
 
 
@@ -213,6 +216,34 @@ class Demotion:
             self._queue.sweep()
         self._start_writes()
 
+    def spare_unwritten(self, namespace: int, count: int) -> None:
+        """Free slots for ``count`` blocks from the tier, if they would otherwise evict blocks that await their write.
+
+        Reads are faster than writes, so reading one prompt would destroy others. Blocks that the tier already has leave
+        memory instead, coldest first. Recent ones stay until their first use, because they may have been prefetched.
+        """
+        outlasts_memory = self._planner.tenant_capacity(namespace) > self._planner.memory_bytes
+        if not self.waiting or not self.writable or not outlasts_memory:
+            return
+        core = self._store.core
+        live, free, _ = core.room(namespace)
+        if count <= free:
+            return
+        victims = core.evictable(namespace, count - free)
+        owned = victims.select(core.owned(namespace, victims.hashes()))
+        if not owned:
+            return
+        unwritten = owned.select(self._tier.has_copies(owned).translate(_NOT))
+        if not unwritten or not any(self._backlog.select(unwritten)):
+            return
+        coldest = core.evictable(namespace, max(SEARCH_BLOCKS_MIN, SEARCH_FACTOR * count))
+        expendable = Ranges.span(0, int(COLD_SHARE * live)) | Ranges.where(coldest.used())
+        written = (Ranges.where(self._tier.has_copies(coldest)) & expendable)[: len(owned)]
+        hashes = coldest.select(written.flags(len(coldest))).hashes()
+        self._store.delete_range(namespace, hashes)
+        if self._order is not None:
+            self._order.on_used(namespace, hashes[::-1])
+
     @property
     def _is_open(self) -> bool:
         return not self._stopping and self._write_policy != "none"
@@ -240,7 +271,7 @@ class Demotion:
         while self._queue and len(self._writing) < self._writers.threads_max:
             if not self.writable:
                 self._backlog_paused = True
-                self._queue.unschedule()  # the plans would be outdated when the pause ends
+                self._backlog.unschedule()  # the plans would be outdated when the pause ends
                 break
             if self._queue.ready:
                 if not self._start_batch():

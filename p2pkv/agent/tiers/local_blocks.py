@@ -22,6 +22,7 @@ from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.errors import Busy, P2PKVError
+from p2pkv.fetch.plan import ON_DISK, Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import hbm_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
@@ -168,6 +169,11 @@ class LocalBlocks:
     def reserve_range(self, namespace: int, keys: Sequence[bytes]) -> tuple[BlockRange, bytes]:
         """Reserve arena slots. Return an entry and a status per key; the entry is a hole unless the status is OK."""
         return self.store.reserve_range(namespace, keys, time.monotonic())
+
+    def make_room(self, source: Source, namespace: int, count: int) -> None:
+        """Prepare the arena for ``count`` blocks that a fetch is about to reserve slots for."""
+        if source == ON_DISK and self.disk is not None:
+            self.disk.demotion.spare_unwritten(namespace, count)
 
     def on_lookup(self, prompt: Chain) -> None:
         """Record the reuse that a request's lookup shows."""

@@ -62,16 +62,19 @@ class WriteBacklog:
         """Make the blocks that the policy selects candidates. With ``duplicates``, a peer's disk may have them."""
         if not blocks:
             return
+        reused, others = self.select(blocks, duplicates=duplicates)
+        self._queue.add(reused, Priority.REUSED_EARLY if early else Priority.REUSED_DUE)
+        self._queue.add(others, Priority.EARLY if early else Priority.DUE)
+
+    def select(self, blocks: BlockRange, *, duplicates: bool = False) -> tuple[BlockRange, BlockRange]:
+        """Return the blocks that the policy selects: the reused ones, and the others."""
         keys = blocks.index_keys()
         selected = Ranges.span(0, len(blocks))
         if not duplicates:
             selected -= self._planner.on_peer_disks(keys)
         reused = selected & (Ranges.where(blocks.used()) | self._history.reused(keys))
         others = Ranges() if self._policy == "reused" else selected - reused
-        self._queue.add(
-            blocks.select(reused.flags(len(blocks))), Priority.REUSED_EARLY if early else Priority.REUSED_DUE
-        )
-        self._queue.add(blocks.select(others.flags(len(blocks))), Priority.EARLY if early else Priority.DUE)
+        return blocks.select(reused.flags(len(blocks))), blocks.select(others.flags(len(blocks)))
 
     def on_overtaken(self) -> None:
         """Take the newest prompt next, because eviction has reached the oldest, and would cut it short."""
@@ -79,11 +82,17 @@ class WriteBacklog:
 
     def on_hole(self) -> None:
         """Plan the scheduled prompts again, because one of their blocks was evicted."""
-        self._queue.unschedule()
+        self.unschedule()
         self._may_have_holes = True
+
+    def unschedule(self) -> None:
+        """Make the scheduled blocks candidates again."""
+        self._queue.unschedule()
+        self._planner.forget_plans()
 
     def on_idle(self) -> None:
         """Forget past pressure."""
+        self._planner.forget_plans()
         self._is_overtaken = False
         self._may_have_holes = False
 
@@ -108,10 +117,8 @@ class WriteBacklog:
         is_early = priority in (Priority.REUSED_EARLY, Priority.EARLY)
         is_through = self._policy == "through" and not is_early
         rules = Rules(as_home=is_early, expects_more=is_through)
-        room_bytes = self._planner.tenant_capacity(blocks.namespace)
         is_whole = True
-        for prompt in self._planner.prompts_of(blocks, rules, thorough=self._may_have_holes):
-            plan = self._planner.plan(prompt, blocks.namespace, rules, room_bytes)
+        for plan in self._planner.plans_for(blocks, rules, thorough=self._may_have_holes):
             is_whole &= plan.is_whole
             for planned in plan.ranges:
                 self._queue.schedule(planned, priority)

@@ -10,6 +10,8 @@ from typing import Final, NamedTuple
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import index_keys
+from p2pkv.index.key_map import RecentKeys
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.index.prompt_walk import Part, Prompt, PromptWalk
 from p2pkv.ranges import Ranges
@@ -25,6 +27,9 @@ STRIPE_SHARE: Final = 1 / 64
 """Fraction of the arena by which one rank or KV group may get ahead of the others, if that is less than a batch."""
 LOOKBACK_BLOCKS: Final = 8
 """Number of blocks before new ones at which the planner checks whether their prompt's beginning needs attention."""
+WHOLE_ENDS_MAX: Final = 1 << 13
+BEHIND_HOLES_MAX: Final = 1 << 17
+"""Numbers of keys in each generation of the tables that spare a prompt's later blocks another survey of it."""
 LARGE_TIER_FACTOR: Final = 2
 """Multiple of the arena's size from which a tier can afford a copy of everything that is in memory."""
 
@@ -57,6 +62,7 @@ class _Survey(NamedTuple):
     blocks: BlockRange
     wanted: Ranges
     usable: float
+    hole: Part | None = None
 
 
 class WritePlanner:
@@ -85,6 +91,8 @@ class WritePlanner:
         self._quotas = quotas
         self._elsewhere = elsewhere
         self._walk = PromptWalk(prompts, store.layouts)
+        self._whole_ends = RecentKeys[bool](WHOLE_ENDS_MAX)  # the last blocks of plans without a hole
+        self._hole_before = RecentKeys[Part](BEHIND_HOLES_MAX)
         self.capacity_bytes = capacity_bytes or math.inf
         self.memory_bytes = store.stats().capacity_bytes
 
@@ -106,24 +114,47 @@ class WritePlanner:
         """Divide blocks wherever another prompt may begin."""
         return (blocks[run.start : run.stop] for run, _ in self._prompts.runs(blocks.index_keys()))
 
-    def prompts_of(self, blocks: BlockRange, rules: Rules, *, thorough: bool) -> list[Prompt]:
-        """Return the prompts that lead to some blocks.
+    def forget_plans(self) -> None:
+        """Stop assuming that the blocks of earlier plans are on their way to the tier."""
+        if self._whole_ends:
+            self._whole_ends = RecentKeys(WHOLE_ENDS_MAX)
 
-        Unless ``thorough``, a beginning that needs no attention is omitted. Otherwise each block of an answer would
-        take time for its whole context.
+    def plans_for(self, blocks: BlockRange, rules: Rules, *, thorough: bool) -> list[Plan]:
+        """Plan the prompts that lead to some blocks.
+
+        A beginning whose fate is known is omitted. Otherwise each block of an answer would take time for its whole
+        context. With ``thorough``, a block in the tier does not stand for those before it.
         """
+        namespace = blocks.namespace
         hashes = blocks.hashes()
-        if not thorough:
-            self._walk.restart(len(blocks) + LOOKBACK_BLOCKS)
-            ends = list(self._walk.prompts(blocks.namespace, hashes))
-            if len(ends) == 1 and self._is_enough(ends[0].chain[:1], rules):
-                return ends
-        self._walk.restart()
-        return list(self._walk.prompts(blocks.namespace, hashes))
+        self._walk.restart(len(blocks) + LOOKBACK_BLOCKS)
+        prompts = list(self._walk.prompts(namespace, hashes))
+        if len(prompts) == 1 and self._follows_hole(prompts[0], namespace, rules):
+            return [Plan([], 0, is_whole=False)]
+        if len(prompts) != 1 or not self._is_enough(prompts[0].chain, rules, thorough):
+            self._walk.restart()
+            prompts = list(self._walk.prompts(namespace, hashes))
+        return [self.plan(prompt, namespace, rules, self.tenant_capacity(namespace)) for prompt in prompts]
 
-    def _is_enough(self, first: Chain, rules: Rules) -> bool:
-        """Return whether a plan that starts at a block can ignore those before it."""
-        if first.predecessor is None or 1 in self._tier.present(first.namespace, first.hashes):
+    def _follows_hole(self, end: Prompt, namespace: int, rules: Rules) -> bool:
+        """Return whether a hole that an earlier plan found before a prompt's end still exists, and remember that."""
+        blocks = Chain.of(namespace, dict(end.parts()).get(namespace, []))
+        if not blocks or not end.is_ordered:
+            return False
+        [(_, hole)] = self._hole_before.runs(blocks[:1].keys)
+        if hole is None or self._survey(hole, namespace, rules, is_chain=True).hole is None:
+            return False
+        self._hole_before.assign(blocks.keys, hole)
+        return True
+
+    def _is_enough(self, end: Chain, rules: Rules, thorough: bool) -> bool:
+        """Return whether the plan for a prompt's end can ignore the blocks before it."""
+        if end.predecessor is None or 1 in self._whole_ends.has(end[:LOOKBACK_BLOCKS].keys):
+            return True
+        if thorough:
+            return False
+        first = end[:1]
+        if 1 in self._tier.present(first.namespace, first.hashes) or self.on_peer_disks(first.keys):
             return True
         return rules.as_home and 0 in self._store.core.owned(first.namespace, first.hashes)
 
@@ -140,6 +171,13 @@ class WritePlanner:
         surveys = {part.namespace: self._survey(part, namespace, rules, is_chain) for part in prompt.parts()}
         size_bytes = sum(_slot_bytes(survey.blocks) for survey in surveys.values())
         share = min(max(0, room_bytes) / max(1, size_bytes), *(survey.usable for survey in surveys.values()))
+        shortest = min(surveys.values(), key=lambda survey: survey.usable)
+        for sibling, hashes in prompt.parts():
+            if share == 1:
+                self._whole_ends.assign(index_keys(sibling, hashes[-1:]), True)
+            elif shortest.hole is not None and sibling == namespace:
+                useless = hashes[math.ceil(shortest.usable * len(hashes)) :]
+                self._hole_before.assign(index_keys(sibling, useless), shortest.hole)
         wanted: dict[int, bytes] = {}
         for sibling, survey in surveys.items():
             count = len(survey.blocks)
@@ -165,7 +203,10 @@ class WritePlanner:
             holes = holes.at(self._history.missing_in_cell(chain.pick(holes).keys))
         if rules.expects_more or not is_origin:
             holes &= self._history.evicted.among(chain.keys)
-        return _Survey(blocks, lacking & writable, holes.start / len(chain) if holes else 1.0)
+        if not holes:
+            return _Survey(blocks, lacking & writable, 1.0)
+        hole = Part(part.namespace, [part.hashes[holes.start]])
+        return _Survey(blocks, lacking & writable, holes.start / len(chain), hole)
 
     def _interleave(
         self, prompt: Prompt, surveys: dict[int, _Survey], wanted: dict[int, bytes]

@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import Executor, Future
+from unittest.mock import Mock
 
 import pytest
 
@@ -140,6 +141,35 @@ async def test_nothing_is_written_behind_a_hole_in_any_rank(make_node, at_peer):
     node.demotion.resume()
     await node.write()
     assert len(node.written()) == (4 * PROMPT_BLOCKS - 1 if at_peer else 4 * 10)
+
+
+@pytest.mark.parametrize("beginning", ["in flight", "written before a loss", "lost"])
+async def test_growing_prompt_is_surveyed_in_proportion_to_its_new_blocks(make_node, beginning):
+    threads = 100 if beginning == "in flight" else 1
+    node = make_node(early=True, writers=Writers(threads, lambda size: threads), batch_bytes_min=1 << 30)
+    hashes = hashes_of(BASE, "a", 6 * TOKENS)
+    node.order.record(Chain.of(BASE.namespace, hashes))
+    if beginning == "written before a loss":
+        node.demotion._backlog.on_hole()
+        node.demotion._backlog.on_idle = lambda: None
+    node.disk.present = Mock(wraps=node.disk.present)
+
+    async def store(start):
+        batch = hashes[start : start + 16]
+        slots = node.store.reserve_range(BASE.namespace, batch, 0.0)[0]
+        node.store.commit_range(slots, bytes(16 * len(slots)), 0.0)
+        node.demotion.stored(BASE.namespace, batch)
+        if beginning != "in flight":
+            await node.write()
+
+    for start in range(16 if beginning == "lost" else 0, len(hashes) - 16, 16):
+        await store(start)
+    assert sum(len(call.args[1]) for call in node.disk.present.call_args_list) < 2 * len(hashes)
+    if beginning == "lost":
+        assert not node.written()
+        await store(0)
+        await store(len(hashes) - 16)
+        assert len(node.written()) == len(hashes)
 
 
 async def test_borrower_leaves_new_blocks_to_the_home(make_node):

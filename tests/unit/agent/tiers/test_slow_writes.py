@@ -16,8 +16,13 @@ PROMPT_BLOCKS = ARENA_BLOCKS // 16
 
 
 @pytest.fixture
-async def owner(start, tmp_path):
-    disk = Disk(path=(str(tmp_path),), capacity="128MiB", write="all", stop_s=0)
+def quotas():
+    return ()
+
+
+@pytest.fixture
+async def owner(start, tmp_path, quotas):
+    disk = Disk(path=(str(tmp_path),), capacity="128MiB", quotas=quotas, write="all", stop_s=0)
     node = await start(disk=disk, pool=Pool(enabled=False))
     node.plane.transfers.stager.fetcher.stall_s = PATIENCE_S
     return node
@@ -29,6 +34,7 @@ def read(node, keys):
         return cache.get_statuses(keys, out, PATIENCE_S * 1000).count(Status.OK)
 
 
+@pytest.mark.parametrize("quotas", [(), (f"blue={ARENA_BLOCKS * BLOCK * 7 // 4}",)], ids=["early", "late"])
 @pytest.mark.parametrize("by_peer", [False, True])
 async def test_reads_from_disk_do_not_evict_unwritten_blocks(owner, start, monkeypatch, by_peer):
     disk, prompts = owner.plane.tiers.blocks.disk, []
