@@ -228,9 +228,9 @@ class DramStore:
             self.core.open(namespace, layout.block_bytes, slot_bytes_for(layout.block_bytes))
 
     def is_fenced(self, namespace: int) -> bool:
-        """Return whether an eviction keeps new blocks out of a namespace."""
+        """Return whether an eviction keeps new blocks out of a namespace. Thread-safe."""
         layout = self._layouts.get(namespace) if self.fences else None
-        return layout is not None and any(selects(layout) for selects in self.fences.values())
+        return layout is not None and any(selects(layout) for selects in list(self.fences.values()))
 
     # ---- writing
 

@@ -12,6 +12,7 @@ import shutil
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
@@ -354,7 +355,7 @@ def test_renewing_restores_neither_a_deleted_block_nor_a_bad_one(store: SharedSt
     assert get(store, 1) == (None if fate == "deleted" else content(1))
 
 
-@pytest.mark.parametrize("deleter", ["this node", "another node"])
+@pytest.mark.parametrize("deleter", ["this node", "another node", "both"])
 @pytest.mark.parametrize("url", ["s3"], indirect=True)
 def test_a_block_that_is_deleted_during_its_rewrite_stays_deleted(store: SharedStore, url: str, deleter: str) -> None:
     assert put(store, 1)
@@ -364,12 +365,29 @@ def test_a_block_that_is_deleted_during_its_rewrite_stays_deleted(store: SharedS
     replace = cloud._replace
 
     def delete_then_replace(*arguments: object) -> None:
-        assert (store if deleter == "this node" else open_store(url)).delete(SPACE, [key(1)])
+        if deleter != "this node":
+            assert open_store(url).delete(SPACE, [key(1)])
+        if deleter != "another node":
+            deleting = thread.submit(store.delete, SPACE, [key(1)])
+            eventually(lambda: deleting.done() or store.rewrites._changed._waiters)
         replace(*arguments)
 
     cloud._replace = delete_then_replace
-    store._renew(cloud, SPACE, key(1))
+    with ThreadPoolExecutor(1) as thread:
+        store._renew(cloud, SPACE, key(1))
     assert get(store, 1) is None
+
+
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_a_cache_is_not_renewed_during_its_eviction(store: SharedStore) -> None:
+    assert put(store, 1)
+    cloud = store.objects
+    cloud.renew_s = -1e9
+    cloud._replace = Mock(wraps=cloud._replace)
+    store._renew(cloud, SPACE, key(1))
+    store._is_fenced = lambda namespace: namespace == SPACE
+    store._renew(cloud, SPACE, key(1))
+    assert cloud._replace.call_count == 1
 
 
 def test_a_directory_interns_no_names_of_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -231,6 +231,7 @@ class SharedTier:
             on_deleted=lambda namespace, keys: announcements.deleted(index_keys(namespace, keys)),
             on_missing=self._on_missing,
             may_renew=lambda: not self.demotion.suspended,
+            is_fenced=store.is_fenced,
         )
         order = None
         if self.store.renewals is not None:

@@ -30,6 +30,7 @@ from p2pkv.store.shared.destination import Destination, ReadBuffer
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, Rewritable, StorageBackend, Touchable, WrongLength, WrongType
 from p2pkv.store.shared.renewal import Renewals
+from p2pkv.store.shared.rewrite_lock import RewriteLock
 from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
 from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, BLOCK_HASH_BYTES_MIN, Layout
@@ -152,6 +153,7 @@ class SharedStore:
         on_missing: callback that receives the namespace and hash of a block that a read found to be missing or corrupt.
             It runs in the reading thread.
         may_renew: callback that returns False while no object may be rewritten. It runs in the renewing thread.
+        is_fenced: callback that returns whether a namespace is being evicted. It runs in the renewing thread.
     """
 
     def __init__(
@@ -168,12 +170,15 @@ class SharedStore:
         on_writing: Callable[[int, bytes], None] = lambda namespace, key: None,
         on_missing: Callable[[int, bytes], None] = lambda namespace, key: None,
         may_renew: Callable[[], bool] = lambda: True,
+        is_fenced: Callable[[int], bool] = lambda namespace: False,
     ) -> None:
         self.objects = objects
         self.renewals: Renewals | None = None
         if isinstance(objects, Rewritable):
             self.renewals = Renewals(partial(self._renew, objects), objects.renew_s / CHECKS_PER_RENEWAL)
+        self.rewrites = RewriteLock()
         self._may_renew = may_renew
+        self._is_fenced = is_fenced
         self.backoff = Backoff("the shared storage")
         self.counters = SharedStats()
         _, write_limits = limits_for(threads, is_parallel=objects.is_parallel)
@@ -249,8 +254,9 @@ class SharedStore:
             self._on_writing(namespace, key)  # a deletion that this node learns of later must cover the new object
             return True
 
-        if not self._is_new(namespace, key):
-            objects.rewrite(object_name(namespace, key), HEAD_BYTES + block.length, may_write)
+        with self.rewrites.rewriting(namespace, key) as is_free:
+            if is_free and not self._is_fenced(namespace) and not self._is_new(namespace, key):
+                objects.rewrite(object_name(namespace, key), HEAD_BYTES + block.length, may_write)
 
     def _record_read(self, block: SharedBlock, renewed_at: float) -> None:
         """Refresh an old block's timestamp. If that takes a rewrite, the block waits to be queued with its prompt."""
@@ -509,8 +515,9 @@ class SharedStore:
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         """Delete blocks from the shared storage, for all nodes. Return the hashes of those that existed."""
         try:
-            stored = [key for key in keys if self._exists(object_name(namespace, key), wrong_type=True)]
-            self.objects.delete([object_name(namespace, key) for key in stored])
+            with self.rewrites.deleting(namespace, keys):
+                stored = [key for key in keys if self._exists(object_name(namespace, key), wrong_type=True)]
+                self.objects.delete([object_name(namespace, key) for key in stored])
         except OSError as error:
             self.backoff.record_failure("delete from", error, write=True)
             return []

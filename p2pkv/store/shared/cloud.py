@@ -56,7 +56,7 @@ LARGE_BYTES: Final = 64 << 20
 """Size above which objects are rewritten one at a time, because each is held in memory."""
 _NO_SUCH_RANGE: Final = "416 Range Not Satisfiable"
 _REFUSED: Final = re.compile("400 Bad Request|403 Forbidden|501 Not Implemented")
-_UNSUPPORTED: Final = re.compile("400 Bad Request|501 Not Implemented")
+_UNSUPPORTED: Final = re.compile("Not ?Implemented")  # status 400 alone may be a timeout or an expired token
 _CAUSE: Final = re.compile(r'InvalidCertificate\(\s*(?P<certificate>\w+)|\bOs \{[^}]*message: "(?P<system>[^"]+)"')
 
 
@@ -69,8 +69,6 @@ class ObjectStoreBackend:
 
     def __init__(self, url: str) -> None:
         self._spare_buffers: list[memoryview] = []  # at most one for each upload that has run concurrently
-        self._rewriting: dict[str, bool] = {}  # by name, whether this node has deleted the object meanwhile
-        self._rewriting_lock = threading.Lock()
         self._large_rewrite = threading.Lock()
         self._has_conditional_writes = True
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="p2pkv-range")
@@ -170,17 +168,9 @@ class ObjectStoreBackend:
             return True
 
     def rewrite(self, name: str, size: int, may_write: Callable[[memoryview], bool]) -> None:
-        with self._rewriting_lock:
-            if name in self._rewriting:
-                return
-            self._rewriting[name] = False
         turn = self._large_rewrite if size > LARGE_BYTES else contextlib.nullcontext()
-        try:
-            with turn, _as_os_errors(), contextlib.suppress(FileNotFoundError, PreconditionError):
-                self._rewrite_if_old(name, size, may_write)
-        finally:
-            with self._rewriting_lock:
-                del self._rewriting[name]
+        with turn, _as_os_errors(), contextlib.suppress(FileNotFoundError, PreconditionError):
+            self._rewrite_if_old(name, size, may_write)
 
     def _rewrite_if_old(self, name: str, size: int, may_write: Callable[[memoryview], bool]) -> None:
         meta = self._store.head(name)
@@ -194,11 +184,7 @@ class ObjectStoreBackend:
         version: UpdateVersion = {"e_tag": meta["e_tag"]}
         if meta["version"] is not None:  # the library rejects None
             version["version"] = meta["version"]
-        try:
-            self._replace(name, content, version)
-        finally:
-            if self._rewriting[name]:
-                self.delete([name])
+        self._replace(name, content, version)
 
     def _replace(self, name: str, content: memoryview, version: UpdateVersion) -> None:
         """Write an object, on the condition that it still has this version if the store supports that."""
@@ -213,8 +199,6 @@ class ObjectStoreBackend:
         self._has_conditional_writes = False
 
     def delete(self, names: Sequence[str]) -> None:
-        with self._rewriting_lock:
-            self._rewriting.update(dict.fromkeys(self._rewriting.keys() & names, True))
         with _as_os_errors(), contextlib.suppress(FileNotFoundError):
             try:
                 self._store.delete(names)
