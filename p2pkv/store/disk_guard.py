@@ -79,12 +79,16 @@ class DiskGuard:
     def _peers(self) -> list[int]:
         return [number for number, disk in enumerate(self._disks) if disk is not self.disk and not disk.paused]
 
+    def _comparable_peers(self) -> list[int]:
+        """Return the peers in full use. One that gets no writes reads faster than those that take over its share."""
+        return [number for number in self._peers() if not self._disks[number].full]
+
     def _sample(self, *, writing: bool) -> list[Activity]:
         return [disk.activity(writing=writing) for disk in self._disks]
 
     def _watch_reads(self, now: float) -> None:
         sample = self._sample(writing=False)
-        self._reads.observe(sample, self._peers())
+        self._reads.observe(sample, self._comparable_peers())
         faults = self.disk.read_faults
         self._fault_times.extend([now] * min(FAULTS_MAX, faults - self._counted_faults))
         self._counted_faults = faults
@@ -113,9 +117,8 @@ class DiskGuard:
         return self._reads.problem
 
     def _watch_writes(self, now: float) -> None:
-        peers = [number for number in self._peers() if not self._disks[number].full]
         measurements_before = self._writes.slow_measurements
-        self._writes.observe(self._sample(writing=True), peers)
+        self._writes.observe(self._sample(writing=True), self._comparable_peers())
         problem = self._writes.problem
         # After the hold, real writes measure the disk again. They are safe, because they bypass a congested disk.
         is_confirmed = self._writes.slow_measurements > measurements_before

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
+import time
 from collections.abc import Sequence
 from functools import reduce
 from operator import or_
@@ -45,6 +47,7 @@ class Disks:
     def __init__(self, paths: Sequence[str], capacity_bytes: int, state_dir: Path | None = None) -> None:
         self.all, self.left_out = open_disks(paths, capacity_bytes, state_dir)
         self._is_closed = False
+        self._blamed_at = dict.fromkeys(self.all, -math.inf)
         self.capacity_bytes = capacity_bytes * len(self.all)
         self.files = tuple(disk.file for disk in self.all)
 
@@ -90,9 +93,15 @@ class Disks:
         return _on_any([disk.retain(namespace, keys, retained) for disk in self.all])
 
     def record_timeout(self) -> None:
-        """Record a read timeout against the disks that have stopped responding."""
+        """Record a read timeout against the disks that have stopped responding.
+
+        One stall, or a pause of the process, ends many requests together. They count as one timeout.
+        """
+        now = time.monotonic()
         for disk in self.all:
-            if disk.activity(writing=False).silent_s > TIMEOUT_SILENT_S:
+            uncounted_silence_s = min(disk.activity(writing=False).silent_s, now - self._blamed_at[disk])
+            if uncounted_silence_s > TIMEOUT_SILENT_S:
+                self._blamed_at[disk] = now
                 disk.record_timeout()
 
     def discard_corrupt(self, namespace: int, key: bytes) -> None:

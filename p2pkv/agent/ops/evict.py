@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from p2pkv.agent.cache.delete import POLL_S, WRITE_WAIT_S, delete_local
@@ -126,9 +126,7 @@ class OperatorEviction:
             await self.evict_namespaces(each for each in self.namespaces(selection) if each not in self._spared)
         if not self._dry_run and self._blocks.disk is not None and self._counts.total() != self._synced_at:
             self._synced_at = self._counts.total()
-            await asyncio.gather(
-                *(self._blocks.disk.threads.run(disk.rewrite_journal) for disk in self._blocks.disk.store.all)
-            )
+            await self._blocks.disk.rewrite_journals()
 
     async def raise_if_unattributed(self, selection: Selection) -> None:
         """Raise Busy if shared storage has blocks without a layout, which may be of the selected tenant or model."""
@@ -161,6 +159,13 @@ class OperatorEviction:
         self._blocks.store.clear(namespace)
         self._blocks.publish()
         await self._wait_for_writes(namespace, None)
+        await self._wait_for_renewals(namespace)
+
+    async def _wait_for_renewals(self, namespace: int) -> None:
+        """Wait for the renewals that began before the fence, which could restore objects that another node evicts."""
+        shared = self._blocks.shared
+        if shared is not None:
+            await _wait_while(lambda: shared.store.rewrites.is_rewriting(namespace))
 
     async def _wait_for_fetches(self, namespace: int) -> None:
         """Wait for the fetches that began before the fence, whose blocks would otherwise arrive after the eviction."""
@@ -171,11 +176,7 @@ class OperatorEviction:
                 raise Busy("cannot evict the prompt: a fetch into its cache has not finished", hint="Evict again.")
 
     async def _wait_for_writes(self, namespace: int, keys: Sequence[bytes] | None) -> None:
-        deadline = time.monotonic() + WRITE_WAIT_S
-        while any(tier.demotion.is_writing(namespace, keys) for tier in self._blocks.below):
-            if time.monotonic() >= deadline:
-                raise _unfinished_write()
-            await asyncio.sleep(POLL_S)
+        await _wait_while(lambda: any(tier.demotion.is_writing(namespace, keys) for tier in self._blocks.below))
 
     async def _evict_prompt(self, prompt: Sequence[tuple[Layout, bytes]]) -> None:
         """Evict a prompt's KV blocks from every cache that contains the prompt.
@@ -191,6 +192,7 @@ class OperatorEviction:
         for namespace, wanted in by_namespace.items():
             if not self._dry_run and self._blocks.store.is_fenced(namespace):
                 await self._wait_for_fetches(namespace)
+                await self._wait_for_renewals(namespace)
             below = await self._lower_tier_keys(namespace)
             await self._evict(namespace, await asyncio.to_thread(take_wanted, namespace, below, wanted))
             await self._evict_from_arena(namespace, wanted)
@@ -292,6 +294,14 @@ async def withdraw_pages(plane: DataPlane, selection: Selection) -> None:
             if pool in pools.all:
                 pools.apply(pool, UpdatePages.of(pages[at : at + PAGES_MAX]))
                 await asyncio.sleep(0)
+
+
+async def _wait_while(is_writing: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + WRITE_WAIT_S
+    while is_writing():
+        if time.monotonic() >= deadline:
+            raise _unfinished_write()
+        await asyncio.sleep(POLL_S)
 
 
 def _unfinished_write() -> Busy:

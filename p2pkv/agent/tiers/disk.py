@@ -38,6 +38,8 @@ BATCH_BYTES_MIN: Final = 32 << 20
 """Amount of queued blocks that one thread writes alone. An NVMe disk takes about 10 ms for it."""
 SCAN_PAUSE_S: Final = 0.01
 """Pause between the steps that withdraw a disk's blocks or announce them again. It also paces the gossip."""
+REWRITE_S: Final = 30.0
+"""Seconds that an eviction waits for a disk's new journal, which has 128 MB per million blocks."""
 
 
 class DiskTier:
@@ -56,7 +58,8 @@ class DiskTier:
         self.demotion = demotion
         self.quotas = quotas
         self._deleting: asyncio.Task[None] | None = None
-        self._journals = {each: _journal_writer(each) for each in disk.all}
+        self._journals = {device: _journal_writer(device, device.update_journal) for device in disk.all}
+        self._rewriters = {device: _journal_writer(device, device.rewrite_journal) for device in disk.all}
         self._checkers = ThreadPoolExecutor(len(disk.all), thread_name_prefix="p2pkv-disk-check")
         self._checks: dict[DiskStore, Future[None]] = {}
         self.guards = [DiskGuard(device, disk.all) for device in disk.all]
@@ -192,6 +195,14 @@ class DiskTier:
         for journal in self._journals.values():
             await journal.flush()
 
+    async def rewrite_journals(self) -> None:
+        """Make all deletions so far survive a crash. A disk that fails or hangs records a write error."""
+        for rewriter in self._rewriters.values():
+            rewriter.on_changed()
+        for disk, rewriter in self._rewriters.items():
+            if not await rewriter.flush(REWRITE_S):
+                disk.backoff.record_failure("write the journal of", rewriter.error or "timed out", write=True)
+
     async def stop(self) -> None:
         """Flush in-memory KV blocks to disk, most recently used first, until the shutdown timeout expires. Then close
         the disk tier.
@@ -216,5 +227,5 @@ def _check(guard: DiskGuard) -> None:
         disk.update_journal()
 
 
-def _journal_writer(disk: DiskStore) -> FileWriter:
-    return FileWriter(disk.directory, lambda: disk.update_journal)
+def _journal_writer(disk: DiskStore, write: Callable[[], None]) -> FileWriter:
+    return FileWriter(disk.directory, lambda: write)

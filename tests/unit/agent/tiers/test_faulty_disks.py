@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import mmap
@@ -18,6 +19,7 @@ from p2pkv.agent.tiers import disk_index
 from p2pkv.agent.tiers.demotion import THREADS
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.disk_index import DiskIndex
+from p2pkv.agent.tiers.promotion import CALL_THREADS
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import ConfigError
 from p2pkv.index.hashing import index_keys, unpack_keys
@@ -27,6 +29,7 @@ from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_files import BLOCKS, DiskFault, replace_fd
 from p2pkv.store.disk_guard import FAULTS_MAX, FAULTS_S, HOLD_MIN_S, DiskGuard
+from p2pkv.store.disk_speed import SLOW_MEASUREMENTS, Activity
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.store.mounts import NotMounted
@@ -180,6 +183,47 @@ def test_scattered_faults_withdraw_a_disk_only_if_frequent(disks: Disks, interva
         assert not is_withdrawn_at(guard, number * interval_s)
         disks.discard_corrupt(SPACE, key)
     assert is_withdrawn_at(guard, FAULTS_MAX * interval_s) == is_withdrawn
+
+
+def test_requests_that_time_out_together_count_once(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.store.disks.TIMEOUT_SILENT_S", 500.0)
+    monkeypatch.setattr(DiskStore, "activity", lambda disk, writing: Activity(silent_s=1_000.0))  # a paused process
+    for _ in range(FAULTS_MAX):
+        disks.record_timeout()
+    assert [disk.read_faults for disk in disks.all] == [1] * 4
+    assert all(disks.present(SPACE, KEYS))
+
+
+@pytest.mark.parametrize("takes_all_writes", [True, False])
+def test_slower_reads_are_expected_of_the_disk_that_takes_all_writes(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch, takes_all_writes: bool
+) -> None:
+    busy, other = disks.all[:2]
+    other.avoided = takes_all_writes
+    reads = {}
+    monkeypatch.setattr(DiskStore, "activity", lambda disk, writing: Activity() if writing else reads[disk])
+    guard = DiskGuard(busy, [busy, other])
+    for second in range(SLOW_MEASUREMENTS + 1):
+        reads[busy] = Activity(100 * second, 100 * second * SIZE, busy_s=second)
+        reads[other] = reads[busy]._replace(busy_s=second / 10)
+        guard.tick(second)
+    assert busy.withdrawn != takes_all_writes
+
+
+async def test_evictions_give_up_on_a_hung_disk(disks: Disks, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.tiers.disk.REWRITE_S", 0.0)
+    tier = DiskTier(disks, None, None, None, lambda: None)
+    hung = disks.all[0]
+    with hung._compaction_lock:  # as during a sync that hangs
+        async with asyncio.timeout(60):
+            for _ in range(CALL_THREADS):
+                await tier.rewrite_journals()
+            assert await tier.threads.run(disks.keys, SPACE)
+        assert hung.backoff.health.write_errors == CALL_THREADS
+    monkeypatch.undo()
+    errors_before = disks.errors
+    await tier.rewrite_journals()
+    assert disks.errors == errors_before
 
 
 # ---- the index
