@@ -195,25 +195,31 @@ class PullGate:
             return True
         if request.node <= SHARED_NODE:
             return bool(self._holds_on(request) or self._late_writers(request))
-        may_lack_untracked = self._confirmed.get(request.node, 0) < self._untracked
-        return may_lack_untracked or self._may_lack_deletion(request.node, request)
+        confirmed = self._confirmed.get(request.node, 0)
+        return confirmed < self._untracked or confirmed < self._last_deletion(request, after=confirmed)
 
     def _late_writers(self, request: PullRequest) -> list[int]:
         """Return the peers that may have written deleted blocks that a pull would read from shared storage."""
-        if request.node != SHARED_NODE or not self._arrivals:
+        if request.node != SHARED_NODE:
+            return []
+        last_deletion = self._last_deletion(request, after=self._untracked)
+        if not last_deletion:
             return []
         holders = self._peers_holding(index_keys(request.namespace, request.hashes))
-        return [node for node in holders if self._may_lack_deletion(node, request)]
+        return [node for node in holders if self._confirmed.get(node, 0) < last_deletion]
 
-    def _may_lack_deletion(self, node: int, request: PullRequest) -> bool:
-        """Return whether a peer has not confirmed a tracked entry that deletes any of a pull's blocks."""
-        confirmed = self._confirmed.get(node, 0)
-        if confirmed >= self._serial:
-            return False
+    def _last_deletion(self, request: PullRequest, *, after: int) -> int:
+        """Return the serial of the last arrival beyond ``after`` that deletes any of a pull's blocks, or else 0."""
+        if after >= self._serial:
+            return 0
         runs = self._by_key.runs(index_keys(request.namespace, request.hashes))
-        if any(arrival is not None and arrival.serial > confirmed for _, arrival in runs):
-            return True
-        return any(serial > confirmed and self._deletes(eviction, request) for serial, eviction in self._evictions)
+        last = max((arrival.serial for _, arrival in runs if arrival is not None and arrival.serial > after), default=0)
+        for serial, eviction in reversed(self._evictions):
+            if serial <= max(last, after):
+                break
+            if self._deletes(eviction, request):
+                return serial
+        return last
 
     def _deletes(self, change: Change, pull: PullRequest) -> bool:
         if isinstance(change, DeleteBlocks):
