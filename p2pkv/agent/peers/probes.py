@@ -29,8 +29,8 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.1
 """Interval in seconds between checks of whether to probe a peer whose circuit breaker is open."""
 PROBE_S: Final = 0.5
-DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=3e9, spread=DEFAULT_SPREAD)
-"""Default latency and throughput estimate for each of this node's disks, based on a PCIe 3 NVMe drive."""
+DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=6e9, spread=DEFAULT_SPREAD)
+"""Default latency and throughput estimate for each of this node's disks, based on a PCIe 4 NVMe drive."""
 PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=20e9, spread=DEFAULT_SPREAD)
 """Default latency and throughput estimate for reading local GPU pages, based on one GPU's PCIe 4 link. Diagnostic
 output also shows these values for KV blocks that are already in the local arena.

@@ -194,8 +194,8 @@ def make_sources(*, tcp: float, rdma: float, drives: int = 1) -> SourceMonitor:
 
 def test_unmeasured_disks_are_estimated_by_their_number() -> None:
     sources = make_sources(tcp=50e9, rdma=0.0, drives=8)
-    assert sources.default_estimate(ON_DISK).bytes_per_s == 24e9
-    assert sources.default_estimate(Source(OTHER.node, Tier.SSD)).bytes_per_s == 24e9
+    assert sources.default_estimate(ON_DISK).bytes_per_s == 48e9
+    assert sources.default_estimate(Source(OTHER.node, Tier.SSD)).bytes_per_s == 48e9
 
 
 def test_an_unmeasured_peer_is_estimated_by_the_path_that_its_blocks_take() -> None:
