@@ -58,6 +58,8 @@ ready. This wait follows the initial sync with peers.
 """
 DRAIN_S: Final = 5.0
 """Maximum time in seconds that shutdown waits for leases on KV blocks to end and for engine requests to complete."""
+SETTLE_S: Final = 2.0
+"""Maximum time in seconds that a stopping agent with a disk waits for its engines' stores, and for its peers' reads."""
 _NOT_CRASHES: Final = (ConfigError, Unavailable, OSError, asyncio.CancelledError)
 """The ends of a start that the settings, the host or a signal cause, and that say nothing about the kept memory."""
 
@@ -277,8 +279,8 @@ class Agent:
         """Shut down the agent.
 
         Unless its memory is kept, the agent first spends up to ``peer.hand_over_s`` seconds copying KV blocks to peers.
-        It then waits up to :data:`DRAIN_S` seconds for in-flight requests. Finally it stops the components, each of
-        which has its own timeout.
+        It flushes its memory to the lower tiers, leaves the cell, and waits up to :data:`DRAIN_S` seconds for in-flight
+        requests. Finally it stops the components, each of which has its own timeout.
         """
         if hand_over_s := self.config.peer.hand_over_s:
             if self._adoption is not None and self._adoption.memory.kept:
@@ -287,15 +289,28 @@ class Agent:
                 await self.ops.drain.hand_over(hand_over_s)
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
+        await self._flush_to_disk()
         await self.ops.eraser.prepare_to_leave()
+        await _wait_while(self._serves_disk_reads, SETTLE_S)
         self._update_roster()
         self.plane.network.leave()
-        deadline = time.monotonic() + DRAIN_S
-        while time.monotonic() < deadline and (self.plane.engines.in_flight or self._active_leases()):
-            await asyncio.sleep(0.02)
+        await _wait_while(lambda: self.plane.engines.in_flight or self._active_leases(), DRAIN_S)
         await self.plane.transfers.estimates_file.stop(SAVE_S)
         await self._stop_components()
         log.info("the agent has stopped")
+
+    async def _flush_to_disk(self) -> None:
+        """Flush before leaving the cell, so that peers can read this node's blocks in the meantime."""
+        disk = self.plane.tiers.blocks.disk
+        if disk is not None:
+            await _wait_while(lambda: self.plane.engines.in_flight, SETTLE_S)
+            await disk.demotion.stop()
+
+    def _serves_disk_reads(self) -> bool:
+        """Return whether a peer may be in the middle of a load from disk, whose later batches leaving would fail."""
+        transfers = self.plane.transfers
+        is_serving = bool(transfers.stager.fetcher.in_flight or transfers.bytes_leased_to_peers())
+        return is_serving and self.plane.tiers.blocks.disk is not None
 
     async def _stop_components(self) -> None:
         if self._adoption is not None and hasattr(self, "plane"):
@@ -308,6 +323,12 @@ class Agent:
 
     def _update_roster(self) -> None:
         self._roster.update(self.plane.network.peers())
+
+
+async def _wait_while(is_busy: Callable[[], object], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline and is_busy():
+        await asyncio.sleep(0.02)
 
 
 async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:
