@@ -15,6 +15,7 @@ from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
+from p2pkv.agent.tiers.disk_copies import DiskCopies
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size
 from p2pkv.fetch.cost_model import CostModel
@@ -89,7 +90,10 @@ class Transfers:
         )
         exits.push_async_callback(self.corruption.stop)
         self.pull_stats = PullStats(network)
-        self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull)
+        on_staged = DiskCopies(tiers).on_staged if config.pool.enabled else None
+        self.stager = Stager(
+            network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull, on_staged
+        )
         exits.push_async_callback(self.stager.stop)
         self.reads = LinkReads(pull, self._peer_leases, self.transports.served_bytes, direct_reads)
         self.fetcher = Fetcher(

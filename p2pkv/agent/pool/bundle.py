@@ -13,6 +13,7 @@ from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers
 from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.agent.tiers.disk_copies import DiskCopies
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
@@ -46,6 +47,7 @@ def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: 
         bytes_per_s=pool_bytes_per_s(config, transfers),
         link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, tiers.eviction.clock),
         reuse=ReuseMarks(tiers.store, tiers.reuse, tiers.blocks.disk) if tiers.blocks.below else None,
+        refuses_forwards=DiskCopies(tiers).refuses_forwards,
     )
     if takes_part(config):
         for request, handler in member.handlers.items():

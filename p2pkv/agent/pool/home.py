@@ -35,6 +35,7 @@ class Home:
 
     Args:
         on_promised: callback invoked with the blocks that a peer may now rely on this node to keep.
+        refuses_forwards: callback that returns whether a namespace's forwarded prompts may use only free memory.
 
     Attributes:
         borrowers: the live peers that may have marked copies of this node's blocks as borrowed.
@@ -51,7 +52,9 @@ class Home:
         reuse: ReuseMarks | None,
         link: LinkShare,
         on_promised: Callable[[int, Sequence[bytes]], None],
+        refuses_forwards: Callable[[int], bool],
     ) -> None:
+        self._refuses_forwards = refuses_forwards
         self.borrowers: set[int] = set()
         self._store = store
         self._eviction = eviction
@@ -88,6 +91,8 @@ class Home:
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
         """Return the value of the blocks that this node would evict for the sender's."""
         advisor = self._advisor(node, ask.namespace)
+        if self._refuses_forwards(ask.namespace) and not self.has_free_memory(ask.namespace, ask.blocks):
+            raise Busy("this node needs its memory, and the sender's disk keeps the prompt")
         return Price(self._price(advisor, ask.namespace, ask.blocks), is_reading=self._link.incoming.is_busy(node))
 
     def on_offer(self, node: int, offer: Offer) -> Offered:

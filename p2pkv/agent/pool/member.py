@@ -42,6 +42,7 @@ class PoolMember:
         enabled: if false, every lookup goes to the local policy, and no block is borrowed or forwarded.
         bytes_per_s: the maximum rate at which this node hands blocks to peers, or None for a share of ``link``.
         reuse: the node's reuse marks, or None if it has no lower tier.
+        refuses_forwards: see :class:`Home`.
 
     Attributes:
         handlers: the handler of each request type. It takes the sending node and the request.
@@ -60,6 +61,7 @@ class PoolMember:
         bytes_per_s: float | None,
         link: LinkShare,
         reuse: ReuseMarks | None = None,
+        refuses_forwards: Callable[[int], bool] = lambda namespace: False,
     ) -> None:
         self.stats = PoolStats()
         self._eviction = eviction
@@ -75,7 +77,9 @@ class PoolMember:
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         quota = QuotaRoom(store, intake, order)
-        self._home = home = Home(store, eviction, peers, intake, quota, order, reuse, link, self._on_promised)
+        self._home = home = Home(
+            store, eviction, peers, intake, quota, order, reuse, link, self._on_promised, refuses_forwards
+        )
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )

@@ -167,6 +167,10 @@ class Demotion:
         """Whether the write policy also selects blocks that were not reused."""
         return self._write_policy in ("all", "through")
 
+    def keeps_everything(self, namespace: int) -> bool:
+        """Return whether a namespace's blocks can be expected to outlast their eviction from memory in this tier."""
+        return self.writes_all and self.writable and self._planner.is_large(namespace)
+
     def is_writing(self, namespace: int, keys: Sequence[bytes] | None = None) -> bool:
         """Return whether any of the given KV blocks, or by default any of the namespace, is being written."""
         batches = [batch for batch in self._writing.values() if batch.namespace == namespace]

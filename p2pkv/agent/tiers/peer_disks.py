@@ -57,9 +57,13 @@ class PeerDisks:
         return bytes(flags)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether this node's engines have looked up a prompt recently."""
+        return time.monotonic() < self._idle_at
+
+    @property
     def _enabled(self) -> bool:
-        is_busy = time.monotonic() < self._idle_at
-        return is_busy and not self._index.sampled_nodes and FEATURE in self._network.card.features
+        return self.is_busy and not self._index.sampled_nodes and FEATURE in self._network.card.features
 
     def _tiers(self, keys: bytes) -> list[tuple[range, set[Tier]]]:
         """Return runs of index keys, each with the tiers in which other members announce its blocks."""
