@@ -68,6 +68,7 @@ class Lookup:
     responses: deque[tuple[int, list[range], object]] = field(default_factory=deque)
     abandoned: str = ""  # the reason
     complete: bool = False
+    prefill_weight: int = 1  # the number of requests for which the time of its prefill counts
     reported: set[int] = field(default_factory=set)  # the groups whose hit in the engine's own cache the agent knows
 
     @property
@@ -139,8 +140,7 @@ class Lookups:
         """Number of blocks treated as misses because their lookup failed, keyed by reason. The caller resets the counts
         after reading them.
         """
-        self.prefill_weight = 1
-        """The number of requests for which a prefill's time counts."""
+        self._prefill_weight = 1
         self._step = 0
         self._wait_left_s = options.lookup_wait_ms / 1000
 
@@ -218,7 +218,7 @@ class Lookups:
 
     def on_scheduled(self, requests: int) -> None:
         """Record how many requests a step computes. A prefill would delay them all, whereas a load delays none."""
-        self.prefill_weight = min(1 + requests, PREFILL_WEIGHT_MAX)
+        self._prefill_weight = min(1 + requests, PREFILL_WEIGHT_MAX)
 
     def end_step(self) -> None:
         """Let the next scheduler step block on lookups for ``lookup_wait_ms`` again."""
@@ -366,6 +366,7 @@ class Lookups:
             hashes_per_block = layout.block_tokens // layout.hash_block_tokens
             if self._options.cost_aware and not layout.rank:  # shards load in parallel, so the first stands for all
                 pace = self._pace.of(first * hashes_per_block, hashes_per_block)
+                lookup.prefill_weight = max(lookup.prefill_weight, self._prefill_weight)
             if not lookup.repeated and first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
                 before = keys_of(request, layout, range(first))
         keys = list(chain.from_iterable(keys_of(request, layout, run) for run in runs))
@@ -384,5 +385,5 @@ class Lookups:
             covered=resumes or synthetic,
             synthetic=synthetic,
             trace=trace,
-            prefill_weight=self.prefill_weight,
+            prefill_weight=lookup.prefill_weight,
         )

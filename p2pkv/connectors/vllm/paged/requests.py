@@ -208,7 +208,7 @@ class Requests:
             self._attempts[name].failures += 1  # a retry would end in the same way
         # The engine would prefill these requests one after another, so the timeout is the sum of their prefill times.
         prefill_total_s = sum(loading.prefill_s for loading in self._loading.values())
-        worthwhile_s = max(LOAD_S_MIN, self._lookups.prefill_weight * prefill_total_s)
+        worthwhile_s = max(LOAD_S_MIN, lookup.prefill_weight * prefill_total_s)
         timeout_s = min(self._options.load_deadline_ms / 1000, worthwhile_s)
         trace = sampled_context(request.trace_headers)
         self._new.append(Load(name, groups, timeout_s, priority=request.priority, rejected=unaligned, trace=trace))
