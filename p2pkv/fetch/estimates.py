@@ -205,6 +205,7 @@ class _Measurements:
         else:  # a disk's long reads consist of short batches
             is_latency_bound = busy_s < LATENCY_BOUND_S and moved.seconds - moved.first_byte_s < WEIGHT_S
             observed_s = min(busy_s, STORAGE_HISTORY_S)
+            busy_s = max(busy_s, SHORT_S)  # a drive's cache or burst allowance can serve a shorter read
         if not moved.was_queued:
             unexplained_s = max(0.0, moved.seconds - moved.bytes_moved * self.pace)
             latency_s = unexplained_s if is_latency_bound else min(unexplained_s, moved.first_byte_s)
