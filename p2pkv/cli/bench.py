@@ -70,6 +70,7 @@ def interruptible() -> Iterator[None]:
 
 @app.command()
 def fleet(
+    context: typer.Context,
     engines: Annotated[
         list[str] | None,
         typer.Option(
@@ -182,6 +183,11 @@ def fleet(
         raise InvalidArgument("capacity on --engines requires --gpus")
     if engines and chosen.scenarios and resume:
         raise InvalidArgument("with --engines, --resume continues only --scenario capacity", hint="Use --add.")
+    # These are not errors, because --add needs the flags of the saved measurements, whatever their scenarios.
+    for option in chosen.unused_options(paced=not engines):
+        source = context.get_parameter_source(option)
+        if source and source.name == "COMMANDLINE":
+            print(f"warning: --{option.replace('_', '-')} has no effect on this run's scenarios", file=sys.stderr)
     sized = sizing.with_defaults(
         prompt_tokens or min(shape.prompt_tokens, sizing.PACED_PROMPT_TOKENS),
         host_tokens=cache_tokens,

@@ -73,6 +73,16 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
         return sum(request.decode_s is None for request in self.requests)
 
     @property
+    def has_failed(self) -> bool:
+        """Whether more requests failed than the objective allows."""
+        return self.failed > FAILED_SHARE_MAX * len(self.requests)
+
+    @property
+    def may_be_outage(self) -> bool:
+        """Whether the user's engines failed. From outside, an overload cannot be told from a dead engine."""
+        return self.cpu_busy is None and self.has_failed
+
+    @property
     def ttft_p90_s(self) -> float:
         """The p90 TTFT. That of a failed request is infinite.
 
@@ -124,7 +134,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
     def strain(self, sizing: Sizing) -> float:
         """Return the worse of TTFT and time per token, as a multiple of its limit. Up to 1 meets the objective."""
-        if not self.requests or self.failed > FAILED_SHARE_MAX * len(self.requests):
+        if not self.requests or self.has_failed:
             return math.inf
         return max(self.ttft_p90_s / sizing.ttft_s, self.token_p90_s * sizing.decode_per_s)
 

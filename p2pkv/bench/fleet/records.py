@@ -16,6 +16,14 @@ from p2pkv.config.files import read_limited
 from p2pkv.errors import InvalidArgument
 
 FILE_BYTES_MAX: Final = 256 << 20
+FLAGS: Final = {
+    "host_tokens": "--cache-tokens",
+    "ttft_s": "--ttft",
+    "decode_per_s": "--decode-speed",
+    "window_s": "--window",
+    "traces": "--trace",
+}
+"""The flags that are not named like the saved fields that they set."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -99,8 +107,10 @@ class ResultDirectory:
         if saved.points and saved.sizing and sizing:
             other |= _differences(saved.sizing, sizing)
         if other:
-            hint = "Pass these values as before, or omit --add and --resume."
-            raise InvalidArgument("the saved measurements are of other workloads", **other, hint=hint)
+            hint = "Pass or omit these flags as before, or choose another --out."
+            paced = any(point.cpu_busy is not None for point in saved.points)
+            flags = _as_flags(other, paced=paced)
+            raise InvalidArgument("the saved measurements are of other workloads", **flags, hint=hint)
         self.samples = saved.samples
         self.points = saved.points
         self.sizing = sizing or saved.sizing
@@ -129,6 +139,13 @@ class ResultDirectory:
         partial = self._file.with_suffix(".part")
         partial.write_bytes(msgspec.json.encode(_Saved(self._shape, self.samples, self.sizing, self.points)))
         partial.replace(self._file)
+
+
+def _as_flags(fields: dict[str, object], *, paced: bool) -> dict[str, object]:
+    flags = FLAGS | {"gpus": "--replicas" if paced else "--gpus"}
+    # Other defaults follow from these two, so naming the rest would blame flags that the user has not changed.
+    causes = [name for name in ("prompt_tokens", "gpus") if name in fields]
+    return {flags.get(name, "--" + name.replace("_", "-")): fields[name] for name in causes or fields}
 
 
 def _differences(saved: Shape | Sizing, given: Shape | Sizing) -> dict[str, object]:

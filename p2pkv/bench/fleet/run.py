@@ -166,6 +166,8 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
         targets += results.targets(fleet_rows, ratios)
         plots["fleet.svg"] = plot.bars(fleet_rows, note)
     if out.points and out.sizing:
+        for warning in capacity.warnings(out.points):
+            Progress().say(f"warning: {warning}")
         point_rows = capacity.point_rows(out.points, out.sizing)
         capacity_rows = capacity.capacity_rows(out.points, out.sizing)
         rows += [*point_rows, *capacity_rows]

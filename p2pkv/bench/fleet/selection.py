@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from p2pkv.bench.fleet import scenarios
 from p2pkv.bench.fleet.capacity import regimes
 from p2pkv.bench.fleet.capacity.regimes import Regime
-from p2pkv.bench.fleet.scenarios import Scenario
+from p2pkv.bench.fleet.scenarios import Hardware, Scenario
 from p2pkv.bench.fleet.workloads import Shape
 
 ONLY_BY_NAME: Final = frozenset({"no-hits", "two-routers", "join", "tight-memory", "large-blocks"})
@@ -21,6 +21,20 @@ class Selection(NamedTuple):
     scenarios: list[Scenario]
     regimes: list[Regime]
     order: list[str]
+
+    def unused_options(self, *, paced: bool) -> list[str]:
+        """Return the command's options that do not affect these scenarios."""
+        has_tight_memory = any(scenario.hardware is Hardware.TIGHT_MEMORY for scenario in self.scenarios)
+        is_used = {
+            "concurrency": bool(self.scenarios),
+            "output_tokens": bool(self.scenarios),
+            "working_set": has_tight_memory,
+            "decode_speed": bool(self.regimes),
+            "replicas": paced or bool(self.scenarios),
+            "connector": paced,
+            "changes": paced,
+        }
+        return [name for name, used in is_used.items() if not used]
 
 
 def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, quick: bool) -> Selection:

@@ -1,11 +1,13 @@
 """The capacity scenarios' users, objective, search and targets."""
 
+import dataclasses
 import itertools
 import json
 import math
 from statistics import fmean
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pkv.bench.fleet import selection, systems
@@ -15,6 +17,7 @@ from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.cli.app import command
 from p2pkv.errors import InvalidArgument
 
 SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)
@@ -167,3 +170,50 @@ def test_resuming_drops_an_invalid_point_beyond_the_bracket(tmp_path):
     out.save_sweep(valid + sweep("p2pkv", {2 * first: 9}, cpu_busy=0.9))
     assert run.plan([regimes.SSD], ["p2pkv"], options, out) == []
     assert ResultDirectory(tmp_path, Shape(), add=True).points == valid
+
+
+def test_an_outage_fails_the_check_and_is_measured_again(tmp_path):
+    points = [point([FAST], "a", 8), point([FAST, replace(FAST, decode_s=None)], "a", 16)]
+    assert not results.capacity_rows(points, SIZING)[0].valid
+    assert not claims(points)["a.met"].ok
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
+    out.save_sweep(points)
+    options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[8, 16], resume=True)
+    assert run.Sweep(regimes.SSD, "a", 1, options, out).next_sessions() == 16
+
+
+def test_the_check_needs_a_point_that_meets_the_objective():
+    assert claims(sweep("a", {8: 1, 16: 4}))["a.met"].ok
+    assert not claims(sweep("a", {8: 4}))["a.met"].ok
+    assert "offload.met" not in claims(sweep("offload", {8: 4}, cpu_busy=0.1))
+
+
+def test_a_p90_of_few_requests_has_a_warning():
+    (warning,) = results.warnings([point([FAST] * 5), point([FAST] * 50)])
+    assert "there were 5." in warning
+
+
+@pytest.mark.parametrize(
+    ("change", "cpu_busy", "named"),
+    [
+        ({"gpus": 1, "host_tokens": 1}, None, {"--gpus"}),
+        ({"gpus": 1, "host_tokens": 1}, 0.1, {"--replicas"}),
+        ({"host_tokens": 1, "decode_per_s": 1}, None, {"--cache-tokens", "--decode-speed"}),
+    ],
+)
+def test_a_refusal_to_resume_names_the_changed_flags(tmp_path, change, cpu_busy, named):
+    ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING).save_sweep([point([FAST], cpu_busy=cpu_busy)])
+    with pytest.raises(InvalidArgument) as raised:
+        ResultDirectory(tmp_path, Shape(), add=False, resume=True, sizing=dataclasses.replace(SIZING, **change))
+    assert set(raised.value.context) == named
+
+
+@pytest.mark.parametrize(
+    ("scenario", "unused"),
+    [("capacity", ["--concurrency", "--output-tokens"]), ("steady", ["--decode-speed"]), ("steady,capacity", [])],
+)
+def test_flags_without_an_effect_have_a_warning(tmp_path, scenario, unused):
+    # With nothing to add to, the command ends before it starts a fleet.
+    line = f"bench fleet --scenario {scenario} --concurrency 2 --output-tokens 40 --decode-speed 5 --add"
+    result = CliRunner().invoke(command(), [*line.split(), "--out", str(tmp_path)])
+    assert [warning.split()[1] for warning in result.stderr.splitlines()] == unused

@@ -16,6 +16,8 @@ from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, ratio, rounded
 
 REPEAT_PERCENT_MAX: Final = 10.0
+REQUESTS_MIN: Final = 50
+"""With fewer requests in a point, fewer than five lie beyond its p90."""
 
 
 class CapacityRow(Row, frozen=True, kw_only=True):
@@ -25,7 +27,7 @@ class CapacityRow(Row, frozen=True, kw_only=True):
         relation: ``=``, or ``>=`` or ``<`` if ``sessions`` is only a bound, or ``?`` if runs have opposite bounds.
         lowest: the lowest capacity of a run.
         tokens_per_s_gpu: this and the next two figures are those of the highest point that met the objective.
-        valid: whether the CPUs were idle enough at the points that decide the capacity.
+        valid: whether the points that decide the capacity are conclusive.
     """
 
     capacity_in: str
@@ -62,6 +64,22 @@ class PointRow(Row, frozen=True, kw_only=True):
     gpu_fill: float | None
     cpu_busy: float | None
     by_cause: dict[str, int]
+
+
+def is_conclusive(point: Point) -> bool:
+    """Return whether a point shows the effect of its load, and not that of busy CPUs or an outage."""
+    return is_valid(point) and not point.may_be_outage
+
+
+def warnings(points: Sequence[Point]) -> Iterator[str]:
+    """Yield a warning for each point whose verdict is doubtful."""
+    for point in _ordered(points):
+        what = f"{point.system}, {point.scenario}, run {point.run}, {point.sessions} sessions"
+        count = len(point.requests)
+        if point.may_be_outage:
+            yield f"{what}: {point.failed} of {count} requests failed. Check the engines, then use --resume."
+        elif count < REQUESTS_MIN:
+            yield f"{what}: a reliable p90 needs {REQUESTS_MIN} requests, but there were {count}. Raise --window."
 
 
 def _ordered(points: Sequence[Point]) -> list[Point]:
@@ -136,7 +154,7 @@ def _capacity_row(points: Sequence[Point], sizing: Sizing) -> CapacityRow:
         longest_wait_s=mean(_longest_wait_s),
         recomputed_percent=mean(lambda point: point.recomputed_percent),
         objective=f"{sizing.ttft_s:.3g} s, {sizing.decode_per_s:g} tokens/s",
-        valid=all(map(is_valid, deciding)),
+        valid=all(map(is_conclusive, deciding)),
     )
 
 
@@ -147,6 +165,9 @@ def targets(points: Sequence[Point], rows: Sequence[CapacityRow]) -> Iterator[Ta
         yield at_most("fleet.capacity.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs at the busiest point")
     yield from _recomputation_targets(points)
     for row in rows:
+        is_paced_rival = bool(busy) and is_rival(row.system)  # an upper bound is enough to compare with it
+        if not is_paced_rival:
+            yield _objective_met(row)
         others = [other for other in rows if other.capacity_in == row.capacity_in]
         rivals = [other for other in others if is_rival(other.system)]
         if rivals and row.system in (P2PKV, ROUTED):
@@ -167,11 +188,20 @@ def _recomputation_targets(points: Sequence[Point]) -> Iterator[Target]:
         yield at_most(f"{name}.failed", sum(point.failed for point in own), 0, "requests", f"{what}, failed")
 
 
+def _lower_bound(row: CapacityRow) -> float:
+    has_lower_bound = row.valid and row.relation in ("=", ">=")
+    return row.sessions if has_lower_bound else math.nan
+
+
+def _objective_met(row: CapacityRow) -> Target:
+    what = f"{row.capacity_in}: {row.system} meets the objective in a valid sweep"
+    return at_least(f"fleet.{row.capacity_in}.{row.system}.met", _lower_bound(row), 1, "sessions", what)
+
+
 def _against_rivals(own: CapacityRow, rivals: Sequence[CapacityRow]) -> Target:
     best = max(rivals, key=lambda rival: rival.sessions)
-    has_lower_bound = own.valid and own.relation in ("=", ">=")
     have_upper_bounds = all(rival.valid and rival.relation in ("=", "<") for rival in rivals)
-    value = own.sessions / best.sessions if has_lower_bound and have_upper_bounds else math.nan
+    value = _lower_bound(own) / best.sessions if have_upper_bounds else math.nan
     what = f"{own.capacity_in}: sessions of {own.system} vs. {best.system}"
     return at_least(f"fleet.{own.capacity_in}.{own.system}.sessions", value, 1.0, "x", what)
 

@@ -17,6 +17,7 @@ from p2pkv.bench.fleet.capacity import search
 from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
 from p2pkv.bench.fleet.capacity.profile import Profile
 from p2pkv.bench.fleet.capacity.regimes import Regime
+from p2pkv.bench.fleet.capacity.results import is_conclusive
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
@@ -84,7 +85,7 @@ class Sweep:
         self._population = Population(options.profile, options.sizing, self._seed)
         self._first_sessions = math.ceil(regime.first_fill * self._sizing.host_tokens / self._population.session_tokens)
         saved = {point.sessions: point for point in out.points if point.sweep == (regime.name, system, run)}
-        self._done = {count: point for count, point in saved.items() if options.resume and results.is_valid(point)}
+        self._done = {count: point for count, point in saved.items() if options.resume and is_conclusive(point)}
         # Given numbers extend a saved sweep, and a search replaces it.
         self._kept = saved if options.sessions else {}
 
