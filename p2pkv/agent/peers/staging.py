@@ -1,7 +1,7 @@
 """Reads KV blocks from a peer's disk or GPU pages. The peer first stages the blocks by copying them into its arena, and
 they are then pulled like any other arena block. A fetch keeps several such pulls in flight, so the two steps overlap.
 
-This works over both TCP and NIXL. Staged blocks stay in the peer's arena, so later readers get them from memory.
+This works over both TCP and NIXL. Later readers get staged blocks from the peer's arena, until it needs their slots.
 """
 
 from __future__ import annotations
