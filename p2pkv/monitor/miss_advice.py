@@ -28,7 +28,7 @@ ADVICE: Final[Mapping[str, Advice]] = {
     ),
     Cause.EVICTED: Advice(
         "evicted",
-        "Raise store.capacity if the capacity curve rises, or add a disk tier. If the curve is flat, check tenant "
+        "Raise store.capacity if the capacity curve rises, or add disk space. If the curve is flat, check tenant "
         "quotas, the pool's duplication, and that peers serve the tenant.",
     ),
     Cause.NODE_LOST: Advice(

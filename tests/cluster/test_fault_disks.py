@@ -129,6 +129,9 @@ def test_a_disk_with_hung_writes_does_not_stop_the_others(node: Node) -> None:
     keys = new_keys(PROMPT_BLOCKS)
     node.cache.put(keys, blocks_of(keys, BLOCK))
     node.assert_reported("avoided")
+    eventually(lambda: node.agent.metric("p2pkv_disk_blocks") == PROMPT_BLOCKS, 60)
+    deleted = keys
+    assert all(node.cache.delete(deleted))
     for _ in range(20):
         expected = node.agent.metric("p2pkv_disk_written_blocks_total") + PROMPT_BLOCKS
         keys = new_keys(PROMPT_BLOCKS)
@@ -136,6 +139,7 @@ def test_a_disk_with_hung_writes_does_not_stop_the_others(node: Node) -> None:
         eventually(lambda count=expected: node.agent.metric("p2pkv_disk_written_blocks_total") >= count, 60)
     node.fault("write-hangs").unlink()
     eventually(lambda: node.state() == "ok", 60)
+    assert not any(node.cache.match(deleted).present)
 
 
 def test_status_shows_the_bytes_written_per_day(node: Node) -> None:
@@ -143,10 +147,10 @@ def test_status_shows_the_bytes_written_per_day(node: Node) -> None:
     report = eventually(lambda: node.status()["uptime_s"] >= 1 and node.status(), 60)
     per_day = sum(disk["written_bytes_per_day"] for disk in report["disks"])
     assert per_day == pytest.approx(PROMPT_BLOCKS * BLOCK * DAY_S / report["uptime_s"], rel=0.3)
-    assert disk_lines(report)[0].endswith("per day if that rate continues")
+    assert disk_lines(report)[0].endswith("per day projected")
 
     report["uptime_s"] = 2 * DAY_S
     report["disks"][-1] |= {"written_bytes_per_day": 6 * 10**12, "file_system_bytes": 4 * 10**12}
     lines = disk_lines(report)
     assert lines[0].endswith("per day on average")
-    assert lines[-1] == f"{node.faulty}: ok, 6.00 TB per day (1.50 DWPD)"
+    assert lines[-1] == f"{node.faulty}: ok, 5.5 TiB per day (1.50 DWPD)"

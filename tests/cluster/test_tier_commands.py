@@ -210,6 +210,8 @@ def test_status_reports_the_daily_write_limit(cluster: Cluster, disk: dict[str, 
     store(agent, 4)
     [found] = eventually(lambda: findings(agent, "tier-not-written"))
     assert "daily write limit" in found["text"] and agent.log().count("write_max_per_day is reached") == 1
+    disks = json.loads(agent.http("/v1/status")[1])["disks"]
+    assert sum(row["written_bytes_per_day"] for row in disks) <= 2 << 20
 
 
 def test_explain_names_the_disk(cluster: Cluster, disk: dict[str, object]) -> None:

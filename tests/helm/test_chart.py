@@ -16,6 +16,7 @@ import p2pkv
 from p2pkv.agent.deletions import files as deletion_files
 from p2pkv.agent.deletions import shared_writes
 from p2pkv.agent.retention import saved
+from p2pkv.agent.tiers import write_budget_file
 from p2pkv.config import Config, Peer, load, parse_size
 from p2pkv.fetch import estimates_file
 from p2pkv.gossip import identity, roster
@@ -178,7 +179,7 @@ def test_disk_tier_uses_host_path_or_disk_volume() -> None:
 def test_state_files_follow_a_change_of_the_agents_user() -> None:
     agents = next(manifest for manifest in render({"memlock": True}) if manifest["kind"] == "DaemonSet")
     [directories] = agents["spec"]["template"]["spec"]["initContainers"]
-    for module in deletion_files, shared_writes, saved, estimates_file, identity, roster:
+    for module in deletion_files, shared_writes, saved, estimates_file, identity, roster, write_budget_file:
         assert f"/var/lib/p2pkv/{module.FILE}" in directories["command"]
 
 

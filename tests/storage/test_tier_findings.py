@@ -134,3 +134,14 @@ async def test_idle_leader_notices_that_writes_work_again(start: Start, monkeypa
     allow_writes()
     await until(lambda: found(agent, "works again"))
     assert not failing_tiers(agent.plane.tiers.blocks)
+
+
+@pytest.mark.parametrize("write", ["none", "all"])
+async def test_only_a_writer_renews_what_it_reads(start: Start, monkeypatch: pytest.MonkeyPatch, write: str) -> None:
+    class RewrittenDirectory(DirectoryBackend):
+        def rewrite(self, *_: object) -> None: ...
+
+    monkeypatch.setattr(shared_tier, "open_backend", lambda url, _: RewrittenDirectory(Path(url)))
+    _, tier = await start(write=write)
+    assert tier.store.renewals is not None
+    assert (tier.demotion._order is None) == (write == "none")

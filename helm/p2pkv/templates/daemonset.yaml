@@ -92,7 +92,7 @@ spec:
             - {{ .Values.engines.directory | quote }}
             - {{ .Values.stateDirectory | quote }}
             - {{ printf "%s/agent.sock" .Values.engines.directory | quote }}
-            {{- range list "identity.json" "lock" "deletions.log" "shared-writes.log" "retention.msgpack" "roster.json" "estimates.json" }}
+            {{- range list "identity.json" "lock" "deletions.log" "shared-writes.log" "retention.msgpack" "roster.json" "estimates.json" "disk-writes.json" }}
             - {{ printf "%s/%s" $.Values.stateDirectory . | quote }}
             {{- end }}
           securityContext:

@@ -23,8 +23,12 @@ from p2pkv.wire.deletions import DeleteBlocks
 from p2pkv.wire.fields import Delete, Deleted
 
 WRITE_WAIT_S: Final = 10.0
-"""Maximum time in seconds that a deletion waits for an in-flight write to disk or shared storage. A write that finishes
+"""Maximum time in seconds that a deletion waits for an in-flight write to shared storage. A write that finishes
 after the deletion would restore the block.
+"""
+DISK_WAIT_S: Final = 1.0
+"""The shorter wait for a disk, which fits into a client's deadline. A disk discards a write whose block has left the
+arena, so this only has to cover the instant between that check and the commit, which involves no I/O.
 """
 POLL_S: Final = 0.01
 ASK_S: Final = APPEND_S / 2
@@ -32,7 +36,12 @@ ASK_S: Final = APPEND_S / 2
 
 
 async def delete_local(
-    blocks: LocalBlocks, namespace: int, keys: Sequence[bytes], tiers: Sequence[DiskTier | SharedTier] | None = None
+    blocks: LocalBlocks,
+    namespace: int,
+    keys: Sequence[bytes],
+    tiers: Sequence[DiskTier | SharedTier] | None = None,
+    *,
+    disk_wait_s: float = DISK_WAIT_S,
 ) -> set[bytes]:
     """Delete KV blocks from the arena and from the given storage tiers, and return the hashes of the blocks that
     existed.
@@ -47,11 +56,12 @@ async def delete_local(
         if tier is not None and keys:
             if isinstance(tier, DiskTier):  # a write that hangs must not keep the other blocks readable
                 deleted.update(tier.delete(namespace, keys))
-            deadline = time.monotonic() + WRITE_WAIT_S
+            deadline = time.monotonic() + (disk_wait_s if isinstance(tier, DiskTier) else WRITE_WAIT_S)
             while tier.demotion.is_writing(namespace, keys) and time.monotonic() < deadline:
                 await asyncio.sleep(POLL_S)
             if isinstance(tier, DiskTier):
                 deleted.update(tier.delete(namespace, keys))
+                tier.delete_after_writes(namespace, keys)
                 await tier.flush_deletions()
             else:
                 deleted.update(await tier.threads.run(tier.store.delete, namespace, keys))

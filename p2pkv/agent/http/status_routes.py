@@ -118,8 +118,13 @@ def _disks(plane: DataPlane) -> list[DiskStatus]:
     for disk in tier.store.all:
         row = rows[str(disk.directory)]
         row.written_bytes = disk.activity(writing=True).moved_bytes  # a discarded write wears the disk too
-        row.written_bytes_per_day = round(row.written_bytes / uptime_days)
         row.file_system_bytes = disk.file_system_bytes
+    days = uptime_days
+    limit_bytes = tier.demotion.budget.bytes_per_day
+    if limit_bytes:  # the rate cannot continue beyond the limit
+        days = max(days, sum(row.written_bytes for row in rows.values()) / limit_bytes)
+    for row in rows.values():
+        row.written_bytes_per_day = round(row.written_bytes / days)
     return list(rows.values())
 
 

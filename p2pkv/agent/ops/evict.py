@@ -257,7 +257,11 @@ class OperatorEviction:
     async def _evict(self, namespace: int, keys: Sequence[bytes]) -> None:
         for start in range(0, len(keys), STEP_BLOCKS):
             batch = keys[start : start + STEP_BLOCKS]
-            deleted = batch if self._dry_run else await delete_local(self._blocks, namespace, batch, self._tiers())
+            deleted = (
+                batch
+                if self._dry_run
+                else await delete_local(self._blocks, namespace, batch, self._tiers(), disk_wait_s=WRITE_WAIT_S)
+            )
             if not self._dry_run:
                 self._plane.retention.guard.on_blocks_deleted(namespace, batch)
             if packed := index_keys(namespace, list(deleted)):

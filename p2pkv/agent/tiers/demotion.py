@@ -122,7 +122,7 @@ class Demotion:
             store, tier, history, prompts, capacity_bytes=capacity_bytes, quotas=quotas, elsewhere=elsewhere
         )
         self._flush_order = FlushOrder(store, tier, prompts, self._planner)
-        self._budget = WriteBudget(write_max, clock)
+        self.budget = WriteBudget(write_max, clock)
         self._stop_s = stop_s
         self._clock = clock
         self._writing_min = THREADS * devices
@@ -130,11 +130,12 @@ class Demotion:
         self._threads = ThreadPoolExecutor(self._writers.threads_max, thread_name_prefix="p2pkv-demote")
         self._batch_bytes_min = batch_bytes_min
         self._queue = WriteQueue()
-        self._backlog = WriteBacklog(self._queue, self._planner, history, write)
+        self._backlog = WriteBacklog(self._queue, self._planner, history, write, self.budget)
         self._next_step: asyncio.Handle | None = None
         self._sweep_at = clock()
         self._backlog_paused = False  # writes have been paused since the queue was last empty
         self._writing: dict[asyncio.Future[bytes | None], BlockRange] = {}
+        self._began_at: dict[asyncio.Future[bytes | None], float] = {}  # lacks the writes that were queued again
         self._stopping = self._stopped = False
         self.suspended = False
         self._warn_at = clock()
@@ -150,17 +151,17 @@ class Demotion:
     @property
     def waiting(self) -> int:
         """Number of KV blocks that are queued or being written. Evicted ones are included until they are swept."""
-        return len(self._arrivals) + len(self._queue) + sum(map(len, self._writing.values()))
+        return len(self._arrivals) + len(self._backlog) + sum(len(self._writing[write]) for write in self._began_at)
 
     @property
     def write_limit_reached(self) -> bool:
         """Whether the tier's daily write limit (``write_max`` bytes) is holding back any prompts."""
-        return self._budget.is_tight()
+        return self.budget.is_tight()
 
     @property
     def writable(self) -> bool:
         """Whether the tier accepts writes now."""
-        return self._accepts_writes() and self._budget.left_bytes() > 0
+        return self._accepts_writes() and self.budget.left_bytes() > 0
 
     @property
     def writes_all(self) -> bool:
@@ -169,12 +170,28 @@ class Demotion:
 
     def keeps_everything(self, namespace: int) -> bool:
         """Return whether a namespace's blocks can be expected to outlast their eviction from memory in this tier."""
-        return self.writes_all and self.writable and self._planner.is_large(namespace)
+        has_budget = not self.budget.holds_back(self._planner.share(namespace))
+        return self.writes_all and self.writable and has_budget and self._planner.is_large(namespace)
 
     def is_writing(self, namespace: int, keys: Sequence[bytes] | None = None) -> bool:
         """Return whether any of the given KV blocks, or by default any of the namespace, is being written."""
         batches = [batch for batch in self._writing.values() if batch.namespace == namespace]
         return bool(batches) and (keys is None or not set(keys).isdisjoint(BlockRange.join(batches).hashes()))
+
+    def keys_in_flight(self, namespace: int) -> set[bytes]:
+        """Return the hashes of a namespace's blocks that are being written."""
+        return {key for batch in self._writing.values() if batch.namespace == namespace for key in batch.hashes()}
+
+    def retry_stalled(self, stalled_s: float) -> None:
+        """Queue the batches again that have taken ``stalled_s`` seconds, so that other devices get their blocks."""
+        if self._stopped:
+            return
+        for write, began_at in list(self._began_at.items()):
+            if self._clock() - began_at >= stalled_s:
+                del self._began_at[write]
+                batch = self._writing[write]
+                self._queue.finish(batch, bytes([FollowUp.RETRY_NOW]) * len(batch))
+        self._start_writes()
 
     def cancel(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Cancel the queued lower-tier writes of KV blocks that are about to be deleted. Otherwise the blocks would be
@@ -217,7 +234,7 @@ class Demotion:
             self._backlog.add(self._absent(blocks), early=False)
         if self._clock() >= self._sweep_at:
             self._sweep_at = self._clock() + SWEEP_S
-            self._queue.sweep()
+            self._backlog.sweep()
         self._start_writes()
 
     def spare_unwritten(self, namespace: int, count: int) -> None:
@@ -268,11 +285,12 @@ class Demotion:
             in_memory = self._store.present(lost.namespace, lost.hashes())
             missed = len(Ranges.where(in_tier, 0) & Ranges.where(in_memory, 0))
             self.missed_blocks += missed
-            self.missed_while_paused += missed * self._backlog_paused
+            if self._backlog_paused or self.budget.holds_back(self._planner.share(lost.namespace)):
+                self.missed_while_paused += missed
 
     def _start_writes(self) -> None:
         yield_at = time.monotonic() + PLAN_S
-        while self._queue and len(self._writing) < self._writers.threads_max:
+        while self._backlog and len(self._writing) < self._writers.threads_max:
             if not self.writable:
                 self._backlog_paused = True
                 self._backlog.unschedule()  # the plans would be outdated when the pause ends
@@ -283,11 +301,11 @@ class Demotion:
             elif time.monotonic() >= yield_at:
                 self._next_step = self._next_step or asyncio.get_running_loop().call_soon(self._step)
                 break
-            elif not self._backlog.schedule_next(only_reused=self._budget.is_tight()):
-                self._backlog_paused |= bool(self._queue)
+            elif not self._backlog.schedule_next():
+                self._backlog_paused |= bool(self._backlog)
                 break
         self._count_missed()
-        if not self._queue and not self._writing:
+        if not self._backlog and not self._began_at:
             self._backlog_paused = False
             self._backlog.on_idle()
 
@@ -309,11 +327,12 @@ class Demotion:
             self._backlog.on_hole()
             return True
         size = len(batch) * block_bytes
-        self._budget.spend(size)
+        self.budget.spend(size, self._planner.share(batch.namespace))
         if self._order is not None:
             self._order.on_writing(size / max(1, self._planner.tenant_capacity(batch.namespace)))
         future = asyncio.get_running_loop().run_in_executor(self._threads, self._write, batch)
         self._writing[future] = batch
+        self._began_at[future] = self._clock()
         future.add_done_callback(self._on_written)
         return True
 
@@ -322,14 +341,19 @@ class Demotion:
         share = self._queue.ready * block_bytes // (threads - len(self._writing))
         # More threads take smaller batches. Otherwise they would write blocks from all over the queue, not its front.
         bytes_max = BATCH_BYTES_MAX * self._writing_min // threads
-        size = int(min(max(share, self._batch_bytes_min, 1), bytes_max, self._budget.left_bytes()))
+        size = int(min(max(share, self._batch_bytes_min, 1), bytes_max, self.budget.left_bytes()))
         return min(BATCH_BLOCKS_MAX, -(-size // block_bytes))
 
     def _on_written(self, future: asyncio.Future[bytes | None]) -> None:
         batch = self._writing.pop(future)
+        was_queued_again = self._began_at.pop(future, None) is None
+        share = self._planner.share(batch.namespace)
         if future.cancelled():
             return
-        if future.exception() is not None:
+        if was_queued_again:
+            outcomes = None if future.exception() else future.result()
+            self.budget.refund((outcomes or b"").count(WriteOutcome.POSTPONED) * batch.block_bytes, share)
+        elif future.exception() is not None:
             log.error("cannot demote blocks to a lower tier: %r", future.exception())
             self._queue.finish(batch, bytes([FollowUp.RETRY_IF_OFFERED]) * len(batch))
         elif (outcomes := future.result()) is None:
@@ -337,7 +361,9 @@ class Demotion:
         else:
             self._queue.finish(batch, outcomes.translate(self._follow_ups(batch.namespace)))
             postponed = outcomes.count(WriteOutcome.POSTPONED)
-            self._budget.refund(postponed * batch.block_bytes)
+            skipped = postponed + outcomes.count(WriteOutcome.DECLINED)
+            self.budget.refund(skipped * batch.block_bytes, share)
+            self._backlog.shares.add((len(batch) - skipped) * batch.block_bytes, share)
             if WriteOutcome.EVICTED in outcomes:
                 self._backlog.on_hole()
             if self._order is not None:
@@ -403,11 +429,11 @@ class Demotion:
             return
         self._stopping = True
         self._arrivals.clear()
-        self._queue.clear()
+        self._backlog.clear()
         if self._write_policy != "none":
             await self._flush(self._clock() + self._stop_s)
         self._stopped = True
-        self._queue.clear()
+        self._backlog.clear()
         await asyncio.gather(shutdown_pool(self._threads), *([self._order.stop()] if self._order else []))
 
     async def _flush(self, until: float) -> None:

@@ -15,6 +15,7 @@ from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_po
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import TierOrder
+from p2pkv.agent.tiers.write_budget_file import WriteBudgetFile
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
 from p2pkv.file_threads import FileThreads, FileWriter
@@ -38,6 +39,8 @@ BATCH_BYTES_MIN: Final = 32 << 20
 """Amount of queued blocks that one thread writes alone. An NVMe disk takes about 10 ms for it."""
 SCAN_PAUSE_S: Final = 0.01
 """Pause between the steps that withdraw a disk's blocks or announce them again. It also paces the gossip."""
+STALLED_S: Final = 0.5
+"""Seconds without a finished write after which the other disks take over the batches that a disk holds up."""
 REWRITE_S: Final = 30.0
 """Seconds that an eviction waits for a disk's new journal, which has 128 MB per million blocks."""
 
@@ -50,13 +53,21 @@ class DiskTier:
     tier = Tier.SSD
 
     def __init__(
-        self, disk: Disks, transport: TierTransport, demotion: Demotion, quotas: Quotas, on_changes: Callable[[], None]
+        self,
+        disk: Disks,
+        transport: TierTransport,
+        demotion: Demotion,
+        quotas: Quotas,
+        on_changes: Callable[[], None],
+        budget_file: WriteBudgetFile | None = None,
     ) -> None:
         self.store = disk
         self.threads = FileThreads("disk-call", CALL_THREADS)
         self.transport = transport
         self.demotion = demotion
         self.quotas = quotas
+        self._budget_file = budget_file
+        self._deleted_in_flight: dict[int, set[bytes]] = {}
         self._deleting: asyncio.Task[None] | None = None
         self._journals = {device: _journal_writer(device, device.update_journal) for device in disk.all}
         self._rewriters = {device: _journal_writer(device, device.rewrite_journal) for device in disk.all}
@@ -112,7 +123,11 @@ class DiskTier:
             order=order,
             elsewhere=on_peer_disks,
         )
-        return cls(disk, transport, demotion, quotas, on_changes)
+        budget_file = None
+        if state_dir is not None and demotion.budget.bytes_per_day:
+            budget_file = WriteBudgetFile(state_dir, demotion.budget)
+            await budget_file.load()
+        return cls(disk, transport, demotion, quotas, on_changes, budget_file)
 
     @property
     def health(self) -> list[TierHealth]:
@@ -155,12 +170,36 @@ class DiskTier:
                 self._checks[guard.disk] = self._checkers.submit(_check, guard)
                 if last_check is not None:
                     last_check.result()
+        self._bypass_stalled_disks()
+        self._repeat_deletions()
+        if self._budget_file is not None:
+            self._budget_file.tick()
         if self._next_scan_step is None:
             self._scan()
         if self._deleting is None:
             excess = self.quotas.excess(self.store)
             if excess:
                 self._deleting = asyncio.get_running_loop().create_task(self._delete_excess(excess))
+
+    def _bypass_stalled_disks(self) -> None:
+        stalled = [disk for disk in self.store.all if disk.activity(writing=True).silent_s >= STALLED_S]
+        working = [disk for disk in self.store.all if disk not in stalled and not disk.paused and not disk.full]
+        if stalled and working:
+            self.demotion.retry_stalled(STALLED_S)
+
+    def delete_after_writes(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Delete those of the blocks that are being written once more, when their writes have ended."""
+        in_flight = self.demotion.keys_in_flight(namespace).intersection(keys)
+        if in_flight:
+            self._deleted_in_flight.setdefault(namespace, set()).update(in_flight)
+
+    def _repeat_deletions(self) -> None:
+        for namespace, keys in list(self._deleted_in_flight.items()):
+            ended = keys - self.demotion.keys_in_flight(namespace)
+            self.delete(namespace, list(ended))
+            keys.difference_update(ended)
+            if not keys:
+                del self._deleted_in_flight[namespace]
 
     def _scan(self) -> None:
         self._next_scan_step = None
@@ -208,6 +247,9 @@ class DiskTier:
         the disk tier.
         """
         await asyncio.gather(self.demotion.stop(), shutdown_pool(self._checkers))
+        self._repeat_deletions()
+        if self._budget_file is not None:
+            await self._budget_file.stop()
         if self._deleting is not None:
             await asyncio.wait([self._deleting])
         if self._next_scan_step is not None:

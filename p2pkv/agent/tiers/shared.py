@@ -233,10 +233,12 @@ class SharedTier:
             may_renew=lambda: not self.demotion.suspended,
             is_fenced=store.is_fenced,
         )
-        order = None
-        if self.store.renewals is not None:
+        self.read_only = settings.write == "none"
+        if self.read_only:
+            order = None
+        elif self.store.renewals is not None:
             order = TierOrder(prompts, self.store.renewals.add, REORDER_S, store.layouts, beginnings_first=True)
-        elif settings.write != "none":
+        else:
             order = TierOrder(prompts, touch, REORDER_S, store.layouts)
         self._read_watchers: list[OnRead] = [order.on_used] if order else []
         self._reader = SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads)
@@ -261,7 +263,6 @@ class SharedTier:
             capacity_bytes=self.capacity_bytes,
             order=order,
         )
-        self.read_only = settings.write == "none"
         self.leader: int | None = None
         """The node ID of the shared-storage leader, or None until this node has joined the cell."""
         self._network = network

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import enum
+import itertools
 from typing import Final, Literal
 
 from p2pkv._native import WriteQueue
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.agent.tiers.write_budget import WriteBudget
 from p2pkv.agent.tiers.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, STRIPE_SHARE, Rules, WritePlanner
+from p2pkv.agent.tiers.write_shares import RecentShares
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange
 
@@ -44,19 +47,39 @@ class FollowUp(enum.IntEnum):
 
 
 _REUSED: Final = (Priority.REUSED_DUE, Priority.REUSED_EARLY)
+_EARLY: Final = (Priority.REUSED_EARLY, Priority.EARLY)
 _ALL: Final = (*_REUSED, Priority.DUE, Priority.EARLY)
 
 
 class WriteBacklog:
     """Turns a queue's candidates into scheduled prompts, only as fast as they are written. Not thread-safe."""
 
-    def __init__(self, queue: WriteQueue, planner: WritePlanner, history: ReuseHistory, policy: WritePolicy) -> None:
+    def __init__(
+        self, queue: WriteQueue, planner: WritePlanner, history: ReuseHistory, policy: WritePolicy, budget: WriteBudget
+    ) -> None:
         self._queue = queue
         self._planner = planner
         self._history = history
         self._policy = policy
+        self._budget = budget
+        self.shares = RecentShares(planner.memory_bytes)
+        self._deferred = WriteQueue()  # candidates of tenants above their share, which wait for all others
         self._is_overtaken = False
         self._may_have_holes = False
+
+    def __len__(self) -> int:
+        return len(self._queue) + len(self._deferred)
+
+    def sweep(self) -> None:
+        """Forget evicted blocks."""
+        self._queue.sweep()
+        self._deferred.sweep()
+        self._deferred.take_lost()  # the main queue reports them too
+
+    def clear(self) -> None:
+        """Cancel all blocks that are not being written."""
+        self._queue.clear()
+        self._deferred.clear()
 
     def add(self, blocks: BlockRange, *, early: bool, duplicates: bool = False) -> None:
         """Make the blocks that the policy selects candidates. With ``duplicates``, a peer's disk may have them."""
@@ -96,25 +119,40 @@ class WriteBacklog:
         self._is_overtaken = False
         self._may_have_holes = False
 
-    def schedule_next(self, *, only_reused: bool) -> bool:
-        """Schedule the most urgent prompt, or a batch of short ones. Return False if there is no candidate."""
-        for priority in _REUSED if only_reused else _ALL:
-            candidates = self._queue.candidates(priority, CANDIDATES_MAX, self._is_overtaken)
+    def schedule_next(self) -> bool:
+        """Schedule or set aside the most urgent prompt, or a batch of short ones. Return False if there is none."""
+        priorities = _REUSED if self._budget.is_tight() else _ALL
+        for source, priority in itertools.product((self._queue, self._deferred), priorities):
+            candidates = source.candidates(priority, CANDIDATES_MAX, self._is_overtaken)
             if candidates:
                 break
         else:
             return False
+        share = self._planner.share(candidates.namespace)
+        if self._budget.holds_back(share):
+            self._queue.dismiss(candidates, is_loss=priority not in _EARLY)
+            self._deferred.cancel(candidates)
+        elif source is self._queue and self.shares.is_exceeded(share):
+            self._queue.dismiss(candidates, is_loss=priority not in _EARLY)
+            self._deferred.add(candidates, priority)
+        else:
+            self._schedule_batch(candidates, priority, was_deferred=source is self._deferred)
+        return True
+
+    def _schedule_batch(self, candidates: BlockRange, priority: Priority, *, was_deferred: bool) -> None:
         self._is_overtaken = False
         batch_bytes = min(BATCH_BYTES_MAX, STRIPE_SHARE * self._planner.memory_bytes)
         batch_blocks = min(BATCH_BLOCKS_MAX, batch_bytes / candidates.block_bytes)
         for count, blocks in enumerate(self._planner.split(candidates), 1):
+            if was_deferred:
+                self._deferred.cancel(blocks)
+                self._queue.add(blocks, priority)
             self._schedule(blocks, priority)
             if self._queue.ready >= batch_blocks or count == PLANS_MAX:
                 break
-        return True
 
     def _schedule(self, blocks: BlockRange, priority: Priority) -> None:
-        is_early = priority in (Priority.REUSED_EARLY, Priority.EARLY)
+        is_early = priority in _EARLY
         is_through = self._policy == "through" and not is_early
         rules = Rules(as_home=is_early, expects_more=is_through)
         is_whole = True

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.agent.tiers.write_shares import Share
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_map import RecentKeys
@@ -18,7 +19,7 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.tier import LowerTier
-from p2pkv.types import Layout
+from p2pkv.types import DEFAULT_TENANT, Layout
 
 BATCH_BLOCKS_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 128 << 20
@@ -101,6 +102,14 @@ class WritePlanner:
         layout = self._store.layout(namespace)
         quota = self._quotas.limit(layout.tenant) if self._quotas and layout is not None else None
         return self.capacity_bytes if quota is None else min(quota, self.capacity_bytes)
+
+    def share(self, namespace: int) -> Share | None:
+        """Return the share of a namespace's tenant, or None if it may fill the tier."""
+        layout = self._store.layout(namespace)
+        quota = self.tenant_capacity(namespace)
+        if layout is None or quota >= self.capacity_bytes:
+            return None
+        return Share(layout.tenant or DEFAULT_TENANT, quota / self.capacity_bytes)
 
     def is_large(self, namespace: int) -> bool:
         """Return whether the tier can afford a copy of all that a namespace's tenant may have in memory."""

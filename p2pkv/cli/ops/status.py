@@ -87,13 +87,13 @@ def disk_lines(report: dict[str, Any]) -> list[str]:
         return []
     written = size(sum(disk["written_bytes"] for disk in disks))
     per_day = size(sum(disk["written_bytes_per_day"] for disk in disks))
-    basis = "if that rate continues" if report["uptime_s"] < DAY_S else "on average"
+    basis = "projected" if report["uptime_s"] < DAY_S else "on average"
     lines = [f"{written} written in {format_duration(report['uptime_s'])}: {per_day} per day {basis}"]
     for disk in disks:
         line = f"{disk['path']}: {disk['state']}"
         if disk["file_system_bytes"]:
             daily_bytes = disk["written_bytes_per_day"]
-            line += f", {daily_bytes / 1e12:.2f} TB per day ({daily_bytes / disk['file_system_bytes']:.2f} DWPD)"
+            line += f", {size(daily_bytes)} per day ({daily_bytes / disk['file_system_bytes']:.2f} DWPD)"
         lines.append(line)
     return lines
 

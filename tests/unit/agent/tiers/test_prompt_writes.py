@@ -4,9 +4,11 @@ import asyncio
 from concurrent.futures import Executor, Future
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from p2pkv.agent.tiers.demotion import Demotion, Writers, cold_blocks
+from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.write_budget import DAY_S
 from p2pkv.index.chain import Chain
@@ -238,3 +240,22 @@ async def test_short_flush_keeps_the_latest_prompts_of_all_tenants(make_node, sh
     await node.flush(2 * node.prompt_blocks)
     for layouts in tenants:
         assert node.hits(range(4), layouts) == [0, 0, TOKENS, TOKENS]
+
+
+@pytest.mark.parametrize("scarce", ["bandwidth", "budget", "nothing"])
+async def test_a_tenant_with_a_quota_leaves_scarce_writes_to_others(make_node, scarce):
+    capacity = 100 * PROMPT_BLOCKS * BLOCK
+    quotas = Quotas(["batch=10%"], capacity, key="disk.quotas")
+    write_max = 40 * PROMPT_BLOCKS * BLOCK if scarce == "budget" else 0
+    node = make_node(write="through", capacity_bytes=capacity, quotas=quotas, write_max=write_max)
+    batch = msgspec.structs.replace(BASE, tenant="batch")
+    node.store.register(batch)
+    for name in range(50):
+        node.request(name, layouts=[batch if name % 5 else BASE])
+        await node.write(PROMPT_BLOCKS // 2 if scarce == "bandwidth" else PROMPT_BLOCKS)
+    assert node.hits(range(0, 50, 5)) == [TOKENS] * 10
+    batch_prompts = {"bandwidth": 10, "budget": 4, "nothing": 40}[scarce]
+    assert node.disk.count(batch.namespace) >= batch_prompts * PROMPT_BLOCKS
+    node.now += 1  # the next sweep finds the losses
+    node.demotion.offer([])
+    assert bool(node.demotion.missed_blocks) == (scarce != "nothing")
