@@ -49,6 +49,7 @@ async def test_stop_waits_for_a_drain_in_progress() -> None:
     agent.ops, agent.plane, agent._roster = mock.AsyncMock(), mock.Mock(), mock.Mock()
     agent.plane.engines.in_flight, agent.plane.hbm.leases = 0, []
     agent.plane.tiers.blocks.shared = None
+    agent.plane.tiers.blocks.disk = None
     agent.plane.transfers.estimates_file = mock.AsyncMock()
     agent.plane.store.stats.return_value.leases = 0
     await agent.stop()
