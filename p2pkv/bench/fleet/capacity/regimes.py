@@ -17,7 +17,7 @@ SSD_OVER_HOST: Final = 24
 """The size of an SSD, as a multiple of the host memory. No sweep fills it, because vLLM's file tier has no limit."""
 STEP_TOKENS: Final = 1_024
 """vLLM's default of 8,192, at the default scale."""
-RIVALS: Final = ("offload", "offload+admission", "mooncake")
+RIVALS: Final = ("offload", "offload+sticky", "offload+admission", "mooncake")
 
 
 class Regime(NamedTuple):
