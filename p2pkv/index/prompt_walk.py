@@ -1,7 +1,7 @@
 """The order in which every mover takes blocks. This module performs no I/O.
 
 A block is useful only with all blocks before it, in every rank and KV group. A mover therefore takes whole prompts from
-their beginnings, with the sibling namespaces side by side. Wherever it stops, it has moved usable prefixes.
+their beginnings, with the sibling namespaces interleaved. Wherever it stops, it has moved usable prefixes.
 
 The walk names the blocks that a prompt can have, and the mover skips those that its source lacks. Of a group with a
 sliding window or a recurrent state, that leaves the blocks that the engine chose to store.

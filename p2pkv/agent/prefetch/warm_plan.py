@@ -16,7 +16,7 @@ STRIPES_MIN: Final = 16
 
 
 def plan_warm_up(listed: Mapping[Layout, Sequence[bytes]], budget_bytes: int) -> list[tuple[Layout, list[bytes]]]:
-    """Return the blocks that fit in a budget. Models take turns, each with its ranks and KV groups side by side."""
+    """Return the blocks that fit in a budget. Models take turns, each with its ranks and KV groups interleaved."""
     layouts = {namespace_of(layout): layout for layout, hashes in listed.items() if hashes}
     turns = deque[Iterator[list[Part]]]()
     for namespace in layouts:

@@ -79,7 +79,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_outage(self) -> bool:
-        """Whether the user's engines failed. From outside, an overload cannot be told from a dead engine."""
+        """Whether the user's engines failed. A client cannot distinguish an overload from a dead engine."""
         return self.cpu_busy is None and self.has_failed
 
     @property

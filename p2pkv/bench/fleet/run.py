@@ -42,7 +42,8 @@ def on_endpoints(
     key = os.environ.get("OPENAI_API_KEY", "").strip()
     frontends = {name: Frontend(urls, endpoints.served_model(urls, model, key), key) for name, urls in named.items()}
     for name, frontend in frontends.items():
-        if other_models := {sample.model for sample in out.samples} - {frontend.model}:
+        other_models = {sample.model for sample in out.samples} - {frontend.model}
+        if other_models:
             Progress().say(f"warning: {name} serves {frontend.model!a}, but is compared with {min(other_models)!a}")
         if not scenarios:
             continue
