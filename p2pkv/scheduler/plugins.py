@@ -101,6 +101,7 @@ class Candidate(NamedTuple):
         queue_s: the time that the request would wait in the engine's queue.
         prefill_s: the time to prefill the remaining tokens.
         token_s: the engine's prefill time per token.
+        move_s: the time that must be saved to justify copying the cached prefix to this engine.
     """
 
     endpoint: Endpoint
@@ -111,6 +112,7 @@ class Candidate(NamedTuple):
     queue_s: float
     prefill_s: float
     token_s: float
+    move_s: float = 0.0
 
     @property
     def ttft_s(self) -> float:
@@ -168,12 +170,14 @@ class PredictedTtft:
         waiting = [each.endpoint.waiting for each in candidates]
         usual = sum(waiting) / max(len(candidates), BEHIND + 1)
         unavoidable_s = min(each.prefill_s for each in candidates)
+        least_move_s = min(candidate.move_s for candidate in candidates)
         running = [each.endpoint.running for each in candidates]
         unpenalized = min(running) + RUNNING_SLACK
         costs = [
             each.queue_s
             + each.read_s  # does not delay other requests
             + each.prefill_s
+            + (each.move_s - least_move_s)
             + unavoidable_s * BEHIND * usual
             + (each.prefill_s - unavoidable_s) * (BEHIND * min(usual, queued + WAITING_SLACK))
             + max(0.0, batch - unpenalized) * RUNNING_TOKENS * each.token_s

@@ -18,6 +18,14 @@ from p2pkv.types import Tier
 
 HOST_TO_GPU: Final = SourceSpeed(25e9)
 """The assumed rate at which a rank loads blocks from its node's memory: that of PCIe 4.0 x16."""
+COPY_SHARE: Final = 0.1
+"""Cost of copying cached tokens to another node, or into GPU pages, as a share of their prefill time. A copy takes CPU
+time and displaces other prompts.
+"""
+COPY_MAX_S: Final = 0.05
+"""Upper bound of each of these costs, so that a turn still moves when its user would notice the wait."""
+DISPLACED_SHARE: Final = 0.5
+"""Share of the tokens displaced by a second copy that are assumed to be recomputed while host memory is short."""
 
 
 class PrefixMatch(NamedTuple):
@@ -65,8 +73,8 @@ class PrefixMatch(NamedTuple):
     token. None if the model has no recurrent state.
     """
     resident: Mapping[Endpoint, float] = MappingProxyType({})
-    """The fraction of the prompt that this router has recently sent to each data-parallel rank. The ranks of a node
-    share its agent, so the index does not show which of them has the prefix in its own GPU memory.
+    """The fraction of the prompt that this router has recently sent to each engine or rank that shares its agent
+    with others. The index does not show which of them has the prefix in its own GPU memory.
     """
     by_layout: Mapping[int | None, PrefixMatch] = MappingProxyType({})
     """The match for each value of ``Endpoint.layout``, if the engines have several. This one is then the longest."""
@@ -160,14 +168,25 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
             last, pull_s = arrivals[count - 1]
             pulled, read_s = last - local, read_s + pull_s
     local, pulled = local * match.block_tokens, pulled * match.block_tokens
-    if match.resident and endpoint.rank is not None:
+    if match.resident:
         behind = max(match.resident.values()) - match.resident.get(endpoint, 0.0)
         reloaded = min(behind * request.tokens, local + pulled)
         read_s += behind * HOST_TO_GPU.first_byte_s + reloaded * match.token_bytes / HOST_TO_GPU.bytes_per_s
     queue_s = endpoint.pace.queue_s(request.now)
     queue_s += endpoint.foreign_waiting * max(request.tokens, REST_TOKENS) * token_s  # as if as long as this request
     prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
-    return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s)
+    move_s = _move_s(endpoint, match.reach - blocks, match.reach - by_tier[0], match.block_tokens * token_s)
+    return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s, move_s)
+
+
+def _move_s(endpoint: Endpoint, off_node_blocks: int, off_gpu_blocks: int, block_s: float) -> float:
+    """Return the cost of the second copies that an engine makes, whether it reads or recomputes those blocks."""
+    gpu_copy_s = min(COPY_SHARE * max(0, off_gpu_blocks) * block_s, COPY_MAX_S)
+    if off_node_blocks <= 0:
+        return gpu_copy_s
+    if endpoint.host_memory_is_short:
+        return gpu_copy_s + DISPLACED_SHARE * off_node_blocks * block_s
+    return gpu_copy_s + min(COPY_SHARE * off_node_blocks * block_s, COPY_MAX_S)
 
 
 def _arrivals(endpoint: Endpoint, match: PrefixMatch, first: int) -> list[tuple[int, float]]:

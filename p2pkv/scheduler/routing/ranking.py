@@ -149,7 +149,7 @@ class EngineRanker:
         self.tokenizing = tokenizing
         self.prompts = PromptReader(observer, tokenizing)
         self.history = PrefixHistory()
-        self._resident = PrefixHistory()  # of all requests to data-parallel ranks
+        self._resident = PrefixHistory()  # of all requests to engines and ranks that share an agent
         self._observer = observer
         self._in_flight = InFlightPrompts()
 
@@ -278,7 +278,7 @@ class EngineRanker:
             self.policy.picked(chosen.request, candidate)
         elif self.policy.prefill is not self.policy:
             self.policy.prefill.picked(chosen.request, candidate)
-        if candidate.endpoint.rank is not None:
+        if _shares_agent(candidate.endpoint, chosen.engines):
             self._resident.add(chosen.prepared.prefixes, candidate.endpoint, chosen.request.now)
         match = chosen.match.of(candidate.endpoint)
         keys, known = match.keys[: match.checkpoint], match.reach
@@ -313,6 +313,14 @@ class EngineRanker:
         if lease is not None:
             why += f" lease={lease.lease_id} retain_s={lease.ttl_s:.0f}"
         return why
+
+
+def _shares_agent(endpoint: Endpoint, engines: Engines) -> bool:
+    """Return whether the index cannot tell an engine's GPU pages from those of another engine or rank."""
+    if endpoint.rank is not None:
+        return True
+    others = itertools.chain(engines.decoders, engines.prefillers)
+    return bool(endpoint.node) and any(other.node == endpoint.node and other is not endpoint for other in others)
 
 
 def _best_rank_of_each(order: list[Candidate]) -> list[Candidate]:

@@ -94,7 +94,7 @@ def test_own_requests_in_stale_metrics_are_not_a_queue(foreign: int, end_before_
 
 def test_a_burst_on_one_prefix_spreads_once_a_pull_is_faster_than_the_queue() -> None:
     engines = [engine(2), engine(3)]
-    for _ in range(6):
+    for _ in range(20):
         engines[1].pace.begin(0.0, 0.01)
     assert order(RoutingPolicy(), engines, {3: 4096}, token_bytes=1e4) == [2, 3]
 
