@@ -387,6 +387,8 @@ class PageTable:
         """
     def without(self, keys: Buffer) -> bytes:
         """Return the index keys that no page holds."""
+    def contents(self, pool: int, pages: Sequence[int]) -> list[list[bytes]]:
+        """Return the block hashes in those of the pages that are filled, in a list for each group."""
     def filled_pages(self, pool: int) -> list[int]: ...
     def filled_count(self, pool: int) -> int: ...
 
@@ -423,6 +425,9 @@ class LeafPolicy:
 
     def cached_prefix(self, chain: Buffer) -> int:
         """Return the number of leading blocks of a chain that the policy considers cached."""
+
+    def shared_prefix(self, chain: Buffer) -> int:
+        """Return the number of leading blocks of a chain that other cached conversations continue."""
 
     def watch_queue(self, tracked: TrackedBlocks) -> None:
         """Count evicted blocks among the next victims for as long as the store has them."""
@@ -626,6 +631,9 @@ class Store:
         """Move a prompt's continuation directly behind its predecessor in the LRU order, its last block coldest.
 
         Return False, and change nothing, if the caller must touch the whole prompt instead."""
+
+    def spare(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Do what :meth:`spare_owned` does, also for borrowed blocks, which become owned."""
 
     def spare_owned(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Move blocks that are not borrowed to the most recently used end, in reverse order, even if they are queued.

@@ -22,6 +22,7 @@ from p2pkv.agent.engine.session import EngineContext
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.pools import Pools
 from p2pkv.agent.hbm.saves import PagesTransport
+from p2pkv.agent.hbm.shortage import MemoryShortage, Totals
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kv_events.service import KvEvents
@@ -49,6 +50,7 @@ from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.tracing.tracer import Tracer
+from p2pkv.wire.causes import Cause
 from p2pkv.wire.protect import Protect
 
 
@@ -144,7 +146,8 @@ class Assembly:
             verifier=tiers.verifier,
             on_read_failed=unreported.on_read_failed,
         )
-        hbm = HbmTier(service, network, transfers, pages)
+        shortage = MemoryShortage(blocks.arena.capacity_bytes, self._shortage_totals, time.monotonic)
+        hbm = HbmTier(service, network, transfers, pages, tiers.eviction, pool.claims, shortage)
         exits.callback(hbm.stop)
         prefetcher = Prefetcher(service, network, transfers.intake)
         network.on(Protect, lambda _, request: tiers.eviction.on_protect(request))
@@ -190,7 +193,7 @@ class Assembly:
             deletions=deletions,
             absent_keys=absent_keys,
             pool=pool,
-            curve=CurveService(network, tiers.store, learns=tiers.eviction.learns),
+            curve=CurveService(network, tiers.store, hbm.added_bytes, learns=tiers.eviction.learns),
             retention=retention,
             service=service,
             hbm=hbm,
@@ -230,6 +233,12 @@ class Assembly:
         if fixed_bytes_per_s is not None:
             self.plane.pool.mover.bytes_per_s = fixed_bytes_per_s
         publish_metadata(self.plane)
+
+    def _shortage_totals(self) -> Totals:
+        misses = self.plane.misses.totals()
+        store = self.plane.store
+        evicted_blocks = store.stats().evictions_total + store.quota_evictions
+        return Totals(misses.prompt_tokens, misses.computed[Cause.EVICTED], evicted_blocks)
 
     def _on_blocks_stored(self, keys: Sequence[int]) -> None:
         self.plane.retention.guard.on_blocks_stored(keys)

@@ -31,6 +31,7 @@ from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
 from p2pkv.wire.peer import Address, NodeMetadata
+from p2pkv.wire.pool import CLAIMS_FEATURE as CLAIMS
 from p2pkv.wire.pool import FEATURE as POOL
 from p2pkv.wire.prefetch import FEATURE as PREFETCH
 from p2pkv.wire.protect import FEATURE as PROTECT
@@ -70,7 +71,7 @@ def initial_metadata(config: Config, identity: Identity, adoption: Adoption | No
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + (adoption.features if adoption else [])
-        + [POOL, CHECKPOINTS] * takes_part(config),
+        + [POOL, CHECKPOINTS, CLAIMS] * takes_part(config),
         name=own_name(config.peer.name),
         rack=config.peer.rack,
     )

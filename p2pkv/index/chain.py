@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -73,6 +74,13 @@ class Chain:
     def unpacked(self) -> memoryview[int]:
         """A zero-copy view of the index keys as integers."""
         return memoryview(self.keys).cast("Q")
+
+    def common_prefix(self, other: Chain) -> int:
+        """Return the number of leading blocks that two prompts have in common."""
+        keys = self.unpacked
+        other_keys = other.unpacked
+        # A key identifies its whole prefix, so two prompts never agree again after they differ.
+        return bisect_left(range(min(len(keys), len(other_keys))), True, key=lambda at: keys[at] != other_keys[at])
 
     def index(self, key: int) -> int:
         """Return the index of the block with this index key. Raises ValueError if there is none."""

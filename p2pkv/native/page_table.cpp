@@ -161,6 +161,17 @@ std::vector<uint64_t> PageTable::without(std::span<const uint64_t> keys) const {
     return absent;
 }
 
+std::vector<std::vector<std::string_view>> PageTable::contents(uint32_t pool, std::span<const uint32_t> pages) const {
+    const Pool& owner = pools_.at(pool);
+    std::vector<std::vector<std::string_view>> hashes(owner.spaces.size());
+    for (const uint32_t number : pages) {
+        if (number >= owner.pages.size()) continue;
+        const Page& page = owner.pages[number];
+        if (page.generation != 0) hashes[page.group].push_back(page.hash());
+    }
+    return hashes;
+}
+
 std::vector<uint32_t> PageTable::filled_pages(uint32_t pool) const {
     const std::vector<Page>& pages = pools_.at(pool).pages;
     std::vector<uint32_t> numbers;

@@ -49,6 +49,9 @@ class PageTable {
     /// The index keys that no page holds.
     std::vector<uint64_t> without(std::span<const uint64_t> keys) const;
 
+    /// The block hashes in those of a pool's `pages` that are filled, by group. They are valid until the next `apply`.
+    std::vector<std::vector<std::string_view>> contents(uint32_t pool, std::span<const uint32_t> pages) const;
+
     std::vector<uint32_t> filled_pages(uint32_t pool) const;
     size_t filled_count(uint32_t pool) const { return pools_.at(pool).filled; }
     /// The number of distinct blocks.

@@ -462,6 +462,8 @@ CODEC: Final = Codec(
         EngineType.ATTACH_POOL: pages.AttachPool,
         EngineType.PAGES_CHANGED: pages.PagesChanged,
         EngineType.UPDATE_PAGES: pages.UpdatePages,
+        EngineType.EXPIRE_PAGES: pages.ExpirePages,
+        EngineType.PAGES_EXPIRED: pages.PagesExpired,
         EngineType.LEASE_RUNS: pages.LeaseRuns,
         EngineType.RUNS_LEASED: pages.RunsLeased,
         EngineType.LEASE_PAGES: pages.LeasePages,

@@ -54,6 +54,8 @@ class EngineType(enum.IntEnum):
     LEASE_RUNS = 107
     RUNS_LEASED = 108
     UPDATE_PAGES = 109
+    EXPIRE_PAGES = 111
+    PAGES_EXPIRED = 112
     REPORT_READ = 110
 
 

@@ -31,6 +31,8 @@ UPDATE_PAGES_MAX: Final = 4_096
 """Maximum number of KV pages in UPDATE_PAGES. A message of this size occupies the agent's event loop for about 2 ms."""
 PACKED_PAGES: Final = "packed-pages"
 """Feature of an agent that accepts UPDATE_PAGES."""
+LATE_SAVES: Final = "late-saves"
+"""Feature of an agent that accepts EXPIRE_PAGES."""
 POOL_PAGES_MAX: Final = 1 << 24
 GROUPS_MAX: Final = 64
 RANKS_MAX: Final = 64
@@ -38,6 +40,7 @@ LAYERS_MAX: Final = 1_024
 GENERATION_BYTES: Final = 8
 
 Numbers = Annotated[list[U32], Meta(max_length=PAGES_MAX)]
+PackedPages = Annotated[bytes, Meta(max_length=4 * UPDATE_PAGES_MAX)]
 Chain = Annotated[list[BlockHash], Meta(max_length=PAGES_MAX)]
 Address = Annotated[int, Meta(ge=0, le=1 << 62)]
 Memory = Literal["DRAM", "VRAM"]
@@ -145,7 +148,7 @@ class UpdatePages(msgspec.Struct, frozen=True, array_like=True):
     ``hit_prefill_us`` is their estimated prefill time, or 0. Only the scheduler knows whether a load succeeded in all
     KV cache groups and on all hosts. An engine without a pool may send these two fields alone.
 
-    With ``flush_ms``, the agent delays its response for up to that long, until it has saved the queued pages.
+    With ``flush_ms``, the agent delays its response for up to that long, until it has saved all last copies.
     """
 
     emptied: Annotated[bytes, Meta(max_length=4 * UPDATE_PAGES_MAX)]
@@ -187,6 +190,28 @@ class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
     hit_tokens: U64 = 0
     hit_prefill_us: U64 = 0
     flush_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
+
+
+class ExpirePages(msgspec.Struct, frozen=True, array_like=True):
+    """A scheduler's report of the pages that it will reuse next. The response is PAGES_EXPIRED.
+
+    Without ``reporting``, it only asks whether memory is short. With it, the agent may save pages only once they are
+    ``expiring``. Those are listed in the order of their reuse, as packed 32-bit integers. A page stops expiring when it
+    is filled again, or ``renewed`` by a hit.
+    """
+
+    reporting: bool
+    expiring: PackedPages = b""
+    renewed: PackedPages = b""
+
+
+class PagesExpired(msgspec.Struct, frozen=True, array_like=True):
+    """Response to EXPIRE_PAGES, sent once the expiring pages are saved, or after a timeout.
+
+    The engine should report for as long as memory ``is_short``.
+    """
+
+    is_short: bool
 
 
 class LeaseRuns(msgspec.Struct, frozen=True, array_like=True):

@@ -110,6 +110,8 @@ class PeerType(enum.IntEnum):
     SYNC_LOG = 78
     LOG_SYNCED = 79
     HELD_KEYS = 80
+    CLAIM = 81
+    CLAIMED = 82
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -157,6 +159,7 @@ class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
     arena_bytes: U64 = 0  # 0 from agents of 1.1.0 and earlier
     # The agents' starts that bound the age of its blocks; empty from agents of 1.3.0 and earlier.
     oldest_starts: Annotated[list[U32], Meta(max_length=deletions.STARTS_MAX)] = []
+    added_hbm_bytes: U64 = 0  # GPU pages that add to its arena when memory is short; 0 from 1.3.0 and earlier
 
 
 PAD_BYTES_MAX: Final = 16 << 10
@@ -581,6 +584,8 @@ CODEC: Final = Codec(
         PeerType.OFFERED: pool.Offered,
         PeerType.COLLECT: pool.Collect,
         PeerType.COLLECTED: pool.Collected,
+        PeerType.CLAIM: pool.Claim,
+        PeerType.CLAIMED: pool.Claimed,
         PeerType.WITHDRAW: pool.Withdraw,
         PeerType.WITHDRAWN: pool.Withdrawn,
         PeerType.EVICT: eviction.Evict,

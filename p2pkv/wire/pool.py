@@ -14,6 +14,7 @@ from p2pkv.wire.fields import U32, U64, Hashes
 from p2pkv.wire.limits import KEYS_MAX
 
 FEATURE: Final = "pool"
+CLAIMS_FEATURE: Final = "claims"
 
 Flags = Annotated[bytes, Meta(max_length=KEYS_MAX)]
 Amount = Annotated[float, Meta(ge=0, le=1e9)]
@@ -101,6 +102,17 @@ class Collected(msgspec.Struct, frozen=True, array_like=True):
     turn: Turn = Turn()
     pulled_bytes: U64 = 0  # without the blocks that the responder already had
     pull_us: U64 = 0
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """Notice that the sender has become the home of a prompt, so the receiver's copy is a second one."""
+
+    namespace: U64
+    hashes: Hashes
+
+
+class Claimed(msgspec.Struct, frozen=True, array_like=True):
+    """Response to CLAIM."""
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True):

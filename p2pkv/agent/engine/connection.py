@@ -63,7 +63,7 @@ from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
-from p2pkv.wire.pages import PACKED_PAGES, AttachWorker
+from p2pkv.wire.pages import LATE_SAVES, PACKED_PAGES, AttachWorker
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 from p2pkv.wire.trace import FEATURE as TRACING
@@ -276,7 +276,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES, PREFILL_REPORTS],
+            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES, PREFILL_REPORTS, LATE_SAVES],
         )
         if service.spans.tracer.enabled:
             ready.features.append(TRACING)

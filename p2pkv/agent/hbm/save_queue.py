@@ -104,6 +104,7 @@ class SaveQueue:
         self._batch_blocks = max(1, min(BATCH_BLOCKS, pool.spec.pages // 8))
         self._next_batch_at = 0.0
         self._batch_ready = asyncio.Event()
+        self._saved: asyncio.Future[None] | None = None  # awaited until the blocks queued so far have an outcome
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -140,11 +141,14 @@ class SaveQueue:
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def wait_until_idle(self, timeout_s: float) -> None:
-        """Wait until all queued blocks are saved or dropped, for at most ``timeout_s``."""
-        if self._task is not None and self.backlog:
-            self._batch_ready.set()
-            await asyncio.wait([self._task], timeout=timeout_s)
+    async def wait_until_saved(self, timeout_s: float) -> None:
+        """Save the blocks that are queued now without a pause, and wait for that for at most ``timeout_s``."""
+        if self._task is None or not self.backlog:
+            return
+        if self._saved is None:
+            self._saved = asyncio.get_running_loop().create_future()
+        self._batch_ready.set()
+        await asyncio.wait([self._task, self._saved], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
     def close(self) -> None:
         """Discard the queued saves from GPU memory, and cancel the background save task.
@@ -167,18 +171,27 @@ class SaveQueue:
 
     async def _run(self) -> None:
         while self._waiting:
-            if (pause_s := self._next_batch_at - time.monotonic()) > 0:
+            pause_s = self._next_batch_at - time.monotonic()
+            if pause_s > 0:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._batch_ready.wait()
+            saved = None
+            if self._waiting_blocks() <= ROUND_BLOCKS:
+                saved = self._saved
+                self._saved = None
             for namespace in list(self._waiting):
                 waiting = iter(self._waiting.pop(namespace))
                 keys = list(itertools.islice(waiting, ROUND_BLOCKS))
-                if rest := dict.fromkeys(waiting):
+                rest = dict.fromkeys(waiting)
+                if rest:
                     self._waiting[namespace] = rest
                 await self._save_round(namespace, keys)
+            if saved is not None:
+                saved.set_result(None)
             self._next_batch_at = time.monotonic() + BATCH_S
-            if self._waiting_blocks() < self._batch_blocks:
+            is_awaited = self._saved is not None and bool(self._waiting)
+            if self._waiting_blocks() < self._batch_blocks and not is_awaited:
                 self._batch_ready.clear()
 
     async def _save_round(self, namespace: int, keys: list[bytes]) -> None:

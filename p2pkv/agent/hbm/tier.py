@@ -15,16 +15,21 @@ from p2pkv.agent.cache.pins import PinRequest
 from p2pkv.agent.cache.rendezvous import Rendezvous
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.stats import Counted
+from p2pkv.agent.hbm.late_saves import LateSaves
 from p2pkv.agent.hbm.leases import PageLeases
 from p2pkv.agent.hbm.pools import Pool
 from p2pkv.agent.hbm.reads import PageReads
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.shared_leases import LeaseRequest, RankLeases, SharedLeases
+from p2pkv.agent.hbm.shortage import MemoryShortage
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.pool.claims import Claims
+from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.chain import Chain
 from p2pkv.wire.engine import Ok
 from p2pkv.wire.legacy_reads import from_lease_pages, to_pages_leased
 from p2pkv.wire.pages import (
@@ -33,6 +38,7 @@ from p2pkv.wire.pages import (
     AttachPool,
     AttachWorker,
     DescribePool,
+    ExpirePages,
     Fabric,
     LeasePages,
     LeaseRuns,
@@ -45,7 +51,9 @@ from p2pkv.wire.pages import (
 
 WORKERS_MAX: Final = 1_024
 
-PagesRequest = AskFabric | UpdatePages | PagesChanged | LeaseRuns | LeasePages | DescribePool | ReleasePages
+PagesRequest = (
+    AskFabric | UpdatePages | PagesChanged | ExpirePages | LeaseRuns | LeasePages | DescribePool | ReleasePages
+)
 
 
 class Replica(NamedTuple):
@@ -63,7 +71,14 @@ class HbmTier:
     """
 
     def __init__(
-        self, service: CacheService, network: PeerNetwork, transfers: Transfers, pages: PagesTransport
+        self,
+        service: CacheService,
+        network: PeerNetwork,
+        transfers: Transfers,
+        pages: PagesTransport,
+        eviction: Eviction,
+        claims: Claims,
+        shortage: MemoryShortage,
     ) -> None:
         transports = transfers.transports
         self._service = service
@@ -75,6 +90,9 @@ class HbmTier:
         self.dropped_saves = DroppedSaves()
         self.pools = pages.pools
         self.transport = pages
+        self.late = LateSaves(self.pools, service, eviction, claims, shortage, self.dropped_saves)
+        eviction.on_used = self.late.on_use
+        self._stager.on_staged.append(self.late.on_staged)
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
         self.reads = PageReads(
             service, network, transports.allows_direct_reads, lambda node: transports.pick(node) is transports.nixl
@@ -94,6 +112,10 @@ class HbmTier:
     def capacity_bytes(self) -> int:
         """The total size of all shared GPU pages."""
         return sum(pool.spec.pages * pool.spec.page_bytes for pool in self.pools.all)
+
+    def added_bytes(self) -> int:
+        """Return the size of the GPU pages that add to the arena when memory is short."""
+        return self.late.added_bytes()
 
     @property
     def fabric(self) -> Fabric:
@@ -141,7 +163,9 @@ class HbmTier:
         index.
         """
         self.pools.all.remove(pool)
-        if (queue := self.save_queues.pop(pool, None)) is not None:
+        self.late.remove(pool)
+        queue = self.save_queues.pop(pool, None)
+        if queue is not None:
             queue.close()
 
     def stop(self) -> None:
@@ -150,11 +174,6 @@ class HbmTier:
             queue.close()
         for worker in self.pools.workers.values():
             worker.close()
-
-
-async def _flush(queue: SaveQueue, timeout_s: float) -> Ok:
-    await queue.wait_until_idle(timeout_s)
-    return Ok()
 
 
 async def _legacy_response(request: LeaseRequest) -> PagesLeased:
@@ -218,15 +237,11 @@ class PagesSession:
             case PagesChanged():
                 return self.handle(UpdatePages.of(*msgspec.structs.astuple(message)))
             case UpdatePages():
-                if self._pool is None and (message.emptied or message.keys):
-                    raise InvalidArgument("the engine has not attached a KV page pool on this connection")
-                filled = {} if self._pool is None else self._tier.pools.apply(self._pool, message)
-                if self._pool is not None and (queue := self._tier.save_queues.get(self._pool)) is not None:
-                    for namespace, keys in filled.items():
-                        queue.add(namespace, keys)
-                    if message.flush_ms:
-                        return _flush(queue, message.flush_ms / 1000)
-                return Ok()
+                return self._update(message)
+            case ExpirePages():
+                if self._pool is None or self._pool not in self._tier.save_queues:
+                    raise InvalidArgument("the engine has not attached a KV page pool that is saved")
+                return self._tier.late.on_report(self._pool, self._tier.save_queues[self._pool], message)
             case LeaseRuns():
                 request = self._lease(message)
                 return request.response() if request.pending else request.leased
@@ -236,6 +251,32 @@ class PagesSession:
                 return self._tier.reads.describe(message)
             case ReleasePages():
                 return self._leases.release(message, self.counted)
+
+    def _update(self, update: UpdatePages) -> Ok | Coroutine[None, None, Ok]:
+        pool = self._pool
+        if pool is None:
+            if update.emptied or update.keys:
+                raise InvalidArgument("the engine has not attached a KV page pool on this connection")
+            return Ok()
+        late = self._tier.late
+        late.before_update(pool, update)
+        filled = self._tier.pools.apply(pool, update)
+        queue = self._tier.save_queues.get(pool)
+        if queue is None:
+            return Ok()
+        for namespace, keys in filled.items():
+            if late.applies_to(pool):
+                late.on_filled(Chain.of(namespace, keys))
+            else:
+                queue.add(namespace, keys)
+        if update.flush_ms:
+            return self._flush(pool, queue, update.flush_ms / 1000)
+        return Ok()
+
+    async def _flush(self, pool: Pool, queue: SaveQueue, timeout_s: float) -> Ok:
+        await self._tier.late.expire_all(pool)
+        await queue.wait_until_saved(timeout_s)
+        return Ok()
 
     def _lease(self, message: LeaseRuns) -> LeaseRequest:
         self._check(message.namespace)
@@ -251,9 +292,12 @@ class PagesSession:
 
     def on_prefix_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Handle a hit in the engine's own GPU prefix cache. If the arena has evicted any KV blocks of the prefix,
-        queue them to be saved again.
+        queue them to be saved again, unless the engine saves late.
         """
-        if keys and self._pool is not None and (queue := self._tier.save_queues.get(self._pool)) is not None:
+        if not keys or self._pool is None or self._tier.late.applies_to(self._pool):
+            return
+        queue = self._tier.save_queues.get(self._pool)
+        if queue is not None:
             queue.add_hit(namespace, keys)
 
     async def close(self) -> None:
@@ -261,13 +305,19 @@ class PagesSession:
         responsive.
         """
         self._leases.close()
-        if (pool := self._pool) is None:
+        pool = self._pool
+        if pool is None:
             return
-        self._pool, pools = None, self._tier.pools
+        self._pool = None
+        pools = self._tier.pools
+        saved_late = self._tier.late.applies_to(pool)
         self._tier.replicas = {name: each for name, each in self._tier.replicas.items() if each.holder != self._holder}
         self._tier.remove_pool(pool)
         pages = pools.table.filled_pages(pool.number)
         for at in range(0, len(pages), PAGES_MAX):
-            pools.apply(pool, UpdatePages.of(pages[at : at + PAGES_MAX]))
+            part = pages[at : at + PAGES_MAX]
+            if saved_late:
+                self._tier.late.on_lost(pool, part)
+            pools.apply(pool, UpdatePages.of(part))
             await asyncio.sleep(0)
         pools.table.remove_pool(pool.number)

@@ -173,11 +173,13 @@ def _pool(plane: DataPlane, usage: PoolUsage) -> Iterator[Metric]:
     yield gauge("p2pkv_pool_stored_bytes", text, usage.stored_bytes)
     text = "This node's part of the cell's distinct bytes: a block in N arenas counts 1/N. Estimated from a sample."
     yield gauge("p2pkv_pool_distinct_bytes", text, usage.distinct_bytes)
-    text = "Arena memory with spare copies of blocks that peers own. It is reused first."
+    text = "Arena memory with spare copies of blocks that peers or GPU pages keep. It is reused first."
     yield gauge("p2pkv_pool_borrowed_bytes", text, plane.store.core.borrowed_bytes())
     yield counter(
         "p2pkv_pool_borrowed_prompts", "Lookups of prompts that a peer agreed to keep.", stats.borrowed_prompts
     )
+    text = "Prompts that this node took over from peers, because it saves late and an engine loaded them."
+    yield counter("p2pkv_pool_claimed_prompts", text, stats.claimed_prompts)
     text = "Bytes handed to peers: new blocks of borrowed prompts, and prompts forwarded before their eviction."
     moved = {"returned": stats.returned_bytes, "forwarded": stats.forwarded_bytes}
     yield counter("p2pkv_pool_moved_bytes", text, moved, by="reason")

@@ -90,10 +90,9 @@ class Transfers:
         )
         exits.push_async_callback(self.corruption.stop)
         self.pull_stats = PullStats(network)
-        on_staged = DiskCopies(tiers).on_staged if config.pool.enabled else None
-        self.stager = Stager(
-            network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull, on_staged
-        )
+        self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull)
+        if config.pool.enabled:
+            self.stager.on_staged.append(DiskCopies(tiers).on_staged)
         exits.push_async_callback(self.stager.stop)
         self.reads = LinkReads(pull, self._peer_leases, self.transports.served_bytes, direct_reads)
         self.fetcher = Fetcher(

@@ -109,7 +109,9 @@ class Stager:
     Args:
         transport: callback that takes one of this node's storage tiers, and returns the transport that reads it.
         peers: the tracker that records the measured throughput of each tier.
-        on_staged: callback invoked with the blocks that were copied for a peer.
+
+    Attributes:
+        on_staged: callbacks invoked with the blocks that were copied for a peer.
     """
 
     def __init__(
@@ -120,9 +122,8 @@ class Stager:
         transport: Callable[[Source], Transport],
         peers: PeerHealth,
         pull: RunPull,
-        on_staged: Callable[[Chain], None] | None = None,
     ) -> None:
-        self._on_staged = on_staged
+        self.on_staged: list[Callable[[Chain], None]] = []
         self._blocks = blocks
         self.fetcher = Fetcher(
             destination=blocks,
@@ -162,8 +163,10 @@ class Stager:
     async def _on_prepare(self, sender: object, message: Prepare) -> Prepared:
         chain = Chain.of(message.namespace, message.hashes)
         results = await self.stage(chain, message.deadline_ms / 1000)
-        if self._on_staged is not None and Status.OK in results:
-            self._on_staged(chain.pick(results[Status.OK]))
+        if Status.OK in results:
+            staged = chain.pick(results[Status.OK])
+            for callback in self.on_staged:
+                callback(staged)
         store = self._blocks.store
         here = store.present(message.namespace, message.hashes).count(1)
         # A block without an outcome was in the arena when the request came.

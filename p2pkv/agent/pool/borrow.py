@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
@@ -78,7 +79,9 @@ class Borrower:
         stats: PoolStats,
         spawn: Spawn,
         has_free_memory: Callable[[int, int], bool],
+        claims: Claims,
     ) -> None:
+        self._claims = claims
         self._has_free_memory = has_free_memory
         self._store = store
         self._eviction = eviction
@@ -99,20 +102,28 @@ class Borrower:
 
     def on_lookup(self, chain: Chain) -> None:
         """Pass a lookup to the local eviction policy, or to the home of its prompt."""
-        advisor = self._eviction.pooled(namespace := chain.namespace)
+        namespace = chain.namespace
+        advisor = self._eviction.pooled(namespace)
         if advisor is None or len(chain) > KEYS_MAX:
             self._eviction.on_lookup(chain)
             return
-        own, holders = advisor.tracked_depth(chain), self._peers.holders(chain.keys, infer=True)
+        own = advisor.tracked_depth(chain)
+        holders = self._peers.holders(chain.keys, infer=True)
         cached = max(own, holders[0][1] if holders else 0)
-        hot = self._hot.on_lookup(chain, cached, advisor.room(namespace).capacity)
+        capacity = advisor.room(namespace).capacity
+        hot = self._hot.on_lookup(chain, cached, capacity)
         local = max(own, hot)
+
+        former_homes = [node for node, depth in holders if depth > local][:HOMES_TRIED]
+        is_claimed = bool(former_homes) and self._claims.is_possible(namespace, former_homes)
+        if is_claimed:
+            self._claims.after_load(chain[:cached], former_homes)
         depth_min = local + max(int(CACHED_FRACTION_MIN * (len(chain) - local)), local - hot + 1)
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
-        if not homes or self._has_free_memory(namespace, len(chain)):
+        if is_claimed or not homes or self._has_free_memory(namespace, len(chain)):
             self._keep(chain)
             if cached > own and not self._has_free_memory(namespace, len(chain)):  # else the holder can forward it
-                self._protect_until_loaded(holders[0][0], chain[:cached], advisor.room(namespace).capacity)
+                self._protect_until_loaded(holders[0][0], chain[:cached], capacity)
             return
         self._eviction.on_lookup(chain[:hot])
         loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)

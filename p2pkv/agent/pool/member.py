@@ -11,6 +11,7 @@ import msgspec
 
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
+from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.link_share import LinkShare
@@ -25,7 +26,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.checkpoints import Attach
-from p2pkv.wire.pool import AskPrice, Collect, Keep, Kept, Offer, Withdraw, Withdrawn
+from p2pkv.wire.pool import AskPrice, Claim, Collect, Keep, Kept, Offer, Withdraw, Withdrawn
 
 TASKS_MAX: Final = 1_024
 """Number of requests in flight at which new prompts stay on this node. Open loans and forwarding have own limits."""
@@ -83,7 +84,10 @@ class PoolMember:
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
-        self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn, home.has_free_memory)
+        self.claims = Claims(eviction, peers, self.stats, self._spawn)
+        self.borrower = Borrower(
+            store, eviction, peers, mover, self.stats, self._spawn, home.has_free_memory, self.claims
+        )
         self.forwarder = Forwarder(
             store, eviction, peers, mover, self.borrower, self._checkpoints, quota, order, self.stats, self._spawn
         )
@@ -93,6 +97,7 @@ class PoolMember:
             AskPrice: home.on_ask_price,
             Offer: home.on_offer,
             Collect: home.on_collect,
+            Claim: self.claims.on_claim,
             Withdraw: self._on_withdraw,
         }
 

@@ -41,6 +41,7 @@ class PoolStats(msgspec.Struct):
     """The pool's counters since the agent started. Byte counts are of blocks that a peer confirmed."""
 
     borrowed_prompts: int = 0
+    claimed_prompts: int = 0
     returned_bytes: int = 0
     """New blocks of borrowed prompts that were handed to the prompts' homes."""
     forwarded_bytes: int = 0

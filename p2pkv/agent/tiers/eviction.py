@@ -82,6 +82,8 @@ class Eviction:
             except InvalidArgument as error:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
+        self.on_used: Callable[[Chain], None] = lambda prompt: None
+        """Callback invoked with each prompt after the policy has seen its lookup."""
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
         self._waiting: deque[tuple[Chain, StoreBatch | None, float]] = deque()  # lookups and stores
         self._waiting_blocks = 0
@@ -181,14 +183,16 @@ class Eviction:
             self._next_step = asyncio.get_running_loop().call_soon(self._step)
 
     def _step(self) -> None:
-        self._next_step, more = None, False
+        self._next_step = None
+        more = False
         if self._restoring is not None and self._restore_more(self._restoring):
             self.schedule_step()
             return
         self._restoring = None
-        arrived, self._arrived = self._arrived, array("Q")
         try:
             self._feed_lookups()
+            arrived = self._arrived
+            self._arrived = array("Q")
             now = self._waiting[0][2] if self._waiting else self.clock()
             if self._advisor is not None:
                 self._advisor.on_blocks_stored(arrived)
@@ -217,6 +221,7 @@ class Eviction:
                 continue
             if batch is None:
                 advisor.use(chain, now)
+                self.on_used(chain)
             else:
                 advisor.extend(batch, now)
 

@@ -81,6 +81,7 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     pool.AskPrice: pool.Price,
     pool.Offer: pool.Offered,
     pool.Collect: pool.Collected,
+    pool.Claim: pool.Claimed,
     pool.Withdraw: pool.Withdrawn,
     retention.Grant: retention.Granted,
     retention.Revoke: retention.Revoked,

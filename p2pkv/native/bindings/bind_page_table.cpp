@@ -93,6 +93,16 @@ nb::list find(const BoundTable& self, const std::vector<uint32_t>& pools, uint64
     return out;
 }
 
+nb::list contents(const BoundTable& self, uint32_t pool, const std::vector<uint32_t>& pages) {
+    nb::list groups;
+    for (const auto& views : self.table.contents(pool, pages)) {
+        nb::list hashes;
+        for (const std::string_view hash : views) hashes.append(nb::bytes(hash.data(), hash.size()));
+        groups.append(hashes);
+    }
+    return groups;
+}
+
 nb::bytes without(const BoundTable& self, nb::handle packed) { return pack(self.table.without(unpack<uint64_t>(packed))); }
 
 }  // namespace
@@ -105,6 +115,7 @@ void bind_page_table(nb::module_& m) {
         .def("remove_pool", &remove_pool, "pool"_a)
         .def("apply", &apply, "pool"_a, "emptied"_a, "pages"_a, "generations"_a, "groups"_a, "keys"_a)
         .def("find", &find, "pools"_a, "namespace"_a, "keys"_a)
+        .def("contents", &contents, "pool"_a, "pages"_a)
         .def("without", &without, "keys"_a)
         .def("filled_pages", [](const BoundTable& self, uint32_t pool) { return self.table.filled_pages(pool); }, "pool"_a)
         .def("filled_count", [](const BoundTable& self, uint32_t pool) { return self.table.filled_count(pool); }, "pool"_a);

@@ -92,6 +92,7 @@ void bind_policy(nb::module_& m) {
         .def("evict", [](LeafPolicy& policy, size_t count, double now) { return pack(policy.evict(count, now)); }, "count"_a, "now"_a)
         .def("follow_lru", &LeafPolicy::follow_lru, "follow"_a)
         .def("cached_prefix", [](const LeafPolicy& policy, nb::handle chain) { return policy.cached_prefix(to_chain(chain)); }, "chain"_a)
+        .def("shared_prefix", [](LeafPolicy& policy, nb::handle chain) { return policy.shared_prefix(to_chain(chain)); }, "chain"_a)
         .def("price", &LeafPolicy::price, "count"_a, "now"_a, "skipped"_a = 0)
         .def("watch_queue", [](LeafPolicy& policy, const TrackedBlocks& tracked) {
                  policy.watch_queue([&tracked](uint64_t key) { return tracked.is_queued(key); });

@@ -360,6 +360,10 @@ void bind_store(nb::module_& m) {
             },
             "namespace"_a, "keys"_a, "predecessor"_a, "now"_a)
         .def(
+            "spare",
+            [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare(space, Keys(keys).views(), true)); },
+            "namespace"_a, "keys"_a)
+        .def(
             "spare_owned",
             [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare(space, Keys(keys).views(), false)); },
             "namespace"_a, "keys"_a)

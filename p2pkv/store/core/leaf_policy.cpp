@@ -305,6 +305,22 @@ std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, size_t mo
     return branches;
 }
 
+size_t LeafPolicy::shared_prefix(const std::vector<Key>& chain) {
+    const std::vector<Run*> path = find(chain);
+    size_t depth = 0;
+    size_t shared = 0;
+    for (size_t i = 0; i < path.size(); ++i) {
+        const Run& run = *path[i];
+        const Run* next = i + 1 < path.size() ? path[i + 1] : nullptr;
+        depth += run.keys.size();
+        const uint32_t branches = run.cached_children - (next != nullptr && next->cached != 0);
+        // A branch that a single request took is usually the last block of one of the chain's own earlier turns.
+        const uint64_t own_uses = uint64_t{next == nullptr ? 0 : next->uses} + 1;
+        if (branches > 1 || (branches == 1 && run.uses > own_uses)) shared = depth;
+    }
+    return shared;
+}
+
 double LeafPolicy::value(const Usage& usage) const { return values_of(kind_of(usage))[step_of(usage.idle_s)]; }
 
 void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& usage, double now) {

@@ -77,6 +77,8 @@ class LeafPolicy {
     double price(size_t count, double now, size_t skipped = 0);
     // Return up to `most` prompts that have blocks among the next `count` victims, in eviction order.
     std::vector<Branch> next_victims(size_t count, size_t most, double now);
+    // Return how many leading blocks of a chain other cached conversations continue.
+    size_t shared_prefix(const std::vector<Key>& chain);
     // Return the value of blocks with this history.
     double value(const Usage& usage) const;
     ReuseModel& model() { return reuse_; }

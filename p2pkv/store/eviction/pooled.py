@@ -177,6 +177,10 @@ class PooledAdvisor(EvictionAdvisor):
         """Return the number of leading blocks of a prompt that the policy keeps."""
         return self._leaves.cached_prefix(chain.keys)
 
+    def shared_depth(self, chain: Chain) -> int:
+        """Return the number of leading blocks of a prompt that other kept conversations continue."""
+        return self._leaves.shared_prefix(chain.keys)
+
     def tracks(self, chain: Chain) -> bytes:
         """Return a byte per block: 1 if the policy keeps it, or will keep it when it arrives."""
         return self._tracked.keeps(chain.keys)

@@ -152,6 +152,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Collected, st.binary(max_size=8)),
         st.builds(pool.Withdraw),
         st.builds(pool.Withdrawn),
+        st.builds(pool.Claim, u64, hashes),
+        st.builds(pool.Claimed),
         st.builds(
             eviction.Evict,
             u64,

@@ -1,0 +1,231 @@
+"""Late saves: while memory is short, the arena does not repeat what the GPUs hold.
+
+A block is *resident* while it is in a page that its engine has not reported as expiring. The arena's copy of a resident
+block is marked as borrowed, so it is evicted before any last copy. When the page expires, that mark is removed, or the
+block is saved. A mistake here can only cause a miss, because every save is checked against the page's generation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections.abc import Coroutine, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import compress
+from operator import not_
+from typing import Final
+
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.hbm.pools import Pool, Pools
+from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
+from p2pkv.agent.hbm.shortage import MemoryShortage
+from p2pkv.agent.pool.claims import Claims
+from p2pkv.agent.tiers.disk_copies import STAGED_HOLD_S
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.errors import InvalidArgument
+from p2pkv.fetch.plan import IN_PAGES
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
+from p2pkv.wire.pages import UPDATE_PAGES_MAX, ExpirePages, PagesExpired, UpdatePages
+
+SAVE_WAIT_S: Final = 2.0
+"""Maximum time in seconds for which the response to a report waits for its saves."""
+
+
+@dataclass(eq=False)
+class _Engine:
+    """An engine that can report its expiring pages."""
+
+    pool: Pool
+    queue: SaveQueue
+    saves_late: bool = False
+    expiring: set[int] = field(default_factory=set)
+
+
+def _unpack(packed: bytes, pool: Pool) -> list[int]:
+    pages = array("I")
+    if len(packed) % pages.itemsize:
+        raise InvalidArgument("the packed pages end within a value")
+    pages.frombytes(packed)
+    if max(pages, default=0) >= pool.spec.pages:
+        raise InvalidArgument("the pool has no such page")
+    return pages.tolist()
+
+
+class LateSaves:
+    """Decides when the pages of this node's engines are saved. Runs on the event loop thread."""
+
+    def __init__(
+        self,
+        pools: Pools,
+        service: CacheService,
+        eviction: Eviction,
+        claims: Claims,
+        shortage: MemoryShortage,
+        dropped: DroppedSaves,
+    ) -> None:
+        self.shortage = shortage
+        self._pools = pools
+        self._service = service
+        self._store = service.store
+        self._eviction = eviction
+        self._claims = claims
+        self._dropped = dropped
+        self._engines: dict[Pool, _Engine] = {}
+
+    def applies_to(self, pool: Pool) -> bool:
+        """Return whether an engine's pages are now saved late."""
+        return pool in self._engines and self._engines[pool].saves_late
+
+    def added_bytes(self) -> int:
+        """Return the size of the pages that add to the arena when memory is short."""
+        engines = self._engines.values()
+        return sum((engine.pool.spec.pages - len(engine.expiring)) * engine.pool.spec.page_bytes for engine in engines)
+
+    def on_report(
+        self, pool: Pool, queue: SaveQueue, report: ExpirePages
+    ) -> PagesExpired | Coroutine[None, None, PagesExpired]:
+        """Apply an engine's report, and return the response or a coroutine that produces it."""
+        expiring = _unpack(report.expiring, pool)
+        renewed = _unpack(report.renewed, pool)
+        # A lower tier dwarfs the GPUs, and is written from the arena's own copies.
+        if self._service.blocks.below or not self._store.evicts:
+            return PagesExpired(is_short=False)
+        if pool not in self._engines:
+            self._engines[pool] = _Engine(pool, queue)
+            if report.reporting:
+                self.shortage.resume()
+        self.shortage.update()
+
+        engine = self._engines[pool]
+        saves_late = report.reporting and self.shortage.is_short
+        has_switched = saves_late != engine.saves_late
+        if has_switched:
+            engine.saves_late = saves_late
+            engine.expiring.clear()
+            self._update_claims()
+        if saves_late:
+            engine.expiring.difference_update(renewed)
+            engine.expiring.update(expiring)
+            self._mark_pages(pool, renewed)
+            self._save(engine, expiring[::-1])  # vLLM reuses a prompt's pages from its end
+        if has_switched or expiring:
+            return self._respond_when_saved(engine, has_switched=has_switched)
+        return PagesExpired(self.shortage.is_short)
+
+    async def _respond_when_saved(self, engine: _Engine, *, has_switched: bool) -> PagesExpired:
+        if has_switched:
+            await self._review_pages(engine)
+        await engine.queue.wait_until_saved(SAVE_WAIT_S)
+        return PagesExpired(self.shortage.is_short)
+
+    async def expire_all(self, pool: Pool) -> None:
+        """Queue all last copies in an engine's pages for saving, because it is about to lose them."""
+        if self.applies_to(pool):
+            engine = self._engines[pool]
+            engine.expiring.update(self._pools.table.filled_pages(pool.number))
+            await self._review_pages(engine)
+
+    async def _review_pages(self, engine: _Engine) -> None:
+        """Apply the rule to all of an engine's pages, in steps that keep the event loop responsive."""
+        pages = self._pools.table.filled_pages(engine.pool.number) if engine.pool in self._engines else []
+        for start in range(0, len(pages), UPDATE_PAGES_MAX):
+            if engine.pool not in self._engines:
+                return
+            part = pages[start : start + UPDATE_PAGES_MAX]
+            self._mark_pages(engine.pool, part)
+            self._save(engine, part)
+            await asyncio.sleep(0)
+
+    def before_update(self, pool: Pool, update: UpdatePages) -> None:
+        """Handle the pages that an engine has reused, while their former blocks are still known."""
+        if not self.applies_to(pool):
+            return
+        expiring = self._engines[pool].expiring
+        reused = _unpack(update.emptied + update.pages, pool)
+        unreported = [page for page in reused if page not in expiring]
+        expiring.difference_update(reused)
+        for blocks in self._contents(pool, unreported):
+            needed = self._keep_last_copies(blocks)
+            self._dropped.add("page_reused", self._store.present(needed.namespace, needed.hashes).count(0))
+
+    def on_filled(self, blocks: Chain) -> None:
+        """Handle new blocks in the pages of an engine that saves late."""
+        self._mark_second_copies(blocks)
+
+    def on_use(self, prompt: Chain) -> None:
+        """Handle a prompt after the eviction policy has seen its lookup, which removes the marks of its blocks."""
+        layout = self._store.layout(prompt.namespace)
+        if layout is None or prompt.namespace not in self._claims.namespaces:
+            return
+        self.shortage.on_lookup(prompt, layout, self.added_bytes())
+        self._mark_second_copies(prompt)
+
+    def on_staged(self, blocks: Chain) -> None:
+        """Handle blocks that were copied into the arena only for a peer to read them."""
+        if blocks.namespace in self._claims.namespaces:
+            asyncio.get_running_loop().call_later(STAGED_HOLD_S, self._mark_second_copies, blocks)
+
+    def remove(self, pool: Pool) -> None:
+        """Forget a disconnected engine."""
+        self._engines.pop(pool, None)
+        self._update_claims()
+
+    def on_lost(self, pool: Pool, pages: Sequence[int]) -> None:
+        """Keep the copies that the arena still has of a removed engine's pages."""
+        for blocks in self._contents(pool, pages):
+            self._keep_last_copies(blocks)
+
+    def _update_claims(self) -> None:
+        late_pools = filter(self.applies_to, self._engines)
+        self._claims.namespaces = {namespace for pool in late_pools for namespace in pool.groups}
+
+    def _contents(self, pool: Pool, pages: Sequence[int]) -> Iterator[Chain]:
+        hashes_by_group = self._pools.table.contents(pool.number, pages)
+        for namespace, hashes in zip(pool.spec.namespaces, hashes_by_group, strict=True):
+            if hashes:
+                yield Chain.of(namespace, hashes)
+
+    def _resident(self, blocks: Chain) -> Ranges:
+        resident: set[int] = set()
+        for pool, engine in self._engines.items():
+            if not engine.saves_late or blocks.namespace not in pool.groups:
+                continue
+            for _, positions, pages, _ in self._pools.table.find([pool.number], blocks.namespace, blocks.hashes):
+                stays = map(not_, map(engine.expiring.__contains__, pages))
+                resident.update(compress(positions, stays))
+        return Ranges.where(bytes(map(resident.__contains__, range(len(blocks)))))
+
+    def _given_up(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that the eviction policy no longer keeps, and that a peer still has."""
+        advisor = self._eviction.pooled(blocks.namespace)
+        untracked = Ranges() if advisor is None else Ranges.where(advisor.tracks(blocks), 0)
+        if not untracked:
+            return untracked
+        runs = self._service.holders.sources(blocks)
+        return untracked & Ranges.join(run for run, sources in runs if set(sources) - {IN_PAGES})
+
+    def _mark_pages(self, pool: Pool, pages: Sequence[int]) -> None:
+        for blocks in self._contents(pool, pages):
+            self._mark_second_copies(blocks)
+
+    def _mark_second_copies(self, blocks: Chain) -> None:
+        """Have the other copies of resident blocks evicted first, in this arena and at their former homes."""
+        resident = blocks.pick(self._resident(blocks))
+        if resident:
+            self._store.core.borrow(resident.namespace, resident.hashes)
+            self._eviction.on_blocks_stored(resident.unpacked)  # so that the policy makes no room for them
+            self._claims.on_resident(resident)
+
+    def _keep_last_copies(self, blocks: Chain) -> Chain:
+        """Return the blocks that neither a page nor a peer will keep, and take them out of the eviction queues."""
+        kept_elsewhere = self._resident(blocks) | self._given_up(blocks)
+        needed = blocks.pick(Ranges.span(0, len(blocks)) - kept_elsewhere)
+        self._store.core.spare(needed.namespace, needed.hashes)
+        return needed
+
+    def _save(self, engine: _Engine, pages: Sequence[int]) -> None:
+        for blocks in self._contents(engine.pool, pages):
+            needed = self._keep_last_copies(blocks)
+            engine.queue.add(needed.namespace, needed.hashes)
+            self._eviction.schedule_step()  # to replace the victims that were taken back
