@@ -231,6 +231,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(ReportRead, u64, st.builds(TraceContext, names, names), u64, u64, u32, u32, u32),
         *PASSED_ON,
         st.builds(pages.AskFabric),
+        st.builds(pages.ExpirePages, st.booleans(), st.binary(max_size=16), st.binary(max_size=16)),
+        st.builds(pages.PagesExpired, st.booleans()),
         st.builds(pages.Fabric, st.booleans(), st.dictionaries(names, names, max_size=2)),
         st.builds(pages.AttachWorker, workers),
         st.builds(pages.AttachPool, st.just([1]), st.just(["a"]), st.integers(1, 1 << 24), u32, st.booleans()),
