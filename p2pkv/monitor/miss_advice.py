@@ -110,10 +110,12 @@ def _conclusion(curve: CapacityCurve) -> str:
     rates = {point.scale: point.hit_rate for point in curve.points}
     if curve.warming_up or not {1.0, 2.0, None} <= rates.keys():
         return "Warming up: do not size memory by these figures yet."
-    doubled, unlimited = (max(0.0, rates[scale] - rates[1.0]) for scale in (2.0, None))
+    doubled = max(0.0, rates[2.0] - rates[1.0])
+    unlimited = max(0.0, rates[None] - rates[1.0])
     if unlimited < NOTABLE_SHARE:
         return "More memory would have added less than 1 point to the hit rate."
-    return f"Twice the memory would add {100 * doubled:.1f} points, and unlimited memory {100 * unlimited:.1f}."
+    memory = "host memory" if curve.added_hbm_bytes else "memory"
+    return f"Twice the {memory} would add {100 * doubled:.1f} points, and unlimited memory {100 * unlimited:.1f}."
 
 
 def older_agents(count: int) -> str:

@@ -14,7 +14,7 @@ from p2pkv.wire.fields import U32, U64
 
 FEATURE: Final = "curve"
 SCALES: Final = (0.5, 1.0, 2.0, 4.0)
-"""The simulated multiples of the cell's memory."""
+"""The simulated multiples of the cell's arenas."""
 SAMPLE_BYTES_MAX: Final = 512 << 10
 LOOKUPS_MAX: Final = 1 << 14
 
@@ -29,7 +29,7 @@ An entry with no lookups is a store that extends a prompt or, with no tokens per
 
 
 class CurvePoint(msgspec.Struct, frozen=True):
-    """The predicted share of prompt tokens that hit with ``scale`` times the cell's memory; None is unlimited.
+    """The predicted share of prompt tokens that hit with ``scale`` times the cell's arenas; None is unlimited.
 
     Until the point is ``warm``, its simulated cache was still filling, so the hit rate may be too low.
     """
@@ -49,6 +49,7 @@ class CapacityCurve(msgspec.Struct, frozen=True):
         window_s: the recent time that the hit rates cover, in which engines made ``lookups`` lookups.
         sample_one_in: the number of blocks that a sampled block stands for, on average.
         warming_up: the point for the current size is not warm, or the window has too few samples.
+        added_hbm_bytes: the GPU pages that every point counts in addition to its arenas.
     """
 
     points: Annotated[list[CurvePoint], Meta(min_length=1, max_length=16)]
@@ -59,6 +60,7 @@ class CapacityCurve(msgspec.Struct, frozen=True):
     lookups: U64
     sample_one_in: U64
     warming_up: bool
+    added_hbm_bytes: U64 = 0
 
 
 class Simulate(msgspec.Struct, frozen=True, array_like=True):

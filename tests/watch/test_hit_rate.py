@@ -107,6 +107,16 @@ def test_status_of_an_idle_cell_or_an_older_agent_has_no_bars():
     assert [*miss_lines({}, 80), *curve_lines({}, 80)] == []
 
 
+def test_status_advises_in_host_memory_and_shows_what_gpu_pages_add():
+    curve = replace(simulated_curve(1, (0.4, 0.5, 0.6, 0.7, 0.7)), added_hbm_bytes=300 << 30)
+    report = {"curve": msgspec.to_builtins(curve), "curve_advice": curve_advice(curve)}
+    lines = list(curve_lines(report, 80))
+    assert "Sizes are sums of store.capacity. GPU pages add 300 GiB to each." in lines
+    assert "Twice the host memory would add 10.0 points, and unlimited memory 20.0." in lines
+    del report["curve"]["added_hbm_bytes"]  # as from an agent of 1.3.0
+    assert "GPU" not in "".join(curve_lines(report, 80))
+
+
 def test_the_curve_says_that_it_ignores_lower_tiers():
     assert "counts only memory" in curve_advice(simulated_curve(1, (0.5,) * 5), has_lower_tier=True)[1]
 

@@ -2,6 +2,7 @@
 
 Every agent samples its engines' lookups (``sampler``) and sends them (``service``) to the same two nodes (``members``).
 Those replay them in small caches (``simulation``) on a background thread (``simulator``), and respond with the curve.
+Each cache stands for a multiple of the arenas, plus the GPU pages that add to them, and holds every block once.
 
 Limits: lookups that do not name their prompt's first blocks are left out. Generated tokens count as new if the next
 turn goes to another engine. A prompt of ``P2PKVConnector`` counts once for each shard and full-attention group. Windows

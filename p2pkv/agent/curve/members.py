@@ -19,16 +19,31 @@ CELL_BYTES_MAX: Final = 1 << 60
 
 
 class CellSize(NamedTuple):
-    """The memory and number of the live agents that take part, and the number of those that are too old to."""
+    """The memory and number of the live agents that take part, and the number of those that are too old to.
+
+    ``capacity_bytes`` counts the arenas, and ``added_hbm_bytes`` the GPU pages that add to them when memory is short.
+    """
 
     capacity_bytes: int
     nodes: int = 1
     nodes_missing: int = 0
+    added_hbm_bytes: int = 0
+
+    @property
+    def total_bytes(self) -> int:
+        """The memory that can hold distinct blocks."""
+        return self.capacity_bytes + self.added_hbm_bytes
 
     @property
     def stride_bytes(self) -> int:
         """The number of bytes in which agents sample one block."""
+        # Agents of 1.3.0 and earlier know only the arenas, and would refuse a sparser sample.
         return max(1, self.capacity_bytes // SAMPLED_BLOCKS)
+
+    @property
+    def simulated_stride_bytes(self) -> int:
+        """The stride that bounds the simulated caches, however small the arenas are beside the GPUs."""
+        return max(1, self.total_bytes // SAMPLED_BLOCKS)
 
     @property
     def interval_s(self) -> int:
@@ -44,19 +59,37 @@ class Members:
     """
 
     def __init__(self, node: int, arena_bytes: int) -> None:
+        self._node = node
         self._arenas = {node: arena_bytes}
+        self._added_hbm: dict[int, int] = {}
         self._too_old: set[int] = set()
         self.size = CellSize(arena_bytes)
         self.simulators = [node]
 
     def on_peer_change(self, peer: PeerView) -> None:
         """Add, update or remove a peer."""
-        node, features = int(peer.node), peer.card.features
+        node = int(peer.node)
+        features = peer.card.features
         self._arenas.pop(node, None)
+        self._added_hbm.pop(node, None)
         self._too_old.discard(node)
         if peer.alive and FEATURE in features:
             self._arenas[node] = peer.card.arena_bytes
+            self._added_hbm[node] = peer.card.added_hbm_bytes
         elif peer.alive and OBSERVER not in features:
             self._too_old.add(node)
-        self.size = CellSize(min(CELL_BYTES_MAX, sum(self._arenas.values())), len(self._arenas), len(self._too_old))
+        self._update_size()
         self.simulators = heapq.nsmallest(SIMULATORS, self._arenas)
+
+    def set_own_hbm(self, added_bytes: int) -> None:
+        """Set the size of this node's GPU pages that add to its arena."""
+        self._added_hbm[self._node] = added_bytes
+        self._update_size()
+
+    def _update_size(self) -> None:
+        self.size = CellSize(
+            capacity_bytes=min(CELL_BYTES_MAX, sum(self._arenas.values())),
+            nodes=len(self._arenas),
+            nodes_missing=len(self._too_old),
+            added_hbm_bytes=min(CELL_BYTES_MAX, sum(self._added_hbm.values())),
+        )

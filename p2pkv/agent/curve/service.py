@@ -6,8 +6,10 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
+
+import msgspec
 
 from p2pkv.agent.curve.members import Members
 from p2pkv.agent.curve.sampler import Sampler
@@ -40,21 +42,35 @@ POLL_INTERVALS: Final = 5
 STALE_S: Final = 120.0
 WARN_AFTER_BATCHES: Final = 10
 """Number of consecutive lost batches at which the agent warns. A change of membership may lose a few."""
+ADVERTISE_TICKS: Final = 5
+ADVERTISED_CHANGE: Final = 0.02
+"""Interval and minimum relative change for advertising the added GPU pages, because each update reaches every node."""
+
+
+def _preference(response: Simulated) -> tuple[bool, float]:
+    """Rank a simulation by its age, but first by whether it counts GPU pages, which those of 1.3.0 do not."""
+    counts_hbm = response.curve is not None and response.curve.added_hbm_bytes > 0
+    return counts_hbm, response.age_s
 
 
 class CurveService:
     """This node's part in the capacity curve. Use only on the event loop's thread.
 
     Args:
+        added_hbm_bytes: returns the size of this node's GPU pages that add to its arena when memory is short.
         learns: whether this node runs the eviction policy ``reuse``. Any other policy is simulated as LRU.
 
     Attributes:
         dropped_lookups: the number of this node's lookups that reached no simulation.
     """
 
-    def __init__(self, network: PeerNetwork, store: DramStore, *, learns: bool) -> None:
+    def __init__(
+        self, network: PeerNetwork, store: DramStore, added_hbm_bytes: Callable[[], int], *, learns: bool
+    ) -> None:
         self._network = network
         self._store = store
+        self._added_hbm_bytes = added_hbm_bytes
+        self._ticks_since_advertised = ADVERTISE_TICKS
         self._node = int(network.card.node)
         self.members = Members(self._node, store.stats().capacity_bytes)
         self.dropped_lookups = 0
@@ -99,6 +115,7 @@ class CurveService:
 
     def tick(self) -> None:
         """Send a batch if one is due, and advance this node's simulation. Call once a second."""
+        self._advertise_hbm()
         self._sample_stores()
         self._sample_uncounted()
         self._ticks_since_batch += 1
@@ -112,6 +129,18 @@ class CurveService:
         """Cancel the batches in flight, and stop simulating."""
         await self._tasks.stop()
         await self._simulator.stop()
+
+    def _advertise_hbm(self) -> None:
+        self._ticks_since_advertised += 1
+        if self._ticks_since_advertised < ADVERTISE_TICKS:
+            return
+        card = self._network.card
+        added_bytes = self._added_hbm_bytes()
+        if math.isclose(added_bytes, card.added_hbm_bytes, rel_tol=ADVERTISED_CHANGE):
+            return
+        self._ticks_since_advertised = 0
+        self.members.set_own_hbm(added_bytes)
+        self._network.set_card(msgspec.structs.replace(card, added_hbm_bytes=added_bytes))
 
     def _sample_stores(self) -> None:
         while self._growing:
@@ -166,10 +195,11 @@ class CurveService:
 
     def _on_responses(self, batch: Simulate, responses: Sequence[Simulated]) -> None:
         if responses:
-            self._curve, self._received_at = max(responses, key=lambda each: each.age_s).curve, time.monotonic()
+            self._curve = max(responses, key=_preference).curve
+            self._received_at = time.monotonic()
         if not batch.lookups:
             return
-        if any(each.accepted for each in responses):
+        if any(response.accepted for response in responses):
             self._lost_batches = 0
             return
         self.dropped_lookups += sum(count for _, count, *_ in batch.lookups)

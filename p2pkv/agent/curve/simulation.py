@@ -53,14 +53,16 @@ class Simulation:
     def __init__(self, cell: CellSize, now: float, *, learns: bool = True) -> None:
         self.started_at = now
         self._orders = range(1 + learns)
-        self._stride_bytes = GROWTH_MAX * (cell.stride_bytes + 1)
+        self._stride_bytes = GROWTH_MAX * (cell.simulated_stride_bytes + 1)
         self._caches = ScaledCaches(self._stride_bytes)
-        self._checkpoint_share, self._batches = 0.0, 0
+        self._checkpoint_share = 0.0
+        self._batches = 0
         self._window = deque([_Totals(now, 0, 0, 0, 0, 0, [[0, 0]] * len(SCALES), [False] * len(SCALES))])
 
     def suits(self, cell: CellSize) -> bool:
         """Return whether the simulation can continue in a cell of this size."""
-        return cell.stride_bytes <= self._stride_bytes <= GROWTH_MAX * SHRINKAGE_MAX * (cell.stride_bytes + 1)
+        wanted_bytes = cell.simulated_stride_bytes
+        return wanted_bytes <= self._stride_bytes <= GROWTH_MAX * SHRINKAGE_MAX * (wanted_bytes + 1)
 
     def add(self, batch: Simulate, now: float) -> bool:
         """Queue a batch that has just arrived. Return False if its sample is too sparse or the queue is full.
@@ -84,10 +86,13 @@ class Simulation:
         which met empty caches.
         """
         usable_bytes = cell.capacity_bytes * max(0.0, 1 - self._checkpoint_share)
-        last = _Totals(until, *self._caches.advance(until, [scale * usable_bytes for scale in SCALES], budget_s))
+        # Only the arenas scale, because an operator cannot set the size of the GPUs.
+        sizes_bytes = [scale * usable_bytes + cell.added_hbm_bytes for scale in SCALES]
+        last = _Totals(until, *self._caches.advance(until, sizes_bytes, budget_s))
         window = self._window
-        token_bytes = window[-1].token_bytes + (last.tokens - window[-1].tokens) * cell.capacity_bytes
-        window.append(last := last._replace(token_bytes=token_bytes))
+        token_bytes = window[-1].token_bytes + (last.tokens - window[-1].tokens) * cell.total_bytes
+        last = last._replace(token_bytes=token_bytes)
+        window.append(last)
         while len(window) > 1 and (window[1].at <= until - WINDOW_S or window[1].lookups <= last.lookups / 2):
             window.popleft()
         return self._curve(window[0], last, cell) if last.tokens > window[0].tokens else None
@@ -97,10 +102,12 @@ class Simulation:
         self._caches.clear()
 
     def _curve(self, first: _Totals, last: _Totals, cell: CellSize) -> CapacityCurve:
-        tokens, old = last.tokens - first.tokens, last.at - self.started_at >= WARM_S
+        tokens = last.tokens - first.tokens
+        old = last.at - self.started_at >= WARM_S
         mean_bytes = (last.token_bytes - first.token_bytes) / tokens
-        settled = math.isclose(mean_bytes, cell.capacity_bytes, rel_tol=RESIZED_SHARE)
-        points, missed = [], tokens
+        settled = math.isclose(mean_bytes, cell.total_bytes, rel_tol=RESIZED_SHARE)
+        points = []
+        missed = tokens
         sizes = zip(SCALES, first.missed_tokens, last.missed_tokens, first.filled, strict=True)
         for scale, before, after, filled in sizes:
             missed = min(missed, *(after[order] - before[order] for order in self._orders))
@@ -118,4 +125,5 @@ class Simulation:
             lookups=int(last.lookups - first.lookups),
             sample_one_in=round((last.represented_blocks - first.represented_blocks) / samples) if samples else 1,
             warming_up=samples < SAMPLES_MIN or not points[SCALES.index(1)].warm,
+            added_hbm_bytes=cell.added_hbm_bytes,
         )

@@ -60,12 +60,16 @@ def miss_lines(report: dict[str, Any], width: int) -> Iterator[str]:
 
 def curve_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     """Yield a bar for each simulated memory size, followed by the conclusion."""
-    if curve := report.get("curve"):
+    curve = report.get("curve")
+    if curve:
         yield f"Simulated hit rate by the cell's memory, over the last {duration(curve['window_s'])}"
         for point in curve["points"]:
             scale = point["scale"]
             name = "unlimited" if scale is None else f"{scale:g}x, {size(point['capacity_bytes'])}"
             yield _row(point["hit_rate"], name + " (now)" * (scale == 1) + ", may still rise" * (not point["warm"]))
+        hbm_bytes = curve.get("added_hbm_bytes")
+        if hbm_bytes:
+            yield from _wrap(f"Sizes are sums of store.capacity. GPU pages add {size(hbm_bytes)} to each.", width)
     for sentence in report.get("curve_advice", ()):
         yield from _wrap(sentence, width)
 

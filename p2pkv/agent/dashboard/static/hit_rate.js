@@ -49,7 +49,8 @@ function showAges(ages) {
 
 export function showCurve(curve, [conclusion, ...notes]) {
   const chart = byId("curve");
-  const about = curve ? [`Simulated from the lookups of the last ${time(curve.window_s * 1000)}, without HBM and disks.`] : [];
+  const about = curve ? [`Simulated from the lookups of the last ${time(curve.window_s * 1000)}, without disks.`] : [];
+  if (curve?.added_hbm_bytes) about.push(`Sizes are sums of store.capacity. GPU pages add ${bytes(curve.added_hbm_bytes)} to each.`);
   if (curve?.points.some((each) => !each.warm)) about.push("Hollow points may still rise.");
   byId("curve-advice").replaceChildren(curve ? html("p", {}, html("b", {}, conclusion)) : hint(conclusion), hint([...notes, ...about].join(" ")));
   chart.toggleAttribute("hidden", !curve);

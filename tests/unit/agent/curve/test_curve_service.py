@@ -12,7 +12,7 @@ from p2pkv.agent.curve import sampler, service
 from p2pkv.agent.curve.members import CellSize
 from p2pkv.client import AgentClient
 from p2pkv.index.chain import Chain
-from p2pkv.wire.curve import CapacityCurve, Simulate
+from p2pkv.wire.curve import CapacityCurve, CurvePoint, Simulate, Simulated
 from p2pkv.wire.peer import OBSERVER, PeerError
 from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, Node, Start, until
 
@@ -63,6 +63,42 @@ async def test_idle_node_shows_reuse_between_other_nodes(start: Start) -> None:
     await look_up(second, keys + prompt(10))
     curve = await curve_with(idle, 0.75)
     assert (curve.capacity_bytes, curve.nodes, curve.warming_up) == (3 * ARENA, 3, True)
+
+
+async def test_gpu_pages_of_an_idle_node_count_until_it_leaves(start: Start) -> None:
+    first, second, idle = await cell(start, 3)
+    idle.plane.curve._added_hbm_bytes = lambda: ARENA
+    await until(lambda: all(node.plane.curve.members.size.added_hbm_bytes for node in (first, second, idle)))
+    await look_up(first, prompt(30))
+    curve = await curve_with(first, 0)
+    assert (curve.capacity_bytes, curve.added_hbm_bytes) == (3 * ARENA, ARENA)
+    await idle.stop()
+    await until(lambda: first.plane.curve.members.size == CellSize(2 * ARENA, 2))
+
+
+async def test_small_or_frequent_changes_of_gpu_pages_are_not_gossiped(start: Start) -> None:
+    node = await start()
+
+    def advertised(added_bytes: int, ticks: int) -> int:
+        node.plane.curve._added_hbm_bytes = lambda: added_bytes
+        for _ in range(ticks):
+            node.plane.curve.tick()
+        return node.network.card.added_hbm_bytes
+
+    assert advertised(1000, 1) == 1000
+    assert advertised(2000, 1) == 1000
+    assert advertised(1010, service.ADVERTISE_TICKS) == 1000
+    assert advertised(0, 1) == 0
+
+
+async def test_simulation_with_gpu_pages_is_preferred_to_an_older_one_without(start: Start) -> None:
+    old, new = await cell(start, 2)
+    arenas_only = CapacityCurve([CurvePoint(None, None, 0.5, True)], 2 * ARENA, 2, 0, 1, 1, 1, False)
+    old.network.on(Simulate, lambda *_: Simulated(True, 1e6, arenas_only))
+    await look_up(new, prompt(30))
+    await curve_with(new, 0.5)
+    new.plane.curve._added_hbm_bytes = lambda: ARENA
+    assert (await curve_with(new, 0)).added_hbm_bytes == ARENA
 
 
 async def test_history_survives_the_loss_of_a_simulating_node(start: Start) -> None:

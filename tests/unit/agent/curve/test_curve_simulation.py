@@ -24,8 +24,9 @@ from tests.unit.agent.nodes import BLOCK, BLUE
 class Cell:
     """A simulation that gets one lookup every 0.1 s."""
 
-    def __init__(self, blocks: int, *, learns: bool = True) -> None:
-        self.size, self.now = CellSize(blocks * BLOCK), 0.0
+    def __init__(self, blocks: int, *, learns: bool = True, hbm_blocks: int = 0) -> None:
+        self.size = CellSize(blocks * BLOCK, added_hbm_bytes=hbm_blocks * BLOCK)
+        self.now = 0.0
         self.simulation = Simulation(self.size, 0, learns=learns)
 
     def batch(self, keys: bytes, at: float, sent_at: float, layout: Layout = BLUE, start: int = 0) -> Simulate:
@@ -119,6 +120,39 @@ def test_caches_follow_the_size_of_the_cell() -> None:
     *_, curve = (cell.look_up(prompt(0, 1000)) for _ in range(2))
     assert rates(curve) == pytest.approx([0.25, 0.5, 1, 1, 1], abs=0.01)
     assert [cell.simulation.suits(CellSize(n * BLOCK)) for n in (200, 300, 2000, 2100)] == [False, True, True, False]
+
+
+def test_gpu_pages_add_to_every_size_and_only_the_arenas_scale() -> None:
+    cell = Cell(200, hbm_blocks=100)
+    cell.look_up(prompt(0, 1000))
+    curve = cell.look_up(prompt(0, 1000))
+    assert rates(curve) == pytest.approx([0.2, 0.3, 0.5, 0.9, 1], abs=0.01)
+    assert [point.capacity_bytes // BLOCK for point in curve.points[:-1]] == [100, 200, 400, 800]
+
+
+def test_gpu_pages_do_not_count_again_as_hits_in_the_engine() -> None:
+    cell = Cell(200, hbm_blocks=100)
+    cell.look_up(prompt(0, 1000))
+    assert rates(cell.look_up(prompt(0, 1000), start=100))[1] == pytest.approx(0.3, abs=0.01)
+
+
+def test_sample_stays_bounded_beside_gpus_much_larger_than_the_arenas() -> None:
+    cell = Cell(1 << 10, hbm_blocks=1 << 22)
+    assert cell.look_up(prompt(0, 10_000)).sample_one_in == 256
+    assert not Cell(1 << 10).simulation.suits(cell.size)
+
+
+def test_simulation_that_knows_only_the_arenas_accepts_the_sample() -> None:
+    batch = Cell(1 << 16, hbm_blocks=1 << 18).batch(prompt(0, 100), 0, 0)
+    assert Cell(1 << 16).simulation.add(batch, 0)
+
+
+def test_curve_warms_up_again_after_the_cell_has_lost_gpus() -> None:
+    cell = Cell(600, hbm_blocks=300)
+    curves = [cell.look_up(prompt(number, 100)) for number in range(40)]
+    assert not curves[-1].warming_up
+    cell.size = CellSize(600 * BLOCK)
+    assert cell.look_up(prompt(0, 100)).warming_up
 
 
 def test_sparser_sample_is_refused() -> None:
