@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import operator
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -18,6 +19,7 @@ import msgspec
 
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
+from p2pkv.connectors.pages.expiry import ExpiryReports, Report
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
@@ -25,17 +27,26 @@ from p2pkv.errors import Busy
 from p2pkv.types import PRIVATE_PREFIX, Layout
 from p2pkv.wire.engine import PREFILL_REPORTS, Ok, Open, Opened
 from p2pkv.wire.pages import (
+    LATE_SAVES,
     PACKED_PAGES,
     PAGES_MAX,
     UPDATE_PAGES_MAX,
     AttachPool,
+    ExpirePages,
     FilledPage,
     PagesChanged,
+    PagesExpired,
     UpdatePages,
 )
 
 FLUSH_S: Final = 1.0
 """Maximum time in seconds that a cache reset waits for pending saves. They normally take about 0.1 s."""
+LATE_FLUSH_S: Final = 10.0
+"""The same while pages are saved late, when the agent may have to copy the whole KV cache."""
+HUNG_S: Final = 3.0
+"""The time after which an unanswered report means that the agent hangs. Its own timeout is shorter."""
+RETRY_S: Final = 0.005
+"""The interval at which the publisher reads responses while further reports wait for them."""
 
 
 def _send_report(connection: Connection, report: PrefillReport, *, wait: bool) -> None:
@@ -55,6 +66,20 @@ def _send_report(connection: Connection, report: PrefillReport, *, wait: bool) -
     connection.request(report.message(), Ok, deadline=request_deadline())
 
 
+def _send_expiry(connection: Connection, report: Report) -> None:
+    """Send a report of expiring pages without waiting for their saves."""
+    deadline = request_deadline()
+    while True:
+        try:
+            connection.submit(report.message, report.deliver)
+        except Busy:  # a burst of lookups has filled the connection
+            if time.monotonic() >= deadline:
+                raise
+            connection.wait_readable(RETRY_S)
+        else:
+            return
+
+
 class PoolPublisher:
     """Keeps the node's agent informed of the contents of a pool of GPU KV pages. The caller maintains the generation
     counters, and must call all methods from one thread.
@@ -64,6 +89,7 @@ class PoolPublisher:
             shards may follow; they are opened only for lookups.
         workers: the names of the shard's workers, in rank order.
         save: whether the agent also copies every block into its host memory arena.
+        can_save_late: whether the caller reports expiring pages while :attr:`is_memory_short`.
 
     Raises:
         InvalidArgument: the agent rejects this engine's configuration.
@@ -78,12 +104,15 @@ class PoolPublisher:
         generations: Generations,
         *,
         save: bool,
+        can_save_late: bool = False,
     ) -> None:
         self.layouts = layouts
         self._group_index = {each.group: at for at, each in enumerate(layouts) if each.rank == layouts[0].rank}
         self._workers = workers
         self._generations = generations
         self._save = save
+        self._can_save_late = can_save_late
+        self._expiry = ExpiryReports()
         self._changed = threading.Condition()
         self._filled: dict[int, FilledPage] = {}
         self._unpublished: dict[int, FilledPage | None] = {}  # by page, oldest change first
@@ -116,6 +145,8 @@ class PoolPublisher:
             for page in pages:
                 if filled.pop(page, None) is not None:
                     unpublished[page] = None
+            if self._expiry.is_reporting:
+                self._expiry.forget(pages)
 
     def clear(self) -> None:
         """Empty all GPU pages, so that their KV blocks are no longer shared with the agent and peers."""
@@ -141,16 +172,64 @@ class PoolPublisher:
             self._report.merge(report)
             self._changed.notify()
 
-    def flush(self) -> bool:
-        """Wait for at most :data:`FLUSH_S` until the agent has saved the published pages. Return whether it has."""
-        if not (self._save and self._filled and self.connection is not None):
-            return False
+    @property
+    def is_memory_short(self) -> bool:
+        """Whether the agent asks for reports of expiring pages."""
+        return self._expiry.is_short
+
+    @property
+    def is_reporting(self) -> bool:
+        """Whether memory has been short ever since :meth:`start_reporting`."""
+        return self._expiry.is_reporting
+
+    def start_reporting(self) -> None:
+        """Let the agent postpone each page's save until it is passed to :meth:`expire`."""
         with self._changed:
-            self._flush = flushed = threading.Event()
+            self._expiry.start()
+
+    def expire(self, expiring: Iterable[int], renewed: Iterable[int]) -> None:
+        """Report the pages that the engine will reuse next, in that order, and earlier ones that it keeps after all."""
+        with self._changed:
+            self._expiry.update(filter(self._filled.__contains__, expiring), renewed)
+            if self._expiry.has_unsent:
+                self._changed.notify()
+
+    def poll_saves(self) -> bool:
+        """Read the agent's confirmations without blocking. Return whether further ones can be expected soon."""
+        connection = self.connection
+        if connection is None:
+            return False
+        connection.pump()
+        now = time.monotonic()
+        with self._changed:
+            self._expiry.settle(now)
+            return connection.broken is None and self._expiry.keeps_up(now)
+
+    def published(self, pages: set[int]) -> set[int]:
+        """Return those of ``pages`` that hold shared blocks."""
+        return self._filled.keys() & pages
+
+    def unconfirmed(self, pages: set[int]) -> set[int]:
+        """Return those of ``pages`` that are expiring, and whose saves the agent has not confirmed."""
+        with self._changed:
+            return self._expiry.unconfirmed.keys() & pages
+
+    def flush(self) -> bool:
+        """Wait for a bounded time until the agent has saved the published pages. Return whether it has."""
+        connection = self.connection
+        if connection is None or not (self._save and self._filled):
+            return False
+        flushed = threading.Event()
+        with self._changed:
+            timeout_s = self._flush_s()
+            self._flush = flushed
             self._changed.notify()
-        if not (saved := flushed.wait(FLUSH_S)):
-            log.warning("p2pkv: the agent did not finish saving within %g s; the cache reset drops the rest", FLUSH_S)
-        return saved
+        deadline = time.monotonic() + timeout_s
+        while connection.broken is None and time.monotonic() < deadline:
+            if flushed.wait(min(POLL_INTERVAL_S, deadline - time.monotonic())):
+                return True
+        log.warning("p2pkv: the agent did not finish saving within %g s; the engine drops the rest", timeout_s)
+        return False
 
     def close(self) -> None:
         """Disconnect from the agent. Idempotent."""
@@ -167,34 +246,58 @@ class PoolPublisher:
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))
         if PREFILL_REPORTS in connection.ready.features:  # announce that this engine reports its savings
             connection.request(PrefillReport().message(), Ok, deadline=request_deadline())
+        saves_late = self._can_save_late and LATE_SAVES in connection.ready.features
+        if saves_late and self.is_reporting:  # or a new agent would save all pages, and evict last copies for them
+            connection.request(ExpirePages(reporting=True), PagesExpired, deadline=request_deadline())
         with self._changed:
+            self._expiry.on_attached(saves_late=saves_late)
             self._unpublished = dict(self._filled)
             self.connection = connection if layouts is self.layouts else None
         self._reconnect.ready()
         private = layouts[0].revision.startswith(PRIVATE_PREFIX)
         log.info("p2pkv: agent found, %s", "but the KV cache is private" if private else "the KV cache is shared")
-        packed = PACKED_PAGES in connection.ready.features
         try:
-            while not self._reconnect.closed.is_set():
-                with self._changed:
-                    self._changed.wait_for(lambda: self._has_unsent() or layouts is not self.layouts, POLL_INTERVAL_S)
-                    if layouts is not self.layouts or connection.hangup.poll(0):  # the next agent gets the report
-                        return
-                    changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
-                    report, self._report = self._report, PrefillReport()
-                has_changes = changes.emptied or changes.filled or changes.hit_tokens or flushed
-                if report and PREFILL_REPORTS in connection.ready.features:
-                    _send_report(connection, report, wait=not has_changes)
-                if has_changes:
-                    message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
-                    connection.request(message, Ok, deadline=request_deadline())
-                if flushed:
-                    flushed.set()
+            self._publish_changes(connection, layouts)
         finally:
             self.connection = None
 
+    def _publish_changes(self, connection: Connection, layouts: Sequence[Layout]) -> None:
+        """Send changes until the connection ends, the layouts change or the pool is closed."""
+        packed = PACKED_PAGES in connection.ready.features
+        wait_s = 0.0
+        while not self._reconnect.closed.is_set():
+            with self._changed:
+                self._changed.wait_for(lambda: self._has_unsent() or layouts is not self.layouts, wait_s)
+            if connection.in_flight:
+                connection.pump()
+            with self._changed:
+                has_ended = connection.broken is not None or connection.hangup.poll(0)
+                if layouts is not self.layouts or has_ended:  # the next agent gets the report
+                    return
+                changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
+                report = self._report
+                self._report = PrefillReport()
+                now = time.monotonic()
+                self._expiry.settle(now)
+                expiry = None if self._unpublished else self._expiry.take(now)
+                wait_s = RETRY_S if self._expiry.is_window_full else POLL_INTERVAL_S
+            has_changes = changes.emptied or changes.filled or changes.hit_tokens or flushed
+            if report and PREFILL_REPORTS in connection.ready.features:
+                _send_report(connection, report, wait=not has_changes)
+            if has_changes:
+                message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
+                connection.request(message, Ok, deadline=request_deadline() + changes.flush_ms / 1000)
+            if expiry is not None:
+                _send_expiry(connection, expiry)
+            if flushed:
+                flushed.set()
+
     def _has_unsent(self) -> bool:
-        return bool(self._unpublished or self._hit_tokens or self._flush or self._report)
+        return bool(self._unpublished or self._hit_tokens or self._flush or self._report or self._expiry.can_send)
+
+    def _flush_s(self) -> float:
+        agent_hangs = self._expiry.unanswered_s(time.monotonic()) > HUNG_S
+        return LATE_FLUSH_S if self.is_reporting and not agent_hangs else FLUSH_S
 
     def _take_changes(self, pages_max: int) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""
@@ -205,7 +308,7 @@ class PoolPublisher:
         if not self._unpublished:
             self._unpublished.clear()  # or every iteration would skip the deleted entries
             flushed, self._flush = self._flush, None
-        flush_ms = round(FLUSH_S * 1000) if flushed else 0
+        flush_ms = round(self._flush_s() * 1000) if flushed else 0
         changes = PagesChanged(emptied, filled, self._hit_tokens, self._hit_prefill_us, flush_ms)
         self._hit_tokens = self._hit_prefill_us = 0
         return changes, flushed
@@ -215,10 +318,20 @@ class SharedPool(PoolPublisher):
     """A pool of ``pages`` GPU KV pages on the scheduler's own host, whose generation counters the scheduler writes."""
 
     def __init__(
-        self, socket: str | None, name: str, layouts: Sequence[Layout], workers: list[str], *, pages: int, save: bool
+        self,
+        socket: str | None,
+        name: str,
+        layouts: Sequence[Layout],
+        workers: list[str],
+        *,
+        pages: int,
+        save: bool,
+        can_save_late: bool = False,
     ) -> None:
         self._count = itertools.count(1)
-        super().__init__(socket, name, layouts, workers, Generations.create(pages), save=save)
+        super().__init__(
+            socket, name, layouts, workers, Generations.create(pages), save=save, can_save_late=can_save_late
+        )
 
     def fill(self, blocks: Iterable[tuple[int, int, bytes]]) -> None:
         """Record that GPU pages now hold KV blocks. ``blocks`` yields (page ID, KV cache group, block hash) tuples."""

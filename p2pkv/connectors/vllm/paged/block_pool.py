@@ -98,6 +98,10 @@ class PoolWatch:
         """
         return bool(self._unwritten)
 
+    def unwritten(self, pages: set[int]) -> set[int]:
+        """Return those of ``pages`` that have a block hash, but are not yet confirmed as written."""
+        return self._unwritten.keys() & pages
+
     def scheduled(self, step: int, *, flush: bool) -> bool:
         """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step.
 

@@ -14,6 +14,8 @@ from p2pkv.connectors.vllm.common.admission import cancel_reservation
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
 
+_Hook = tuple[object, str, Callable[..., Any]]
+
 
 class PoolListener(Protocol):
     """Receives the changes of vLLM's block pool. vLLM's KV events arrive one step late, and lack page IDs."""
@@ -71,7 +73,7 @@ def hook_block_pool(pool: Any, listener: PoolListener) -> Callable[[], None]:
     def reset(original: Any, *arguments: Any, **named: Any) -> bool:
         return listener.on_reset(functools.partial(original, *arguments, **named))
 
-    hooks: list[tuple[object, str, Callable[..., Any]]] = [
+    hooks: list[_Hook] = [
         (pool, "get_new_blocks", allocate),
         (pool, "cache_full_blocks", cache),
         (pool, "_remove_cached_block_hashes", unhash),
@@ -79,6 +81,46 @@ def hook_block_pool(pool: Any, listener: PoolListener) -> Callable[[], None]:
         (pool.free_block_queue, "append_n", free),
         (pool.free_block_queue, "prepend_n", free),
     ]
+    return _install(hooks)
+
+
+class QueueListener(Protocol):
+    """Receives the changes of vLLM's queue of free pages, except for additions at its tail."""
+
+    def on_popped(self, blocks: Sequence[Any]) -> None:
+        """Handle pages that have left the head to be reused."""
+
+    def on_removed(self, block: Any) -> None:
+        """Handle a page that leaves the queue with its contents."""
+
+    def on_prepended(self, blocks: Sequence[Any]) -> None:
+        """Handle pages that enter the queue before all cached ones."""
+
+
+def hook_free_queue(queue: Any, listener: QueueListener) -> Callable[[], None]:
+    """Patch vLLM's queue of free pages to call ``listener``, and return a function that removes the patches."""
+
+    def pop(original: Any, *arguments: Any, **named: Any) -> Any:
+        blocks = original(*arguments, **named)
+        listener.on_popped(blocks)
+        return blocks
+
+    def remove(original: Any, block: Any) -> Any:
+        listener.on_removed(block)
+        return original(block)
+
+    def prepend(original: Any, blocks: Any, *more: Any, **named: Any) -> Any:
+        listener.on_prepended(blocks)
+        return original(blocks, *more, **named)
+
+    hooks: list[_Hook] = [(queue, "popleft_n", pop), (queue, "remove", remove), (queue, "prepend_n", prepend)]
+    if hasattr(queue, "insert_before_cached"):  # not in vLLM 0.32
+        hooks.append((queue, "insert_before_cached", prepend))
+    return _install(hooks)
+
+
+def _install(hooks: Sequence[_Hook]) -> Callable[[], None]:
+    """Wrap methods in hooks, which get the original as their first argument. Return a function that undoes it."""
     found = [(owner, name, hook, getattr(owner, name)) for owner, name, hook in hooks]  # patch all or none
     for owner, name, hook, original in found:
         setattr(owner, name, functools.partial(hook, original))
@@ -108,6 +150,18 @@ class EngineCore:
     def recomputes_failed_loads(self) -> bool:
         """Whether the scheduler recomputes a prefix that failed to load, instead of failing its request."""
         return getattr(self.scheduler, "recompute_kv_load_failures", None) is True
+
+    def before_workers_stop(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` in a graceful shutdown. vLLM shuts the scheduler's connector down after the workers."""
+
+        def shutdown(original: Any, *arguments: Any, **named: Any) -> Any:
+            remove_hook()
+            if not getattr(self.executor, "is_failed", False):
+                callback()
+            return original(*arguments, **named)
+
+        if hasattr(self.executor, "shutdown"):
+            remove_hook = _install([(self.executor, "shutdown", shutdown)])
 
     def free_waiting(self, request: Any) -> None:
         """Free the pages of a waiting request whose load has ended, as vLLM does after a failed load."""

@@ -171,6 +171,10 @@ class Lookups:
             self._count_failure(waiting, waiting.lookup.abandoned)
         return tokens
 
+    def is_pending(self, name: str) -> bool:
+        """Return whether a request has a lookup that awaits the agent's response."""
+        return name in self._waiting and self.result(name).pending
+
     def result(self, name: str) -> Lookup:
         """Return the lookup from which :meth:`find` last answered for a request."""
         return self._waiting[name].lookup

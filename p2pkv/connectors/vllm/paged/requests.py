@@ -106,6 +106,14 @@ class Requests:
         attempts.offers = attempts.offers % OFFERS_MAX + 1 if tokens and self._engine_idle else 0
         return 0 if attempts.offers == OFFERS_MAX else tokens
 
+    def withdraw_offer(self, name: str) -> None:
+        """Record that vLLM is not offered what :meth:`loadable` has just returned, and so does not decline it."""
+        self._attempts[name].offers = 0
+
+    def awaits_own_lookup(self, request: Any, have: int) -> bool:
+        """Return whether a request waits for its first lookup, and will not find its prefix in another's pages."""
+        return self._lookups.is_pending(request.request_id) and not self._prefix_is_loading(request, have)
+
     def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
         """Queue the KV load of ``tokens`` tokens into a request's newly allocated GPU pages. ``blocks`` lists the
         allocated pages of each KV cache group.
@@ -188,7 +196,8 @@ class Requests:
         return any(each.first_hash == first and each.request.priority <= request.priority for each in loads)
 
     def _first_hash(self, request: Any, have: int) -> bytes:
-        return bytes(request.block_hashes[have // self._pool.layouts[0].hash_block_tokens])
+        block = have // self._pool.layouts[0].hash_block_tokens
+        return bytes(request.block_hashes[block]) if block < len(request.block_hashes) else b""
 
     def _queue_load(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
         name, groups = request.request_id, []

@@ -15,6 +15,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.connectors.agent_metric import reported_layout
 from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
@@ -31,6 +32,7 @@ from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.block_pool import GroupRules, PoolWatch
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
 from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
+from p2pkv.connectors.vllm.paged.late_saves import LateSaves
 from p2pkv.connectors.vllm.paged.limits import Limits, limits_of
 from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step, WorkerReport
@@ -39,7 +41,7 @@ from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
-from p2pkv.connectors.vllm.paged.startup_checks import check_scheduler
+from p2pkv.connectors.vllm.paged.startup_checks import check_free_queue, check_scheduler
 from p2pkv.connectors.vllm.paged.support import (
     USE_OFFLOADING,
     parallelism_of,
@@ -106,6 +108,20 @@ def _group_rules(config: VllmConfig, layout: Layout) -> GroupRules:
     # request has ended by then, the stage skips the commit and leaves rejected draft tokens in the state.
     stages = config.parallel_config.pipeline_parallel_size
     return GroupRules(layout.block_tokens, stages, prompt_only=stages > 1 and config.speculative_config is not None)
+
+
+def _can_save_late(manager: Any, layouts: Sequence[Layout]) -> bool:
+    """Return whether the connector can tell which pages an engine of one shard will reuse next."""
+    shares_all_groups = len(layouts) == len(manager.coordinator.single_type_managers)
+    # Windows and recurrent states free and reuse pages while their request runs, which cannot wait for a save.
+    if not shares_all_groups or any(layout.window_tokens for layout in layouts):
+        return False
+    try:
+        check_free_queue(manager.block_pool)
+    except CheckFailed as failure:
+        log.warning("p2pkv: every page is saved at once, even when memory is short: %s", failure.detail)
+        return False
+    return True
 
 
 class SchedulerSide:
@@ -176,9 +192,12 @@ class SchedulerSide:
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards) if len(shards) > 1 else None
         _call_checked(self._workers, rpc.mirror_pool, self._layouts)
-        self.pool = (SharedPool if self._agents is None else RelayedPool)(
-            options.socket, name, self._layouts, shards[0].names, pages=cache.num_blocks, save=options.save
-        )
+        attachment = (options.socket, name, self._layouts, shards[0].names)
+        if self._agents is None:
+            can_save_late = options.save and _can_save_late(self._manager, self._layouts)
+            self.pool = SharedPool(*attachment, pages=cache.num_blocks, save=options.save, can_save_late=can_save_late)
+        else:
+            self.pool = RelayedPool(*attachment, pages=cache.num_blocks, save=options.save)
         self.watch = PoolWatch(
             pool,
             self.pool,
@@ -189,6 +208,8 @@ class SchedulerSide:
             on_failure=self._stop_sharing,
         )
         hook_block_pool(pool, self.watch)
+        self.late_saves = LateSaves(pool, config.scheduler_config, self.pool, self.watch, options.load_deadline_ms)
+        self._core.before_workers_stop(self._save_last_copies)
         self._pace = PrefillPace()
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
         self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
@@ -232,13 +253,20 @@ class SchedulerSide:
 
     def loadable(self, request: Any, have: int) -> int | None:
         """Return the number of tokens that a request loads beyond its first ``have``, or None if it must wait."""
-        if cancel_reservation(self._core.scheduler, request):
+        if cancel_reservation(self._core.scheduler, request) or self.late_saves.is_saturated:
             return None
         limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
         tokens = self.requests.loadable(request, have, limits)
         if tokens and not self._admission.admits(request, have + tokens):
             return None
-        if tokens is not None and limits.load_tokens:
+        if tokens is None:
+            if self.late_saves.is_active and self.requests.awaits_own_lookup(request, have):
+                self.late_saves.anticipate(request, have)
+            return None
+        if self.late_saves.holds(request, have, tokens):
+            self.requests.withdraw_offer(request.request_id)
+            return None
+        if limits.load_tokens:
             self.checkpoints.plan(request, have + tokens, self.lookups.branch_point(request.request_id))
         return tokens
 
@@ -251,6 +279,7 @@ class SchedulerSide:
     def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
         """Handle a request's admission, with its pages by KV cache group and the number of tokens to load."""
         self._verify_reports.allocated(request)
+        self.late_saves.discard(request.request_id)
         self.watch.on_admitted(request, blocks)
         self.requests.allocated(request, blocks, tokens)
 
@@ -260,6 +289,7 @@ class SchedulerSide:
         self._unfinished.pop(name, None)
         self.retention.on_finished(name)
         self.requests.finished(name)
+        self.late_saves.discard(name)
         self._outcomes.on_finished(name)
         self.checkpoints.finished(name)
         return self._verify_reports.finished(request, self.pool.layouts)
@@ -309,6 +339,7 @@ class SchedulerSide:
                     self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
         stopped = planned.finished_req_ids or planned.preempted_req_ids or not planned.num_scheduled_tokens
         tracked = self.watch.scheduled(self._step, flush=bool(stopped))
+        self.late_saves.end_step(planned.total_num_scheduled_tokens, len(planned.num_scheduled_tokens))
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(
@@ -341,6 +372,7 @@ class SchedulerSide:
         if (filled := self.watch.written(report.done)) and self.sync_weights():
             for group, pages, keys in filled:
                 self.pool.fill(compress(zip(pages, repeat(group), keys), self._identity.shares_each(keys)))
+                self.late_saves.on_published(pages)
         size = self._layouts[0].hash_block_tokens
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
             step, tokens, position = self._prefills.popleft()
@@ -375,6 +407,11 @@ class SchedulerSide:
 
     def _take_pool_update(self) -> PoolUpdate | None:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
+
+    def _save_last_copies(self) -> None:
+        """Give the agent time for the saves that it has postponed, before the engine stops."""
+        if self.pool.is_reporting:
+            self.pool.flush()
 
     def _before_reset(self) -> None:
         """Prepare a reset of vLLM's prefix cache, and give the agents time to save and announce the newest pages."""

@@ -16,7 +16,8 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
-from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
+from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, hook_free_queue, skips_loads
+from p2pkv.connectors.vllm.paged.lead import Lead
 
 FIELDS: Final = {
     SchedulerOutput: "scheduled_new_reqs scheduled_cached_reqs num_scheduled_tokens preempted_req_ids "
@@ -48,6 +49,35 @@ def check_scheduler(core: EngineCore, manager: Any) -> None:
         _check_fields()
     with checking("block_pool"):
         _check_block_pool(manager)
+
+
+def check_free_queue(pool: Any) -> None:
+    """Check that a :class:`Lead` predicts which pages vLLM's block pool reuses. Only late saves depend on that.
+
+    Raises:
+        CheckFailed: it does not.
+    """
+    with checking("block_pool"):
+        _expect(not pool.get_cached_block(os.urandom(32), [0]), "found a page for an unknown hash")
+        queue = pool.free_block_queue
+        lead = Lead(queue)
+        remove_hooks = hook_free_queue(queue, lead)
+        taken = []
+        try:
+            hits = [pool.blocks[page] for page in lead.first(1, set())]
+            pool.touch(hits)
+            taken += hits
+            predicted = lead.first(2, set())
+            allocated = pool.get_new_blocks(len(predicted))
+            taken += allocated
+            _expect(_ids(allocated) == predicted, "does not reuse pages in the order of its free queue")
+            _expect(lead.size(set()) == 0, "reused a page without calling popleft_n")
+            lead.extend(1, set())
+        finally:
+            pool.free_blocks(taken)
+            remove_hooks()
+        head = itertools.islice(queue.iter_blocks_after(None), len(taken))
+        _expect(_ids(head) == lead.first(len(taken), set()), "put a page first without calling prepend_n")
 
 
 def _request(tokens: int, **sampling: Any) -> Request:

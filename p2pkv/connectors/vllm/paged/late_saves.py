@@ -1,0 +1,220 @@
+"""Has pages saved just before vLLM reuses them, while the node's memory is short. Runs on the scheduler thread.
+
+The *lead* is the head of vLLM's free queue, which is reported to the agent. Its pages are in both GPU and host memory,
+so it is small: a few steps for the running requests, plus the *claims* of the next waiting ones. A waiting request is
+held until the pages that it would overwrite are saved. A running request never waits.
+
+Only hits depend on this module. If vLLM reuses a page too early, the page's generation counter fails its save.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.pages.expiry import SAVE_S_MAX
+from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
+from p2pkv.connectors.vllm.paged.internals import hook_free_queue
+from p2pkv.connectors.vllm.paged.lead import Lead
+from p2pkv.connectors.vllm.paged.load_queue import LOADS
+from p2pkv.connectors.vllm.paged.lookup import keys_of
+
+LEAD_STEPS: Final = 2
+"""The number of steps that the lead covers. Asynchronous scheduling allocates for two steps in quick succession."""
+IDLE_LEAD_SHARE_MAX: Final = 1 / 16
+"""Without prefills, the lead covers one full step, so that short turns need not wait, up to this share of all pages."""
+BATCH_FACTOR: Final = 1.25
+"""A lead that has become too small grows to this multiple of its minimum, so that each report has many pages."""
+CLAIMS_MAX: Final = LOADS
+"""Maximum number of waiting requests for which pages expire. No more loads than this could start together."""
+DEADLINE_SHARE_MAX: Final = 0.25
+"""The share of ``load_deadline_ms`` for which a request may wait for saves."""
+
+
+@dataclass
+class _Claim:
+    """What a waiting request needs from the free queue."""
+
+    have: int
+    hits: set[int]
+    """The pages of its first ``have`` tokens."""
+    next_hash: bytes | str
+    """Identifies what it lacks. Requests that lack the same block will share their pages."""
+    pages: int = 0
+    awaited: set[int] = field(default_factory=set)
+    held_until: float | None = None
+
+
+class LateSaves:
+    """Maintains the lead, and decides which waiting requests must wait for saves.
+
+    Args:
+        block_pool: vLLM's ``BlockPool``.
+        config: vLLM's ``SchedulerConfig``.
+    """
+
+    def __init__(self, block_pool: Any, config: Any, pool: SharedPool, watch: PoolWatch, load_deadline_ms: int) -> None:
+        self._block_pool = block_pool
+        self._pool = pool
+        self._watch = watch
+        self._step_tokens: int = config.max_num_batched_tokens
+        self._reserves_prompts = getattr(config, "scheduler_reserve_full_isl", False)
+        self._wait_s = min(SAVE_S_MAX, DEADLINE_SHARE_MAX * load_deadline_ms / 1000)
+        idle_pages_max = math.ceil(IDLE_LEAD_SHARE_MAX * len(block_pool.blocks))
+        self._idle_pages = min(self._pages_of(self._step_tokens), idle_pages_max)
+        self._lead: Lead | None = None
+        self._remove_hooks: Callable[[], None] = lambda: None
+        self._claims: dict[str, _Claim] = {}  # by request ID, until the request is admitted
+        self._asked: dict[str, _Claim] = {}  # the claims that count in this step
+        self._held: dict[str, Any] = {}  # the requests that wait in this step
+        self._has_warned = False
+
+    @property
+    def is_active(self) -> bool:
+        """Whether pages are being saved late."""
+        return self._lead is not None
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether so many requests are held in this step that later ones need not be considered."""
+        return len(self._held) >= CLAIMS_MAX
+
+    def anticipate(self, request: Any, have: int) -> None:
+        """Start the saves for the first waiting request while its lookup is pending. It needs its pages either way."""
+        if not self._asked:
+            self._claim(request, have, request.num_tokens - have)
+
+    def holds(self, request: Any, have: int, load_tokens: int) -> bool:
+        """Return whether a request that has ``have`` tokens, and is ready to load ``load_tokens`` more, must wait."""
+        if self._lead is None:
+            return False
+        missing_tokens = request.num_tokens - have
+        if (request.kv_transfer_params or {}).get("do_remote_prefill"):  # another connector loads the whole prompt
+            load_tokens = missing_tokens
+        claim = self._claim(request, have, min(missing_tokens, load_tokens + LEAD_STEPS * self._step_tokens))
+        required_pages = self._pages_of(missing_tokens if self._reserves_prompts else load_tokens)
+        if self._held and not self._may_overtake(request, claim):
+            must_wait = True
+        elif required_pages > self._block_pool.get_num_free_blocks():
+            must_wait = False  # vLLM refuses it, and then admits no later request
+        else:
+            must_wait = self._awaits_saves(self._lead, claim)
+        if must_wait:
+            self._held[request.request_id] = request
+        else:
+            claim.held_until = None
+        return must_wait
+
+    def discard(self, name: str) -> None:
+        """Drop the claim of a request that was admitted or has ended."""
+        self._claims.pop(name, None)
+        self._asked.pop(name, None)
+        self._held.pop(name, None)
+
+    def on_published(self, pages: Sequence[int]) -> None:
+        """Handle newly shared pages. The next step reports those that are in the lead."""
+        if self._lead is not None:
+            self._lead.on_published(pages)
+
+    def end_step(self, tokens: int, requests: int) -> None:
+        """Report the lead's changes after vLLM has scheduled ``tokens`` tokens of ``requests`` requests."""
+        self._follow_agent()
+        if self._lead is None:
+            return
+        # All decoding requests may reach the ends of their pages in the same step.
+        decode_pages = requests * len(self._pool.layouts)
+        running_pages = max(self._idle_pages, self._pages_of(LEAD_STEPS * tokens) + decode_pages)
+        hits: set[int] = set()
+        claimed: dict[bytes | str, int] = {}
+        for claim in self._asked.values():
+            hits |= claim.hits
+            claimed.setdefault(claim.next_hash, claim.pages)
+        claimed_pages = sum(claimed.values())
+        if self._lead.size(hits) < claimed_pages + running_pages:
+            self._lead.extend(claimed_pages + math.ceil(BATCH_FACTOR * running_pages), hits)
+        expiring, renewed = self._lead.take_changes(hits)
+        if expiring or renewed:
+            self._pool.expire(expiring, renewed)
+        self._asked.clear()
+        self._held.clear()
+
+    def _follow_agent(self) -> None:
+        """Stop or start following the free queue. Both happen if memory was ample for a while since the last step."""
+        if self._lead is not None and not self._pool.is_reporting:
+            self._remove_hooks()
+            self._lead = None
+            self._claims.clear()
+            self._asked.clear()
+            self._held.clear()
+        if self._lead is None and self._pool.is_memory_short:
+            queue = self._block_pool.free_block_queue
+            self._lead = Lead(queue)
+            self._remove_hooks = hook_free_queue(queue, self._lead)
+            self._pool.start_reporting()
+
+    def _pages_of(self, tokens: int) -> int:
+        return sum(math.ceil(tokens / layout.block_tokens) for layout in self._pool.layouts)
+
+    def _claim(self, request: Any, have: int, tokens: int) -> _Claim:
+        """Record that a request is about to allocate pages for ``tokens`` tokens."""
+        name = request.request_id
+        claim = self._claims.get(name)
+        if claim is None or claim.have != have:
+            next_block = have // self._pool.layouts[0].hash_block_tokens
+            next_hash = request.block_hashes[next_block] if next_block < len(request.block_hashes) else name
+            held_until = None if claim is None else claim.held_until
+            claim = _Claim(have, self._hits(request, have), next_hash, held_until=held_until)
+            self._claims[name] = claim
+        claim.pages = self._pages_of(tokens)
+        self._asked[name] = claim
+        return claim
+
+    def _hits(self, request: Any, have: int) -> set[int]:
+        """Return the pages that hold a request's first ``have`` tokens."""
+        pages = set()
+        for layout in self._pool.layouts:
+            groups = [layout.group]
+            for key in keys_of(request, layout, range(have // layout.block_tokens)):
+                blocks = self._block_pool.get_cached_block(key, groups)
+                if blocks:
+                    pages.add(blocks[0].block_id)
+        return pages
+
+    def _may_overtake(self, request: Any, claim: _Claim) -> bool:
+        """Return whether a request is so small that it leaves the held ones their pages and their next step."""
+        is_small = request.num_tokens - claim.have <= self._step_tokens
+        is_as_urgent = all(request.priority <= held.priority for held in self._held.values())
+        all_pages = sum(self._pages_of(waiting.num_tokens) for waiting in (request, *self._held.values()))
+        return bool(is_small and is_as_urgent and all_pages <= self._block_pool.get_num_free_blocks())
+
+    def _awaits_saves(self, lead: Lead, claim: _Claim) -> bool:
+        """Return whether a claim would overwrite pages that will soon be saved."""
+        if self._pool.connection is None or not self._pool.is_reporting:
+            return False
+        agent_keeps_up = self._pool.poll_saves()
+        claim.awaited = self._unsaved(lead, claim.awaited)
+        if not claim.awaited:  # other requests may have taken the saved pages meanwhile
+            claim.awaited = self._unsaved(lead, lead.first(claim.pages, claim.hits))
+        if not claim.awaited:
+            return False
+        now = time.monotonic()
+        if claim.held_until is None:
+            claim.held_until = now + self._wait_s
+        if agent_keeps_up and now < claim.held_until:
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("p2pkv: the agent does not save GPU pages in time, so vLLM overwrites some cached blocks")
+        return False
+
+    def _unsaved(self, lead: Lead, pages: set[int]) -> set[int]:
+        """Return those of ``pages`` that are yet to be published, reported or confirmed."""
+        blocks = self._block_pool.blocks
+        unpublished = {page for page in self._watch.unwritten(pages) if not blocks[page].ref_cnt}
+        unreported = self._pool.published(lead.unreported.keys() & pages)
+        return unpublished | unreported | self._pool.unconfirmed(pages)

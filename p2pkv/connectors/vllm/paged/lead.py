@@ -1,0 +1,81 @@
+"""Mirrors the head of vLLM's queue of free pages. Runs on the scheduler thread."""
+
+from __future__ import annotations
+
+import itertools
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence, Set
+from typing import Any
+
+
+class Lead:
+    """A ``QueueListener`` that holds the free pages that vLLM will reuse next, in that order.
+
+    Its last page is the cursor from which it grows, so it walks over each free page only once.
+
+    Args:
+        queue: vLLM's ``FreeKVCacheBlockQueue``.
+    """
+
+    def __init__(self, queue: Any) -> None:
+        self._queue = queue
+        self._blocks: OrderedDict[int, Any] = OrderedDict()  # by page
+        self._renewed: list[int] = []
+        self.unreported: dict[int, None] = {}
+        """The pages that :meth:`take_changes` has not returned with their current contents."""
+
+    def size(self, hits: Set[int]) -> int:
+        """Return the number of pages, without the ``hits`` that waiting requests will take out of the queue."""
+        return len(self._blocks) - sum(map(self._blocks.__contains__, hits))
+
+    def extend(self, pages: int, hits: Set[int]) -> None:
+        """Grow to ``pages`` pages besides ``hits``, or to the whole queue."""
+        missing = pages - self.size(hits)
+        cursor = next(reversed(self._blocks.values()), None)
+        for block in self._queue.iter_blocks_after(cursor):
+            if missing <= 0:
+                return
+            page = block.block_id
+            if page not in self._blocks:
+                self._blocks[page] = block
+                self.unreported[page] = None
+                missing -= page not in hits
+
+    def first(self, pages: int, hits: Set[int]) -> set[int]:
+        """Return the pages that a request with these ``hits`` would get if it allocated ``pages`` pages now."""
+        self.extend(pages, hits)
+        others = itertools.filterfalse(hits.__contains__, self._blocks)
+        return set(itertools.islice(others, pages))
+
+    def take_changes(self, hits: Set[int]) -> tuple[list[int], list[int]]:
+        """Return the pages that have joined, except for ``hits``, and those that requests have taken out again."""
+        joined = list(itertools.filterfalse(hits.__contains__, self.unreported))
+        self.unreported = dict.fromkeys(filter(hits.__contains__, self.unreported))
+        renewed = self._renewed
+        self._renewed = []
+        return joined, renewed
+
+    def on_published(self, pages: Sequence[int]) -> None:
+        """Handle newly shared pages, given in prompt order. Their request may have freed them already."""
+        self.unreported.update(dict.fromkeys(filter(self._blocks.__contains__, reversed(pages))))
+
+    def on_popped(self, blocks: Iterable[Any]) -> None:
+        """Drop pages that vLLM reuses."""
+        for block in blocks:
+            self._blocks.pop(block.block_id, None)
+            self.unreported.pop(block.block_id, None)
+
+    def on_removed(self, block: Any) -> None:
+        """Drop a page that leaves the queue with its contents."""
+        page = block.block_id
+        if page in self._blocks:
+            del self._blocks[page]
+            self.unreported.pop(page, None)
+            self._renewed.append(page)
+
+    def on_prepended(self, blocks: Sequence[Any]) -> None:
+        """Add pages that vLLM will reuse before all other cached ones."""
+        for block in reversed(blocks):
+            self._blocks[block.block_id] = block
+            self._blocks.move_to_end(block.block_id, last=False)
+        self.unreported.update(dict.fromkeys(block.block_id for block in blocks))
