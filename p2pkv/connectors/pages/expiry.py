@@ -62,18 +62,21 @@ class ExpiryReports:
         """Whether the agent may rely on reports. It ends by itself when memory is no longer short."""
         self.unconfirmed: dict[int, Report | None] = {}
         """The expiring pages that may not be saved yet, each with its report if that was sent."""
+        self.update_sent_at = math.inf
+        """When the publisher sent the UPDATE_PAGES that it is waiting for. It cannot report meanwhile."""
         self._expiring: dict[int, None] = {}  # in the order of reuse
         self._unsent: dict[int, None] = {}
         self._renewed: dict[int, None] = {}
         self._in_flight: list[Report] = []
+        self._has_switched = False  # since the last report
         self._ask_at = math.inf
         self._newest_answered_at = -math.inf  # when that report was sent
         self._backoff_until = -math.inf
 
     @property
     def has_unsent(self) -> bool:
-        """Whether any page has yet to be reported."""
-        return bool(self._unsent or self._renewed)
+        """Whether any page, or a change of :attr:`is_reporting`, has yet to be reported."""
+        return bool(self._unsent or self._renewed or self._has_switched)
 
     @property
     def is_window_full(self) -> bool:
@@ -82,7 +85,7 @@ class ExpiryReports:
 
     @property
     def can_send(self) -> bool:
-        """Whether :meth:`take` would report pages now."""
+        """Whether :meth:`take` would report a change now."""
         return self.has_unsent and not self.is_window_full
 
     def keeps_up(self, now: float) -> bool:
@@ -90,12 +93,15 @@ class ExpiryReports:
         return now >= self._backoff_until
 
     def unanswered_s(self, now: float) -> float:
-        """Return the age of the oldest unanswered report, or 0."""
-        return now - self._in_flight[0].sent_at if self._in_flight else 0.0
+        """Return the age of the oldest unanswered report or update, or 0."""
+        report_sent_at = self._in_flight[0].sent_at if self._in_flight else now
+        return now - min(report_sent_at, self.update_sent_at)
 
     def on_attached(self, *, saves_late: bool) -> None:
         """Start over with an agent that knows no page. Without ``saves_late``, it is sent nothing."""
         self._in_flight.clear()
+        self.update_sent_at = math.inf
+        self._has_switched = False
         self._renewed.clear()
         self._unsent = dict(self._expiring)
         self.unconfirmed = dict.fromkeys(self._expiring)
@@ -106,7 +112,9 @@ class ExpiryReports:
 
     def start(self) -> None:
         """Begin to report, if memory is still short."""
-        self.is_reporting = self.is_short
+        if self.is_short:
+            self.is_reporting = True
+            self._has_switched = True
 
     def update(self, expiring: Iterable[int], renewed: Iterable[int]) -> None:
         """Queue the pages that requests have hit again, and then the pages that newly expire."""
@@ -138,6 +146,7 @@ class ExpiryReports:
         report = Report(ExpirePages(self.is_reporting, _pack(expiring), _pack(renewed)), expiring, now)
         self.unconfirmed.update(dict.fromkeys(expiring, report))
         self._in_flight.append(report)
+        self._has_switched = False
         self._ask_at = now + ASK_INTERVAL_S
         return report
 
@@ -160,7 +169,7 @@ class ExpiryReports:
             self.is_short = report.response.is_short
             if self.is_reporting and not self.is_short:
                 self._stop()
-                self._ask_at = now  # the agent must learn at once that it cannot rely on reports
+                self._has_switched = True  # the agent must learn at once that it cannot rely on reports
 
     def _stop(self) -> None:
         self.is_short = False

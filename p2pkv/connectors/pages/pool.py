@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import operator
 import threading
 import time
@@ -186,6 +187,7 @@ class PoolPublisher:
         """Let the agent postpone each page's save until it is passed to :meth:`expire`."""
         with self._changed:
             self._expiry.start()
+            self._changed.notify()
 
     def expire(self, expiring: Iterable[int], renewed: Iterable[int]) -> None:
         """Report the pages that the engine will reuse next, in that order, and earlier ones that it keeps after all."""
@@ -286,7 +288,9 @@ class PoolPublisher:
                 _send_report(connection, report, wait=not has_changes)
             if has_changes:
                 message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
+                self._expiry.update_sent_at = now
                 connection.request(message, Ok, deadline=request_deadline() + changes.flush_ms / 1000)
+                self._expiry.update_sent_at = math.inf
             if expiry is not None:
                 _send_expiry(connection, expiry)
             if flushed:

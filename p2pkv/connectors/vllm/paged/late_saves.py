@@ -46,7 +46,9 @@ class _Claim:
     next_hash: bytes | str
     """Identifies what it lacks. Requests that lack the same block will share their pages."""
     pages: int = 0
+    """The number of pages that it is about to allocate."""
     awaited: set[int] = field(default_factory=set)
+    """Those of them that are not saved yet."""
     held_until: float | None = None
 
 
@@ -72,6 +74,7 @@ class LateSaves:
         self._claims: dict[str, _Claim] = {}  # by request ID, until the request is admitted
         self._asked: dict[str, _Claim] = {}  # the claims that count in this step
         self._held: dict[str, Any] = {}  # the requests that wait in this step
+        self._held_prefill_tokens = 0
         self._has_warned = False
 
     @property
@@ -97,8 +100,11 @@ class LateSaves:
         if (request.kv_transfer_params or {}).get("do_remote_prefill"):  # another connector loads the whole prompt
             load_tokens = missing_tokens
         claim = self._claim(request, have, min(missing_tokens, load_tokens + LEAD_STEPS * self._step_tokens))
+        if not load_tokens and self._held_prefill_tokens >= self._step_tokens:
+            del self._asked[request.request_id]  # earlier prefills will fill the next step, so it needs no pages yet
         required_pages = self._pages_of(missing_tokens if self._reserves_prompts else load_tokens)
-        if self._held and not self._may_overtake(request, claim):
+        if self._held and not self._may_overtake(self._lead, request, claim):
+            claim.awaited.clear()
             must_wait = True
         elif required_pages > self._block_pool.get_num_free_blocks():
             must_wait = False  # vLLM refuses it, and then admits no later request
@@ -106,8 +112,10 @@ class LateSaves:
             must_wait = self._awaits_saves(self._lead, claim)
         if must_wait:
             self._held[request.request_id] = request
+            self._held_prefill_tokens += missing_tokens - load_tokens
         else:
             claim.held_until = None
+            claim.awaited.clear()
         return must_wait
 
     def discard(self, name: str) -> None:
@@ -134,14 +142,20 @@ class LateSaves:
         for claim in self._asked.values():
             hits |= claim.hits
             claimed.setdefault(claim.next_hash, claim.pages)
+        for claim in self._asked.values():
+            hits -= claim.awaited  # an earlier request will overwrite these before a later one can hit them
         claimed_pages = sum(claimed.values())
         if self._lead.size(hits) < claimed_pages + running_pages:
             self._lead.extend(claimed_pages + math.ceil(BATCH_FACTOR * running_pages), hits)
         expiring, renewed = self._lead.take_changes(hits)
         if expiring or renewed:
             self._pool.expire(expiring, renewed)
+        self._forget_step()
+
+    def _forget_step(self) -> None:
         self._asked.clear()
         self._held.clear()
+        self._held_prefill_tokens = 0
 
     def _follow_agent(self) -> None:
         """Stop or start following the free queue. Both happen if memory was ample for a while since the last step."""
@@ -149,8 +163,7 @@ class LateSaves:
             self._remove_hooks()
             self._lead = None
             self._claims.clear()
-            self._asked.clear()
-            self._held.clear()
+            self._forget_step()
         if self._lead is None and self._pool.is_memory_short:
             queue = self._block_pool.free_block_queue
             self._lead = Lead(queue)
@@ -185,12 +198,15 @@ class LateSaves:
                     pages.add(blocks[0].block_id)
         return pages
 
-    def _may_overtake(self, request: Any, claim: _Claim) -> bool:
+    def _may_overtake(self, lead: Lead, request: Any, claim: _Claim) -> bool:
         """Return whether a request is so small that it leaves the held ones their pages and their next step."""
         is_small = request.num_tokens - claim.have <= self._step_tokens
         is_as_urgent = all(request.priority <= held.priority for held in self._held.values())
         all_pages = sum(self._pages_of(waiting.num_tokens) for waiting in (request, *self._held.values()))
-        return bool(is_small and is_as_urgent and all_pages <= self._block_pool.get_num_free_blocks())
+        if not (is_small and is_as_urgent and all_pages <= self._block_pool.get_num_free_blocks()):
+            return False
+        overwritten = lead.first(claim.pages, claim.hits)
+        return all(overwritten.isdisjoint(self._claims[name].hits) for name in self._held)
 
     def _awaits_saves(self, lead: Lead, claim: _Claim) -> bool:
         """Return whether a claim would overwrite pages that will soon be saved."""
