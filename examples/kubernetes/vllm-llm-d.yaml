@@ -40,6 +40,7 @@ spec:
           securityContext: {runAsUser: 0, runAsGroup: 7841}
           args:
             - --enable-prompt-tokens-details
+            - --shutdown-timeout=25 # time to finish requests, and to save the blocks that only the GPU holds
             - --kv-transfer-config
             - |
               {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}

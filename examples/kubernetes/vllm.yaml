@@ -34,6 +34,7 @@ spec:
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --enable-prompt-tokens-details
+            - --shutdown-timeout=25 # time to finish requests, and to save the blocks that only the GPU holds
             - --kv-transfer-config
             - |
               {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}

@@ -198,7 +198,7 @@ class Assembly:
             service=service,
             hbm=hbm,
             misses=misses,
-            hot=HotKeysServer(tiers.store, network, tiers.prompts),
+            hot=HotKeysServer(tiers.store, network, tiers.prompts, blocks.late_pages),
             prefetcher=prefetcher,
             warmup=warmup,
             engines=engines,

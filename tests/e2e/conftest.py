@@ -34,6 +34,7 @@ ORDER = {
     "test_pages.py": 0,
     "test_hybrid.py": 0,
     "test_layouts.py": 0,
+    "test_memory_adds_up.py": 0,
     "test_multi_node.py": 0,
     "test_newest_vllm.py": -1,
     "test_tracing.py": -1,

@@ -47,6 +47,10 @@ def test_page_table_matches_model_under_churn(seed):
             generations[pool][each.page] = rng.choice([generation] * 4 + [0])  # 0: reused, and not announced yet
         changes = {group: rest for group, *rest in apply(table, pool, emptied, filled)}
         assert len(table) == len(held(0)) + len(held(1))
+        asked = rng.choices(range(PAGES + 5), k=20)
+        contents = [model[pool, page] for page in asked if (pool, page) in model]
+        by_group = [[page.key for page in contents if page.group == group] for group in (0, 1)]
+        assert table.contents(pool, asked) == by_group
         assert table.filled_pages(pool) == sorted(page for owner, page in model if owner == pool)
         assert table.filled_count(pool) == len(table.filled_pages(pool))
         for group, namespace in enumerate(NAMESPACES):

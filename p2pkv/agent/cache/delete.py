@@ -1,6 +1,6 @@
 """Deletes KV blocks from all storage tiers of this node and of its peers.
 
-Copies in engines' GPU pages are not deleted.
+Copies in engines' GPU pages are not deleted, but they are no longer saved.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.hashing import index_keys
 from p2pkv.wire.deletions import DeleteBlocks
 from p2pkv.wire.fields import Delete, Deleted
 
@@ -52,6 +53,8 @@ async def delete_local(
         if each is not None:
             each.demotion.cancel(namespace, keys)
     deleted = set(compress(keys, blocks.store.delete_range(namespace, keys)))
+    deleted |= blocks.late_pages.holding(namespace, keys)
+    blocks.late_pages.delete(index_keys(namespace, keys))
     for tier in (blocks.disk, blocks.shared) if tiers is None else tiers:
         if tier is not None and keys:
             if isinstance(tier, DiskTier):  # a write that hangs must not keep the other blocks readable

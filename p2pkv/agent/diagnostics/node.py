@@ -40,6 +40,8 @@ FAILED: Final = "failed: "
 """Name prefix of the counters of failed block pulls. The failure status is appended."""
 NOT_SAVED: Final = "not saved: "
 """Name prefix of the counters of KV blocks that could not be saved from GPU memory. The cause is appended."""
+LATE_LOSS_SHARE: Final = 0.01
+"""Share of the expired pages that engines may reuse before their late saves without a finding. A step never waits."""
 MEMORY_SHARE: Final = 0.05
 CLUSTER: Final = "p2pkv doctor --cluster"
 
@@ -237,6 +239,7 @@ def faults(plane: DataPlane) -> Counter[str]:
     )
     found["refused leases"], found["lost retained"] = plane.retention.refused, plane.retention.guard.lost_blocks
     found["direct reads"] = plane.hbm.reads.failed
+    found["expired pages"] = plane.hbm.late.expired_pages
     found.update(pool_faults(plane))
     found.update(tier_faults(plane.tiers.blocks))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
@@ -268,6 +271,8 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
         )
         yield Finding("pulls-failing", WARNING, text, CLUSTER)
     dropped = Counter({cause: counts[NOT_SAVED + cause] for cause in CAUSES})
+    if dropped["page_reused"] <= LATE_LOSS_SHARE * counts["expired pages"]:
+        del dropped["page_reused"]
     if dropped.total():
         [(most, _)] = dropped.most_common(1)
         text = f"{dropped.total()} blocks were not saved from HBM in the last hour, mostly because {CAUSES[most]}"

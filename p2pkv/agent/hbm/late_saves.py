@@ -39,6 +39,7 @@ class _Engine:
     pool: Pool
     queue: SaveQueue
     saves_late: bool = False
+    has_saved_late: bool = False
     expiring: set[int] = field(default_factory=set)
 
 
@@ -53,7 +54,11 @@ def _unpack(packed: bytes, pool: Pool) -> list[int]:
 
 
 class LateSaves:
-    """Decides when the pages of this node's engines are saved. Runs on the event loop thread."""
+    """Decides when the pages of this node's engines are saved. Runs on the event loop thread.
+
+    Attributes:
+        expired_pages: the number of pages that engines have reported as expiring.
+    """
 
     def __init__(
         self,
@@ -65,6 +70,8 @@ class LateSaves:
         dropped: DroppedSaves,
     ) -> None:
         self.shortage = shortage
+        self.expired_pages = 0
+        self._late_pages = service.blocks.late_pages
         self._pools = pools
         self._service = service
         self._store = service.store
@@ -98,26 +105,49 @@ class LateSaves:
         self.shortage.update()
 
         engine = self._engines[pool]
-        saves_late = report.reporting and self.shortage.is_short
+        saves_late = report.reporting and self._wants_reports()
         has_switched = saves_late != engine.saves_late
         if has_switched:
-            engine.saves_late = saves_late
-            engine.expiring.clear()
-            self._update_claims()
+            self._switch(engine, saves_late=saves_late)
         if saves_late:
+            self.expired_pages += len(expiring)
             engine.expiring.difference_update(renewed)
             engine.expiring.update(expiring)
             self._mark_pages(pool, renewed)
             self._save(engine, expiring[::-1])  # vLLM reuses a prompt's pages from its end
         if has_switched or expiring:
             return self._respond_when_saved(engine, has_switched=has_switched)
-        return PagesExpired(self.shortage.is_short)
+        return PagesExpired(self._wants_reports())
+
+    def _wants_reports(self) -> bool:
+        return self.shortage.is_short and not self._service.state.draining
+
+    def _switch(self, engine: _Engine, *, saves_late: bool) -> None:
+        engine.saves_late = saves_late
+        engine.has_saved_late |= saves_late
+        engine.expiring.clear()
+        self._update_late_pools()
 
     async def _respond_when_saved(self, engine: _Engine, *, has_switched: bool) -> PagesExpired:
         if has_switched:
             await self._review_pages(engine)
         await engine.queue.wait_until_saved(SAVE_WAIT_S)
-        return PagesExpired(self.shortage.is_short)
+        return PagesExpired(self._wants_reports())
+
+    async def save_for_drain(self, timeout_s: float) -> None:
+        """Save all last copies in the pages of a draining node, because a drain hands over what the arena holds."""
+        engines = [engine for engine in self._engines.values() if engine.has_saved_late]
+        for engine in engines:  # all at first, so that none relies on another's pages
+            self._switch(engine, saves_late=False)
+        await asyncio.gather(*(self._save_for_drain(engine, timeout_s) for engine in engines))
+
+    async def _save_for_drain(self, engine: _Engine, timeout_s: float) -> None:
+        engine.queue.serves_drain = True
+        try:
+            await self._review_pages(engine)
+            await engine.queue.wait_until_saved(timeout_s)
+        finally:
+            engine.queue.serves_drain = False
 
     async def expire_all(self, pool: Pool) -> None:
         """Queue all last copies in an engine's pages for saving, because it is about to lose them."""
@@ -145,9 +175,7 @@ class LateSaves:
         reused = _unpack(update.emptied + update.pages, pool)
         unreported = [page for page in reused if page not in expiring]
         expiring.difference_update(reused)
-        for blocks in self._contents(pool, unreported):
-            needed = self._keep_last_copies(blocks)
-            self._dropped.add("page_reused", self._store.present(needed.namespace, needed.hashes).count(0))
+        self.on_lost(pool, unreported, "page_reused")
 
     def on_filled(self, blocks: Chain) -> None:
         """Handle new blocks in the pages of an engine that saves late."""
@@ -168,23 +196,28 @@ class LateSaves:
 
     def remove(self, pool: Pool) -> None:
         """Forget a disconnected engine."""
-        self._engines.pop(pool, None)
-        self._update_claims()
+        engine = self._engines.pop(pool, None)
+        if engine is not None and engine.saves_late and pool.blocks > len(engine.expiring):
+            self._claims.on_pages_lost()
+        self._update_late_pools()
 
-    def on_lost(self, pool: Pool, pages: Sequence[int]) -> None:
-        """Keep the copies that the arena still has of a removed engine's pages."""
+    def on_lost(self, pool: Pool, pages: Sequence[int], cause: str) -> None:
+        """Keep the copies that the arena still has of lost pages, and count the others as dropped saves."""
         for blocks in self._contents(pool, pages):
-            self._keep_last_copies(blocks)
+            needed = self._keep_last_copies(blocks)
+            self._dropped.add(cause, self._store.present(needed.namespace, needed.hashes).count(0))
 
-    def _update_claims(self) -> None:
-        late_pools = filter(self.applies_to, self._engines)
+    def _update_late_pools(self) -> None:
+        late_pools = list(filter(self.applies_to, self._engines))
+        self._late_pages.late_pools = [pool.number for pool in late_pools]
         self._claims.namespaces = {namespace for pool in late_pools for namespace in pool.groups}
 
     def _contents(self, pool: Pool, pages: Sequence[int]) -> Iterator[Chain]:
         hashes_by_group = self._pools.table.contents(pool.number, pages)
         for namespace, hashes in zip(pool.spec.namespaces, hashes_by_group, strict=True):
-            if hashes:
-                yield Chain.of(namespace, hashes)
+            blocks = self._late_pages.not_deleted(Chain.of(namespace, hashes))
+            if blocks:
+                yield blocks
 
     def _resident(self, blocks: Chain) -> Ranges:
         resident: set[int] = set()
@@ -211,7 +244,7 @@ class LateSaves:
 
     def _mark_second_copies(self, blocks: Chain) -> None:
         """Have the other copies of resident blocks evicted first, in this arena and at their former homes."""
-        resident = blocks.pick(self._resident(blocks))
+        resident = self._late_pages.not_deleted(blocks.pick(self._resident(blocks)))
         if resident:
             self._store.core.borrow(resident.namespace, resident.hashes)
             self._eviction.on_blocks_stored(resident.unpacked)  # so that the policy makes no room for them

@@ -60,6 +60,7 @@ CAUSES: Final = {
     "page_reused": "the engine reused their pages first",
     "timeout": "a worker of the engine repeatedly did not copy them in time",
     "no_space": "the arena or the tenant's quota had no free or evictable slot; raise store.capacity or store.quotas",
+    "engine_gone": "an engine that saved late has crashed, or was stopped without time to save them",
 }
 """Reasons why a KV block was not saved from GPU memory, as a map from the metric label to the log message."""
 
@@ -90,9 +91,13 @@ class SaveQueue:
     """Queue of the KV blocks waiting to be saved from one engine's GPU pages to the arena.
 
     Blocks are deduplicated, and the queue length is limited to twice the engine's number of GPU pages.
+
+    Attributes:
+        serves_drain: whether a drain waits for this queue. Otherwise, a draining node saves nothing.
     """
 
     def __init__(self, pool: Pool, pools: Pools, service: CacheService, stager: Stager, dropped: DroppedSaves) -> None:
+        self.serves_drain = False
         self._pool = pool
         self._pools = pools
         self._service = service
@@ -128,8 +133,11 @@ class SaveQueue:
             self._service.store.touch(namespace, keys, time.monotonic())  # or saving the tail would evict the head
             self._enqueue(namespace, self._pool.holding(namespace, keys))
 
+    def _is_suspended(self) -> bool:
+        return self._service.state.draining and not self.serves_drain
+
     def _needs_save(self, namespace: int, keys: Sequence[bytes]) -> bool:
-        return not self._service.state.draining and 0 in self._service.store.present(namespace, keys)
+        return not self._is_suspended() and 0 in self._service.store.present(namespace, keys)
 
     def _enqueue(self, namespace: int, keys: Sequence[bytes]) -> None:
         self._waiting.setdefault(namespace, {}).update(dict.fromkeys(keys))
@@ -210,14 +218,17 @@ class SaveQueue:
             # After a restart of the agent the scheduler can attach long before its workers do.
             while not self._pools.takes_orders(self._pool):
                 await asyncio.sleep(BATCH_S)
-            if service.state.draining or service.store.is_fenced(namespace):
+            if self._is_suspended() or service.store.is_fenced(namespace):
                 break
             if surplus:  # the arena may have fewer usable slots than its size implies
                 service.blocks.heads.protect_all(namespace, keys[:at])
-            part = Chain.of(namespace, keys[at : at + fetch_blocks])
+            part = service.blocks.late_pages.not_deleted(Chain.of(namespace, keys[at : at + fetch_blocks]))
             staged = await self._stager.stage(part, SAVE_S, background=True)
             results = {status: list(positions.pick(part.hashes)) for status, positions in staged.items()}
             saved = results.pop(Status.OK, [])
+            deleted_meanwhile = service.blocks.late_pages.deleted_among(namespace, saved)
+            if deleted_meanwhile:
+                service.store.delete_range(namespace, deleted_meanwhile)
             service.stats.record_store(stored=len(saved))
             service.stats.record_copy(len(saved) * block_bytes)
             service.blocks.stored(namespace, saved)

@@ -89,6 +89,7 @@ class HbmTier:
         self.lease_ttl_s = service.lease_ttl_s
         self.dropped_saves = DroppedSaves()
         self.pools = pages.pools
+        self.late_pages = service.blocks.late_pages
         self.transport = pages
         self.late = LateSaves(self.pools, service, eviction, claims, shortage, self.dropped_saves)
         eviction.on_used = self.late.on_use
@@ -156,6 +157,7 @@ class HbmTier:
         """
         self.pools.all.append(pool)
         if pool.spec.save:
+            self.late_pages.namespaces[pool.number] = pool.spec.namespaces
             self.save_queues[pool] = SaveQueue(pool, self.pools, self._service, self._stager, self.dropped_saves)
 
     def remove_pool(self, pool: Pool) -> None:
@@ -164,6 +166,7 @@ class HbmTier:
         """
         self.pools.all.remove(pool)
         self.late.remove(pool)
+        self.late_pages.namespaces.pop(pool.number, None)
         queue = self.save_queues.pop(pool, None)
         if queue is not None:
             queue.close()
@@ -265,6 +268,7 @@ class PagesSession:
         if queue is None:
             return Ok()
         for namespace, keys in filled.items():
+            self._tier.late_pages.unmark(namespace, keys)
             if late.applies_to(pool):
                 late.on_filled(Chain.of(namespace, keys))
             else:
@@ -294,10 +298,11 @@ class PagesSession:
         """Handle a hit in the engine's own GPU prefix cache. If the arena has evicted any KV blocks of the prefix,
         queue them to be saved again, unless the engine saves late.
         """
-        if not keys or self._pool is None or self._tier.late.applies_to(self._pool):
+        if not keys or self._pool is None:
             return
+        self._tier.late_pages.unmark(namespace, keys)
         queue = self._tier.save_queues.get(self._pool)
-        if queue is not None:
+        if queue is not None and not self._tier.late.applies_to(self._pool):
             queue.add_hit(namespace, keys)
 
     async def close(self) -> None:
@@ -317,7 +322,7 @@ class PagesSession:
         for at in range(0, len(pages), PAGES_MAX):
             part = pages[at : at + PAGES_MAX]
             if saved_late:
-                self._tier.late.on_lost(pool, part)
+                self._tier.late.on_lost(pool, part, "engine_gone")
             pools.apply(pool, UpdatePages.of(part))
             await asyncio.sleep(0)
         pools.table.remove_pool(pool.number)

@@ -26,6 +26,7 @@ class Operations:
             warmup=plane.warmup,
             withdraw=plane.pool.withdraw,
             retention=plane.retention,
+            save_pages=plane.hbm.late.save_for_drain,
         )
         self.eraser = Eraser(plane)
         self.evictions = CellEvictions(plane, roster, self.eraser.completed_jobs.append)

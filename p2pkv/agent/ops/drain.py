@@ -40,6 +40,8 @@ log = logging.getLogger(__name__)
 
 LEASES_FIRST_SHARE: Final = 0.1
 """Fraction of a drain's time for which retention leases move alone. Hot blocks then follow, even if leases stall."""
+SAVE_SHARE: Final = 0.25
+"""Largest fraction of a drain's time that is spent on saving the pages of engines that save late."""
 CLOSING_SHARE: Final = 0.05
 """Fraction of a shutdown's hand-over time that is left for the final check, which restores the eviction order."""
 GRACE_S: Final = 0.1
@@ -85,6 +87,7 @@ class Drain:
 
     Args:
         withdraw: callback that tells peers to keep the copies that they have borrowed from this node.
+        save_pages: callback that copies the blocks that await late saves into the arena, within a timeout in seconds.
     """
 
     def __init__(
@@ -98,9 +101,11 @@ class Drain:
         warmup: WarmUp,
         withdraw: Callable[[], Awaitable[None]],
         retention: Retention,
+        save_pages: Callable[[float], Awaitable[None]],
     ) -> None:
         self._retention = retention
         self._withdraw = withdraw
+        self._save_pages = save_pages
         self._state = state
         self._service = service
         self._network = network
@@ -271,7 +276,7 @@ class Drain:
         """Hand this draining node's hot KV blocks over to peers, and return a message that explains why the hand-over
         ended.
         """
-        await self._withdraw()
+        await asyncio.gather(self._withdraw(), self._save_pages(SAVE_SHARE * within_s))
         if not run.top_bytes:
             return "no blocks were to be handed over"
         async with asyncio.TaskGroup() as group:

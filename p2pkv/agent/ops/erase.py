@@ -35,7 +35,7 @@ from p2pkv.agent.ops.erase_shared import SharedEraser
 from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted, withdraw_pages
 from p2pkv.file_threads import FileWriter
 from p2pkv.gossip.tasks import Tasks
-from p2pkv.index.hashing import index_keys
+from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_files import POSITION
 from p2pkv.store.disks import Disks
@@ -261,8 +261,11 @@ class Eraser:
         blocks.store.fences[id(evictions)] = lambda layout: any(eviction.covers(layout) for eviction in evictions)
         try:
             for layout in list(blocks.layouts.in_use):
-                if any(map(_is_whole_cache, covering(evictions, layout))):
+                evicted_keys = evicted_index_keys(covering(evictions, layout), layout)
+                if evicted_keys is None:
                     await withdraw_pages(self._plane, Selection(namespace=layout.namespace))
+                else:
+                    blocks.late_pages.delete(pack_keys(evicted_keys))
             stores: list[DramStore | Disks] = [blocks.store, blocks.disk.store] if blocks.disk else [blocks.store]
             for store in stores:
                 for layout in store.layouts():

@@ -22,6 +22,7 @@ from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.findings import abbreviate
+from p2pkv.ranges import Ranges
 from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.eviction import Selection
@@ -128,6 +129,12 @@ class OperatorEviction:
             self._synced_at = self._counts.total()
             await self._blocks.disk.rewrite_journals()
 
+    async def withdraw_pages(self, selection: Selection) -> None:
+        """Call :func:`withdraw_pages`, and count the blocks that were to be saved late."""
+        for layout in list(filter(selection.matches, self._blocks.layouts.in_use)):
+            self._count(layout.namespace, await self._withhold_pages(layout.namespace))
+        await withdraw_pages(self._plane, selection)
+
     async def raise_if_unattributed(self, selection: Selection) -> None:
         """Raise Busy if shared storage has blocks without a layout, which may be of the selected tenant or model."""
         by_owner = selection.tenant is not None or selection.model is not None
@@ -138,11 +145,13 @@ class OperatorEviction:
         """Evict all KV blocks of the given namespaces."""
         store = self._blocks.store
         for namespace in namespaces:
+            only_in_pages = await self._withhold_pages(namespace)
             left = store.count(namespace)
             if self._dry_run:
-                below = await self._lower_tier_keys(namespace)
+                below = only_in_pages + await self._lower_tier_keys(namespace)
                 self._counts[namespace] = max(self._counts[namespace], left + store.present(namespace, below).count(0))
             else:
+                self._count(namespace, only_in_pages)
                 if store.is_fenced(namespace):  # or a lease would fetch the blocks that it still awaits
                     self._plane.retention.table.release_namespace(namespace)
                 while left > 0 and (keys := store.keys(namespace, min(left, STEP_BLOCKS))):
@@ -153,6 +162,32 @@ class OperatorEviction:
                 await self._evict(namespace, await self._lower_tier_keys(namespace))
             if any(namespace in pool.groups and pool.blocks for pool in self._plane.hbm.pools.all):
                 self._note(f"engines keep their blocks in HBM, where peers can read them: {RESET_HINT}")
+
+    async def _withhold_pages(self, namespace: int, wanted: set[int] | None = None) -> list[bytes]:
+        """Keep a cache's pages, or those with the ``wanted`` index keys, from being saved.
+
+        Return the blocks that the arena lacks because they were to be saved late.
+        """
+        pages = self._blocks.late_pages
+        hashes = await pages.hashes(namespace)
+        if wanted is not None and hashes:
+            hashes = await asyncio.to_thread(take_wanted, namespace, hashes, set(wanted))
+        only_in_pages: list[bytes] = []
+        for start in range(0, len(hashes), PAGES_MAX):
+            batch = hashes[start : start + PAGES_MAX]
+            held = list(pages.holding(namespace, batch))
+            only_in_pages += Ranges.where(self._blocks.store.present(namespace, held), 0).pick(held)
+            if not self._dry_run:
+                pages.delete(index_keys(namespace, batch))
+            await asyncio.sleep(0)
+        return only_in_pages
+
+    def _count(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Add evicted blocks to the result, unless they have been counted."""
+        keys = index_keys(namespace, hashes)
+        if keys:
+            self._counts[namespace] += len(hashes) - sum(self._counted.contains_any(keys))
+            self._counted.apply(0, keys, Tier.DRAM)
 
     async def _end_writes(self, namespace: int) -> None:
         """Void the transfers into the arena that began before the fence, and wait for those to lower tiers."""
@@ -190,6 +225,7 @@ class OperatorEviction:
             if in_pages := (len(keys) - len(self._blocks.pages.without(keys))) // KEY_BYTES:
                 self._note(f"engines keep {in_pages} of these blocks in HBM, where peers can read them: {RESET_HINT}")
         for namespace, wanted in by_namespace.items():
+            self._count(namespace, await self._withhold_pages(namespace, wanted))
             if not self._dry_run and self._blocks.store.is_fenced(namespace):
                 await self._wait_for_fetches(namespace)
                 await self._wait_for_renewals(namespace)
@@ -264,9 +300,7 @@ class OperatorEviction:
             )
             if not self._dry_run:
                 self._plane.retention.guard.on_blocks_deleted(namespace, batch)
-            if packed := index_keys(namespace, list(deleted)):
-                self._counts[namespace] += len(deleted) - sum(self._counted.contains_any(packed))
-                self._counted.apply(0, packed, Tier.DRAM)
+            self._count(namespace, list(deleted))
             if not self._dry_run and not self._with_shared:  # the node that evicts from there must find the objects
                 await self._wait_for_writes(namespace, batch)
             elif not self._dry_run and (shared := self._blocks.shared) is not None:

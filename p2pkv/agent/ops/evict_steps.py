@@ -15,7 +15,7 @@ from typing import Final
 import xxhash
 
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.ops.evict import OperatorEviction, withdraw_pages
+from p2pkv.agent.ops.evict import OperatorEviction
 from p2pkv.agent.ops.evict_absent import missing_nodes
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.roster import Roster
@@ -132,7 +132,7 @@ class EvictionSteps:
         """Run a step. The last one repeats the first, for pages that engines have loaded from each other meanwhile."""
         try:
             if not request.dry_run and request.selection.prompt is None:
-                await withdraw_pages(self._plane, request.selection)
+                await job.eviction.withdraw_pages(request.selection)
             await job.eviction.find_layouts(with_shared=request.step is Step.SHARED)
             await job.eviction.evict(request.selection)
             await job.eviction.raise_if_unattributed(request.selection)

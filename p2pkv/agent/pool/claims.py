@@ -40,13 +40,21 @@ class Claims:
     """
 
     def __init__(
-        self, eviction: Eviction, peers: Peers, stats: PoolStats, spawn: Callable[[Coroutine[None, None, None]], None]
+        self,
+        eviction: Eviction,
+        peers: Peers,
+        stats: PoolStats,
+        spawn: Callable[[Coroutine[None, None, None]], None],
+        borrowers: set[int],
+        withdraw: Callable[[], Coroutine[None, None, None]],
     ) -> None:
         self.namespaces: set[int] = set()
         self._eviction = eviction
         self._peers = peers
         self._stats = stats
         self._spawn = spawn
+        self._borrowers = borrowers
+        self._withdraw = withdraw
         self._waiting: dict[_Claim, None] = {}  # oldest first
         self._by_last_key: KeyMap[_Claim] = KeyMap()
         self._unanswered: set[_Claim] = set()
@@ -77,6 +85,10 @@ class Claims:
                 self._unanswered.add(claim)
                 self._spawn(self._send(claim))
 
+    def on_pages_lost(self) -> None:
+        """Tell the former homes to keep their copies, because this node has lost an engine's unsaved pages."""
+        self._spawn(self._withdraw())
+
     def _stop_waiting(self, claim: _Claim) -> None:
         del self._waiting[claim]
         self._by_last_key.discard(claim.last_key, claim)
@@ -87,6 +99,7 @@ class Claims:
         message = Claim(claim.prompt.namespace, list(claim.prompt.hashes))
         try:
             for node in claim.holders:
+                self._borrowers.add(node)  # a drain must tell it to keep its copy
                 await self._peers.request(node, message)
         except P2PKVError:
             self._stats.failed_requests += 1

@@ -84,7 +84,7 @@ class PoolMember:
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
-        self.claims = Claims(eviction, peers, self.stats, self._spawn)
+        self.claims = Claims(eviction, peers, self.stats, self._spawn, home.borrowers, self.withdraw)
         self.borrower = Borrower(
             store, eviction, peers, mover, self.stats, self._spawn, home.has_free_memory, self.claims
         )
@@ -177,7 +177,7 @@ class PoolMember:
             self.on_peer_gone(node)
 
     async def withdraw(self) -> None:
-        """Tell the peers that have borrowed blocks from this draining node to keep their copies."""
+        """Tell the peers that have borrowed blocks from this node to keep their copies."""
         requests = (self._peers.request(node, Withdraw()) for node in list(self._home.borrowers))
         responses = await asyncio.gather(*requests, return_exceptions=True)
         self.stats.failed_requests += sum(not isinstance(response, Withdrawn) for response in responses)

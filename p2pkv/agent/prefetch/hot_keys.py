@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.prompt_order import PromptOrder
@@ -101,7 +102,8 @@ class _Listing:
 class HotKeysServer:
     """Serves peers' requests for this node's most recently used blocks. Runs on the event loop's thread."""
 
-    def __init__(self, store: DramStore, network: PeerNetwork, order: PromptOrder) -> None:
+    def __init__(self, store: DramStore, network: PeerNetwork, order: PromptOrder, pages: LatePages) -> None:
+        self._pages = pages
         self._store = store
         self._order = order
         self._listings: dict[tuple[int, int], _Listing] = {}  # by the identity of the link, and namespace
@@ -142,7 +144,10 @@ class HotKeysServer:
             listing.scanned = page[-1]
             for prompt in listing.walk.prompts(namespace, page):
                 hashes = dict(prompt.parts()).get(namespace, [])
-                listing.unsent += compress(hashes, self._store.present(namespace, hashes))
+                # With late saves, a prompt's beginning is often only in GPU pages.
+                held = self._pages.holding(namespace, hashes)
+                held.update(compress(hashes, self._store.present(namespace, hashes)))
+                listing.unsent += filter(held.__contains__, hashes)
                 await asyncio.sleep(0)
             await asyncio.sleep(0)
 

@@ -124,6 +124,8 @@ class Prefetcher:
         namespace, most_bytes = self._intake.accept(layout), int(ROUTER_PREFETCH_SHARE * self._intake.capacity_bytes)
         holders.locate(chain := Chain.of(namespace, request.keys))
         keys = list(itertools.compress(request.keys, flags_of(holders.nearest(chain))))
+        in_pages = self._service.blocks.late_pages.holding(namespace, keys)  # second copies would evict last ones
+        keys = list(itertools.filterfalse(in_pages.__contains__, keys))
         del keys[most_bytes // slot_bytes_for(layout.block_bytes) :]
         admitted = self._intake.admit(layout, keys, Room(most_bytes, ROUTER_PREFETCH_SHARE))
         self._router_prefetches += 1

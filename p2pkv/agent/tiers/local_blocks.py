@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from p2pkv._native import PageTable, group_keys, select_keys
 from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, cold_blocks
+from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
@@ -132,6 +133,7 @@ class LocalBlocks:
         """The table of KV blocks held in GPU pages that local engines have made available to the agent. These blocks
         are announced to peers as being in HBM, even if a slower tier also has a copy.
         """
+        self.late_pages = LatePages(self.pages)
         self._index = index
         self._ownership = ownership
         self._cold_share = COLD_SHARE
@@ -308,6 +310,7 @@ class LocalBlocks:
         """
         self._announce(added, Tier.HBM)
         if gone:
+            self.late_pages.unmark(namespace, removed_hashes)
             in_arena = self.store.present(namespace, removed_hashes)
             with self._head_first(select_keys(gone, in_arena)) as keys:
                 self._announce(keys, Tier.DRAM)

@@ -57,15 +57,16 @@ class LateSaves:
 
     Args:
         block_pool: vLLM's ``BlockPool``.
-        config: vLLM's ``SchedulerConfig``.
+        config: vLLM's ``VllmConfig``.
     """
 
     def __init__(self, block_pool: Any, config: Any, pool: SharedPool, watch: PoolWatch, load_deadline_ms: int) -> None:
         self._block_pool = block_pool
         self._pool = pool
         self._watch = watch
-        self._step_tokens: int = config.max_num_batched_tokens
-        self._reserves_prompts = getattr(config, "scheduler_reserve_full_isl", False)
+        self._step_tokens: int = config.scheduler_config.max_num_batched_tokens
+        self._reserves_prompts = getattr(config.scheduler_config, "scheduler_reserve_full_isl", False)
+        self._is_killed_on_stop = getattr(config, "shutdown_timeout", None) == 0
         self._wait_s = min(SAVE_S_MAX, DEADLINE_SHARE_MAX * load_deadline_ms / 1000)
         idle_pages_max = math.ceil(IDLE_LEAD_SHARE_MAX * len(block_pool.blocks))
         self._idle_pages = min(self._pages_of(self._step_tokens), idle_pages_max)
@@ -169,6 +170,11 @@ class LateSaves:
             self._lead = Lead(queue)
             self._remove_hooks = hook_free_queue(queue, self._lead)
             self._pool.start_reporting()
+            if self._is_killed_on_stop:
+                log.warning(
+                    "p2pkv: host memory is short, so some blocks are now only in GPU memory. "
+                    "Start vLLM with --shutdown-timeout, so that it can save them when it stops."
+                )
 
     def _pages_of(self, tokens: int) -> int:
         return sum(math.ceil(tokens / layout.block_tokens) for layout in self._pool.layouts)

@@ -208,7 +208,7 @@ class SchedulerSide:
             on_failure=self._stop_sharing,
         )
         hook_block_pool(pool, self.watch)
-        self.late_saves = LateSaves(pool, config.scheduler_config, self.pool, self.watch, options.load_deadline_ms)
+        self.late_saves = LateSaves(pool, config, self.pool, self.watch, options.load_deadline_ms)
         self._core.before_workers_stop(self._save_last_copies)
         self._pace = PrefillPace()
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)

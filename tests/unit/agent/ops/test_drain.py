@@ -14,6 +14,8 @@ from p2pkv.agent.ops import drain_offers, drain_order
 from p2pkv.agent.ops.drain import Drain
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
+from p2pkv._native import PageTable
+from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy
@@ -79,7 +81,7 @@ class Leaving:
         self.warmup: Any = SimpleNamespace(warm=self.warmed.append)
         self.prompts = PromptOrder()
         self.taken: set[tuple[int, bytes]] = set()
-        self.hot = HotKeysServer(self.store, self.network, self.prompts)
+        self.hot = HotKeysServer(self.store, self.network, self.prompts, LatePages(PageTable()))
         no_leases: Any = SimpleNamespace(hand_over=lambda: asyncio.sleep(0), leases_left=lambda: 0)
         self.drain = Drain(
             state=self.state,
@@ -90,6 +92,7 @@ class Leaving:
             warmup=self.warmup,
             withdraw=lambda: asyncio.sleep(0),
             retention=no_leases,
+            save_pages=lambda timeout_s: asyncio.sleep(0),
         )
 
     def put(self, keys: Sequence[bytes], layout: Layout = LAYOUT) -> None:

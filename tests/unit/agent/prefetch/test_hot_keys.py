@@ -12,6 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pkv._native import PageTable
+from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysClient, HotKeysServer, rank
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.gossip.net.link import error_from_peer, peer_error
@@ -66,7 +68,7 @@ class Owner:
             on=self._handlers.__setitem__, peers=lambda: [peer], live_with=lambda _: [peer], call=self._call, label=str
         )
         self.order = PromptOrder()
-        HotKeysServer(self.store, network, self.order)
+        HotKeysServer(self.store, network, self.order, LatePages(PageTable()))
         self.peers = HotKeysClient(network, LAYOUT.namespace, lambda node: True, 1)
 
     async def _call(self, node: int, hot: HotKeysRequest, response: type, timeout_s: float) -> HotKeys:

@@ -1,0 +1,38 @@
+"""An agent whose memory is short exactly when a test says so. A real shortage lasts at least ten minutes."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from pathlib import Path
+from typing import Final
+
+PROGRAM: Final = ["-m", "tests.cluster.switched_agent", "agent"]
+
+
+def set_short(socket: str, is_short: bool) -> None:
+    """Switch the agent on this socket, and any that replaces it."""
+    if is_short:
+        _switch(socket).touch()
+    else:
+        _switch(socket).unlink(missing_ok=True)
+
+
+def _switch(socket: str) -> Path:
+    return Path(f"{socket}.short")
+
+
+def _main() -> None:
+    from p2pkv.agent.hbm.shortage import MemoryShortage
+
+    switch = _switch(sys.argv[sys.argv.index("--socket") + 1])
+
+    def update(shortage: MemoryShortage) -> None:
+        shortage.is_short = switch.exists()
+
+    MemoryShortage.update = update
+    runpy.run_module("p2pkv.cli", run_name="__main__")
+
+
+if __name__ == "__main__":
+    _main()
