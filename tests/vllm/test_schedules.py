@@ -15,12 +15,14 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.common import workers
     from p2pkv.connectors.vllm.common.doubt import Doubt
     from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
+    from p2pkv.connectors.vllm.paged.lead import Lead
     from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
     from p2pkv.connectors.vllm.tier import internals as tier_internals
     from tests.vllm.paged_engine import PREEMPTS_FIRST
     from tests.vllm.schedules import scenario as scenario_module
     from tests.vllm.schedules.cell import Cell, Hang
     from tests.vllm.schedules.generate import generate
+    from tests.vllm.schedules.late_saves import WrongLead
     from tests.vllm.schedules.oracle import WrongKV
     from tests.vllm.schedules.replica import Replica
     from tests.vllm.schedules.run import RECOVERS_IN_FLIGHT, run
@@ -40,6 +42,7 @@ from tests.vllm.schedules.scenario import (
     Resume,
     Scenario,
     Settings,
+    Shortage,
     Step,
     Update,
 )
@@ -118,6 +121,24 @@ def test_fixed_seeds_pass_and_exercise_both_connectors(cell):
         assert own[PEER_READS] > 5000, connector
         for event in ("preemptions", "drafts", "encoder runs", "steps behind another in flight", "excused reads"):
             assert own[event], f"no {event} with the {connector} connector"
+    for event in ("starts", "ends", "expired pages", "renewed pages", "deferrals of prefills", "resets"):
+        assert counts["paged"][f"late saves: {event}"], f"no {event} with late saves"
+
+
+def test_late_saves_survive_a_preemption_an_abort_and_an_agent_restart(cell):
+    held = [Ask(0, 12, 195), Ask(0, 14, 195), Step(0), Abort(0), RestartAgent(0), Finish(0), Read(1, 14)]
+    operations = [Shortage(0), *PREEMPTED_WHILE_SCHEDULED.operations, *held]
+    counts = run(cell, replace(PREEMPTED_WHILE_SCHEDULED, operations=operations))
+    for event in ("preemptions", "deferrals of prefills", "aborts", "agent restarts"):
+        assert counts[f"late saves: {event}"], event
+
+
+@pytest.mark.parametrize("hook", ["on_popped", "on_removed", "on_prepended"])
+def test_lead_that_misses_a_change_of_the_free_queue_is_found(cell, monkeypatch, hook):
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.scheduler.check_free_queue", ignore)
+    monkeypatch.setattr(Lead, hook, ignore)
+    with pytest.raises(WrongLead):
+        run(cell, Scenario(Settings(nodes=(0,), pages=15), [Shortage(0), Read(0, 0, blocks=4)]))
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from typing import Final, Self
 
 from p2pkv.client.cache import Cache
 from p2pkv.launch.agent import agent_arguments
+from tests.cluster import switched_agent
 from tests.cluster.agents import Cluster, make_layout
 from tests.vllm.adapter_engine import ARCHITECTURE
 from tests.vllm.engine import make_model
@@ -39,7 +40,7 @@ class Cell:
         self.directory = self._cluster.directory
         try:
             self.model = make_model(self.directory, architectures=[ARCHITECTURE])
-            self.agents = self._cluster.start(AGENTS, capacity=_CAPACITY, settings=_SETTINGS)
+            self.agents = self._cluster.start(AGENTS, capacity=_CAPACITY, settings=_SETTINGS, program=switched_agent.PROGRAM)
             self._connect()
         except BaseException:
             self._cluster.__exit__()
@@ -70,6 +71,10 @@ class Cell:
         """Close a replica in the background, because its threads take longer to exit than a scenario to run."""
         self._closed = [each for each in self._closed if not each.done() or each.exception()]
         self._closed.append(self._closing.submit(close))
+
+    def set_short(self, node: int, is_short: bool) -> None:
+        """Make an agent's memory short or ample."""
+        switched_agent.set_short(self.agents[node].socket, is_short)
 
     def restart(self, node: int) -> None:
         """Kill an agent, and start another one on its socket."""

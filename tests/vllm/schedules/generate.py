@@ -29,6 +29,7 @@ from tests.vllm.schedules.scenario import (
     Resume,
     Scenario,
     Settings,
+    Shortage,
     Step,
     Update,
     WriteAdapter,
@@ -62,7 +63,32 @@ def generate(seed: int) -> Scenario:
         settings = replace(settings, kinds=tuple("uneven" if kind == "window" else kind for kind in settings.kinds))
     if settings.chunk_blocks > 1:
         settings = replace(settings, chunk_blocks=rng.choice((2, 3)), pool_chunks=rng.choice((8, settings.pool_chunks)))
+    can_save_late = settings.connector == "paged" and settings.save and set(settings.kinds) <= {"full", "fine"}
+    if can_save_late and rng.random() < 0.7:
+        operations = list(_with_shortages(rng, len(settings.nodes), operations))
     return Scenario(settings, operations)
+
+
+def _with_shortages(rng: random.Random, replicas: int, operations: list[Operation]) -> Iterator[Operation]:
+    """Yield the operations while memory is mostly short. It changes between steps, when requests may be held."""
+    restart_rate = 0.1 if rng.random() < 0.1 else 0.0
+    for replica in range(replicas):
+        yield Shortage(replica, rng.random() < 0.8)
+    for operation in operations:
+        yield operation
+        if not isinstance(operation, Step):
+            continue
+        if rng.random() < 0.2:
+            yield Shortage(operation.replica, rng.random() < 0.7)
+        if rng.random() < 0.05:
+            yield Abort(operation.replica, rng.randrange(4))
+        if rng.random() < restart_rate:
+            yield RestartAgent(operation.replica)
+
+
+def has_shortage(seed: int) -> bool:
+    """Return whether a seed's scenario switches late saves."""
+    return any(isinstance(operation, Shortage) for operation in generate(seed).operations)
 
 
 def _pages_of_one_request(kinds: tuple[str, ...]) -> int:

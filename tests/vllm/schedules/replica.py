@@ -158,6 +158,11 @@ class Replica:
         self.core.add_request(request)
         return request
 
+    def count_if_late(self, event: str) -> None:
+        """Count an event if the engine saves late."""
+        if self.transfers.late_saves is not None:
+            self.transfers.late_saves.count(event)
+
     def catch_up(self) -> None:
         """Let a lagging worker run the steps that are in flight."""
         self._executor.catch_up()
@@ -199,11 +204,14 @@ class Replica:
             self.transfers.finish()
 
     def _on_reset(self, with_connector: bool) -> None:
+        self.count_if_late("resets")
         if with_connector or self._settings.connector != "offloading":  # the CPU pool is vLLM's own cache
             self.catch_up()
             self._oracle.on_emptied()
 
     def _plan(self, planned: Any) -> Plan:
+        if self.transfers.late_saves is not None:
+            self.transfers.late_saves.check_step(planned)
         chunks, requests = list(self._chunks(planned)), self.scheduler.requests.values()
         waiting = [each for each in requests if each.status == RequestStatus.WAITING_FOR_REMOTE_KVS]
         hits = {each.request_id: each.num_computed_tokens for each in waiting}

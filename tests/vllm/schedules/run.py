@@ -101,6 +101,7 @@ class _Run:
             case op.Abort(index=index):
                 if names := [name for name, each in replica.scheduler.requests.items() if not each.is_finished()]:
                     core.abort_requests([names[index % len(names)]])
+                    replica.count_if_late("aborts")
             case op.Reset(running=running, connector=connector):
                 self._reset(functools.partial(core.reset_prefix_cache, running, connector))
             case op.ResetEncoder():
@@ -121,6 +122,18 @@ class _Run:
             case op.RestartAgent():
                 self._cell.restart(self._nodes[number])
                 self.counts["agent restarts"] += 1
+                replica.count_if_late("agent restarts")
+            case op.Shortage(is_short=is_short):
+                self._set_short(number, is_short)
+
+    def _set_short(self, number: int, is_short: bool) -> None:
+        """Switch a replica's agent. Other replicas on its node learn of that at an arbitrary later time."""
+        node = self._nodes[number]
+        self._stack.callback(self._cell.set_short, node, False)
+        self._cell.set_short(node, is_short)
+        probe = self._replicas[number].transfers.late_saves
+        if probe is not None:
+            self._cell.wait_until(lambda: probe.has_learned(is_short), f"replica {number} follows its agent")
 
     def _start(self, settings: Settings, node: int) -> None:
         socket = self._cell.agents[node].socket

@@ -182,9 +182,16 @@ class RestartAgent(_Value):
     replica: int
 
 
+class Shortage(_Value):
+    """Make the memory of the replica's node short, so that its engines save late, or ample again."""
+
+    replica: int
+    is_short: bool = True
+
+
 Operation = (
     Ask | Read | Audit | Step | Finish | Abort | Reset | ResetEncoder | Pause | Resume | Update | WriteAdapter
-    | LoadAdapter | FailLoad | RestartAgent
+    | LoadAdapter | FailLoad | RestartAgent | Shortage
 )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""Paces and disturbs the transfers of p2pkv's connectors. Only this module reads their private attributes."""
+"""Paces and disturbs the transfers of p2pkv's connectors. It reads their private attributes."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 from vllm.v1.kv_offload.base import get_offload_block_hash, get_offload_group_idx
 
 from p2pkv.types import PRIVATE_PREFIX
+from tests.vllm.schedules.late_saves import LateSavesProbe
 from tests.vllm.schedules.oracle import Oracle
 from tests.vllm.schedules.pages import Pages
 
@@ -19,6 +20,7 @@ class Transfers:
     """The transfers of a replica without p2pkv, of which there are none."""
 
     fail_next_load = False
+    late_saves: LateSavesProbe | None = None
     _pace: Any = None
 
     def hide_prefill_rate(self) -> None:
@@ -50,12 +52,16 @@ class PagedTransfers(Transfers):
         self._pace, self._oracle = scheduler._scheduler._pace, oracle
         self._counts, self._allowed, self._released = counts, threading.Event(), False
         self._load, self._worker._pages.load = self._worker._pages.load, self._paced_load
+        if self._pool._can_save_late:
+            self.late_saves = LateSavesProbe(scheduler._scheduler, counts)
 
     def finish(self) -> None:
         self._allowed.set()
         futures.wait(self._worker._loads)
         if not self._released:
             self._allowed.clear()
+        if self.late_saves is not None:
+            self.late_saves.finish()
 
     def release(self) -> None:
         self._released = True

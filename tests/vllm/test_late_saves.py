@@ -1,0 +1,246 @@
+"""Late saves under vLLM's own scheduler, with a real agent. The model checks every byte that it attends to."""
+
+import itertools
+import random
+import warnings
+
+import pytest
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from vllm.v1.core.kv_cache_utils import FreeKVCacheBlockQueue
+    from vllm.v1.request import RequestStatus
+
+    from p2pkv.connectors.vllm.paged import late_saves
+    from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_model
+    from tests.vllm.paged_engine import Executor, PagedEngine, connector
+
+from p2pkv.connectors.pages import expiry
+from tests.cluster import switched_agent
+from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+TAIL_TOKENS = 5
+PROMPT_BLOCKS = 10
+NO_LOOKUP = {"extra_args": {"kv_transfer_params": {"max_load_tokens": 0}}}
+_seeds = itertools.count()
+
+
+def new_prompt(blocks=PROMPT_BLOCKS):
+    return random.Random(next(_seeds)).choices(range(2, 128), k=blocks * BLOCK_TOKENS + TAIL_TOKENS)
+
+
+def side_of(engine):
+    return engine.scheduler.connector._scheduler
+
+
+def fill(engine, count):
+    """Compute new prompts one after another, and return them."""
+    prompts = [new_prompt() for _ in range(count)]
+    for prompt in prompts:
+        engine.computes(prompt)
+    return prompts
+
+
+def expiring(engine):
+    return set(side_of(engine).pool._expiry._expiring)
+
+
+class Node:
+    """Starts engines of a model that no other test uses."""
+
+    def __init__(self, agent, folder):
+        self.agent = agent
+        self.engines = []
+        self._model = make_model(folder)
+        self._name = f"model {next(_seeds)}"
+
+    def start(self, options=None, **arguments):
+        defaults = {"model": self._name, "lookup_wait_ms": PATIENCE_MS, "load_deadline_ms": FOREVER_MS}
+        transfer = connector(self.agent.socket, direct=False, **(defaults | (options or {})))
+        sizes = {"blocks": 42, "max_num_batched_tokens": 32, "max_num_seqs": 8}
+        self.engines.append(PagedEngine(self._model, transfer, **(sizes | arguments)))
+        return self.engines[-1]
+
+    def start_late(self, options=None, **arguments):
+        """Start an engine, and wait until the agent relies on its reports."""
+        switched_agent.set_short(self.agent.socket, True)
+        engine = self.start(options, **arguments)
+        pool = side_of(engine).pool
+        eventually(lambda: pool.poll_saves() and pool.is_memory_short)
+        engine.step()
+        eventually(lambda: not pool._expiry.has_unsent)
+        return engine
+
+
+@pytest.fixture(scope="module")
+def agent():
+    with Cluster() as cluster:
+        yield cluster.start(program=switched_agent.PROGRAM)[0]
+
+
+@pytest.fixture
+def node(agent, tmp_path, monkeypatch):
+    for module in (expiry, late_saves):  # so that a busy machine loses no save
+        monkeypatch.setattr(module, "SAVE_S_MAX", FOREVER_MS / 1000)
+    switched_agent.set_short(agent.socket, False)
+    started = Node(agent, tmp_path)
+    yield started
+    agent.continue_tree()
+    for engine in started.engines:
+        engine.close()
+
+
+def test_pages_add_to_a_small_arena_once_evicted_prompts_return(node):
+    block_bytes = side_of(node.start()).pool.layouts[0].block_bytes
+    with Cluster() as cluster:
+        (node.agent,) = cluster.start(capacity=str(128 * block_bytes))
+        engine = node.start(blocks=128, max_num_batched_tokens=128)
+        prompts = fill(engine, 16)  # too many for either memory alone
+
+        def all_hit():
+            return sum(map(engine.computes, prompts)) == TAIL_TOKENS * len(prompts)
+
+        assert node.agent.metric("p2pkv_memory_short") == 0
+        assert not all_hit()
+        eventually(lambda: node.agent.metric("p2pkv_memory_short"))
+        eventually(all_hit, 60)
+
+
+def test_free_queue_is_left_alone_while_memory_is_ample(node):
+    engine = node.start()
+    fill(engine, 5)
+    assert not side_of(engine).late_saves.is_active
+    assert engine.pool.free_block_queue.popleft_n.__func__ is FreeKVCacheBlockQueue.popleft_n
+
+
+@pytest.mark.parametrize("arguments", [{}, {"ranks": 2}, {"windows": (None, None), "blocks": 84}], ids=str)
+def test_requests_wait_for_the_saves_of_the_pages_that_they_overwrite(node, arguments):
+    engine = node.start_late(max_num_batched_tokens=96, **arguments)
+    prompts = fill(engine, 6)
+    assert [engine.computes(prompt) for prompt in prompts] == [TAIL_TOKENS] * 6
+
+
+def test_full_cache_saves_each_request_before_the_next_takes_its_pages(node):
+    engine = node.start_late(blocks=13, max_num_batched_tokens=256)
+    prompts = [new_prompt() for _ in range(6)]
+    engine.computes(*prompts)
+    assert engine.computes(*prompts) == TAIL_TOKENS * 6
+
+
+def test_concurrent_loads_lose_no_page(node):
+    stored = fill(node.start(), 3)
+    engine = node.start_late()
+    resident = fill(engine, 4)
+    assert engine.computes(*stored) == TAIL_TOKENS * 3
+    assert engine.computes(*resident) == TAIL_TOKENS * 4
+
+
+def test_long_queue_expires_few_pages(node):
+    engine = node.start_late(blocks=82, max_num_batched_tokens=64)
+    fill(engine, 8)
+    engine.computes(*fill(node.start(), 1))  # the load uses up the lead
+    node.agent.stop_tree()
+    for _ in range(30):
+        engine.add(new_prompt(), **NO_LOOKUP)
+    for _ in range(5):
+        engine.step()
+    assert not engine.scheduler.running
+    assert 0 < len(expiring(engine)) <= 2 * PROMPT_BLOCKS
+
+
+def test_own_hits_of_a_held_request_do_not_expire(node):
+    engine = node.start_late(blocks=32, max_num_batched_tokens=16)
+    oldest, *_ = fill(engine, 3)
+    before = expiring(engine)
+    request = engine.add(oldest + new_prompt(3))
+    hits = set(engine.scheduler.kv_cache_manager.get_computed_blocks(request)[0].get_block_ids()[0])
+    engine.step()
+    assert request.status == RequestStatus.WAITING
+    assert expiring(engine) - before
+    assert expiring(engine) & hits == before & hits != hits
+    eventually(lambda: engine.step() or request.status == RequestStatus.RUNNING)
+    assert not expiring(engine) & hits
+
+
+@pytest.mark.parametrize(("blocks", "overtakes"), [(0, True), (3, False)])
+def test_only_a_small_request_overtakes_a_held_load(node, blocks, overtakes):
+    (stored,) = fill(node.start(), 1)
+    engine = node.start_late()
+    fill(engine, 4)
+    pool = side_of(engine).pool
+    eventually(lambda: pool.poll_saves() and not pool.unconfirmed(expiring(engine)))
+    load = engine.add(stored)
+    later = engine.add(new_prompt(blocks), max_tokens=4)
+    engine.step()
+    assert load.status == RequestStatus.WAITING
+    assert (later.status == RequestStatus.RUNNING) == overtakes
+
+
+@pytest.mark.parametrize("bound", ["deadline", "overdue report"])
+def test_hung_agent_holds_a_request_for_a_bounded_time(node, monkeypatch, bound):
+    options = {"load_deadline_ms": 200} if bound == "deadline" else {}
+    engine = node.start_late(options, blocks=13, max_num_batched_tokens=256)
+    fill(engine, 1)
+    node.agent.stop_tree()
+    request = engine.add(new_prompt(), **NO_LOOKUP)
+    engine.step()
+    assert request.status == RequestStatus.WAITING
+    if bound == "overdue report":
+        monkeypatch.setattr(expiry, "SAVE_S_MAX", 0.05)
+    engine.computes()
+    assert request.is_finished()
+
+
+def test_restarted_agent_saves_only_the_lead(node):
+    with Cluster() as cluster:
+        (node.agent,) = cluster.start(program=switched_agent.PROGRAM)
+        engine = node.start_late()
+        fill(engine, 4)
+        node.agent.end()
+        fill(engine, 1)  # no request waits for an absent agent
+        node.agent.program = None  # so only the engine can tell it that memory is short
+        node.agent.launch()
+        node.agent.ready()
+        lead_pages = len(expiring(engine))
+        assert 0 < lead_pages < PROMPT_BLOCKS
+        node.agent.wait_for_counter("p2pkv_blocks", lead_pages)
+        assert node.agent.metric("p2pkv_memory_short") == 1
+
+
+@pytest.mark.parametrize("end", ["reset", "shutdown", "ample memory"])
+def test_postponed_saves_are_made_up(node, monkeypatch, end):
+    def stop_workers(executor):
+        executor.on_each_rank(lambda runner: runner.kv_connector.shutdown())
+
+    monkeypatch.setattr(Executor, "shutdown", stop_workers, raising=False)
+    engine = node.start_late()
+    prompts = fill(engine, 2)
+    layout = side_of(engine).pool.layouts[0]
+    keys = [page.key for page in side_of(engine).pool._filled.values()]
+    cache = node.agent.open(layout)
+    assert not any(in_arena(cache, keys))
+    if end == "reset":
+        assert engine.scheduler.reset_prefix_cache()
+    elif end == "ample memory":
+        switched_agent.set_short(node.agent.socket, False)
+        eventually(lambda: engine.step() or not side_of(engine).late_saves.is_active)
+    engine.model_executor.shutdown()  # in the order of vLLM's engine core
+    engine.scheduler.shutdown()
+    assert node.start().computes(*prompts) == TAIL_TOKENS * 2
+
+
+def test_unsuitable_engines_never_save_late(node, monkeypatch):
+    assert side_of(node.start()).pool._can_save_late
+    assert not side_of(node.start({"save": False})).pool._can_save_late
+    assert not side_of(node.start({"model": "windowed"}, windows=(None, 32))).pool._can_save_late
+
+    def pop_from_tail(queue, count):
+        blocks = queue.get_all_free_blocks()[::-1][:count]
+        for block in blocks:
+            queue.remove(block)
+        return blocks
+
+    monkeypatch.setattr(FreeKVCacheBlockQueue, "popleft_n", pop_from_tail)
+    assert not side_of(node.start()).pool._can_save_late
