@@ -102,6 +102,7 @@ class Candidate(NamedTuple):
         prefill_s: the time to prefill the remaining tokens.
         token_s: the engine's prefill time per token.
         move_s: the time that must be saved to justify copying the cached prefix to this engine.
+        memory_s: the time until running requests have freed enough GPU memory for this one.
     """
 
     endpoint: Endpoint
@@ -113,11 +114,12 @@ class Candidate(NamedTuple):
     prefill_s: float
     token_s: float
     move_s: float = 0.0
+    memory_s: float = 0.0
 
     @property
     def ttft_s(self) -> float:
         """The predicted time to first token (TTFT), in seconds."""
-        return self.queue_s + self.read_s + self.prefill_s
+        return self.memory_s + self.queue_s + self.read_s + self.prefill_s
 
 
 class Filter(Protocol):
@@ -175,6 +177,7 @@ class PredictedTtft:
         unpenalized = min(running) + RUNNING_SLACK
         costs = [
             each.queue_s
+            + each.memory_s
             + each.read_s  # does not delay other requests
             + each.prefill_s
             + (each.move_s - least_move_s)

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.health import Failure, RequestHealth
 from p2pkv.scheduler.engines.load import EngineLoad
+from p2pkv.scheduler.engines.memory import GpuMemory
 from p2pkv.scheduler.engines.prefill_rate import PrefillEstimator
 from p2pkv.scheduler.engines.read_rates import ReadRates
 from p2pkv.wire.causes import Cause
@@ -131,6 +132,7 @@ class Endpoint:
         """The engine's maximum context length in tokens, taken from its ``/v1/models`` response."""
         self.load = EngineLoad()
         self.pace = PrefillEstimator()
+        self.memory = GpuMemory()
         self.reads = ReadRates()
         self.agent_stats: NodeStats | None = None  # from which ``reads`` was derived
         self.draining = False
@@ -226,6 +228,8 @@ class Endpoint:
         Predictions alone never close an engine for long: the end of a streamed prefill is observed, and unstreamed
         requests count only until the engine's metrics include them.
         """
+        if self.memory.overcommitted:
+            return False
         if self.pace.streamed_backlog_s(now) + self.pace.unstreamed_s / UNSTREAMED_SLACK >= BACKLOG_S:
             return False
         if not self.active and not self.expected and not self.pace.queue_s(now):
@@ -251,6 +255,7 @@ class Endpoint:
         self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
         self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
         self.pace.unstreamed_s, self._ended_since_scrape = 0.0, 0
+        self.memory.capacity_tokens = 0.0  # outdated metrics must not hold requests back
 
     @property
     def takes_requests(self) -> bool:
@@ -385,6 +390,7 @@ class Endpoint:
         self.load, self.node, self.seen_at = load, load.node or self.node, now
         self.mode, self.layout = load.mode, load.layout
         self.on_scrape()
+        self.memory.on_metrics(load, now)
         if load.node or load.shard_nodes:
             self.shard_nodes = self._reported_shards = load.shard_nodes
         if self.is_prefiller or self.mode != "nixl":  # vLLM's decoder counts a prefiller's tokens as computed by itself

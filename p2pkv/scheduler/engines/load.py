@@ -22,6 +22,7 @@ SAMPLES_MAX: Final = 2_048
 """Maximum number of samples with a known metric name that are read from one scrape."""
 LABELS_MAX: Final = 24
 _VALUE_MAX: Final = 2.0**63
+_CACHE_CONFIG: Final = "vllm:cache_config_info"
 
 _FIELDS: Final = {
     "vllm:num_requests_waiting": "waiting",
@@ -29,6 +30,7 @@ _FIELDS: Final = {
     "vllm:num_requests_running": "running",
     "vllm:kv_cache_usage_perc": "kv_usage",
     "vllm:gpu_cache_usage_perc": "kv_usage",  # older versions
+    _CACHE_CONFIG: "kv_capacity",
     "vllm:request_prefill_time_seconds_count": "prefills",
     "vllm:request_prefill_time_seconds_sum": "prefill_s",
     "vllm:request_prefill_kv_computed_tokens_sum": "prefill_tokens",
@@ -48,6 +50,7 @@ _FIELDS: Final = {
     "sglang:num_decode_transfer_queue_reqs": "waiting",
     "sglang:num_running_reqs": "running",
     "sglang:token_usage": "kv_usage",
+    "sglang:max_total_num_tokens": "kv_capacity",
     "sglang:p2pkv_agent_node": "agent",
     "sglang:p2pkv_layout_id": "layout",
     "lmcache:p2pkv_agent_node": "agent",
@@ -79,6 +82,7 @@ _NUMBER: Final = re.compile(r"[ \t]*+\+?((?:[0-9]++\.?+[0-9]*+|\.[0-9]++)(?:[eE]
 _ESCAPE: Final = re.compile(r"\\(.)")
 _NODE: Final = re.compile(r"[0-9a-f]{1,16}")
 _SHARD: Final = re.compile(r"[0-9]{1,4}")
+_CACHE_LABEL: Final = re.compile(r'[{, ](engine|kv_cache_size_tokens|num_gpu_blocks|block_size)="([0-9]{1,15})"')
 
 _Sample = tuple[str, dict[str, str], float]
 
@@ -112,6 +116,9 @@ class EngineLoad(NamedTuple):
 
     ``mode`` is SGLang's disaggregation mode, such as ``prefill``, ``decode`` or ``unified``. For vLLM, it is ``nixl``
     if the engine has ``NixlConnector``.
+
+    ``kv_capacity_tokens`` is the size of the GPU KV cache, and ``kv_used_tokens`` the part that requests hold. Both are
+    0 unless the engine reports its size and its usage.
     """
 
     waiting: float = 0.0
@@ -128,12 +135,24 @@ class EngineLoad(NamedTuple):
     ranks: tuple[EngineLoad, ...] = ()
     mode: str = ""
     layout: int | None = None
+    kv_capacity_tokens: float = 0.0
+    kv_used_tokens: float = 0.0
 
 
 def read_load(text: str) -> EngineLoad:
     """Parse an engine's load from Prometheus text. Malformed lines and negative or non-finite values are skipped."""
     samples = list(_samples(text))
+    configs = [labels for name, labels, _ in samples if name == _CACHE_CONFIG]
+    samples = [sample for sample in samples if sample[0] != _CACHE_CONFIG]
+    samples += [(_CACHE_CONFIG, labels, _capacity_tokens(labels, len(configs))) for labels in configs]
     return _load_of(samples)._replace(ranks=tuple(map(_load_of, _by_rank(samples))))
+
+
+def _capacity_tokens(config: dict[str, str], ranks: int) -> float:
+    """Return the size of one rank's KV cache. An older vLLM reports only the blocks of all ranks together."""
+    if "kv_cache_size_tokens" in config:
+        return float(config["kv_cache_size_tokens"])
+    return int(config.get("num_gpu_blocks", 0)) * int(config.get("block_size", 0)) / ranks
 
 
 def _by_rank(samples: Sequence[_Sample]) -> list[list[_Sample]]:
@@ -182,6 +201,8 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
     modes = (
         labels["engine_type"] for name, labels, _ in samples if name.startswith("sglang") and "engine_type" in labels
     )
+    usages = [min(usage, 1.0) for usage in series["kv_usage"].values()]
+    capacity_tokens = total("kv_capacity") if usages else 0.0
     return EngineLoad(
         waiting=total("waiting"),
         running=total("running"),
@@ -196,6 +217,8 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
         former_nodes=tuple(former[rank]),
         mode="nixl" if series["nixl"] else next(modes, ""),
         layout=_layout(set(series["layout"].values()), has_reported=bool(agent or total("disabled"))),
+        kv_capacity_tokens=capacity_tokens,
+        kv_used_tokens=capacity_tokens * sum(usages) / max(1, len(usages)),
     )
 
 
@@ -221,9 +244,14 @@ def _samples(text: str) -> Iterator[_Sample]:
     for line in itertools.islice(_LINE.finditer(text, 0, text.rfind("\n", 0, end)), SAMPLES_MAX):
         label_text, rest = line[2].rpartition("}")[::2]
         if (number := _NUMBER.match(rest)) and math.isfinite(value := float(number[1])):
+            name = line[1] if ":" in line[1] else line[1].replace("_", ":", 1)
+            if name == _CACHE_CONFIG:  # it has more than LABELS_MAX labels
+                wanted = itertools.islice(_CACHE_LABEL.finditer(label_text), LABELS_MAX)
+                yield name, {found[1]: found[2] for found in wanted}, value
+                continue
             labels, at = {}, 0
             for _ in range(LABELS_MAX):
                 if not (label := _LABEL.match(label_text, at)):
                     break
                 labels[label[1]], at = label[2], label.end()
-            yield line[1] if ":" in line[1] else line[1].replace("_", ":", 1), labels, value
+            yield name, labels, value

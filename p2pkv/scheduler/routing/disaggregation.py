@@ -56,7 +56,8 @@ class Handoff(NamedTuple):
     @property
     def ttft_s(self) -> float:
         """The predicted TTFT. The decoder works off its queue during the prefill."""
-        return max(self.prefiller.ttft_s, self.decoder.queue_s) + self.decoder.read_s + self.decoder.prefill_s
+        decoder_wait_s = self.decoder.memory_s + self.decoder.queue_s
+        return max(self.prefiller.ttft_s, decoder_wait_s) + self.decoder.read_s + self.decoder.prefill_s
 
     @property
     def delay_s(self) -> float:

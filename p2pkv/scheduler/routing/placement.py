@@ -98,6 +98,28 @@ class Engines(NamedTuple):
             prefillers=[each for each in self.prefillers if each.has_capacity(now)],
         )
 
+    def with_room(self, request: Request, match: PrefixMatch, overdue_at: float) -> Engines:
+        """Return the engines whose GPU memory has room for a held request.
+
+        If a role has none, return those at which the router should not wait for room: other requests still take it
+        after ``overdue_at``, or it can never suffice. The engine's own queue then keeps the request's place.
+        """
+
+        def must_queue_at(engine: Endpoint) -> bool:
+            is_passed = engine.memory.admitted_at > overdue_at or engine.foreign_waiting > 0
+            return is_passed or request.tokens > engine.memory.capacity_tokens
+
+        def narrowed(engines: Sequence[Endpoint]) -> list[Endpoint]:
+            fitting = [engine for engine in engines if has_room(engine, request, match)]
+            return fitting or [engine for engine in engines if must_queue_at(engine)]
+
+        return self._replace(decoders=narrowed(self.decoders), prefillers=narrowed(self.prefillers))
+
+
+def has_room(engine: Endpoint, request: Request, match: PrefixMatch) -> bool:
+    """Return whether a request fits into an engine's GPU memory now."""
+    return not engine.memory.lacking_tokens(match.of(engine).footprint(request.tokens))
+
 
 class Placement(NamedTuple):
     """Where a request is to be served.
@@ -120,8 +142,9 @@ class Placement(NamedTuple):
         return self.order[0].ttft_s if self.reason is None else local_delay_s(self.order[0])
 
     def overloaded(self, now: float) -> bool:
-        """Return whether the engine that would compute the prompt is overloaded."""
-        return (self.order[0] if self.handoff is None else self.handoff.prefiller).endpoint.overloaded(now)
+        """Return whether the engine that would compute the prompt is overloaded, or either lacks GPU memory."""
+        computing = self.order[0] if self.handoff is None else self.handoff.prefiller
+        return bool(self.order[0].memory_s or computing.memory_s) or computing.endpoint.overloaded(now)
 
 
 def by_role(engines: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
@@ -214,20 +237,30 @@ def place_with_capacity(
     for each in candidates:
         if (in_flight := match.of(each.endpoint).in_flight) is None or each.endpoint is not in_flight[0]:
             continue
-        if computing.prefill_s - each.prefill_s > each.queue_s / PATIENCE:
+        if computing.prefill_s - each.prefill_s > (each.queue_s + each.memory_s) / PATIENCE:
             return each.endpoint
     fallbacks = [each for each in candidates if each.endpoint in engines.decoders]
     choices = [(placement.order[0], fallbacks)]
     if placement.handoff is not None:
         choices.append((computing, [each for each in candidates if each.endpoint in engines.prefillers]))
     for chosen, others in choices:  # a busy engine can replace only one of its own role
-        if others and _patient_cost_s(chosen) - _patient_cost_s(others[0]) > deferred_s / PATIENCE:
-            return others[0].endpoint
+        for other in others:
+            if _worth_waiting_s(chosen, other) > deferred_s:
+                return other.endpoint
     return placement._replace(order=placement.order + fallbacks)
 
 
 def _patient_cost_s(candidate: Candidate) -> float:
-    return candidate.read_s + candidate.prefill_s + candidate.queue_s / PATIENCE
+    return candidate.read_s + candidate.prefill_s + (candidate.queue_s + candidate.memory_s) / PATIENCE
+
+
+def _worth_waiting_s(free: Candidate, busy: Candidate) -> float:
+    """Return for how long a request should decline a free engine in favor of a busy one."""
+    saved_s = free.ttft_s + free.move_s - busy.ttft_s - busy.move_s
+    extra_work_s = free.prefill_s - busy.prefill_s
+    if not busy.memory_s:  # otherwise pages are scarce, and waiting would leave the free engine's unused
+        extra_work_s += free.read_s - busy.read_s
+    return saved_s + (PATIENCE - 1) * extra_work_s
 
 
 def ordered(
@@ -242,7 +275,11 @@ def ordered(
     """
     engines = policy.keep(request, engines)
     if len(engines) > SHORTLIST_SIZE and policy.by_cache_and_load:
-        engines = _shortlist([each for each in engines if not each.paused(request.now)] or engines, match)
+        healthy = [engine for engine in engines if not engine.paused(request.now)] or engines
+        engines = _shortlist(healthy, match)
+        if not any(has_room(engine, request, match) for engine in engines):  # few requests can fill an engine
+            emptiest = max(healthy, key=lambda engine: engine.memory.capacity_tokens - engine.memory.used_tokens)
+            engines = list(dict.fromkeys([*engines, emptiest]))
     order = policy.order(request, predict(engines, request, match, prefillers))
     return sorted(order, key=lambda candidate: candidate.endpoint.availability(request.now))
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from p2pkv.fetch.plan import Prefill, ranges_to_fetch
 from p2pkv.query.coverage import NOT_HELD, Held
 from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.memory import SEGMENT_TOKENS, Footprint
 from p2pkv.scheduler.engines.prefill_rate import REST_TOKENS, START_S
 from p2pkv.scheduler.engines.read_rates import SourceSpeed
 from p2pkv.scheduler.plugins import Candidate, Request
@@ -96,6 +97,12 @@ class PrefixMatch(NamedTuple):
             return self.on_nodes(endpoint.shard_nodes)
         return self.nodes.get(endpoint.node, NOT_HELD)
 
+    def footprint(self, tokens: int) -> Footprint:
+        """Return what the prompt takes of an engine's GPU memory, given its length."""
+        blocks = max(1, SEGMENT_TOKENS // self.block_tokens)
+        keys = self.keys[blocks - 1 : tokens // self.block_tokens : blocks]
+        return Footprint(tokens, keys, blocks * self.block_tokens)
+
     def read_bytes(self, endpoint: Endpoint, blocks: int) -> float:
         """Return the bytes that each node of an engine reads, in parallel, to extend a prefix by ``blocks`` blocks."""
         tokens = blocks * self.block_tokens
@@ -176,7 +183,8 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
     queue_s += endpoint.foreign_waiting * max(request.tokens, REST_TOKENS) * token_s  # as if as long as this request
     prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
     move_s = _move_s(endpoint, match.reach - blocks, match.reach - by_tier[0], match.block_tokens * token_s)
-    return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s, move_s)
+    memory_s = endpoint.memory.wait_s(match.footprint(request.tokens), request.now)
+    return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s, move_s, memory_s)
 
 
 def _move_s(endpoint: Endpoint, off_node_blocks: int, off_gpu_blocks: int, block_s: float) -> float:

@@ -1,7 +1,8 @@
 """Holds requests while the engines are full, and decides which goes next. See ``docs/router.md``.
 
 Higher priorities go first. Within a priority, tenants get equal shares of prefill time (start-time fair queueing).
-Within a tenant, a request with much to compute lets later, cached requests pass for a limited time.
+Within a tenant, a request with much to compute lets later, cached requests pass for a limited time. So does
+a request for which no engine has GPU memory.
 """
 
 from __future__ import annotations
@@ -31,6 +32,19 @@ YIELD_FACTOR: Final = 30.0
 """Seconds for which a request lets later ones pass, per second of its own prefill."""
 YIELD_SHARE: Final = 0.5
 """Upper bound of that time, as a fraction of the queue's timeout."""
+HOLD_YIELD_SHARE: Final = 0.9
+"""The same in the default queue, whose timeout rejects nothing. Beyond capacity, each uncached prompt evicts a cached
+one, so throughput depends on how long such prompts wait.
+"""
+COLD_S: Final = 0.3
+"""Prefill time from which a request may not pass one that waits for GPU memory. Its prefill would slow the running
+requests, which then hold their memory for longer.
+"""
+LATE_S: Final = 1.0
+LATE_YIELD_S: Final = 8.0
+"""Seconds for which a request in the default queue lets later ones pass, once it has waited ``LATE_S`` for GPU memory.
+Nearly full engines clear a backlog slowly, so in order of arrival one burst would make all following requests late.
+"""
 REQUEST_COST_S: Final = 0.1
 """Seconds that each request adds to its tenant's usage besides its prefill, so that cached requests are not free."""
 DEFERRALS_MAX: Final = 16
@@ -53,6 +67,7 @@ class Attempt(Enum):
 
     PLACED = auto()
     NO_CAPACITY = auto()
+    NO_ROOM = auto()  # in GPU memory; a smaller request may still fit
 
 
 class Waiter(Protocol):
@@ -125,6 +140,7 @@ class _Entry:
     deferred_at: float = math.inf
     reconsider_at: float = 0.0
     prefetched: bool = False
+    lacked_room: bool = False
 
 
 @dataclass
@@ -145,6 +161,11 @@ _FlowKey = tuple[int, Hashable, str, Hashable]
 
 def _due_at(entry: _Entry) -> float:
     return entry.due_at
+
+
+def _may_pass(entry: _Entry, without_room: _Entry) -> bool:
+    """Return whether a request may take GPU memory that does not yet suffice for one ahead of it."""
+    return entry.ticket.priority >= without_room.ticket.priority and entry.prefill_s < COLD_S
 
 
 class RequestQueue:
@@ -276,20 +297,29 @@ class RequestQueue:
                 push(number, at + (entry in self._entries))
 
     def _dispatch(self, now: float) -> None:
-        closed_lanes, deferrals = set[Hashable](), Counter[Hashable]()
+        closed_lanes = set[Hashable]()
+        deferrals = Counter[Hashable]()
+        first_without_room: dict[Hashable, _Entry] = {}  # by lane
         awaited = {entry.awaited for entry in self._entries}
         busy = {each for each in awaited if each is not None and not each.has_capacity(now)}
         for entry in self._in_order(closed_lanes, busy):
             if entry.placed.cancelled():
                 self._remove(entry)
                 continue
-            attempt, lane = entry.waiter.try_place(max(0.0, now - entry.deferred_at)), entry.ticket.lane
+            lane = entry.ticket.lane
+            attempt: Attempt | Endpoint = Attempt.NO_ROOM
+            if lane not in first_without_room or _may_pass(entry, first_without_room[lane]):
+                attempt = entry.waiter.try_place(max(0.0, now - entry.deferred_at))
             if attempt is Attempt.PLACED:
                 self._end_wait(entry, now)
             elif isinstance(attempt, Endpoint):
                 entry.awaited, entry.deferred_at = attempt, min(now, entry.deferred_at)
                 entry.reconsider_at = now + min((now - entry.deferred_at) / 2, RECONSIDER_MAX_S)
                 busy.add(attempt)
+                deferrals[lane] += 1
+            elif attempt is Attempt.NO_ROOM:
+                entry.lacked_room = True
+                first_without_room.setdefault(lane, entry)
                 deferrals[lane] += 1
             if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:
                 closed_lanes.add(lane)
@@ -340,11 +370,19 @@ class RequestQueue:
         entry.prefill_s = entry.waiter.prefill_s()
         if now >= entry.reconsider_at:
             entry.awaited = None
-        yield_s = min(YIELD_FACTOR * entry.prefill_s, YIELD_SHARE * self.timeout_s)
-        entry.due_at = entry.arrived_at - entry.age_s + yield_s
+        entry.due_at = entry.arrived_at - entry.age_s + self._yield_s(entry, now)
         bisect.insort(self._flows.setdefault(entry.ticket[:4], []), entry, key=_due_at)
         self._refreshed_at[entry] = now
         self._refreshed_at.move_to_end(entry)
+
+    def _yield_s(self, entry: _Entry, now: float) -> float:
+        """Return for how long a request lets later ones pass."""
+        yield_s = YIELD_FACTOR * entry.prefill_s
+        if self.rejects:
+            return min(yield_s, YIELD_SHARE * self.timeout_s)
+        if entry.lacked_room and now - entry.arrived_at >= LATE_S:
+            yield_s += LATE_YIELD_S
+        return min(yield_s, HOLD_YIELD_SHARE * self.timeout_s)
 
     def _remove(self, entry: _Entry) -> None:
         ticket = entry.ticket

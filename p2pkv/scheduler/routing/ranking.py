@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from p2pkv.query.kv_groups import by_layout, in_layout
 from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, with_ranks
 from p2pkv.scheduler.engines.fleet import Fleet
+from p2pkv.scheduler.engines.memory import Reservation
 from p2pkv.scheduler.plugins import Candidate, Request, session_hash
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
@@ -96,6 +97,7 @@ class RoutingDecision(NamedTuple):
         handoff: the prefill for the first engine, or None if that engine computes the prompt.
         reason: why there is or is not a handoff, or None if the request has no prefillers.
         held: the seconds that the request spent in the router's queue and its priority, or None without a queue.
+        held_for_memory: whether it waited there for GPU memory.
     """
 
     prepared: PreparedRequest
@@ -106,6 +108,12 @@ class RoutingDecision(NamedTuple):
     handoff: Handoff | None
     reason: Reason | None
     held: tuple[float, int] | None = None
+    held_for_memory: bool = False
+
+    def reserve(self, at: Candidate, now: float, ttft_s: float) -> Reservation:
+        """Count the request in an engine's GPU memory."""
+        footprint = self.match.of(at.endpoint).footprint(self.request.tokens)
+        return at.endpoint.memory.reserve(footprint, now, ttft_s)
 
     def indexed_at(self, endpoint: Endpoint) -> bool:
         """Return whether the prefix index locates the whole prompt in an engine's layout."""
@@ -123,7 +131,8 @@ class RoutingDecision(NamedTuple):
         """
         if at.endpoint.paused_since(self.request.now):
             return 0
-        exact = not at.queue_s and not at.read_s and self.match.of(at.endpoint).keys and not self.match.history
+        starts_at_once = not (at.memory_s or at.queue_s or at.read_s)
+        exact = starts_at_once and self.match.of(at.endpoint).keys and not self.match.history
         return self.request.tokens - at.local if exact and not self.prepared.prompt.estimated else 0
 
 
@@ -304,6 +313,10 @@ class EngineRanker:
             f"local={candidate.local} pulled={candidate.pulled} read_ms={candidate.read_s * 1e3:.0f}"
             f" queue_ms={candidate.queue_s * 1e3:.0f} ttft_ms={ttft_s * 1e3:.0f} age_ms={age_s * 1e3:.0f}"
         )
+        if candidate.memory_s:
+            why += f" memory_ms={candidate.memory_s * 1e3:.0f}"
+        if chosen.held_for_memory:
+            why += " held_for=gpu_memory"
         if chosen.held is not None:
             why += f" held_ms={chosen.held[0] * 1e3:.0f} priority={chosen.held[1]}"
         if handoff is not None:

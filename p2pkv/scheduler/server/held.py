@@ -9,8 +9,9 @@ from typing import Final
 
 from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
-from p2pkv.scheduler.routing.placement import Engines, place_with_capacity
-from p2pkv.scheduler.routing.predict import predict, uncached_tokens, usual_token_s
+from p2pkv.scheduler.plugins import Request
+from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place_with_capacity
+from p2pkv.scheduler.routing.predict import PrefixMatch, predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
 from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, ReleaseReason, Ticket
 from p2pkv.scheduler.routing.ranking import PreparedRequest, RoutingDecision
@@ -25,6 +26,10 @@ OLDER_HEADERS: Final = {
 }
 RETRY_AFTER_MAX_S: Final = 60
 """Upper bound of ``Retry-After``. OpenAI's clients ignore larger values."""
+PASSED_S: Final = 10.0
+"""Seconds for which smaller requests may take the GPU memory that a request waits for."""
+ROOM_SEARCH_S: Final = 0.0005
+"""Seconds between two searches for GPU memory, per engine of a large fleet. It bounds the queue's CPU time."""
 _RELEASE_CAUSES: Final = {
     ReleaseReason.TIMEOUT: "they have waited in the router for as long as is safe behind a gateway",
     ReleaseReason.MEMORY: "the router has no memory to hold their bodies (router.body_max)",
@@ -61,6 +66,9 @@ class HeldRequest:
         self._arrived_at = time.monotonic()
         self._pool = prepared.fitting(selection.found).decoders[0].base_model
         self._only: frozenset[Endpoint] | None = None
+        self._first_lookup: tuple[Request, PrefixMatch] | None = None
+        self._lacked_memory = False
+        self._search_at = -math.inf
         self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
 
     def _engines(self) -> Engines:
@@ -119,19 +127,43 @@ class HeldRequest:
         self._start(self._chooser.rank(self._prepared, engines))
 
     def _start(self, decision: RoutingDecision) -> None:
-        self._on_placed(decision._replace(held=(decision.request.now - self._arrived_at, self._priority)))
+        held = decision.request.now - self._arrived_at, self._priority
+        self._on_placed(decision._replace(held=held, held_for_memory=self._lacked_memory))
+
+    def _on_lack_of_memory(self) -> None:
+        if not self._lacked_memory:
+            self._traffic.held_for_memory += 1
+        self._lacked_memory = True
 
     def try_place(self, deferred_s: float) -> Attempt | Endpoint:
         """Place the request on an engine with capacity, or return a busy engine that it waits for."""
-        chooser, engines, now = self._chooser, self._engines(), time.monotonic()
+        now = time.monotonic()
+        if now < self._search_at:
+            return Attempt.NO_ROOM
+        chooser = self._chooser
+        engines = self._engines()
         eligible = engines.eligible(chooser.policy, self._prepared.request._replace(now=now))
-        if not (free := eligible.with_capacity(now)).decoders:
+        free = eligible.with_capacity(now)
+        if not free.decoders:
+            if any(engine.memory.overcommitted for engine in eligible.decoders):
+                self._on_lack_of_memory()
             if eligible.decoders and all(each.crowded for each in eligible.decoders) and (queue := self._traffic.queue):
                 queue.suspend(self._pool, ReleaseReason.OTHER_CLIENTS)
             return Attempt.NO_CAPACITY
-        request, match = chooser.look_up(self._prepared, engines, now)
+        # The prompt's keys do not change, so a request that still lacks room needs no new lookup.
+        fresh = None
+        if self._first_lookup is None:
+            fresh = self._first_lookup = chooser.look_up(self._prepared, engines, now)
+        free = free.with_room(*self._first_lookup, self._arrived_at + PASSED_S)
+        if not free.decoders:
+            self._on_lack_of_memory()
+            self._search_at = now + (len(eligible.decoders) - SHORTLIST_SIZE) * ROOM_SEARCH_S
+            return Attempt.NO_ROOM
+        request, match = fresh or chooser.look_up(self._prepared, engines, now)
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)
         if isinstance(placement, Endpoint):
+            if not has_room(placement, request, match):
+                self._on_lack_of_memory()
             return placement
         decision = chooser.decide(
             self._prepared, engines._replace(spare=eligible.spare), request, match, placement, keep_first=True

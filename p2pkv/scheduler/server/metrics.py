@@ -60,6 +60,8 @@ class _RouterCollector(Collector):
         yield counter("p2pkv_router_queue_delayed", text, by_priority(queue.delayed), by=by)
         text = "Total time that these requests waited."
         yield counter("p2pkv_router_queue_wait_seconds", text, by_priority(queue.waited_s), by=by)
+        text = "Requests that the router's queue held for lack of GPU memory."
+        yield counter("p2pkv_router_queue_memory_waits", text, traffic.held_for_memory)
         text = "Requests that the router's queue rejected."
         dropped = {(str(each), why.value): queue.dropped[each, why] for each in priorities for why in DropReason}
         yield counter("p2pkv_router_queue_dropped", text, dropped, by=(by, "reason"))

@@ -72,6 +72,7 @@ class RemotePrefill:
         self._queue_number: int | None = endpoint.pace.begin(
             now, handoff.prefiller.prefill_s, streams=not delegated, read_s=handoff.prefiller.read_s
         )
+        self._reservation = chosen.reserve(handoff.prefiller, now, handoff.prefiller.ttft_s)
         if not delegated:
             endpoint.begin(now)
 
@@ -86,6 +87,7 @@ class RemotePrefill:
             return
         self.ended_at = now = time.monotonic()
         self._endpoint.pace.end(self._queue_number, now, measured_tokens)
+        self._endpoint.memory.release(self._reservation, now, served=self.succeeded)
         self._queue_number = None
         if self._in_flight is not None:
             self._in_flight.until = now + INDEX_S if self.succeeded else now

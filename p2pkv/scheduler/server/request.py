@@ -13,6 +13,7 @@ from starlette.requests import ClientDisconnect
 from p2pkv.scheduler.engines.abort_detector import AbortDetector
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
+from p2pkv.scheduler.engines.memory import Reservation
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.body import JsonObject, RequestBody
 from p2pkv.scheduler.requests.routes import GENERATING_ROUTES, RESPONSES, only_tokenizes
@@ -68,6 +69,7 @@ class RoutedRequest:
         self._has_sidecar = False
         self._last_prefill: RemotePrefill | None = None  # outlasts end_prefill()
         self._expected_at: Endpoint | None = None  # the decoder, during a prefill
+        self._reservation: Reservation | None = None
         self._streams = False
         self._is_inference = False
         self._failed_at: set[Endpoint] = set()
@@ -252,6 +254,7 @@ class RoutedRequest:
         self.prefill = self._last_prefill = self._start_prefill(chosen, handoff, delegated=delegated)
         self._expected_at = handoff.decoder.endpoint
         self._expected_at.expected += 1
+        self._reservation = chosen.reserve(handoff.decoder, time.monotonic(), handoff.ttft_s)
 
     def _start_prefill(self, chosen: RoutingDecision, handoff: Handoff, *, delegated: bool = False) -> RemotePrefill:
         headers = self.spans.start_handoff(chosen.request.tokens)
@@ -341,6 +344,9 @@ class RoutedRequest:
         assert self._chosen is not None and self._current is None
         chooser, engine, now = self._traffic.chooser, candidate.endpoint, time.monotonic()
         self._stop_expecting()
+        self._release_memory()
+        if self._is_inference:
+            self._reservation = self._chosen.reserve(candidate, now, candidate.ttft_s)
         self._current = candidate
         self.may_be_aborted = engine.may_be_vllm and self._path in GENERATING_ROUTES
         self._abort = AbortDetector()
@@ -358,6 +364,11 @@ class RoutedRequest:
         if self._expected_at is not None:
             self._expected_at.expected -= 1
             self._expected_at = None
+
+    def _release_memory(self) -> None:
+        if self._reservation is not None:
+            self._reservation.memory.release(self._reservation, time.monotonic(), served=self._succeeded)
+            self._reservation = None
 
     def start_attempt(self) -> list[tuple[str, str]]:
         """Start the span of a request to the current engine, and return the headers that replace the client's."""
@@ -547,6 +558,7 @@ class RoutedRequest:
 
     def _release_engine(self) -> None:
         self._stop_expecting()
+        self._release_memory()
         if (at := self._current) is not None:
             self._prefill_ended(at, time.monotonic(), 0)
             if not self._succeeded:

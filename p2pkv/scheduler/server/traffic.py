@@ -100,6 +100,7 @@ class Traffic:
         self.body_bytes = 0
         self.unread_bytes = 0
         self.retries = 0
+        self.held_for_memory = 0
         self.refused: Counter[int] = Counter()
         self.released: Counter[ReleaseReason] = Counter()
         self.fallbacks = Fallbacks()
