@@ -243,6 +243,8 @@ def ratios_table(report: Report) -> str:
     }
     cells: dict[str, dict[tuple[str, str], str]] = {}
     for row in (row for row in report["rows"] if "verdict" in row):
+        if "@" in row["over"]:  # another version of p2pkv is no rival
+            continue
         mark = {"better": "*", "worse": "**"}.get(row["verdict"], "")
         text = f"{mark}{row['ratio']:.2f}{mark} ({row['low']:.2f}-{row['high']:.2f})"
         cells.setdefault(row["scenario"], {})[row["system"], row["figure"]] = text
@@ -257,24 +259,26 @@ def capacity_tables(report: Report) -> str:
         "longest_wait_s": "Longest wait, s",
         "recomputed_percent": "Recomputed, %",
     }
+    columns = common | {"overload_tokens_per_s_gpu": "Tokens/s at twice the sessions"}
     rows = []
     for row in capacities:
         bound = "" if row["relation"] == "=" else row["relation"]
-        rows.append(
-            [f"`{row['capacity_in']}`", f"`{row['system']}`", f"{bound}{row['sessions']:.0f}", *map(row.get, common)]
-        )
+        spread = f" ({row['lowest']:.0f}-{row['highest']:.0f})" if row["runs"] > 1 else ""
+        sessions = f"{bound}{row['sessions']:.0f}{spread}"
+        rows.append([f"`{row['capacity_in']}`", f"`{row['system']}`", sessions, *map(row.get, columns)])
     parts = [
-        table(["Scenario", "System", "Sessions", *common.values()], rows),
+        table(["Scenario", "System", "Sessions", *columns.values()], rows),
         "![Latency, throughput and recomputation by sessions](capacity.svg)",
     ]
     searched = {row["capacity_in"] for row in capacities}
+    single = {"sessions": "Sessions", "ttft_p90_s": "p90 TTFT, s", **common, "failed": "Failed"}
     points = [
-        [f"`{row['point_of']}`", f"`{row['system']}`", row["sessions"], row["ttft_p90_s"], *map(row.get, common)]
+        [f"`{row['point_of']}`", f"`{row['system']}`", *map(row.get, single)]
         for row in report["rows"]
         if "point_of" in row and row["point_of"] not in searched
     ]
     if points:
-        parts.append(table(["Single point", "System", "Sessions", "p90 TTFT, s", *common.values()], points))
+        parts.append(table(["Single point", "System", *single.values()], points))
     return "\n\n".join(parts)
 
 

@@ -86,6 +86,12 @@ def fleet(
             help="Systems to start here, as CACHE or CACHE+ROUTER, such as offload, mooncake+sticky or p2pkv-router.",
         ),
     ] = "",
+    baseline: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIRECTORY", help="Another installed p2pkv, for systems with its version, such as p2pkv@1.3.0."
+        ),
+    ] = None,
     scenario: Annotated[
         str,
         typer.Option(metavar="NAME,...", help="Scenarios to run, such as steady or capacity; default: the main ones."),
@@ -160,6 +166,7 @@ def fleet(
     from p2pkv.bench.fleet.capacity import run as capacity
     from p2pkv.bench.fleet.records import ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, sizes
+    from p2pkv.bench.paced.baseline import find_baseline
 
     if engines and system:
         raise InvalidArgument("--system cannot be combined with --engines")
@@ -200,6 +207,8 @@ def fleet(
     followed = profile.from_trace(trace[0]) if trace and chosen.regimes else profile.AGENTIC
     options = capacity.Options(shape, sized, followed, runs or 1, counts, resume, connector)
     started = list(dict.fromkeys(map(systems.parse, _names(system.lower()))))
+    installation = find_baseline(baseline) if baseline else None
+    systems.require_baseline(started, installation)
     urls = endpoints.parse_engines(engines or ())
     directory = ResultDirectory(out, shape, add=add, resume=resume, sizing=sized if chosen.regimes else None)
     if any((saved.cpu_busy is None) != bool(engines) for saved in directory.measurements):
@@ -210,7 +219,9 @@ def fleet(
             bench.on_endpoints(urls, model, chosen.scenarios, shape, directory, sweeps)
         else:
             jobs = bench.plan(started, chosen.scenarios, shape, replicas, connector)
-            bench.on_paced_engines(bench.unfinished(jobs, directory) if resume else jobs, directory, sweeps)
+            bench.on_paced_engines(
+                bench.unfinished(jobs, directory) if resume else jobs, directory, sweeps, installation
+            )
     measured = bench.report(directory, chosen.order, quick=quick)
     has_empty_run = any(isinstance(row, results.FleetRow) and row.requests_per_s is None for row in measured.rows)
     is_valid = all(map(results.is_valid, directory.measurements))

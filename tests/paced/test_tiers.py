@@ -19,8 +19,7 @@ pytestmark = [
 ]
 
 PROMPT_TOKENS = 8_192
-ENGINE = engines.EngineSizes(context_tokens=9_000, gpu_tokens=30_000, step_tokens=9_000)
-"""Lazy offloading saves only two steps ahead, and loses pages to a longer prefill."""
+ENGINE = engines.EngineSizes(context_tokens=9_000, gpu_tokens=30_000)
 HOST_TOKENS = 66_000
 OUTPUT_TOKENS = 8
 

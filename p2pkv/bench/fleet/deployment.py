@@ -98,12 +98,22 @@ def start(job: Job, spec: NodeSpec, launcher: Launcher, logs: Path) -> Iterator[
         yield fleet
 
 
-def _launcher_for(system: System, shared: Launcher, log: Path) -> contextlib.AbstractContextManager[Launcher]:
-    """Return the shared fork server, or a new one if the system's cache needs another vLLM."""
-    if (cache := CACHES[system.cache]).vllm == shared.vllm:
-        return contextlib.nullcontext(shared)
-    Progress().say(f"warning: {system.name} runs on {cache.vllm.name}, because it does not load in {shared.vllm.name}")
-    return engines.launcher(log, shared.variables, cache.vllm, cache.modules)
+@contextlib.contextmanager
+def _launcher_for(system: System, shared: Launcher, log: Path) -> Iterator[Launcher]:
+    """Yield the shared fork server, or a new one if the system needs another vLLM or another p2pkv."""
+    cache = CACHES[system.cache]
+    if cache.vllm == shared.vllm and not system.version:
+        yield shared
+        return
+    if cache.vllm != shared.vllm:
+        reason = f"it does not load in {shared.vllm.name}"
+        Progress().say(f"warning: {system.name} runs on {cache.vllm.name}, because {reason}")
+    with contextlib.ExitStack() as stack:
+        variables = shared.variables
+        if system.version:
+            assert shared.baseline is not None
+            variables = stack.enter_context(shared.baseline.environment(variables))
+        yield stack.enter_context(engines.launcher(log, variables, cache.vllm, cache.modules))
 
 
 class _Fleet:
@@ -130,13 +140,34 @@ class _Fleet:
     def restart_nodes(self) -> None:
         """Restart each node's engine and cache server in turn, as a rolling update does."""
         for host in self._hosts:
-            self._discover("remove", host)
-            time.sleep(PRE_STOP_S)
-            self._nodes.stop("engine", host, gracefully=True)
+            self._drain_engine(host)
             self._computed_before_restarts += self._nodes.computed_tokens(host)
             self._nodes.restart(host)
             self._discover("add", host)
             time.sleep(MIN_READY_S)
+
+    def restart_engines(self) -> None:
+        """Restart each engine in turn, gracefully. The cache servers keep running."""
+        for host in self._hosts:
+            self._drain_engine(host)
+            self._start_engine(host)
+            time.sleep(MIN_READY_S)
+
+    def crash_engine(self) -> None:
+        """Kill the first engine, and start it again. Its cache server keeps running."""
+        host = self._hosts[0]
+        self._nodes.stop("engine", host)
+        self._discover("remove", host)
+        self._start_engine(host)
+
+    def _drain_engine(self, host: int) -> None:
+        self._discover("remove", host)
+        time.sleep(PRE_STOP_S)
+        self._nodes.stop("engine", host, gracefully=True)
+
+    def _start_engine(self, host: int) -> None:
+        self._nodes.start_engine(host)
+        self._discover("add", host)
 
     def start_router(self, role: str) -> None:
         job, nodes, port = self._job, self._nodes, ROUTER_PORTS[role]
@@ -182,7 +213,8 @@ class _Fleet:
         return Replay(self.frontend(), self._job.shape, paced=True)
 
     def _change(self, change: Change | None) -> None:
-        nodes, seconds, started_at = self._nodes, self._job.shape.scenario_s, time.monotonic()
+        seconds = self._job.shape.scenario_s
+        started_at = time.monotonic()
         if change is Change.JOIN:
             self._resize(len(self._hosts) + 1)
         elif change is Change.DEATH:
@@ -191,19 +223,15 @@ class _Fleet:
         elif change is Change.RESTARTS:
             for number, host in enumerate(self._hosts):
                 time.sleep(max(0.0, started_at + seconds * number / len(self._hosts) - time.monotonic()))
-                self._discover("remove", host)
-                time.sleep(PRE_STOP_S)
-                nodes.stop("engine", host, gracefully=True)
-                nodes.start_engine(host)
-                self._discover("add", host)
+                self._drain_engine(host)
+                self._start_engine(host)
 
     def _resize(self, replicas: int) -> None:
         """Start the node that joins, or kill the first node, unless the fleet has that many replicas."""
         if replicas > len(self._hosts):
             self._hosts.append(self._joiner)
             self._nodes.start_cache(self._joiner)
-            self._nodes.start_engine(self._joiner)
-            self._discover("add", self._joiner)
+            self._start_engine(self._joiner)
         elif replicas < len(self._hosts):
             self._nodes.stop("engine", dead := self._hosts.pop(0))
             self._nodes.stop("cache", dead)

@@ -10,7 +10,7 @@ from typing import Final
 
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import Record, Sample
-from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
+from p2pkv.bench.fleet.systems import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
 from p2pkv.bench.paced import pace
 
@@ -202,6 +202,24 @@ def ratio_rows(table: Table) -> Iterator[RatioRow]:
             for figure in FIGURES if others else ():
                 rows, sign = [compare(own, other, figure) for other in others], -1 if figure == THROUGHPUT else 1
                 yield max(rows, key=lambda row: -math.inf if row.ratio is None else sign * row.ratio)
+
+
+def baseline_rows(table: Table) -> Iterator[RatioRow]:
+    """Compare each system with its other versions."""
+    for systems in table.values():
+        for name, baseline in systems.items():
+            current, _, version = name.partition(AT_VERSION)
+            if version and current in systems:
+                yield from (compare(systems[current], baseline, figure) for figure in FIGURES)
+
+
+def baseline_target(row: RatioRow) -> Target:
+    """Return the target that a figure is level with the baseline's or better, which needs several runs."""
+    name = f"fleet.{row.scenario}.{row.system}.{row.figure}.over_baseline"
+    what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over}, better end of the interval ({row.verdict})"
+    if row.figure == THROUGHPUT:
+        return at_least(name, row.high or math.nan, 1.0, "x", what)
+    return at_most(name, row.low or math.nan, 1.0, "x", what)
 
 
 def compare(own: Runs, other: Runs, figure: str) -> RatioRow:

@@ -12,6 +12,7 @@ from typing import Final
 from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
 from p2pkv.bench.fleet.capacity import results as capacity
 from p2pkv.bench.fleet.capacity.run import Sweep
+from p2pkv.bench.fleet.capacity.targets import targets as capacity_targets
 from p2pkv.bench.fleet.deployment import Job
 from p2pkv.bench.fleet.records import ResultDirectory, Sample
 from p2pkv.bench.fleet.scenarios import Hardware, Scenario
@@ -21,6 +22,7 @@ from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, make_report
 from p2pkv.bench.paced import caches, engines, pace
+from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.client import Frontend
 from p2pkv.errors import P2PKVError, Unavailable
 from p2pkv.launch.child import ProcessFailed
@@ -86,7 +88,9 @@ def _without(jobs: Sequence[Job], done: set[tuple[str, str, int]]) -> list[Job]:
     return left
 
 
-def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory, sweeps: Sequence[Sweep] = ()) -> None:
+def on_paced_engines(
+    jobs: Sequence[Job], out: ResultDirectory, sweeps: Sequence[Sweep] = (), baseline: Baseline | None = None
+) -> None:
     """Run sweeps and jobs on this machine, after checking that all their systems are installed."""
     needed = [*(job.system for job in jobs), *(systems.parse(sweep.system) for sweep in sweeps)]
     if not needed:
@@ -99,7 +103,8 @@ def on_paced_engines(jobs: Sequence[Job], out: ResultDirectory, sweeps: Sequence
     variables = caches.environment_for(system.cache for system in needed)
     Progress().say(f"fleets to run: {len(needed)}; logs are in {out.path / 'logs'}")
     (out.path / "logs").mkdir(exist_ok=True)
-    with engines.launcher(out.path / "logs" / "fork-server.log", variables) as launcher:
+    with engines.launcher(out.path / "logs" / "fork-server.log", variables) as started:
+        launcher = started._replace(baseline=baseline)
         failures = _run_sweeps(sweeps, launcher)
         if jobs:
             run_jobs(jobs, lanes.count(jobs[0].replicas), launcher, out)
@@ -163,8 +168,10 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
         table = results.tabulate(out.samples, [*order, *systems.DEFAULT])
         fleet_rows = results.fleet_rows(table)
         ratios = list(results.ratio_rows(table))
-        rows += [*fleet_rows, *results.slow_rows(table), *ratios]
+        over_baseline = list(results.baseline_rows(table))
+        rows += [*fleet_rows, *results.slow_rows(table), *ratios, *over_baseline]
         targets += results.targets(fleet_rows, ratios)
+        targets += map(results.baseline_target, over_baseline)
         plots["fleet.svg"] = plot.bars(fleet_rows, note)
     if out.points and out.sizing:
         for warning in capacity.warnings(out.points):
@@ -172,7 +179,7 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
         point_rows = capacity.point_rows(out.points, out.sizing)
         capacity_rows = capacity.capacity_rows(out.points, out.sizing)
         rows += [*point_rows, *capacity_rows]
-        targets += capacity.targets(out.points, capacity_rows)
+        targets += capacity_targets(out.points, out.sizing)
         plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
     for name, svg in plots.items():
         (out.path / name).write_text(svg, encoding="utf-8")

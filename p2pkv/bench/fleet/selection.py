@@ -46,7 +46,7 @@ def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, qu
     known = scenarios.available(shape)
     if paced:
         fixed = [scenario for scenario in known if changes or not scenario.change]
-        swept = [regime for regime in regimes.PACED if changes or not regime.restarts]
+        swept = [regime for regime in regimes.PACED if changes or not regime.disruption]
     else:
         fixed = [scenario for scenario in known if not scenario.needs_deployment]
         swept = [regimes.ON_ENGINES]

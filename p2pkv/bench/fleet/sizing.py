@@ -55,7 +55,7 @@ class Sizing:
 
     @property
     def settle_s(self) -> float:
-        """The time under load before a point's window."""
+        """The time in which a fleet's queues adjust to a change."""
         return self.window_s / 4
 
     @property

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.paced import pace, scaled_cli
+from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.caches import CACHES, seeds_of
 from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes
 from p2pkv.bench.paced.nodes import Nodes
@@ -68,6 +69,8 @@ P2PKV: Final = "p2pkv"
 ROUTED: Final = "p2pkv-router"
 AGAIN: Final = ".again"
 """The suffix of a system's second measurement, which shows the benchmark's noise."""
+AT_VERSION: Final = "@"
+"""Precedes the version in the name of a system that runs the baseline's p2pkv."""
 DEFAULT: Final[Mapping[str, Sequence[str]]] = {
     "offload": (),
     "offload+sticky": ("busy",),
@@ -82,11 +85,12 @@ DEFAULT: Final[Mapping[str, Sequence[str]]] = {
 
 
 class System(NamedTuple):
-    """A cache behind a router."""
+    """A cache behind a router. ``version`` is that of the baseline, if the system runs it."""
 
     name: str
     cache: str
     router: Router
+    version: str = ""
 
     def router_command(self, nodes: Nodes, hosts: Sequence[int], port: int, block_tokens: int) -> list[str]:
         """Return the command of a router for the engines on ``hosts``, which need not all run."""
@@ -139,11 +143,28 @@ def parse(name: str) -> System:
     Raises:
         InvalidArgument: there is no such system.
     """
-    cache, _, router = name.removesuffix(AGAIN).replace(ROUTED, "p2pkv+router").partition("+")
-    if cache not in CACHES or (router := router or BEST_ROUTER[cache]) not in ROUTERS:
+    unversioned, separator, version = name.removesuffix(AGAIN).partition(AT_VERSION)
+    cache, _, router = unversioned.replace(ROUTED, "p2pkv+router").partition("+")
+    router = router or BEST_ROUTER.get(cache, "")
+    has_stray_separator = bool(separator) and (cache != P2PKV or not version)
+    if cache not in CACHES or router not in ROUTERS or has_stray_separator:
         hint = f"Write CACHE or CACHE+ROUTER. Caches: {', '.join(CACHES)}. Routers: {', '.join(ROUTERS)}."
         raise InvalidArgument("unknown system", name=name, hint=hint)
-    return System(name.replace("p2pkv+router", ROUTED), cache, ROUTERS[router])
+    return System(name.replace("p2pkv+router", ROUTED), cache, ROUTERS[router], version)
+
+
+def require_baseline(chosen: Sequence[System], baseline: Baseline | None) -> None:
+    """Check that the systems name the baseline's version, and no other.
+
+    Raises:
+        InvalidArgument: they do not.
+    """
+    versions = {system.version for system in chosen if system.version}
+    if versions and not baseline:
+        raise InvalidArgument("a system with a version requires --baseline")
+    if baseline and versions != {baseline.version}:
+        hint = f"For example: --system {ROUTED},{ROUTED}{AT_VERSION}{baseline.version}"
+        raise InvalidArgument("--system must name the version of --baseline, and no other", hint=hint)
 
 
 def is_rival(name: str) -> bool:

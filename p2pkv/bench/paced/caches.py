@@ -83,6 +83,7 @@ class Setup(NamedTuple):
         misses: a URL that returns the node's computed tokens by cause.
         keeper: the command of a process that keeps the cache server's memory while that restarts.
         downtime_s: how long the cache server must stay down in a restart.
+        arguments: additional arguments of the engine.
     """
 
     transfer_config: Mapping[str, object] | None = None
@@ -93,6 +94,7 @@ class Setup(NamedTuple):
     misses: str = ""
     keeper: Sequence[str] = ()
     downtime_s: float = 0.0
+    arguments: Sequence[str] = ()
 
 
 class Cache(NamedTuple):
@@ -154,7 +156,12 @@ def _offload(node: Node) -> Setup:
 
 def _lazy_offload(node: Node) -> Setup:
     """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory."""
-    return Setup(_connector("SimpleCPUOffloadConnector", {"cpu_bytes_to_use": node.memory_bytes, "lazy_offload": True}))
+    config = _connector("SimpleCPUOffloadConnector", {"cpu_bytes_to_use": node.memory_bytes, "lazy_offload": True})
+    # It saves two batches ahead, and a longer load overwrites unsaved pages. A larger batch extends that lead to the
+    # longest prompt, and the second flag keeps the steps as short as those of other systems.
+    batch_tokens = max(node.engine.step_tokens, node.engine.context_tokens // 2)
+    flags = f"--max-num-batched-tokens {batch_tokens} --max-num-scheduled-tokens {node.engine.step_tokens}"
+    return Setup(config, arguments=flags.split())
 
 
 def _mooncake(node: Node) -> Setup:

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.bench.paced import ssd
+from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.kv import FIRST_ID, WORDS
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import REPLY_S, Child, LineReader, log_tail
@@ -104,12 +105,17 @@ class PacedEngine:
 
 
 class Launcher(NamedTuple):
-    """The fork server's interpreter, its socket, and the environment in which it finds other systems' packages."""
+    """The fork server's interpreter, its socket, and the environment in which it finds other systems' packages.
+
+    Attributes:
+        baseline: the installation for systems of another version, which start their own fork server.
+    """
 
     python: Path
     server: Path
     variables: Mapping[str, str]
     vllm: Vllm
+    baseline: Baseline | None = None
 
     def start(self, name: str, model: Path, sizes: EngineSizes, launch: Launch) -> PacedEngine:
         """Start an engine without waiting for it. ``launch`` needs only the arguments for its address and connector."""

@@ -121,7 +121,7 @@ class Nodes:
         log = self._logs / f"engine-{host}.log"
         with netns.inside(namespace):
             self.wait_until(lambda: not setup.daemon or responds_ok(setup.daemon_ready), f"the start of cache {host}")
-        arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *self._spec.arguments]
+        arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *setup.arguments, *self._spec.arguments]
         if setup.transfer_config:
             config = dict[str, Any](setup.transfer_config)
             config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **self._spec.options}

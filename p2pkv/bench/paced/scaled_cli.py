@@ -8,11 +8,12 @@ Otherwise one batch would hold a whole arena, and every unmeasured source would 
 from __future__ import annotations
 
 import importlib
+import os
 import runpy
 import sys
 from typing import Any, Final
 
-from p2pkv.bench.paced import pace
+from p2pkv.bench.paced import baseline_imports, pace
 
 CONSTANTS: Final = {
     "agent": {
@@ -39,6 +40,15 @@ CONSTANTS: Final = {
     },
 }
 """The constants that count bytes of KV, by command and module. Each is a number, or has a field ``bytes_per_s``."""
+FORMER_CONSTANTS: Final = {
+    "agent": {
+        "p2pkv.agent.pool.moves": ["BATCH_BYTES"],
+        "p2pkv.agent.prefetch.warmup": ["STEP_BYTES"],
+        "p2pkv.agent.tiers.demotion": ["BATCH_BYTES_MAX"],
+        "p2pkv.fetch.schedule": ["UNSURE_BYTES", "LONG_BATCH_BYTES"],
+    },
+}
+"""Those of release 1.3.0 that have since been moved or replaced."""
 
 
 def program(command: str, token_bytes: int, *, to_scale: bool) -> list[str]:
@@ -50,14 +60,28 @@ def program(command: str, token_bytes: int, *, to_scale: bool) -> list[str]:
 
 def scale_constants(command: str, factor: float) -> None:
     """Multiply a command's constants, also in the modules that have already imported them by name."""
-    for module_name, names in CONSTANTS[command].items():
-        owner = importlib.import_module(module_name)
-        loaded = [module for name, module in sys.modules.items() if name.startswith("p2pkv.")]
-        for name in names:
-            original = getattr(owner, name)
-            for module in loaded:
-                if vars(module).get(name) is original:
-                    setattr(module, name, _scaled(original, factor))
+    constants = _flatten(CONSTANTS[command])
+    if baseline_imports.DIRECTORY_VARIABLE in os.environ:
+        constants += _flatten(FORMER_CONSTANTS.get(command, {}))
+        constants = [constant for constant in constants if _is_defined(*constant)]
+    for module_name, name in constants:
+        original = getattr(importlib.import_module(module_name), name)
+        loaded = [module for path, module in sys.modules.items() if path.startswith("p2pkv.")]
+        for module in loaded:
+            if vars(module).get(name) is original:
+                setattr(module, name, _scaled(original, factor))
+
+
+def _flatten(by_module: dict[str, list[str]]) -> list[tuple[str, str]]:
+    return [(module_name, name) for module_name, names in by_module.items() for name in names]
+
+
+def _is_defined(module_name: str, name: str) -> bool:
+    """Return whether a module defines a constant. One that it only imports has no annotation there."""
+    try:
+        return name in importlib.import_module(module_name).__annotations__
+    except ModuleNotFoundError:
+        return False
 
 
 def _scaled(value: Any, factor: float) -> Any:

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pkv.bench.fleet import selection, systems
-from p2pkv.bench.fleet.capacity import profile, regimes, results, run, search
+from p2pkv.bench.fleet.capacity import profile, regimes, results, run, search, targets
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
@@ -28,7 +28,7 @@ FAST = Request(
 
 def point(requests, system="p2pkv", sessions=100, **fields):
     usual = {"scenario": "capacity-ssd", "run": 1, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0}
-    return Point(system=system, sessions=sessions, requests=requests, **usual, **fields)
+    return Point(system=system, sessions=sessions, requests=requests, **(usual | fields))
 
 
 def sweep(system, ttfts, **fields):
@@ -36,8 +36,7 @@ def sweep(system, ttfts, **fields):
 
 
 def claims(points):
-    targets = results.targets(points, results.capacity_rows(points, SIZING))
-    return {target.id.removeprefix("fleet.capacity-ssd."): target for target in targets}
+    return {target.id.split(".", 2)[2]: target for target in targets.targets(points, SIZING)}
 
 
 @pytest.mark.parametrize("seed", "123")
@@ -217,3 +216,37 @@ def test_flags_without_an_effect_have_a_warning(tmp_path, scenario, unused):
     line = f"bench fleet --scenario {scenario} --concurrency 2 --output-tokens 40 --decode-speed 5 --add"
     result = CliRunner().invoke(command(), [*line.split(), "--out", str(tmp_path)])
     assert [warning.split()[1] for warning in result.stderr.splitlines()] == unused
+
+
+def host_sweep(system, capacity, *, run=1, overload_tokens=60):
+    fields = {"scenario": "capacity-host", "run": run}
+    overload = point([replace(FAST, wait_s=9.0, output_tokens=overload_tokens)], system, 2 * capacity, **fields)
+    return [*sweep(system, {capacity: 2, capacity + 5: 4}, **fields), overload]
+
+
+def test_systems_are_compared_seed_by_seed():
+    own = host_sweep("p2pkv-router", 50) + host_sweep("p2pkv-router", 78, run=2)
+    rivals = host_sweep("mooncake", 40) + host_sweep("mooncake", 60, run=2) + host_sweep("offload", 55, run=2)
+    found = claims(own + rivals + host_sweep("p2pkv-router@1.3.0", 100))
+    sessions = found["p2pkv-router.sessions"]
+    assert (sessions.value, sessions.limit, sessions.ok) == (1.275, 1.3, False)
+    assert sessions.what.endswith("vs. mooncake (by run: 1.25, 1.30)")
+    assert found["p2pkv-router.over_baseline"].value == 0.5
+
+
+def test_an_overload_is_compared_with_the_peak_and_with_every_rival():
+    points = host_sweep("p2pkv-router", 50, overload_tokens=45) + host_sweep("offload", 40, overload_tokens=30)
+    assert claims(points)["p2pkv-router.overload_share"].value == 0.75
+    assert claims(points)["p2pkv-router.overload"].value == 1.5
+    without_overload = host_sweep("mooncake", 40)[:-1]
+    assert not claims(points + without_overload)["p2pkv-router.overload"].ok
+
+
+def test_an_overload_ends_a_sweep_and_the_next_seed_starts_at_its_capacity(tmp_path):
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
+    options = run.Options(Shape(), SIZING, profile.AGENTIC, runs=2, resume=True)
+    host = [regime for regime in regimes.PACED if regime.name == "capacity-host"]
+    out.save_sweep(host_sweep("p2pkv", 100)[:-1])
+    assert [left.next_sessions() for left in run.plan(host, ["p2pkv"], options, out)] == [200, 91]
+    out.save_sweep(host_sweep("p2pkv", 100))
+    assert [left.next_sessions() for left in run.plan(host, ["p2pkv"], options, out)] == [91]

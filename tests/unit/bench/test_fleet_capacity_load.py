@@ -71,7 +71,7 @@ async def test_caches_are_filled_once_and_sessions_continue(engine, load):
 
 async def test_a_request_that_never_ends_counts_as_failed(engine, load):
     engine.fault = "hangs"
-    window = await load.play(Signals())
+    window = await load.play(Signals(), SIZING.settle_s)
     assert {request.decode_s for request in window.requests} == {None}
     assert window.first_error == "the request did not finish"
 
@@ -81,7 +81,7 @@ async def test_a_wrong_output_ends_a_point_and_releases_its_observer(engine, loa
     signals = Signals()
     signals.changing.set()
     with pytest.raises(WrongOutput):
-        await load.play(signals)
+        await load.play(signals, SIZING.settle_s)
     assert signals.started.is_set() and signals.ended.is_set()
 
 

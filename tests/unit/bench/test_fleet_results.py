@@ -80,3 +80,10 @@ def test_hits_that_no_request_has_computed_are_rejected():
     require_cold_start([record(1.0)])
     with pytest.raises(ConfigError, match="has not computed"):
         require_cold_start([record(1.0, cached=990)])
+
+
+@pytest.mark.parametrize(("ttfts_s", "ok"), [((0.9, 1.1, 1.1), True), ((1.2, 1.21, 1.22), False), ((0.5,), False)])
+def test_a_version_must_be_level_with_its_baseline_or_better(ttfts_s, ok):
+    table = results.tabulate([*runs("p2pkv", *ttfts_s), *runs("p2pkv@1.3.0", 1.0, 1.0, 1.0)], [])
+    (row,) = (row for row in results.baseline_rows(table) if row.figure == "ttft_mean")
+    assert results.baseline_target(row).ok == ok

@@ -124,8 +124,8 @@ class Load:
         if history.last:
             await client.end_session(http, self._frontend, history.session)
 
-    async def play(self, signals: Signals, *, ends_if_hopeless: bool = False) -> Window:
-        """Let the users work, and return the requests of a window that starts once the load has settled.
+    async def play(self, signals: Signals, settle_s: float, *, ends_if_hopeless: bool = False) -> Window:
+        """Let the users work, and return the requests of a window that starts after ``settle_s``.
 
         Requests that are in flight at its end get a limited time to finish, and then count as failed.
 
@@ -138,7 +138,7 @@ class Load:
         async with client.connect(self._frontend) as http:
             working = [asyncio.create_task(self._work(http, user, stop)) for user in self._users]
             try:
-                await _run_for(working, self._sizing.settle_s)
+                await _run_for(working, settle_s)
                 started_at = time.monotonic()
                 signals.started.set()
                 await self._run_window(working, started_at, ends_if_hopeless, signals)

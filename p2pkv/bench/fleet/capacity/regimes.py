@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import enum
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
@@ -20,6 +21,14 @@ STEP_TOKENS: Final = 1_024
 RIVALS: Final = ("offload", "offload+sticky", "offload+admission", "mooncake")
 
 
+class Disruption(enum.Enum):
+    """What happens to a fleet from the start of a window."""
+
+    NODE_RESTARTS = enum.auto()
+    ENGINE_RESTARTS = enum.auto()
+    ENGINE_CRASH = enum.auto()
+
+
 class Regime(NamedTuple):
     """A capacity scenario.
 
@@ -28,8 +37,10 @@ class Regime(NamedTuple):
         systems: those that run unless others are named.
         searches: whether more points follow the first.
         host_factor: the host memory, over ``Sizing.host_tokens``.
-        restarts: whether each node's engine and cache restart in turn during a point.
+        overloads: whether a point at twice the capacity follows the search.
         recomputed_percent_max: p2pkv's target at the first point.
+        over_rivals: the targets for p2pkv's sessions over the best rival's, by system. The default is 1.
+        over_offloading: the same over the best rival that uses vLLM's offloading.
     """
 
     name: str
@@ -39,8 +50,20 @@ class Regime(NamedTuple):
     host_factor: int = 1
     has_ssd: bool = False
     link_gbit_s: float = pace.LINK_GBIT_S
-    restarts: bool = False
+    disruption: Disruption | None = None
+    overloads: bool = False
     recomputed_percent_max: float | None = None
+    over_rivals: Mapping[str, float] = {}
+    over_offloading: Mapping[str, float] = {}
+
+    def settle_s(self, sizing: Sizing, *, is_new_fleet: bool) -> float:
+        """Return the time under load before a point's window."""
+        evicts_sessions = self.host_factor == 1 and not self.has_ssd
+        if not evicts_sessions:
+            return sizing.settle_s
+        # Each miss evicts other sessions, so misses build up more slowly than queues. After the first warm-up, a cache
+        # that adapts to its misses has not seen any yet.
+        return sizing.window_s if is_new_fleet else sizing.window_s / 2
 
     def node(self, usual: NodeSpec, sizing: Sizing) -> NodeSpec:
         """Return a system's ``usual`` node with this scenario's hardware."""
@@ -52,7 +75,7 @@ class Regime(NamedTuple):
             ssd_tokens=SSD_OVER_HOST * host_tokens if self.has_ssd else 0,
             link_gbit_s=self.link_gbit_s,
             to_scale=True,
-            keeper=self.restarts,
+            keeper=self.disruption is Disruption.NODE_RESTARTS,
         )
 
 
@@ -60,12 +83,26 @@ SSD: Final = Regime(
     "capacity-ssd", 2.0, (*RIVALS, P2PKV, ROUTED, ROUTED + AGAIN), has_ssd=True, recomputed_percent_max=1.0
 )
 PACED: Final = (
-    Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12),
+    Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12, overloads=True, over_offloading={ROUTED: 1.1}),
     # Plain vLLM uses only the GPUs, so one sweep stands for all scenarios.
-    Regime("capacity-host", 1.15, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED)),
+    Regime(
+        "capacity-host",
+        1.15,
+        ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED),
+        overloads=True,
+        over_rivals={ROUTED: 1.3, P2PKV: 1.15},
+    ),
+    Regime("host-restarts", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_RESTARTS),
+    Regime("host-crash", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_CRASH),
     SSD,
     Regime(
-        "ssd-restarts", 2.0, (P2PKV, ROUTED), searches=False, has_ssd=True, restarts=True, recomputed_percent_max=2.0
+        "ssd-restarts",
+        2.0,
+        (P2PKV, ROUTED),
+        searches=False,
+        has_ssd=True,
+        disruption=Disruption.NODE_RESTARTS,
+        recomputed_percent_max=2.0,
     ),
     Regime("slow-link", 1.15, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
 )

@@ -1,21 +1,20 @@
-"""Turns sweeps into the report's rows and targets."""
+"""Turns sweeps into the report's rows."""
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.capacity import regimes, search
 from p2pkv.bench.fleet.points import Point
-from p2pkv.bench.fleet.results import CPU_BUSY_MAX, is_valid
+from p2pkv.bench.fleet.results import is_valid
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED, is_rival
-from p2pkv.bench.harness.report import Row, Target, at_least, at_most, ratio, rounded
+from p2pkv.bench.fleet.systems import is_rival
+from p2pkv.bench.harness.report import Row, ratio, rounded
 
-REPEAT_PERCENT_MAX: Final = 10.0
 REQUESTS_MIN: Final = 50
 """With fewer requests in a point, fewer than five lie beyond its p90."""
 
@@ -27,6 +26,7 @@ class CapacityRow(Row, frozen=True, kw_only=True):
         relation: ``=``, or ``>=`` or ``<`` if ``sessions`` is only a bound, or ``?`` if runs have opposite bounds.
         lowest: the lowest capacity of a run.
         tokens_per_s_gpu: this and the next two figures are those of the highest point that met the objective.
+        overload_tokens_per_s_gpu: the throughput at twice the capacity. ``overload_share`` is that over the peak.
         valid: whether the points that decide the capacity are conclusive.
     """
 
@@ -41,6 +41,8 @@ class CapacityRow(Row, frozen=True, kw_only=True):
     tokens_per_s_gpu: float | None
     longest_wait_s: float | None
     recomputed_percent: float | None
+    overload_tokens_per_s_gpu: float | None
+    overload_share: float | None
     objective: str
     valid: bool
 
@@ -64,6 +66,29 @@ class PointRow(Row, frozen=True, kw_only=True):
     gpu_fill: float | None
     cpu_busy: float | None
     by_cause: dict[str, int]
+
+
+class Outcome(NamedTuple):
+    """The result of one sweep. :class:`CapacityRow` describes the figures, which are NaN if they are unknown."""
+
+    capacity: search.Capacity
+    valid: bool
+    highest_met: Point | None
+    overload_tokens_per_s: float
+    overload_share: float
+
+    @property
+    def lower_bound(self) -> float:
+        """The sessions that the system serves at least."""
+        return self.capacity.sessions if self.valid and self.capacity.relation != "<" else math.nan
+
+    @property
+    def upper_bound(self) -> float:
+        """The sessions that the system serves at most."""
+        return self.capacity.sessions if self.valid and self.capacity.relation != ">=" else math.nan
+
+
+Runs = Mapping[int, Outcome]
 
 
 def is_conclusive(point: Point) -> bool:
@@ -115,36 +140,54 @@ def point_rows(points: Sequence[Point], sizing: Sizing) -> list[PointRow]:
     ]
 
 
+def outcomes(points: Sequence[Point], sizing: Sizing) -> dict[str, dict[str, dict[int, Outcome]]]:
+    """Return the outcomes of the scenarios that search, by scenario, system and run."""
+    single_points = {regime.name for regime in regimes.PACED if not regime.searches}
+    by_scenario: dict[str, dict[str, dict[int, Outcome]]] = {}
+    for (scenario, system, run), sweep in itertools.groupby(_ordered(points), lambda point: point.sweep):
+        if scenario not in single_points:
+            runs = by_scenario.setdefault(scenario, {}).setdefault(system, {})
+            runs[run] = _outcome({point.sessions: point for point in sweep}, sizing)
+    return by_scenario
+
+
+def _outcome(by_sessions: Mapping[int, Point], sizing: Sizing) -> Outcome:
+    strains = {sessions: point.strain(sizing) for sessions, point in by_sessions.items()}
+    met, missed = search.bracket(strains)
+    valid = all(is_conclusive(by_sessions[sessions]) for sessions in (met, missed) if sessions)
+    overload = by_sessions.get(search.overload_sessions(strains) or 0)
+    overload_tokens_per_s = overload.tokens_per_s if valid and overload and is_conclusive(overload) else math.nan
+    peak_tokens_per_s = max(point.tokens_per_s for point in by_sessions.values())
+    return Outcome(
+        capacity=search.capacity(strains),
+        valid=valid,
+        highest_met=by_sessions[met] if met else None,
+        overload_tokens_per_s=overload_tokens_per_s,
+        overload_share=ratio(overload_tokens_per_s, peak_tokens_per_s),
+    )
+
+
 def capacity_rows(points: Sequence[Point], sizing: Sizing) -> list[CapacityRow]:
     """Return a row for each system in each scenario that searches."""
-    single_points = {regime.name for regime in regimes.PACED if not regime.searches}
-    searched = [point for point in _ordered(points) if point.scenario not in single_points]
-    groups = itertools.groupby(searched, lambda point: (point.scenario, point.system))
-    return [_capacity_row(list(group), sizing) for _, group in groups]
+    return [
+        _capacity_row(scenario, system, list(runs.values()), sizing)
+        for scenario, systems in outcomes(points, sizing).items()
+        for system, runs in systems.items()
+    ]
 
 
-def _capacity_row(points: Sequence[Point], sizing: Sizing) -> CapacityRow:
-    capacities = []
-    highest_met = []
-    deciding = []
-    for _, sweep in itertools.groupby(points, lambda point: point.run):
-        by_sessions = {point.sessions: point for point in sweep}
-        strains = {sessions: point.strain(sizing) for sessions, point in by_sessions.items()}
-        capacities.append(search.capacity(strains))
-        met, missed = search.bracket(strains)
-        deciding += [by_sessions[sessions] for sessions in (met, missed) if sessions]
-        if met:
-            highest_met.append(by_sessions[met])
+def _capacity_row(scenario: str, system: str, runs: Sequence[Outcome], sizing: Sizing) -> CapacityRow:
+    highest_met = [run.highest_met for run in runs if run.highest_met]
 
     def mean(figure: Callable[[Point], float]) -> float | None:
         return rounded(fmean(map(figure, highest_met))) if highest_met else None
 
-    bounds = {capacity.relation for capacity in capacities} - {"="}
-    counts = [capacity.sessions for capacity in capacities]
+    bounds = {run.capacity.relation for run in runs} - {"="}
+    counts = [run.capacity.sessions for run in runs]
     return CapacityRow(
-        capacity_in=points[0].scenario,
-        system=points[0].system,
-        runs=len(capacities),
+        capacity_in=scenario,
+        system=system,
+        runs=len(runs),
         relation="?" if len(bounds) > 1 else min(bounds, default="="),
         sessions=round(fmean(counts), 1),
         lowest=round(min(counts), 1),
@@ -153,62 +196,8 @@ def _capacity_row(points: Sequence[Point], sizing: Sizing) -> CapacityRow:
         tokens_per_s_gpu=mean(lambda point: point.tokens_per_s / sizing.gpus),
         longest_wait_s=mean(_longest_wait_s),
         recomputed_percent=mean(lambda point: point.recomputed_percent),
+        overload_tokens_per_s_gpu=rounded(fmean(run.overload_tokens_per_s for run in runs) / sizing.gpus),
+        overload_share=rounded(fmean(run.overload_share for run in runs)),
         objective=f"{sizing.ttft_s:.3g} s, {sizing.decode_per_s:g} tokens/s",
-        valid=all(map(is_conclusive, deciding)),
+        valid=all(run.valid for run in runs),
     )
-
-
-def targets(points: Sequence[Point], rows: Sequence[CapacityRow]) -> Iterator[Target]:
-    """Yield the project's targets that can be checked with the points that were measured."""
-    busy = [point.cpu_busy for point in points if point.cpu_busy is not None]
-    if busy:
-        yield at_most("fleet.capacity.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs at the busiest point")
-    yield from _recomputation_targets(points)
-    for row in rows:
-        is_paced_rival = bool(busy) and is_rival(row.system)  # an upper bound is enough to compare with it
-        if not is_paced_rival:
-            yield _objective_met(row)
-        others = [other for other in rows if other.capacity_in == row.capacity_in]
-        rivals = [other for other in others if is_rival(other.system)]
-        if rivals and row.system in (P2PKV, ROUTED):
-            yield _against_rivals(row, rivals)
-        yield from (_repeatability(row, other) for other in others if other.system == row.system + AGAIN)
-
-
-def _recomputation_targets(points: Sequence[Point]) -> Iterator[Target]:
-    for regime, system in itertools.product(regimes.PACED, (P2PKV, ROUTED)):
-        own = [point for point in points if point.is_first and (point.scenario, point.system) == (regime.name, system)]
-        if not own or regime.recomputed_percent_max is None:
-            continue
-        name = f"fleet.{regime.name}.{system}"
-        what = f"{regime.name}: {system} with sessions of {regime.first_fill:g} times the host memory"
-        percent = fmean(point.recomputed_percent for point in own)
-        yield at_most(f"{name}.recomputed", percent, regime.recomputed_percent_max, "%", f"{what}, recomputed")
-        # A failed request recomputes nothing.
-        yield at_most(f"{name}.failed", sum(point.failed for point in own), 0, "requests", f"{what}, failed")
-
-
-def _lower_bound(row: CapacityRow) -> float:
-    has_lower_bound = row.valid and row.relation in ("=", ">=")
-    return row.sessions if has_lower_bound else math.nan
-
-
-def _objective_met(row: CapacityRow) -> Target:
-    what = f"{row.capacity_in}: {row.system} meets the objective in a valid sweep"
-    return at_least(f"fleet.{row.capacity_in}.{row.system}.met", _lower_bound(row), 1, "sessions", what)
-
-
-def _against_rivals(own: CapacityRow, rivals: Sequence[CapacityRow]) -> Target:
-    best = max(rivals, key=lambda rival: rival.sessions)
-    have_upper_bounds = all(rival.valid and rival.relation in ("=", "<") for rival in rivals)
-    value = _lower_bound(own) / best.sessions if have_upper_bounds else math.nan
-    what = f"{own.capacity_in}: sessions of {own.system} vs. {best.system}"
-    return at_least(f"fleet.{own.capacity_in}.{own.system}.sessions", value, 1.0, "x", what)
-
-
-def _repeatability(first: CapacityRow, second: CapacityRow) -> Target:
-    are_known = all(row.valid and row.relation == "=" for row in (first, second))
-    lower, higher = sorted([first.sessions, second.sessions])
-    percent = 100 * (higher / lower - 1) if are_known else math.nan
-    what = f"{first.capacity_in}: difference between two measurements of {first.system}"
-    return at_most(f"fleet.{first.capacity_in}.{first.system}.repeat", percent, REPEAT_PERCENT_MAX, "%", what)

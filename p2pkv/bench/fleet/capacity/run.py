@@ -8,6 +8,7 @@ import itertools
 import math
 import secrets
 from collections.abc import Callable, Sequence
+from statistics import fmean
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -16,8 +17,8 @@ from p2pkv.bench.fleet import deployment, endpoints, results, systems
 from p2pkv.bench.fleet.capacity import search
 from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
 from p2pkv.bench.fleet.capacity.profile import Profile
-from p2pkv.bench.fleet.capacity.regimes import Regime
-from p2pkv.bench.fleet.capacity.results import is_conclusive
+from p2pkv.bench.fleet.capacity.regimes import Disruption, Regime
+from p2pkv.bench.fleet.capacity.results import is_conclusive, outcomes
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
@@ -91,16 +92,36 @@ class Sweep:
 
     def next_sessions(self) -> int | None:
         """Return the number of sessions of the next point, or None if the sweep is complete."""
-        guess = self._first_sessions
-        if self._regime.searches and self.system.partition("+")[0] == "vllm":
-            guess = math.ceil(self._sizing.host_tokens / HOST_OVER_GPU / self._population.session_tokens)
-        for sessions in self._options.sessions or [min(guess, self._sizing.sessions_max)]:
+        # A target, or a table of single points, needs the same first point in every run.
+        has_fixed_start = not self._regime.searches or self._regime.recomputed_percent_max is not None
+        fixed = [min(self._first_sessions, self._sizing.sessions_max)] if has_fixed_start else []
+        for sessions in self._options.sessions or fixed:
             if sessions not in self._done:
                 return sessions
         if self._options.sessions or not self._regime.searches:
             return None
-        strains = {sessions: point.strain(self._sizing) for sessions, point in self._done.items()}
-        return search.next_sessions(strains, self._sizing.sessions_max)
+        if not self._done:
+            return min(self._guess_sessions(), self._sizing.sessions_max)
+        return search.next_sessions(self._strains(), self._sizing.sessions_max) or self._missing_overload()
+
+    def _guess_sessions(self) -> int:
+        """Return the start of a search, which is just below the capacity of earlier runs if there are any."""
+        runs = outcomes(self._out.points, self._sizing).get(self._regime.name, {}).get(self.system, {})
+        earlier = [outcome.capacity.sessions for run, outcome in runs.items() if run < self._run and outcome.valid]
+        if earlier:
+            return search.first_sessions(fmean(earlier))
+        if self.system.partition("+")[0] == "vllm":
+            return math.ceil(self._sizing.host_tokens / HOST_OVER_GPU / self._population.session_tokens)
+        return self._first_sessions
+
+    def _missing_overload(self) -> int | None:
+        sessions = search.overload_sessions(self._strains()) if self._regime.overloads else None
+        if sessions is None or sessions in self._done or sessions > self._sizing.sessions_max:
+            return None
+        return sessions
+
+    def _strains(self) -> dict[int, float]:
+        return {sessions: point.strain(self._sizing) for sessions, point in self._done.items()}
 
     def save(self) -> None:
         """Replace the saved sweep with the points that count."""
@@ -113,8 +134,8 @@ class Sweep:
         frontend = endpoints.probe(self.system, frontend, self._options.shape, content)
         load = Load(frontend, self._population, self._sizing, content, paced=False)
 
-        def measure(sessions: int) -> Point:
-            window = asyncio.run(load.play(Signals(), ends_if_hopeless=self._may_end_early()))
+        def measure(sessions: int, settle_s: float) -> Point:
+            window = asyncio.run(load.play(Signals(), settle_s, ends_if_hopeless=self._may_end_early()))
             return self._point(sessions, window, load)
 
         self._measure_points(load, measure)
@@ -136,12 +157,13 @@ class Sweep:
             load = Load(frontend, self._population, self._sizing, self._seed, paced=True, warm_tokens_per_s=speed)
             self._measure_points(load, functools.partial(self._measure_paced, fleet, load))
 
-    def _measure_points(self, load: Load, measure: Callable[[int], Point]) -> None:
+    def _measure_points(self, load: Load, measure: Callable[[int, float], Point]) -> None:
         while sessions := self.next_sessions():
             what = f"{self.system}, {self._regime.name}, run {self._run}, {sessions} sessions"
             Progress().say(f"{what}: measuring")
+            settle_s = self._regime.settle_s(self._sizing, is_new_fleet=load.open_tokens == 0)
             asyncio.run(load.resize(sessions, round(FULL_CACHES * self._sizing.host_tokens)))
-            point = measure(sessions)
+            point = measure(sessions, settle_s)
             self._done[sessions] = point
             self.save()
             verdict = "met" if point.strain(self._sizing) <= 1 else "missed"
@@ -150,16 +172,15 @@ class Sweep:
             if not results.is_valid(point):
                 Progress().say(f"warning: {what} is invalid: the CPUs were {point.cpu_busy:.0%} busy")
 
-    def _measure_paced(self, fleet: deployment._Fleet, load: Load, sessions: int) -> Point:
+    def _measure_paced(self, fleet: deployment._Fleet, load: Load, sessions: int, settle_s: float) -> Point:
         signals = Signals()
         signals.changing.set()
-        playing = deployment.in_background(load.play(signals, ends_if_hopeless=self._may_end_early()))
+        playing = deployment.in_background(load.play(signals, settle_s, ends_if_hopeless=self._may_end_early()))
         signals.started.wait()
         busy = BusyMeter()
         cpu_s_before = fleet.cpu_seconds()
         causes_before = fleet.computed_tokens()
-        if self._regime.restarts:
-            fleet.restart_nodes()  # on this thread, because a child process ends with the thread that started it
+        self._disrupt(fleet)  # on this thread, because a child process ends with the thread that started it
         signals.changing.clear()
         signals.ended.wait()
         cpu_busy = busy.share()
@@ -170,9 +191,17 @@ class Sweep:
             point, cpu_busy=cpu_busy, cpu_s=cpu_s, causes=dict(causes.most_common()), gpu_tokens=fleet.gpu_tokens
         )
 
+    def _disrupt(self, fleet: deployment._Fleet) -> None:
+        if self._regime.disruption is Disruption.NODE_RESTARTS:
+            fleet.restart_nodes()
+        elif self._regime.disruption is Disruption.ENGINE_RESTARTS:
+            fleet.restart_engines()
+        elif self._regime.disruption is Disruption.ENGINE_CRASH:
+            fleet.crash_engine()
+
     def _may_end_early(self) -> bool:
-        """Return whether the next point only serves the search. The first one is also compared between systems."""
-        return bool(self._done) and not self._options.sessions
+        """Return whether the next point only serves the search. The first one and the overload are also compared."""
+        return bool(self._done) and not self._options.sessions and not self._missing_overload()
 
     def _point(self, sessions: int, window: Window, load: Load) -> Point:
         if window.first_error:

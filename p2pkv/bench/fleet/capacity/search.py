@@ -12,6 +12,7 @@ BRACKET_MAX: Final = 1.3
 FAILED_BRACKET_MAX: Final = 1.15
 """Nothing can be interpolated toward a point whose requests failed, so a wide bracket would understate the capacity."""
 POINTS_MAX: Final = 10
+OVERLOAD: Final = 2
 
 
 class Capacity(NamedTuple):
@@ -31,6 +32,17 @@ def bracket(strains: Mapping[int, float]) -> tuple[int | None, int | None]:
 def _is_close(strains: Mapping[int, float], met: int, missed: int) -> bool:
     factor = BRACKET_MAX if math.isfinite(strains[missed]) else FAILED_BRACKET_MAX
     return missed <= max(factor * met, met + 1)
+
+
+def first_sessions(expected: float) -> int:
+    """Return the first point of a search whose first two points should lie evenly around an expected capacity."""
+    return max(1, round(expected / math.sqrt(STEPS[0])))
+
+
+def overload_sessions(strains: Mapping[int, float]) -> int | None:
+    """Return twice the capacity, or None if only a bound is known. A point there does not change the capacity."""
+    found = capacity(strains)
+    return round(OVERLOAD * found.sessions) if found.relation == "=" else None
 
 
 def next_sessions(strains: Mapping[int, float], sessions_max: int) -> int | None:
