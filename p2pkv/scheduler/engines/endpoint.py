@@ -255,7 +255,6 @@ class Endpoint:
         self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
         self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
         self.pace.unstreamed_s, self._ended_since_scrape = 0.0, 0
-        self.memory.capacity_tokens = 0.0  # outdated metrics must not hold requests back
 
     @property
     def takes_requests(self) -> bool:

@@ -370,6 +370,7 @@ class Fleet:
             except FAILURES as error:
                 for each in (endpoint, *endpoint.ranks):
                     each.on_scrape()
+                    each.memory.forget_metrics()
                 endpoint.down = isinstance(error, NOT_CONNECTED) or not isinstance(error, TimeoutError)
                 if endpoint.down:
                     endpoint.on_down()
@@ -434,6 +435,7 @@ class Fleet:
                 each.on_scrape()
             if endpoint.failed_scrapes > 1:  # its last report is too old
                 endpoint.load = EngineLoad(cache=endpoint.load.cache, tenant=endpoint.load.tenant)
+                endpoint.memory.forget_metrics()
                 endpoint.ranks.clear()
             endpoint.check_agents(self._is_alive, time.monotonic())
             if isinstance(error, TimeoutError):

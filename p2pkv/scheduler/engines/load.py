@@ -203,6 +203,7 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
     )
     usages = [min(usage, 1.0) for usage in series["kv_usage"].values()]
     capacity_tokens = total("kv_capacity") if usages else 0.0
+    schedulers = max(1, len(usages), len(series["kv_capacity"]))  # SGLang's ranks report their size before any usage
     return EngineLoad(
         waiting=total("waiting"),
         running=total("running"),
@@ -218,7 +219,7 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
         mode="nixl" if series["nixl"] else next(modes, ""),
         layout=_layout(set(series["layout"].values()), has_reported=bool(agent or total("disabled"))),
         kv_capacity_tokens=capacity_tokens,
-        kv_used_tokens=capacity_tokens * sum(usages) / max(1, len(usages)),
+        kv_used_tokens=capacity_tokens * sum(usages) / schedulers,
     )
 
 

@@ -1,4 +1,4 @@
-"""Estimates the GPU memory that an engine's requests hold, and a new request's wait for it. This module performs no I/O.
+"""Estimates an engine's used GPU memory, and a new request's wait for it. This module performs no I/O.
 
 An engine starts a request only when its whole prompt fits beside the running ones. Its metrics are too old to place a
 burst, so the router counts its own requests, and each scrape corrects that count. Sizes are in tokens.
@@ -21,8 +21,11 @@ SEGMENT_TOKENS: Final = 512
 USABLE_SHARE: Final = 0.98
 """The share of the pages that requests may fill when they start. The rest is for their answers."""
 SAMPLE_WEIGHT: Final = 0.2
+"""Weight of the latest scrape in the moving averages of what requests take."""
 DURATION_WEIGHT: Final = 0.05
+"""Weight of the latest request in the moving average of the requests' durations."""
 SCALE_MIN: Final = 0.05
+"""The least memory that a prompt is assumed to take, as a share of its length."""
 FIRST_DURATION_S: Final = 10.0
 """The assumed duration of a request until one has ended."""
 
@@ -42,6 +45,7 @@ class Reservation:
     Attributes:
         added_tokens: the tokens that it did not share with another request when it was sent.
         prefilled_at: the predicted time from which it holds all its pages.
+        expires: whether it ends at that time, because the router cannot see it end.
     """
 
     memory: GpuMemory
@@ -49,14 +53,15 @@ class Reservation:
     added_tokens: int
     sent_at: float
     prefilled_at: float
+    expires: bool
 
 
 class GpuMemory:
     """The KV cache pages of one engine or data-parallel rank.
 
     Attributes:
-        capacity_tokens: 0 unless the last scrape has reported it. Every request then fits.
-        admitted_at: the last time at which the engine is known to have taken a request of any client.
+        capacity_tokens: the size of the KV cache, or 0 if it is unknown. Every request then fits.
+        admitted_at: the last time at which the engine may have taken a request of any client.
     """
 
     def __init__(self) -> None:
@@ -74,12 +79,13 @@ class GpuMemory:
         self._foreign_requests = 0.0
         self._scale = 1.0  # below 1 if prompts take less than their length, as with sliding windows
         self._overhead_tokens = 0.0  # per request: its answer, windows and recurrent state
-        self._other_tokens = 0.0  # reported beyond that, mostly for other clients and routers
+        self._correction_tokens = 0.0  # reported beyond that, mostly for other clients and routers; may be negative
 
     @property
     def used_tokens(self) -> float:
         """The memory that the engine's requests hold or wait for."""
-        return self._size(self._own_tokens, len(self._reservations)) + self._other_tokens
+        own_size = self._size(self._own_tokens, len(self._reservations))
+        return max(0.0, own_size + self._correction_tokens)
 
     @property
     def overcommitted(self) -> bool:
@@ -93,7 +99,8 @@ class GpuMemory:
         if not usable_tokens or used_tokens + self._size(footprint.tokens, 1) <= usable_tokens:
             return 0.0
         needed_tokens = self._size(self._unshared_tokens(footprint), 1)
-        return min(used_tokens, max(0.0, used_tokens + needed_tokens - usable_tokens))
+        excess_tokens = max(0.0, used_tokens + needed_tokens - usable_tokens)
+        return min(excess_tokens, used_tokens)  # an empty engine takes any request
 
     def wait_s(self, footprint: Footprint, now: float) -> float:
         """Return the predicted time until a request fits. Answers have unknown lengths, so each running request is
@@ -106,12 +113,14 @@ class GpuMemory:
         mean_age_s = now - self._sent_at_sum / own_requests if own_requests else 0.0
         duration_s = max(self._duration_s or FIRST_DURATION_S, mean_age_s)
         one_request_tokens = self.used_tokens / max(1.0, own_requests + self._foreign_requests)
-        return duration_s * max(lacking_tokens, one_request_tokens) / min(self.used_tokens, self.capacity_tokens)
+        freed_tokens = max(lacking_tokens, one_request_tokens)
+        running_tokens = min(self.used_tokens, self.capacity_tokens)
+        return duration_s * freed_tokens / running_tokens
 
-    def reserve(self, footprint: Footprint, now: float, ttft_s: float) -> Reservation:
-        """Count a request until :meth:`release`."""
+    def reserve(self, footprint: Footprint, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
+        """Count a request until :meth:`release`, or until its predicted first token if it ``expires``."""
         added_tokens = self._unshared_tokens(footprint)
-        reservation = Reservation(self, footprint, added_tokens, now, now + ttft_s)
+        reservation = Reservation(self, footprint, added_tokens, now, now + ttft_s, expires)
         self._reservations[reservation] = None
         self._references.update(footprint.keys)
         self._own_tokens += added_tokens
@@ -122,49 +131,82 @@ class GpuMemory:
         return reservation
 
     def release(self, reservation: Reservation, now: float, *, served: bool) -> None:
-        """Stop counting a request. Only one that was ``served`` shows how long requests take."""
+        """Stop counting a request, unless it has expired. Only a ``served`` one shows how long requests take."""
+        if reservation not in self._reservations:
+            return
         del self._reservations[reservation]
         for key in reservation.footprint.keys:
             self._references[key] -= 1
             if not self._references[key]:
                 del self._references[key]
-        self._own_tokens -= self._unshared_tokens(reservation.footprint)
+        freed_tokens = self._unshared_tokens(reservation.footprint)
+        self._own_tokens -= freed_tokens
+        if self._correction_tokens < 0:  # the last scrape has already discounted them
+            self._correction_tokens = min(0.0, self._correction_tokens + self._size(freed_tokens, 1))
         self._sent_at_sum -= reservation.sent_at
         if served:
             duration_s = now - reservation.sent_at
             known_s = self._duration_s or duration_s
             self._duration_s = known_s + DURATION_WEIGHT * (duration_s - known_s)
 
+    def forget_metrics(self) -> None:
+        """Discard what scrapes have shown. It is outdated, and another engine may take the address."""
+        self.capacity_tokens = 0.0
+        self._foreign_requests = 0.0
+        self._scale = 1.0
+        self._overhead_tokens = 0.0
+        self._correction_tokens = 0.0
+
     def on_metrics(self, load: EngineLoad, now: float) -> None:
         """Correct the estimate by the usage that the engine reports."""
+        expired = [request for request in self._reservations if request.expires and request.prefilled_at <= now]
+        for request in expired:
+            self.release(request, now, served=True)
         self.capacity_tokens = load.kv_capacity_tokens
-        foreign_requests = max(0.0, load.running + load.waiting - self._peak_requests)
-        if foreign_requests > self._foreign_requests:
+        self._foreign_requests = max(0.0, load.running + load.waiting - self._peak_requests)
+        if self._foreign_requests:  # an unchanged count does not show that they are the same requests
             self.admitted_at = now
-        self._foreign_requests = foreign_requests
-        if not self.capacity_tokens or not load.running + load.waiting:  # an idle engine may not update its gauge
-            self._other_tokens = 0.0
-        elif foreign_requests:
-            self._other_tokens = max(0.0, load.kv_used_tokens - self._started_size(int(load.waiting)))
-        else:
+        if self.capacity_tokens:
             self._calibrate(load)
-            self._other_tokens = max(0.0, load.kv_used_tokens - self._size(self._peak_tokens, self._peak_requests))
+            self._correction_tokens = self._correction(load)
         self._scraped_at = now
         self._peak_tokens = self._own_tokens
         self._peak_requests = len(self._reservations)
 
     def _calibrate(self, load: EngineLoad) -> None:
-        """Learn what requests take, from an engine that has only this router's.
+        """Learn what this router's requests take.
 
         An excess counts per request and a shortfall per token, so that short prompts never make a long one look larger.
         """
-        overhead_tokens = max(0.0, load.kv_used_tokens - self._peak_tokens) / self._peak_requests
+        has_requests = bool(load.running or load.waiting)
+        overhead_tokens = 0.0  # an estimate that the scrape cannot confirm decays, so that it holds no request back
+        if has_requests and not self._foreign_requests:
+            overhead_tokens = max(0.0, load.kv_used_tokens - self._peak_tokens) / self._peak_requests
         self._overhead_tokens += SAMPLE_WEIGHT * (overhead_tokens - self._overhead_tokens)
-        unsettled = (request for request in self._reservations if request.prefilled_at > self._scraped_at)
-        settled_tokens = self._own_tokens - sum(request.added_tokens for request in unsettled)
-        scale = min(1.0, max(SCALE_MIN, load.kv_used_tokens / settled_tokens)) if settled_tokens > 0 else 1.0
+        if not has_requests:
+            return
+        settled_tokens, _ = self._settled()
+        scale = 1.0
+        if settled_tokens > 0:  # other clients' requests can only make this too high
+            scale = min(1.0, max(SCALE_MIN, load.kv_used_tokens / settled_tokens))
         if scale > self._scale or not load.waiting:  # a waiting request may hold no pages
             self._scale += SAMPLE_WEIGHT * (scale - self._scale)
+
+    def _correction(self, load: EngineLoad) -> float:
+        """Return the difference between the reported usage and this router's count, as far as it is certain."""
+        if not load.running and not load.waiting:
+            # An idle engine may not update its gauge. It has finished the responses that slow clients still read.
+            return min(0.0, load.kv_used_tokens - self._size(*self._settled()))
+        if self._foreign_requests:
+            own_size = self._started_size(int(load.waiting))
+        else:
+            own_size = self._size(self._peak_tokens, self._peak_requests)
+        return max(0.0, load.kv_used_tokens - own_size)
+
+    def _settled(self) -> tuple[int, int]:
+        """Return the tokens and the number of the requests that should have held their pages at the previous scrape."""
+        unsettled = [request.added_tokens for request in self._reservations if request.prefilled_at > self._scraped_at]
+        return max(0, self._own_tokens - sum(unsettled)), len(self._reservations) - len(unsettled)
 
     def _started_size(self, waiting: int) -> float:
         """Return the size of this router's requests, without the newest that may be among the ``waiting`` ones."""

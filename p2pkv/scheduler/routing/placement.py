@@ -101,24 +101,30 @@ class Engines(NamedTuple):
     def with_room(self, request: Request, match: PrefixMatch, overdue_at: float) -> Engines:
         """Return the engines whose GPU memory has room for a held request.
 
-        If a role has none, return those at which the router should not wait for room: other requests still take it
-        after ``overdue_at``, or it can never suffice. The engine's own queue then keeps the request's place.
+        If a role has none, return those at which other requests would take the room first: they wait inside the
+        engine, or it still takes them after ``overdue_at``. The engine's own queue then keeps the request's place.
         """
 
-        def must_queue_at(engine: Endpoint) -> bool:
-            is_passed = engine.memory.admitted_at > overdue_at or engine.foreign_waiting > 0
-            return is_passed or request.tokens > engine.memory.capacity_tokens
+        def is_passed_at(engine: Endpoint) -> bool:
+            return engine.foreign_waiting > 0 or engine.memory.admitted_at > overdue_at
 
-        def narrowed(engines: Sequence[Endpoint]) -> list[Endpoint]:
-            fitting = [engine for engine in engines if has_room(engine, request, match)]
-            return fitting or [engine for engine in engines if must_queue_at(engine)]
+        def is_too_long_for(engine: Endpoint) -> bool:
+            return request.tokens > min(engine.context_tokens, engine.memory.capacity_tokens)
+
+        def narrowed(engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
+            roomy = [engine for engine in engines if has_room(engine, request, match)]
+            if roomy:
+                return roomy
+            if all(map(is_too_long_for, engines)):  # it is rejected at once, unless its length is overestimated
+                return engines
+            return [engine for engine in engines if is_passed_at(engine)]
 
         return self._replace(decoders=narrowed(self.decoders), prefillers=narrowed(self.prefillers))
 
 
 def has_room(engine: Endpoint, request: Request, match: PrefixMatch) -> bool:
     """Return whether a request fits into an engine's GPU memory now."""
-    return not engine.memory.lacking_tokens(match.of(engine).footprint(request.tokens))
+    return not engine.memory.lacking_tokens(match.footprint(engine, request))
 
 
 class Placement(NamedTuple):
@@ -243,10 +249,10 @@ def place_with_capacity(
     choices = [(placement.order[0], fallbacks)]
     if placement.handoff is not None:
         choices.append((computing, [each for each in candidates if each.endpoint in engines.prefillers]))
-    for chosen, others in choices:  # a busy engine can replace only one of its own role
-        for other in others:
-            if _worth_waiting_s(chosen, other) > deferred_s:
-                return other.endpoint
+    for chosen, alternatives in choices:  # a busy engine can replace only one of its own role
+        for alternative in alternatives:
+            if _worth_waiting_s(chosen, alternative) > deferred_s:
+                return alternative.endpoint
     return placement._replace(order=placement.order + fallbacks)
 
 

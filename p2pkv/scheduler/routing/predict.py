@@ -74,8 +74,8 @@ class PrefixMatch(NamedTuple):
     token. None if the model has no recurrent state.
     """
     resident: Mapping[Endpoint, float] = MappingProxyType({})
-    """The fraction of the prompt that this router has recently sent to each engine or rank that shares its agent
-    with others. The index does not show which of them has the prefix in its own GPU memory.
+    """The fraction of the prompt that this router has recently sent to each engine or rank, if some share an agent.
+    The index does not show which of those has the prefix in its own GPU memory.
     """
     by_layout: Mapping[int | None, PrefixMatch] = MappingProxyType({})
     """The match for each value of ``Endpoint.layout``, if the engines have several. This one is then the longest."""
@@ -97,11 +97,13 @@ class PrefixMatch(NamedTuple):
             return self.on_nodes(endpoint.shard_nodes)
         return self.nodes.get(endpoint.node, NOT_HELD)
 
-    def footprint(self, tokens: int) -> Footprint:
-        """Return what the prompt takes of an engine's GPU memory, given its length."""
-        blocks = max(1, SEGMENT_TOKENS // self.block_tokens)
-        keys = self.keys[blocks - 1 : tokens // self.block_tokens : blocks]
-        return Footprint(tokens, keys, blocks * self.block_tokens)
+    def footprint(self, endpoint: Endpoint, request: Request) -> Footprint:
+        """Return what the prompt takes of an engine's GPU memory."""
+        match = self.of(endpoint)
+        tokens = int(min(request.tokens, endpoint.context_tokens))  # the engine truncates or rejects a longer prompt
+        segment_blocks = max(1, SEGMENT_TOKENS // match.block_tokens)
+        keys = match.keys[segment_blocks - 1 : tokens // match.block_tokens : segment_blocks]
+        return Footprint(tokens, keys, segment_blocks * match.block_tokens)
 
     def read_bytes(self, endpoint: Endpoint, blocks: int) -> float:
         """Return the bytes that each node of an engine reads, in parallel, to extend a prefix by ``blocks`` blocks."""
@@ -183,7 +185,7 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
     queue_s += endpoint.foreign_waiting * max(request.tokens, REST_TOKENS) * token_s  # as if as long as this request
     prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
     move_s = _move_s(endpoint, match.reach - blocks, match.reach - by_tier[0], match.block_tokens * token_s)
-    memory_s = endpoint.memory.wait_s(match.footprint(request.tokens), request.now)
+    memory_s = endpoint.memory.wait_s(match.footprint(endpoint, request), request.now)
     return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s, move_s, memory_s)
 
 

@@ -40,6 +40,8 @@ COLD_S: Final = 0.3
 """Prefill time from which a request may not pass one that waits for GPU memory. Its prefill would slow the running
 requests, which then hold their memory for longer.
 """
+PASSED_S: Final = 10.0
+"""Seconds for which smaller requests may take the GPU memory that a request waits for."""
 LATE_S: Final = 1.0
 LATE_YIELD_S: Final = 8.0
 """Seconds for which a request in the default queue lets later ones pass, once it has waited ``LATE_S`` for GPU memory.
@@ -196,6 +198,11 @@ class RequestQueue:
         self.dropped: Counter[tuple[int, DropReason]] = Counter()
         self.delayed: Counter[int] = Counter()
         self.waited_s: dict[int, float] = {}
+
+    @property
+    def passed_s(self) -> float:
+        """The time after which a request that others pass must queue inside an engine. It precedes the timeout."""
+        return min(PASSED_S, YIELD_SHARE * self.timeout_s)
 
     def held(self) -> Counter[int]:
         """Return the number of waiting requests, by priority."""

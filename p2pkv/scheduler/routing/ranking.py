@@ -110,10 +110,10 @@ class RoutingDecision(NamedTuple):
     held: tuple[float, int] | None = None
     held_for_memory: bool = False
 
-    def reserve(self, at: Candidate, now: float, ttft_s: float) -> Reservation:
+    def reserve(self, at: Candidate, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count the request in an engine's GPU memory."""
-        footprint = self.match.of(at.endpoint).footprint(self.request.tokens)
-        return at.endpoint.memory.reserve(footprint, now, ttft_s)
+        footprint = self.match.footprint(at.endpoint, self.request)
+        return at.endpoint.memory.reserve(footprint, now, ttft_s, expires=expires)
 
     def indexed_at(self, endpoint: Endpoint) -> bool:
         """Return whether the prefix index locates the whole prompt in an engine's layout."""
@@ -158,7 +158,7 @@ class EngineRanker:
         self.tokenizing = tokenizing
         self.prompts = PromptReader(observer, tokenizing)
         self.history = PrefixHistory()
-        self._resident = PrefixHistory()  # of all requests to engines and ranks that share an agent
+        self._resident = PrefixHistory()  # of all requests, once engines or ranks share an agent
         self._observer = observer
         self._in_flight = InFlightPrompts()
 
@@ -287,7 +287,8 @@ class EngineRanker:
             self.policy.picked(chosen.request, candidate)
         elif self.policy.prefill is not self.policy:
             self.policy.prefill.picked(chosen.request, candidate)
-        if _shares_agent(candidate.endpoint, chosen.engines):
+        # An engine with its own agent is recorded too, or a conversation that moves there would be drawn back.
+        if self._resident or _shares_agent(candidate.endpoint, chosen.engines):
             self._resident.add(chosen.prepared.prefixes, candidate.endpoint, chosen.request.now)
         match = chosen.match.of(candidate.endpoint)
         keys, known = match.keys[: match.checkpoint], match.reach

@@ -26,8 +26,6 @@ OLDER_HEADERS: Final = {
 }
 RETRY_AFTER_MAX_S: Final = 60
 """Upper bound of ``Retry-After``. OpenAI's clients ignore larger values."""
-PASSED_S: Final = 10.0
-"""Seconds for which smaller requests may take the GPU memory that a request waits for."""
 ROOM_SEARCH_S: Final = 0.0005
 """Seconds between two searches for GPU memory, per engine of a large fleet. It bounds the queue's CPU time."""
 _RELEASE_CAUSES: Final = {
@@ -66,7 +64,7 @@ class HeldRequest:
         self._arrived_at = time.monotonic()
         self._pool = prepared.fitting(selection.found).decoders[0].base_model
         self._only: frozenset[Endpoint] | None = None
-        self._first_lookup: tuple[Request, PrefixMatch] | None = None
+        self._lookup: tuple[Request, PrefixMatch] | None = None
         self._lacked_memory = False
         self._search_at = -math.inf
         self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
@@ -141,25 +139,29 @@ class HeldRequest:
         if now < self._search_at:
             return Attempt.NO_ROOM
         chooser = self._chooser
+        queue = self._traffic.queue
+        assert queue is not None
         engines = self._engines()
         eligible = engines.eligible(chooser.policy, self._prepared.request._replace(now=now))
         free = eligible.with_capacity(now)
         if not free.decoders:
             if any(engine.memory.overcommitted for engine in eligible.decoders):
                 self._on_lack_of_memory()
-            if eligible.decoders and all(each.crowded for each in eligible.decoders) and (queue := self._traffic.queue):
+            if eligible.decoders and all(each.crowded for each in eligible.decoders):
                 queue.suspend(self._pool, ReleaseReason.OTHER_CLIENTS)
             return Attempt.NO_CAPACITY
         # The prompt's keys do not change, so a request that still lacks room needs no new lookup.
-        fresh = None
-        if self._first_lookup is None:
-            fresh = self._first_lookup = chooser.look_up(self._prepared, engines, now)
-        free = free.with_room(*self._first_lookup, self._arrived_at + PASSED_S)
+        is_first_lookup = self._lookup is None
+        if self._lookup is None:
+            self._lookup = chooser.look_up(self._prepared, engines, now)
+        request, match = self._lookup
+        free = free.with_room(request, match, self._arrived_at + queue.passed_s)
         if not free.decoders:
             self._on_lack_of_memory()
             self._search_at = now + (len(eligible.decoders) - SHORTLIST_SIZE) * ROOM_SEARCH_S
             return Attempt.NO_ROOM
-        request, match = fresh or chooser.look_up(self._prepared, engines, now)
+        if not is_first_lookup:
+            request, match = chooser.look_up(self._prepared, engines, now)
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)
         if isinstance(placement, Endpoint):
             if not has_room(placement, request, match):

@@ -72,7 +72,7 @@ class RemotePrefill:
         self._queue_number: int | None = endpoint.pace.begin(
             now, handoff.prefiller.prefill_s, streams=not delegated, read_s=handoff.prefiller.read_s
         )
-        self._reservation = chosen.reserve(handoff.prefiller, now, handoff.prefiller.ttft_s)
+        self._reservation = chosen.reserve(handoff.prefiller, now, handoff.prefiller.ttft_s, expires=delegated)
         if not delegated:
             endpoint.begin(now)
 

@@ -245,7 +245,9 @@ class RoutedRequest:
         if self._chosen is None:
             self._chosen, self.order, self._fallback = chosen, chosen.order, chosen.prepared.fallback
         else:  # a retry
-            self._chosen = self._chosen._replace(request=chosen.request, match=chosen.match, held=chosen.held)
+            self._chosen = self._chosen._replace(
+                request=chosen.request, match=chosen.match, held=chosen.held, held_for_memory=chosen.held_for_memory
+            )
         handoff = chosen.handoff
         if handoff is None:
             self.go_to(chosen.order[0])
