@@ -3,6 +3,7 @@
 import pytest
 
 from p2pkv.connectors.agent_metric import reported_layout
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 from tests.cluster.test_layouts import NEW, OLD, prompt_keys, put
 from tests.router.engines import Engine
@@ -36,4 +37,7 @@ def test_engines_of_one_node_are_credited_by_layout(cluster):
             eventually(lambda: routed(new_prompt[:2049]) == ("b", "local=2048", "pulled=0"), 30)
             report(a, new)  # as after weight updates
             report(b, old)
+            # A request between the two scrapes would leave its blocks in the GPU of the wrong engine.
+            a.waiting = b.waiting = 1
+            eventually(lambda: total(scrape(router.url), "p2pkv_router_engine_waiting") == 2)
             eventually(lambda: routed(old_prompt[:1025]) == ("b", "local=1024", "pulled=0"), 30)

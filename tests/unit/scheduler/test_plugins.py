@@ -29,6 +29,10 @@ def test_request_and_candidate_keep_their_fields() -> None:
     assert Candidate._fields[:8] == fields and hasattr(Candidate, "ttft_s")
 
 
+def test_candidate_needs_only_its_original_fields() -> None:
+    assert Candidate(Endpoint("http://engine:8000"), 0, (0, 0, 0, 0), 0, 1.0, 2.0, 3.0, 0.1).ttft_s == 6.0
+
+
 @pytest.mark.parametrize("path", ENDPOINT_ATTRIBUTES.split())
 def test_endpoint_keeps_its_attributes(path: str) -> None:
     assert functools.reduce(getattr, path.split("."), Endpoint("http://engine:8000")) is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.scheduler.engines.load import LINE_CHARS_MAX, LINES_MAX, SAMPLES_MAX, EngineLoad, read_load
+from p2pkv.scheduler.engines.load import LABELS_MAX, LINE_CHARS_MAX, LINES_MAX, SAMPLES_MAX, EngineLoad, read_load
 
 
 def page(name: str, *series: tuple[str, float]) -> str:
@@ -27,6 +27,36 @@ def test_sglang_counts_once(
     prefix: str, metric: str, field: str, series: list[tuple[str, float]], expected: int
 ) -> None:
     assert getattr(read_load(page(prefix + metric, *series)), field) == expected
+
+
+@pytest.mark.parametrize(
+    ("sizes", "usages", "expected"),
+    [
+        (['tp_rank="0"', 'tp_rank="1"'], [('tp_rank="0"', 0.5)], (1_000, 500)),
+        (['dp_rank="0"', 'dp_rank="1"'], [('dp_rank="0"', 0.5), ('dp_rank="1"', 1)], (2_000, 1_500)),
+        (['dp_rank="0"', 'dp_rank="1"'], [('dp_rank="0"', 0.5)], (2_000, 500)),
+        (['tp_rank="0"'], [], (0, 0)),
+    ],
+    ids=["tp", "dp", "unused-rank", "no-usage"],
+)
+def test_sglangs_gpu_memory(sizes: list[str], usages: list[tuple[str, float]], expected: tuple[int, int]) -> None:
+    text = page("sglang:max_total_num_tokens", *((labels, 1_000) for labels in sizes))
+    load = read_load(text + page("sglang:token_usage", *usages))
+    assert (load.kv_capacity_tokens, load.kv_used_tokens) == expected
+
+
+@pytest.mark.parametrize(("reported", "rank_tokens"), [("5000", 5_000), ("None", 1_600)])
+def test_vllms_gpu_memory_is_read_for_each_rank(reported: str, rank_tokens: int) -> None:
+    """vLLM sums ``num_gpu_blocks`` over the ranks. Only ``kv_cache_size_tokens`` accounts for hybrid models."""
+    others = ",".join(f'option_{number}="None"' for number in range(2 * LABELS_MAX))
+    sizes = f'block_size="16",kv_cache_size_tokens="{reported}",mamba_block_size="4096",num_gpu_blocks="200"'
+    text = page("vllm:cache_config_info", *((f'{others},engine="{rank}",{sizes}', 1) for rank in range(2)))
+    text += page("vllm:num_requests_running", ('engine="0"', 1), ('engine="1"', 0))
+    text += page("vllm:kv_cache_usage_perc", ('engine="0"', 0.5), ('engine="1"', 0))
+    load = read_load(text)
+    assert (load.kv_capacity_tokens, load.kv_used_tokens) == (2 * rank_tokens, rank_tokens / 2)
+    assert [rank.kv_capacity_tokens for rank in load.ranks] == [rank_tokens, rank_tokens]
+    assert [rank.kv_used_tokens for rank in load.ranks] == [rank_tokens / 2, 0]
 
 
 def test_all_of_sglangs_queues_before_the_first_token_count_as_waiting() -> None:

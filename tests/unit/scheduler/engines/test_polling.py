@@ -86,6 +86,30 @@ def test_scrapes_are_twice_a_second_for_each_engine_and_bounded_for_all(run: Run
     assert [by_second[second] for second in range(1, 10)] == pytest.approx([per_s] * 9, rel=0.3)
 
 
+@pytest.mark.parametrize(
+    ("error", "failures", "is_kept"),
+    [(TimeoutError, 1, True), (TimeoutError, 2, False), (ConnectionRefusedError, 1, False)],
+)
+def test_gpu_memory_outlasts_only_one_missed_scrape(
+    run: Run, error: type[OSError], failures: int, is_kept: bool
+) -> None:
+    capacities: list[float] = []
+
+    class Failing(Engines):
+        async def get(self, url: str, authorization: str = "", *, within_s: float) -> bytes:
+            if not url.endswith("/metrics"):
+                return await super().get(url, within_s=within_s)
+            capacities.append(fleet.all[0].memory.capacity_tokens)
+            if len(capacities) > 1:
+                raise error
+            return b"sglang:max_total_num_tokens 1000\nsglang:token_usage 1"
+
+    fleet = fleet_of(1, Failing())
+    watch(run, fleet, 5.0)
+    assert capacities[1] == 1_000
+    assert bool(capacities[1 + failures]) == is_kept
+
+
 def test_requests_for_an_unknown_model_cause_a_bounded_number_of_listings(run: Run) -> None:
     engines = Engines()
     fleet = fleet_of(640, engines)

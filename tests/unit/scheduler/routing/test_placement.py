@@ -1,5 +1,7 @@
 """The choice between a prefiller and the decoder, and between a free engine and a busy one."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from p2pkv.scheduler.engines.endpoint import RAMP_REQUESTS, WAITING_MAX, Endpoint, ServedModel
@@ -11,6 +13,8 @@ from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.placement import Engines, by_role, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch
+from p2pkv.wire.causes import Cause
+from p2pkv.wire.peer import RecentMisses
 
 BLOCKS = 100
 REQUEST = Request("m", BLOCKS * 512, BLOCKS)
@@ -207,3 +211,29 @@ def test_handoff_waits_for_the_decoder_that_has_its_prefix():
     match = cached_at(1, 80)._replace(nodes=cached_at(1, 80).nodes | cached_at(3, 80).nodes)
     assert with_capacity(engines, match, 0.0) is engines.decoders[0]
     assert with_capacity(engines, match, 60.0).handoff.decoder.endpoint is engines.decoders[1]
+
+
+def with_gpu_memory(node, used_tokens, running):
+    made = engine(node)
+    made.take(EngineLoad(running=running, kv_capacity_tokens=100_000, kv_used_tokens=used_tokens), 0.0)
+    return made
+
+
+def test_large_fleet_finds_gpu_memory_at_an_engine_with_more_requests():
+    full = [with_gpu_memory(node, 90_000, running=1) for node in range(2, 40)]
+    roomy = with_gpu_memory(1, 10_000, running=5)
+    assert place(RoutingPolicy(), Engines([*full, roomy]), REQUEST, COLD).order[0].endpoint is roomy
+
+
+def test_held_request_fetches_its_prefix_rather_than_leave_gpu_memory_unused():
+    home, free = with_gpu_memory(1, 60_000, running=20), with_gpu_memory(2, 0, running=0)
+    placement = place_with_capacity(RoutingPolicy(), Engines([home, free]), Engines([free]), REQUEST, cached_at(1), 0.0)
+    assert placement.order[0].endpoint is free
+
+
+@pytest.mark.parametrize(("evicted_tokens", "moves"), [(0, True), (100, False)])
+def test_turn_waits_longer_for_its_engine_while_host_memory_is_short(evicted_tokens, moves):
+    home, idle = engine(1, backlog_s=1.5), engine(2)
+    idle.agent_stats = SimpleNamespace(misses=RecentMisses(60, 1_000, {Cause.EVICTED: evicted_tokens}, [], 60))
+    best = place(RoutingPolicy(), Engines([home, idle]), REQUEST, cached_at(1)).order[0]
+    assert best.endpoint is (idle if moves else home)

@@ -9,6 +9,9 @@ import pytest
 from p2pkv.bench.sim import virtual_time
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.queue import (
+    COLD_S,
+    LATE_S,
+    LATE_YIELD_S,
     PREFETCH_AHEAD,
     Attempt,
     Dropped,
@@ -221,3 +224,33 @@ async def test_only_the_front_of_the_queue_is_prefetched_and_only_once():
     assert fleet.prefetched == list(range(PREFETCH_AHEAD))
     await fleet.release(2)
     assert fleet.prefetched == list(range(PREFETCH_AHEAD + 2))
+
+
+async def send_without_room(fleet, name, **ticket):
+    waiter = await fleet.send(name, **ticket)
+    waiter.try_place = lambda deferred_s: Attempt.NO_ROOM
+    return waiter
+
+
+@in_virtual_time
+async def test_only_cached_requests_of_its_priority_pass_one_that_lacks_gpu_memory():
+    fleet = Fleet()
+    await send_without_room(fleet, "large")
+    await fleet.send("cold", COLD_S)
+    await fleet.send("low", priority=-1)
+    await fleet.send("cached")
+    assert await fleet.release(3) == ["cached"]
+
+
+@in_virtual_time
+async def test_request_that_is_late_for_lack_of_gpu_memory_yields_for_a_limited_time():
+    fleet = Fleet(rejects=False)
+    late = await send_without_room(fleet, "late")
+    await fleet.release(1)
+    fleet.slots[""] = 0
+    del late.try_place
+    await asyncio.sleep(2 * LATE_S)
+    await fleet.send("soon after")
+    await asyncio.sleep(LATE_YIELD_S)
+    await fleet.send("long after")
+    assert await fleet.release(3) == ["soon after", "late", "long after"]

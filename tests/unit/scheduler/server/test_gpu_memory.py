@@ -1,0 +1,381 @@
+"""Placement by GPU memory, on the router's real request path. The engines are simulated, and time is virtual."""
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import json
+import math
+import time
+from array import array
+from unittest import mock
+
+import pytest
+
+from p2pkv.bench.sim import virtual_time
+from p2pkv.config import Router
+from p2pkv.query.types import PromptQuery
+from p2pkv.scheduler.engines.endpoint import Endpoint, ServedModel
+from p2pkv.scheduler.engines.fleet import SCRAPE_INTERVAL_S
+from p2pkv.scheduler.engines.load import EngineLoad
+from p2pkv.scheduler.engines.read_rates import ReadRates, SourceSpeed
+from p2pkv.scheduler.policy.profiles import Threshold
+from p2pkv.scheduler.requests.routes import COMPLETIONS
+from p2pkv.scheduler.routing.placement import Engines
+from p2pkv.scheduler.routing.queue import HOLD_S, PASSED_S
+from p2pkv.scheduler.server import metrics
+from p2pkv.scheduler.server.request import RoutedRequest
+from p2pkv.scheduler.server.traffic import Traffic
+from p2pkv.types import Tier
+from tests.unit.scheduler.routing.test_continuation import Cell, chat
+
+CAPACITY_TOKENS = 10_000
+_first_tokens = itertools.count()
+
+
+def in_virtual_time(test):
+    """Run a test with the router's own clock replaced too."""
+
+    @functools.wraps(test)
+    def run(*args, **kwargs):
+        async def main():
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(time, "monotonic", asyncio.get_running_loop().time)
+                await test(*args, **kwargs)
+
+        virtual_time.run(main())
+
+    return run
+
+
+def new_prompt(tokens):
+    return [next(_first_tokens)] + [1] * (tokens - 1)
+
+
+class Fleet:
+    """A router whose engines report the memory of their requests, and of ``foreign_tokens`` for other clients."""
+
+    def __init__(self, engines=2, *, mode="", **settings):
+        self.cell = Cell()
+        self.engines = self.cell.fleet.all
+        self.engines[:] = [Endpoint(f"http://engine:{node}", node) for node in range(2, 2 + engines)]
+        self.traffic = Traffic(self.cell.router, self.cell, self.cell.observer, Router(**settings))
+        self.cell.observer.protect = self._protect
+        self.cell.observer.age_s = lambda node: 0.0
+        self.requests = []
+        self.foreign_tokens = {}
+        self._mode = mode
+        for engine in self.engines:
+            engine.asked = True
+            engine.models = {"m": ServedModel("m")}
+            engine.reads = ReadRates(SourceSpeed(50e9))
+        self.scrape()
+        self._scraping = asyncio.create_task(self._keep_scraping())
+
+    async def _protect(self, slot, request):
+        return 0
+
+    async def _keep_scraping(self):
+        while True:
+            await asyncio.sleep(SCRAPE_INTERVAL_S)
+            self.scrape()
+
+    def scrape(self):
+        for engine in self.engines:
+            own = [request.tokens for request in self.requests if request.engine is engine and request.is_open]
+            sizes = [*self.foreign_tokens.get(engine, []), *own]
+            started = [total for total in itertools.accumulate(sizes) if total <= CAPACITY_TOKENS]
+            load = EngineLoad(
+                waiting=len(sizes) - len(started),
+                running=len(started),
+                mode=self._mode,
+                kv_capacity_tokens=CAPACITY_TOKENS,
+                kv_used_tokens=max(started, default=0),
+            )
+            engine.take(load, time.monotonic())
+
+    def cache(self, prompt, engine, tier=Tier.DRAM):
+        [keys] = self.cell.observer.resolve(PromptQuery(model="m"), array("I", prompt).tobytes())[0].keys
+        self.cell.observer.index.apply(engine.node - 1, keys, tier)
+
+    async def send(self, prompt, *, at=None, answer_s=math.inf, **arguments):
+        request = Request(self, prompt, answer_s, {"only": at and [at.address]} | arguments)
+        self.requests.append(request)
+        await asyncio.sleep(0.01)
+        return request
+
+    async def fill(self, tokens=8_000):
+        return [await self.send(new_prompt(tokens), at=engine) for engine in self.engines]
+
+    def used_tokens(self):
+        return [engine.memory.used_tokens for engine in self.engines]
+
+    def assert_memory_waits(self, count):
+        assert f"p2pkv_router_queue_memory_waits_total {count}.0" in metrics.render(self.traffic)
+
+
+class Request:
+    """A streamed request that has its first token as soon as it is placed."""
+
+    def __init__(self, fleet, prompt, answer_s, arguments):
+        self.tokens = len(prompt)
+        self.engine = None
+        self.why = ""
+        self.routed = RoutedRequest(fleet.traffic)
+        self.task = asyncio.create_task(self._run(prompt, answer_s, arguments))
+
+    @property
+    def is_open(self):
+        return not self.task.done()
+
+    async def _run(self, prompt, answer_s, arguments):
+        with self.routed as routed:
+            routed.add(json.dumps({"model": "m", "prompt": prompt, "stream": True}).encode())
+            await routed.choose(COMPLETIONS, {}, **arguments)
+            if routed.current is not None:
+                self.engine = routed.current.endpoint
+                self.why = dict(routed.on_response(200))["x-p2pkv-why"]
+                routed.on_chunk(b'data: {"choices": [{"text": "a"}]}\n\n')
+            await asyncio.sleep(min(answer_s, 3_600))
+
+    async def end(self):
+        self.task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self.task
+        await asyncio.sleep(0.001)
+
+
+@pytest.mark.parametrize("is_foreign", [False, True])
+@in_virtual_time
+async def test_turn_leaves_its_full_engine_for_an_idle_one(is_foreign):
+    fleet = Fleet()
+    home, idle = fleet.engines
+    history = new_prompt(4_000)
+    fleet.cache(history, home)
+    if is_foreign:
+        fleet.foreign_tokens[home] = [8_000]
+    else:
+        await fleet.send(new_prompt(8_000), at=home)
+    await asyncio.sleep(1)
+    turn = await fleet.send(history + [2] * 100)
+    assert turn.engine is idle
+    assert "pulled=4000" in turn.why and "held" not in turn.why
+    fleet.assert_memory_waits(0)
+
+
+@pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
+@in_virtual_time
+async def test_turn_stays_on_a_nearly_idle_fleet(tier):
+    """The other engine could fetch the history sooner than the short prompt ahead of it is prefilled."""
+    fleet = Fleet()
+    home = fleet.engines[0]
+    history = new_prompt(4_000)
+    fleet.cache(history, home, tier)
+    home.pace.begin(time.monotonic(), 0.025)
+    assert (await fleet.send(history + [2] * 100)).engine is home
+
+
+@pytest.mark.parametrize("settings", [{}, {"queue_size": 10}])
+@pytest.mark.parametrize("freed", [0, 1])
+@in_virtual_time
+async def test_request_goes_to_the_first_engine_that_has_room(freed, settings):
+    fleet = Fleet(**settings)
+    running = await fleet.fill()
+    history = new_prompt(4_000)
+    fleet.cache(history, fleet.engines[0])
+    turn = await fleet.send(history + [2] * 100)
+    await asyncio.sleep(3)
+    assert turn.engine is None
+    await running[freed].end()
+    assert turn.engine is fleet.engines[freed], "it is placed without waiting for a scrape or a tick"
+    assert "held_for=gpu_memory" in turn.why and "memory_ms" not in turn.why
+    fleet.assert_memory_waits(1)
+
+
+@in_virtual_time
+async def test_freed_memory_is_given_to_only_as_many_requests_as_fit():
+    fleet = Fleet()
+    running = await fleet.fill()
+    held = [await fleet.send(new_prompt(4_000)) for _ in range(3)]
+    await running[0].end()
+    assert [request.engine for request in held] == [fleet.engines[0], fleet.engines[0], None]
+
+
+@in_virtual_time
+async def test_request_is_placed_when_other_routers_requests_end():
+    fleet = Fleet()
+    fleet.foreign_tokens = {engine: [8_000] for engine in fleet.engines}
+    fleet.scrape()
+    request = await fleet.send(new_prompt(4_000))
+    assert request.engine is None
+    del fleet.foreign_tokens[fleet.engines[1]]
+    await asyncio.sleep(2 * SCRAPE_INTERVAL_S)
+    assert request.engine is fleet.engines[1]
+
+
+@in_virtual_time
+async def test_large_fleet_is_not_searched_for_room_at_every_tick():
+    fleet = Fleet(1_000)
+    fleet.foreign_tokens = {engine: [8_000] for engine in fleet.engines}
+    fleet.scrape()
+    with mock.patch.object(Engines, "with_room", autospec=True, side_effect=Engines.with_room) as search:
+        await fleet.send(new_prompt(4_000))
+        await asyncio.sleep(1)
+    assert 1 < search.call_count <= 3
+
+
+@in_virtual_time
+async def test_default_queue_releases_a_request_that_never_gets_room():
+    fleet = Fleet()
+    await fleet.fill()
+    request = await fleet.send(new_prompt(4_000))
+    await asyncio.sleep(HOLD_S + 1)
+    assert "memory_ms=" in request.why and "held_for=gpu_memory" in request.why
+    assert fleet.traffic.released == {"timeout": 1}
+
+
+@pytest.mark.parametrize(
+    ("settings", "within_s"),
+    [({}, PASSED_S + 1), ({"queue_size": 100}, PASSED_S + 1), ({"queue_size": 100, "queue_max_s": 4}, 4)],
+)
+@in_virtual_time
+async def test_small_requests_pass_a_large_one_only_for_a_limited_time(settings, within_s):
+    fleet = Fleet(1, **settings)
+    await fleet.send(new_prompt(2_000), answer_s=1.2)
+    large = await fleet.send(new_prompt(9_000))
+    small = []
+    for _ in range(int(2 * within_s)):
+        small.append(await fleet.send(new_prompt(1_500), answer_s=1.2))
+        await asyncio.sleep(0.49)
+    assert small[0].engine is not None and "held_for" not in small[0].why
+    assert large.engine is not None and "held_for=gpu_memory" in large.why
+    assert small[-1].engine is None, "no request joins the large one in the engine's queue"
+
+
+@in_virtual_time
+async def test_overdue_requests_enter_a_full_engine_one_at_a_time():
+    fleet = Fleet(1)
+    fleet.foreign_tokens[fleet.engines[0]] = [8_000]
+    fleet.scrape()
+    held = [await fleet.send(new_prompt(2_500)) for _ in range(3)]
+    await asyncio.sleep(PASSED_S + 2)
+    assert sum(request.engine is not None for request in held) == 1
+
+
+@in_virtual_time
+async def test_other_routers_do_not_starve_a_request():
+    """Their number of requests may stay equal while they take all memory that is freed."""
+    fleet = Fleet(1, queue_size=10)
+    fleet.foreign_tokens[fleet.engines[0]] = [4_000, 4_000]
+    fleet.scrape()
+    request = await fleet.send(new_prompt(6_000))
+    await asyncio.sleep(PASSED_S - 1)
+    assert request.engine is None
+    await asyncio.sleep(2)
+    assert request.engine is not None
+
+
+@in_virtual_time
+async def test_request_joins_an_engines_queue_in_which_other_routers_wait():
+    fleet = Fleet(1)
+    fleet.foreign_tokens[fleet.engines[0]] = [8_000, 8_000]
+    fleet.scrape()
+    assert (await fleet.send(new_prompt(6_000))).engine is not None
+
+
+@in_virtual_time
+async def test_prompt_beyond_the_context_is_not_held_and_counts_only_up_to_it():
+    fleet = Fleet(1)
+    [engine] = fleet.engines
+    engine.context_tokens = 5_000
+    await fleet.fill(3_000)
+    await fleet.fill(3_000)
+    assert (await fleet.send(new_prompt(7_000))).engine is engine
+    assert fleet.used_tokens() == [11_000]
+
+
+@in_virtual_time
+async def test_memory_follows_a_retry_and_is_free_afterwards():
+    fleet = Fleet()
+    request = await fleet.send(new_prompt(4_000))
+    request.routed.abandon()
+    assert fleet.used_tokens() == [0, 0]
+    other = await request.routed.retry(request.routed.order[1:])
+    assert other.endpoint.memory.used_tokens == sum(fleet.used_tokens()) == 4_000
+    await request.end()
+    assert fleet.used_tokens() == [0, 0]
+
+
+@in_virtual_time
+async def test_retry_that_waits_for_memory_says_so():
+    fleet = Fleet(queue_size=10)
+    running = await fleet.send(new_prompt(8_000), at=fleet.engines[1])
+    routed = (await fleet.send(new_prompt(4_000))).routed
+    routed.abandon()
+    retry = asyncio.create_task(routed.retry(routed.order[1:]))
+    await asyncio.sleep(1)
+    await running.end()
+    await retry
+    assert "held_for=gpu_memory" in dict(routed.on_response(200))["x-p2pkv-why"]
+
+
+@in_virtual_time
+async def test_client_that_leaves_as_its_request_is_placed_frees_the_memory():
+    fleet = Fleet(1)
+    [running] = await fleet.fill()
+    held = await fleet.send(new_prompt(4_000))
+    running.task.cancel()
+    while fleet.used_tokens() != [4_000]:
+        await asyncio.sleep(0)
+    assert held.engine is None
+    await held.end()
+    assert fleet.used_tokens() == [0]
+
+
+def disaggregated_fleet():
+    fleet = Fleet(mode="nixl")
+    fleet.engines[0].listed_as_prefiller = True
+    fleet.cell.router.policy.threshold = Threshold(0)
+    return fleet
+
+
+@pytest.mark.parametrize("steps", [0, 1, 2])
+@in_virtual_time
+async def test_handoff_frees_both_engines_wherever_it_ends(steps):
+    fleet = disaggregated_fleet()
+    request = await fleet.send(new_prompt(4_000))
+    routed = request.routed
+    assert fleet.used_tokens() == [4_000, 4_000]
+    if steps >= 1:
+        routed.go_to(routed.prefill.handoff.decoder)
+        assert fleet.used_tokens() == [4_000, 4_000]
+    if steps >= 2:
+        routed.end_prefill()
+        assert fleet.used_tokens() == [0, 4_000]
+    await request.end()
+    assert fleet.used_tokens() == [0, 0]
+
+
+@in_virtual_time
+async def test_sidecars_prefill_does_not_count_while_the_decoder_answers():
+    fleet = disaggregated_fleet()
+    prefiller = fleet.engines[0]
+    request = await fleet.send(new_prompt(8_000), has_sidecar=True)
+    assert request.routed.prefill.delegated and prefiller.memory.used_tokens == 8_000
+    fleet.foreign_tokens[prefiller] = [100]
+    await asyncio.sleep(3)
+    assert prefiller.memory.used_tokens == 100
+    await request.end()
+    assert prefiller.memory.used_tokens == 100
+
+
+async def test_conversation_is_not_drawn_back_to_a_node_with_several_engines():
+    cell = Cell()
+    shared, neighbor, alone, _ = cell.fleet.all
+    neighbor.node = shared.node
+    await cell.serve(chat(0), at=0)
+    assert (await cell.route(chat(1))).order[0].endpoint is shared, "its neighbor would have to load the history"
+    for turn in 1, 2:
+        await cell.serve(chat(turn), at=2)
+    best = (await cell.route(chat(3))).order[0]
+    assert best.endpoint is alone and not best.read_s
