@@ -193,7 +193,7 @@ class Assembly:
             deletions=deletions,
             absent_keys=absent_keys,
             pool=pool,
-            curve=CurveService(network, tiers.store, hbm.added_bytes, learns=tiers.eviction.learns),
+            curve=CurveService(network, tiers.store, hbm.late.added_bytes, learns=tiers.eviction.learns),
             retention=retention,
             service=service,
             hbm=hbm,

@@ -32,7 +32,15 @@ class Engine:
     """An engine in which ``copies`` adjacent ranks hold the same heads."""
 
     def __init__(
-        self, socket: str, *, ranks: int = 1, pages: int = 64, save: bool = False, direct: bool = True, copies: int = 1, can_save_late: bool = False
+        self,
+        socket: str,
+        *,
+        ranks: int = 1,
+        pages: int = 64,
+        save: bool = False,
+        direct: bool = True,
+        copies: int = 1,
+        can_save_late: bool = False,
     ):
         self.copies = copies
         self.shards = shards = ranks // copies
@@ -48,7 +56,9 @@ class Engine:
             told = WorkerPages(name, rank, pages, "DRAM", 0, parts)
             allocations = [(own.ctypes.data, own.nbytes)] * direct
             self.workers.append(PageWorker(socket, "worker", self.device, told, saved=saved, allocations=allocations))
-        self.pool = SharedPool(socket, "scheduler", [LAYOUT], names, pages=pages, save=save, can_save_late=can_save_late)
+        self.pool = SharedPool(
+            socket, "scheduler", [LAYOUT], names, pages=pages, save=save, can_save_late=can_save_late
+        )
 
     def compute(self, keys: list[bytes], pages) -> None:
         for key, page in zip(keys, pages, strict=True):

@@ -36,7 +36,7 @@ class LateEngine(Engine):
         self.request(UpdatePages.of([], flush_ms=10_000), Ok)
 
     def look_up(self, keys: list[bytes]) -> Matched:
-        return self.request(MatchKeys(LAYOUT.namespace, keys), Matched)
+        return self.request(MatchKeys(LAYOUT.namespace, keys, detail=False), Matched)
 
     def prefill(self, pages, keys: list[bytes] | None = None) -> list[bytes]:
         """Fill pages with a prompt, by default a new one, and return its keys."""

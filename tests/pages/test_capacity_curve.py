@@ -6,7 +6,8 @@ import json
 from contextlib import closing
 
 from p2pkv.connectors.pages.pool import SharedPool
-from tests.cluster.agents import eventually, new_keys
+from tests.cluster.agents import eventually
+from tests.cluster.blocks import new_keys
 from tests.pages.engine import LAYOUT, PATIENCE_S
 
 

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from p2pkv.connectors.pages import pool
 from p2pkv.errors import InvalidArgument
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import ExpirePages, PagesExpired
@@ -120,6 +121,19 @@ def test_flush_saves_all_last_copies(agent, engine):
     assert second_copies(agent) == 0
 
 
+def test_flush_gives_up_on_an_agent_that_hangs_meanwhile(agent, engine, monkeypatch):
+    monkeypatch.setattr(pool, "FLUSH_S", 60.0)
+    monkeypatch.setattr(pool, "HUNG_S", 0.0)
+    engine.prefill(PAGES)
+    agent.stop_tree()
+    with ThreadPoolExecutor() as threads:
+        flushed = threads.submit(engine.pool.flush)
+        try:
+            assert flushed.result(PATIENCE_S) is False
+        finally:
+            agent.continue_tree()
+
+
 def test_switching_off_saves_all_pages_and_switching_on_makes_the_copies_spare(agent, engine):
     def status():
         return run_command(["status"], {**os.environ, "P2PKV_HTTP_PORT": str(agent.http_port)}).stdout
@@ -159,6 +173,7 @@ def test_crash_keeps_the_copies_in_the_arena_and_counts_the_others(agent, engine
     engine.crash()
     eventually(lambda: dropped(agent, "engine_gone") == 5)
     assert second_copies(agent) == 0
+    assert agent.metric("p2pkv_memory_short") == 0
 
 
 def test_finding_ignores_a_few_reused_pages_but_not_many(cluster, start):
@@ -213,7 +228,7 @@ def test_deleted_blocks_are_saved_only_after_a_new_request(cluster, start):
     engine.flush()
     assert stored(agent, keys) == stored(agent, keys[4:]) == 4
 
-    engine.request(MatchKeys(LAYOUT.namespace, new_keys(1), first=1, before=keys[:1]), Matched)
+    engine.request(MatchKeys(LAYOUT.namespace, new_keys(1), detail=False, first=1, before=keys[:1]), Matched)
     engine.prefill([8], keys[1:2])
     engine.flush()
     assert stored(agent, keys[:4]) == stored(agent, keys[:2]) == 2
@@ -308,6 +323,7 @@ def test_warm_up_includes_a_beginning_that_is_only_in_pages(cluster, start):
 
 def test_late_saves_continue_after_a_restart_with_the_keeper(cluster, start):
     [agent] = cluster.start(keeper=True, settings={"state_dir": cluster.directory / "state"})
+    start(agent, LateEngine).close()  # makes memory short
     engine = start(agent, LateEngine, can_save_late=True)
     eventually(lambda: engine.pool.poll_saves() and engine.pool.is_memory_short)
     engine.pool.start_reporting()

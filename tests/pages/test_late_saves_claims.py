@@ -1,4 +1,4 @@
-"""Claims between real agents, which run on the test's event loop so that a test can order their steps."""
+"""Claims and late saves of real agents, which run on the test's event loop so that a test can order their steps."""
 
 import asyncio
 from asyncio import to_thread
@@ -6,9 +6,10 @@ from asyncio import to_thread
 import msgspec
 import pytest
 
+from p2pkv.agent.pool import claims
 from p2pkv.config import Store
 from p2pkv.index.chain import Chain
-from p2pkv.wire.pool import CLAIMS_FEATURE
+from p2pkv.wire.pool import CLAIMS_FEATURE, Claim, Claimed
 from p2pkv.wire.prefetch import BlocksPrefetched, PrefetchBlocks
 from tests.cluster.blocks import new_keys
 from tests.pages.engine import LAYOUT, PATIENCE_S
@@ -93,6 +94,73 @@ async def test_former_home_keeps_its_copy_when_the_claimants_engine_crashes(repl
     await move(keys, home, claimant)
     await to_thread(claimant.engine.crash)
     await until(lambda: home.owned(keys) == 8)
+
+
+async def test_stopping_agent_does_not_count_its_engines_pages_as_lost(replicas):
+    replica, _ = replicas
+    await replica.serve(new_keys(8))
+    await replica.node.stop()
+    assert not replica.node.plane.hbm.dropped_saves.blocks.total()
+
+
+async def test_flush_saves_a_prompt_from_its_beginning(replicas, monkeypatch):
+    replica, _ = replicas
+    head = await to_thread(replica.engine.prefill, range(4, 8))
+    tail = await to_thread(replica.engine.prefill, range(4))
+    saved = []
+    monkeypatch.setattr(replica.node.plane.tiers.blocks, "stored", lambda namespace, keys: saved.extend(keys))
+    await replica.expire()
+    assert saved == head + tail
+
+
+async def test_claim_leaves_leased_blocks_alone(replicas):
+    home, claimant = replicas
+    keys = new_keys(8)
+    await home.serve(keys)
+    await home.node.plane.retention.retain(LAYOUT, keys[:4], "session", 3_600_000)
+    await move(keys, home, claimant)
+    assert home.owned(keys) == home.owned(keys[:4]) == 4
+
+
+async def test_claims_of_unknown_blocks_change_nothing(replicas):
+    home, claimant = replicas
+    keys = new_keys(8)
+    await home.serve(keys)
+    await home.expire()
+    for message in Claim(LAYOUT.namespace, []), Claim(LAYOUT.namespace, new_keys(8)), Claim(LAYOUT.namespace ^ 1, keys):
+        await claimant.node.network.call(home.node.node, message, Claimed, PATIENCE_S)
+        assert home.owned(keys) == 8
+
+
+async def claim_by_hand(keys, home, claimant, *, earlier_holders=(), later_prompts=()):
+    """Let both nodes serve a prompt without a claim, and then queue and send one."""
+    for replica in home, claimant:
+        await to_thread(replica.engine.look_up, keys)
+    await to_thread(home.engine.prefill, range(len(keys)), keys)
+    await home.expire()
+    pool = claimant.node.plane.pool
+    prompt = Chain.of(LAYOUT.namespace, keys)
+    pool.claims.after_load(prompt, [*earlier_holders, home.node.node])
+    for later in later_prompts:
+        pool.claims.after_load(Chain.of(LAYOUT.namespace, later), [home.node.node])
+    pool.claims.on_resident(prompt)
+    await until(lambda: not pool.busy)
+
+
+async def test_unreachable_holder_does_not_keep_a_claim_from_the_others(replicas):
+    home, claimant = replicas
+    keys = new_keys(8)
+    await claim_by_hand(keys, home, claimant, earlier_holders=[home.node.node ^ 1])
+    assert home.owned(keys) == 0
+
+
+@pytest.mark.parametrize(("later_blocks", "is_dropped"), [(4, False), (5, True)])
+async def test_waiting_claims_are_bounded_in_blocks(replicas, monkeypatch, later_blocks, is_dropped):
+    monkeypatch.setattr(claims, "WAITING_BLOCKS_MAX", 12)
+    home, claimant = replicas
+    keys = new_keys(8)
+    await claim_by_hand(keys, home, claimant, later_prompts=[new_keys(later_blocks)])
+    assert home.owned(keys) == (8 if is_dropped else 0)
 
 
 @pytest.mark.parametrize(("conversations", "turns"), [(2, 1), (1, 2)])

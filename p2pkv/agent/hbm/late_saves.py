@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from array import array
+from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import compress
+from itertools import chain, compress
 from operator import not_
 from typing import Final
 
@@ -69,8 +70,8 @@ class LateSaves:
         shortage: MemoryShortage,
         dropped: DroppedSaves,
     ) -> None:
-        self.shortage = shortage
         self.expired_pages = 0
+        self._shortage = shortage
         self._late_pages = service.blocks.late_pages
         self._pools = pools
         self._service = service
@@ -79,6 +80,11 @@ class LateSaves:
         self._claims = claims
         self._dropped = dropped
         self._engines: dict[Pool, _Engine] = {}
+
+    @property
+    def is_memory_short(self) -> bool:
+        """Whether memory is short. Only the reports of connected engines keep the evidence up to date."""
+        return bool(self._engines) and self._shortage.is_short
 
     def applies_to(self, pool: Pool) -> bool:
         """Return whether an engine's pages are now saved late."""
@@ -101,8 +107,8 @@ class LateSaves:
         if pool not in self._engines:
             self._engines[pool] = _Engine(pool, queue)
             if report.reporting:
-                self.shortage.resume()
-        self.shortage.update()
+                self._shortage.resume()
+        self._shortage.update()
 
         engine = self._engines[pool]
         saves_late = report.reporting and self._wants_reports()
@@ -120,7 +126,7 @@ class LateSaves:
         return PagesExpired(self._wants_reports())
 
     def _wants_reports(self) -> bool:
-        return self.shortage.is_short and not self._service.state.draining
+        return self._shortage.is_short and not self._service.state.draining
 
     def _switch(self, engine: _Engine, *, saves_late: bool) -> None:
         engine.saves_late = saves_late
@@ -158,7 +164,8 @@ class LateSaves:
 
     async def _review_pages(self, engine: _Engine) -> None:
         """Apply the rule to all of an engine's pages, in steps that keep the event loop responsive."""
-        pages = self._pools.table.filled_pages(engine.pool.number) if engine.pool in self._engines else []
+        # A prompt's pages are filled from its beginning, so saves that run out of time still leave usable prefixes.
+        pages = await self._pages_in_fill_order(engine.pool)
         for start in range(0, len(pages), UPDATE_PAGES_MAX):
             if engine.pool not in self._engines:
                 return
@@ -166,6 +173,16 @@ class LateSaves:
             self._mark_pages(engine.pool, part)
             self._save(engine, part)
             await asyncio.sleep(0)
+
+    async def _pages_in_fill_order(self, pool: Pool) -> list[int]:
+        """List a pool's filled pages, oldest first. Sorting a million at once would block the event loop for 0.3 s."""
+        pages = self._pools.table.filled_pages(pool.number) if pool in self._engines else []
+        by_generation: defaultdict[int, list[int]] = defaultdict(list)
+        for start in range(0, len(pages), UPDATE_PAGES_MAX):
+            for page in pages[start : start + UPDATE_PAGES_MAX]:
+                by_generation[pool.generations[page]].append(page)
+            await asyncio.sleep(0)
+        return list(chain.from_iterable(by_generation[generation] for generation in sorted(by_generation)))
 
     def before_update(self, pool: Pool, update: UpdatePages) -> None:
         """Handle the pages that an engine has reused, while their former blocks are still known."""
@@ -175,7 +192,7 @@ class LateSaves:
         reused = _unpack(update.emptied + update.pages, pool)
         unreported = [page for page in reused if page not in expiring]
         expiring.difference_update(reused)
-        self.on_lost(pool, unreported, "page_reused")
+        self._dropped.add("page_reused", self.on_lost(pool, unreported))
 
     def on_filled(self, blocks: Chain) -> None:
         """Handle new blocks in the pages of an engine that saves late."""
@@ -186,7 +203,7 @@ class LateSaves:
         layout = self._store.layout(prompt.namespace)
         if layout is None or prompt.namespace not in self._claims.namespaces:
             return
-        self.shortage.on_lookup(prompt, layout, self.added_bytes())
+        self._shortage.on_lookup(prompt, layout, self.added_bytes())
         self._mark_second_copies(prompt)
 
     def on_staged(self, blocks: Chain) -> None:
@@ -196,16 +213,23 @@ class LateSaves:
 
     def remove(self, pool: Pool) -> None:
         """Forget a disconnected engine."""
-        engine = self._engines.pop(pool, None)
-        if engine is not None and engine.saves_late and pool.blocks > len(engine.expiring):
-            self._claims.on_pages_lost()
+        self._engines.pop(pool, None)
         self._update_late_pools()
 
-    def on_lost(self, pool: Pool, pages: Sequence[int], cause: str) -> None:
-        """Keep the copies that the arena still has of lost pages, and count the others as dropped saves."""
+    def on_lost(self, pool: Pool, pages: Sequence[int]) -> int:
+        """Keep the copies that the arena still has of lost pages, and return the number of the other last copies."""
+        unsaved_blocks = 0
         for blocks in self._contents(pool, pages):
             needed = self._keep_last_copies(blocks)
-            self._dropped.add(cause, self._store.present(needed.namespace, needed.hashes).count(0))
+            unsaved_blocks += self._store.present(needed.namespace, needed.hashes).count(0)
+        return unsaved_blocks
+
+    def on_engine_gone(self, unsaved_blocks: int) -> None:
+        """Count the blocks that a disconnected engine has not saved, and have their former homes keep their copies."""
+        # A stopping agent disconnects its engines itself. They keep their pages for the next agent.
+        if unsaved_blocks and not self._service.state.stopping:
+            self._dropped.add("engine_gone", unsaved_blocks)
+            self._claims.on_pages_lost()
 
     def _update_late_pools(self) -> None:
         late_pools = list(filter(self.applies_to, self._engines))

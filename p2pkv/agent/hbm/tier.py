@@ -114,10 +114,6 @@ class HbmTier:
         """The total size of all shared GPU pages."""
         return sum(pool.spec.pages * pool.spec.page_bytes for pool in self.pools.all)
 
-    def added_bytes(self) -> int:
-        """Return the size of the GPU pages that add to the arena when memory is short."""
-        return self.late.added_bytes()
-
     @property
     def fabric(self) -> Fabric:
         """The NIXL configuration for engine workers."""
@@ -319,10 +315,12 @@ class PagesSession:
         self._tier.replicas = {name: each for name, each in self._tier.replicas.items() if each.holder != self._holder}
         self._tier.remove_pool(pool)
         pages = pools.table.filled_pages(pool.number)
+        unsaved_blocks = 0
         for at in range(0, len(pages), PAGES_MAX):
             part = pages[at : at + PAGES_MAX]
             if saved_late:
-                self._tier.late.on_lost(pool, part, "engine_gone")
+                unsaved_blocks += self._tier.late.on_lost(pool, part)
             pools.apply(pool, UpdatePages.of(part))
             await asyncio.sleep(0)
         pools.table.remove_pool(pool.number)
+        self._tier.late.on_engine_gone(unsaved_blocks)

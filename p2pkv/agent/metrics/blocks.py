@@ -151,7 +151,7 @@ def hbm(tier: HbmTier) -> Iterator[Metric]:
     text = "Blocks that were not saved from HBM to the arena, by cause."
     yield counter("p2pkv_hbm_dropped_saves", text, tier.dropped_saves.blocks, by="reason")
     text = "1 while evicted prompts are asked for again, so that GPU pages are saved late and add to the arena."
-    yield gauge("p2pkv_memory_short", text, int(tier.late.shortage.is_short))
+    yield gauge("p2pkv_memory_short", text, int(tier.late.is_memory_short))
 
 
 def disk(tier: DiskTier | None) -> Iterator[Metric]:

@@ -20,6 +20,8 @@ from p2pkv.wire.pool import CLAIMS_FEATURE, Claim, Claimed
 
 CLAIMS_MAX: Final = 256
 """Maximum number of claims that wait for their loads, and of those in flight. A dropped claim leaves a second copy."""
+WAITING_BLOCKS_MAX: Final = 1 << 19
+"""Maximum number of blocks in the waiting claims, about 40 MiB. The claims of aborted requests are never sent."""
 
 
 @dataclass(eq=False)
@@ -34,6 +36,10 @@ class _Claim:
 
 class Claims:
     """Sends and answers claims. Runs on the event loop thread.
+
+    Args:
+        borrowers: the peers that rely on this node's blocks. Each receiver of a claim is added.
+        withdraw: callback that tells those peers to keep their copies.
 
     Attributes:
         namespaces: those for which an engine of this node saves late.
@@ -56,6 +62,7 @@ class Claims:
         self._borrowers = borrowers
         self._withdraw = withdraw
         self._waiting: dict[_Claim, None] = {}  # oldest first
+        self._waiting_blocks = 0
         self._by_last_key: KeyMap[_Claim] = KeyMap()
         self._unanswered: set[_Claim] = set()
 
@@ -67,8 +74,9 @@ class Claims:
         """Claim a prompt once its last block is in an engine's pages."""
         claim = _Claim(prompt, holders)
         self._waiting[claim] = None
+        self._waiting_blocks += len(prompt)
         self._by_last_key.assign(claim.last_key, claim)
-        if len(self._waiting) > CLAIMS_MAX:
+        while len(self._waiting) > CLAIMS_MAX or self._waiting_blocks > WAITING_BLOCKS_MAX:
             self._stop_waiting(next(iter(self._waiting)))
 
     def on_resident(self, blocks: Chain) -> None:
@@ -91,6 +99,7 @@ class Claims:
 
     def _stop_waiting(self, claim: _Claim) -> None:
         del self._waiting[claim]
+        self._waiting_blocks -= len(claim.prompt)
         self._by_last_key.discard(claim.last_key, claim)
 
     async def _send(self, claim: _Claim) -> None:
@@ -99,12 +108,16 @@ class Claims:
         message = Claim(claim.prompt.namespace, list(claim.prompt.hashes))
         try:
             for node in claim.holders:
-                self._borrowers.add(node)  # a drain must tell it to keep its copy
-                await self._peers.request(node, message)
-        except P2PKVError:
-            self._stats.failed_requests += 1
+                await self._notify(node, message)
         finally:
             self._unanswered.remove(claim)
+
+    async def _notify(self, node: int, message: Claim) -> None:
+        self._borrowers.add(node)  # a drain must tell it to keep its copy
+        try:
+            await self._peers.request(node, message)
+        except P2PKVError:
+            self._stats.failed_requests += 1
 
     def on_claim(self, node: int, claim: Claim) -> Claimed:
         """Give up the part of a prompt that none of this node's other conversations needs."""

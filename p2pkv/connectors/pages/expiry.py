@@ -92,7 +92,7 @@ class ExpiryReports:
         """Return whether the agent has recently answered in time, so that waiting for it is worthwhile."""
         return now >= self._backoff_until
 
-    def unanswered_s(self, now: float) -> float:
+    def _unanswered_s(self, now: float) -> float:
         """Return the age of the oldest unanswered report or update, or 0."""
         report_sent_at = self._in_flight[0].sent_at if self._in_flight else now
         return now - min(report_sent_at, self.update_sent_at)
@@ -155,7 +155,7 @@ class ExpiryReports:
         for report in [report for report in self._in_flight if report.response is not None]:
             self._in_flight.remove(report)
             self._on_answered(report, now)
-        if self.unanswered_s(now) >= SAVE_S_MAX:
+        if self._unanswered_s(now) >= SAVE_S_MAX:
             self._backoff_until = now + BACKOFF_S
 
     def _on_answered(self, report: Report, now: float) -> None:

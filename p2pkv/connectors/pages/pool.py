@@ -45,7 +45,7 @@ FLUSH_S: Final = 1.0
 LATE_FLUSH_S: Final = 10.0
 """The same while pages are saved late, when the agent may have to copy the whole KV cache."""
 HUNG_S: Final = 3.0
-"""The time after which an unanswered report means that the agent hangs. Its own timeout is shorter."""
+"""The time in seconds after which that wait ends if the agent does not answer probes."""
 RETRY_S: Final = 0.005
 """The interval at which the publisher reads responses while further reports wait for them."""
 
@@ -226,11 +226,16 @@ class PoolPublisher:
             timeout_s = self._flush_s()
             self._flush = flushed
             self._changed.notify()
-        deadline = time.monotonic() + timeout_s
+        started_at = time.monotonic()
+        deadline = started_at + timeout_s
         while connection.broken is None and time.monotonic() < deadline:
             if flushed.wait(min(POLL_INTERVAL_S, deadline - time.monotonic())):
                 return True
-        log.warning("p2pkv: the agent did not finish saving within %g s; the engine drops the rest", timeout_s)
+            if connection.silent_s() > HUNG_S:
+                break
+            connection.probe(started_at)
+        waited_s = time.monotonic() - started_at
+        log.warning("p2pkv: the agent did not finish saving within %.1f s; the engine drops the rest", waited_s)
         return False
 
     def close(self) -> None:
@@ -300,8 +305,7 @@ class PoolPublisher:
         return bool(self._unpublished or self._hit_tokens or self._flush or self._report or self._expiry.can_send)
 
     def _flush_s(self) -> float:
-        agent_hangs = self._expiry.unanswered_s(time.monotonic()) > HUNG_S
-        return LATE_FLUSH_S if self.is_reporting and not agent_hangs else FLUSH_S
+        return LATE_FLUSH_S if self.is_reporting else FLUSH_S
 
     def _take_changes(self, pages_max: int) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""
