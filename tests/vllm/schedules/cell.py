@@ -40,7 +40,9 @@ class Cell:
         self.directory = self._cluster.directory
         try:
             self.model = make_model(self.directory, architectures=[ARCHITECTURE])
-            self.agents = self._cluster.start(AGENTS, capacity=_CAPACITY, settings=_SETTINGS, program=switched_agent.PROGRAM)
+            self.agents = self._cluster.start(
+                AGENTS, capacity=_CAPACITY, settings=_SETTINGS, program=switched_agent.PROGRAM
+            )
             self._connect()
         except BaseException:
             self._cluster.__exit__()

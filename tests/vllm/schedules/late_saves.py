@@ -65,9 +65,9 @@ class LateSavesProbe:
         head = [block.block_id for block in itertools.islice(self._queue.iter_blocks_after(None), len(pages))]
         if pages != head:
             raise WrongLead(f"the lead is {pages}, but the free queue starts with {head}")
-        for claim in filter(None, map(self._late_saves._claims.get, held)):
-            if not claim.awaited.isdisjoint(lead.unreported):
-                raise WrongLead(f"a request waits for the pages {claim.awaited}, but not all are reported")
+        for demand in filter(None, map(self._late_saves._demands.get, held)):
+            if not demand.awaited.isdisjoint(lead.unreported):
+                raise WrongLead(f"a request waits for the pages {demand.awaited}, but not all are reported")
         expected = self._pool.published(set(pages) - set(lead.unreported))
         with self._pool._changed:
             expiring = set(self._pool._expiry._expiring)

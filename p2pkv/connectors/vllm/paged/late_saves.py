@@ -1,7 +1,7 @@
 """Has pages saved just before vLLM reuses them, while the node's memory is short. Runs on the scheduler thread.
 
 The *lead* is the head of vLLM's free queue, which is reported to the agent. Its pages are in both GPU and host memory,
-so it is small: a few steps for the running requests, plus the *claims* of the next waiting ones. A waiting request is
+so it is small: a few steps for the running requests, plus the *demands* of the next waiting ones. A waiting request is
 held until the pages that it would overwrite are saved. A running request never waits.
 
 Only hits depend on this module. If vLLM reuses a page too early, the page's generation counter fails its save.
@@ -30,14 +30,14 @@ IDLE_LEAD_SHARE_MAX: Final = 1 / 16
 """Without prefills, the lead covers one full step, so that short turns need not wait, up to this share of all pages."""
 BATCH_FACTOR: Final = 1.25
 """A lead that has become too small grows to this multiple of its minimum, so that each report has many pages."""
-CLAIMS_MAX: Final = LOADS
+DEMANDS_MAX: Final = LOADS
 """Maximum number of waiting requests for which pages expire. No more loads than this could start together."""
 DEADLINE_SHARE_MAX: Final = 0.25
 """The share of ``load_deadline_ms`` for which a request may wait for saves."""
 
 
 @dataclass
-class _Claim:
+class _Demand:
     """What a waiting request needs from the free queue."""
 
     have: int
@@ -72,8 +72,8 @@ class LateSaves:
         self._idle_pages = min(self._pages_of(self._step_tokens), idle_pages_max)
         self._lead: Lead | None = None
         self._remove_hooks: Callable[[], None] = lambda: None
-        self._claims: dict[str, _Claim] = {}  # by request ID, until the request is admitted
-        self._asked: dict[str, _Claim] = {}  # the claims that count in this step
+        self._demands: dict[str, _Demand] = {}  # by request ID, until the request is admitted
+        self._asked: dict[str, _Demand] = {}  # the demands that count in this step
         self._held: dict[str, Any] = {}  # the requests that wait in this step
         self._held_prefill_tokens = 0
         self._has_warned = False
@@ -86,12 +86,12 @@ class LateSaves:
     @property
     def is_saturated(self) -> bool:
         """Whether so many requests are held in this step that later ones need not be considered."""
-        return len(self._held) >= CLAIMS_MAX
+        return len(self._held) >= DEMANDS_MAX
 
     def anticipate(self, request: Any, have: int) -> None:
         """Start the saves for the first waiting request while its lookup is pending. It needs its pages either way."""
         if not self._asked:
-            self._claim(request, have, request.num_tokens - have)
+            self._demand(request, have, request.num_tokens - have)
 
     def holds(self, request: Any, have: int, load_tokens: int) -> bool:
         """Return whether a request that has ``have`` tokens, and is ready to load ``load_tokens`` more, must wait."""
@@ -100,28 +100,28 @@ class LateSaves:
         missing_tokens = request.num_tokens - have
         if (request.kv_transfer_params or {}).get("do_remote_prefill"):  # another connector loads the whole prompt
             load_tokens = missing_tokens
-        claim = self._claim(request, have, min(missing_tokens, load_tokens + LEAD_STEPS * self._step_tokens))
+        demand = self._demand(request, have, min(missing_tokens, load_tokens + LEAD_STEPS * self._step_tokens))
         if not load_tokens and self._held_prefill_tokens >= self._step_tokens:
             del self._asked[request.request_id]  # earlier prefills will fill the next step, so it needs no pages yet
         required_pages = self._pages_of(missing_tokens if self._reserves_prompts else load_tokens)
-        if self._held and not self._may_overtake(self._lead, request, claim):
-            claim.awaited.clear()
+        if self._held and not self._may_overtake(self._lead, request, demand):
+            demand.awaited.clear()
             must_wait = True
         elif required_pages > self._block_pool.get_num_free_blocks():
             must_wait = False  # vLLM refuses it, and then admits no later request
         else:
-            must_wait = self._awaits_saves(self._lead, claim)
+            must_wait = self._awaits_saves(self._lead, demand)
         if must_wait:
             self._held[request.request_id] = request
             self._held_prefill_tokens += missing_tokens - load_tokens
         else:
-            claim.held_until = None
-            claim.awaited.clear()
+            demand.held_until = None
+            demand.awaited.clear()
         return must_wait
 
     def discard(self, name: str) -> None:
-        """Drop the claim of a request that was admitted or has ended."""
-        self._claims.pop(name, None)
+        """Drop the demand of a request that was admitted or has ended."""
+        self._demands.pop(name, None)
         self._asked.pop(name, None)
         self._held.pop(name, None)
 
@@ -139,15 +139,15 @@ class LateSaves:
         decode_pages = requests * len(self._pool.layouts)
         running_pages = max(self._idle_pages, self._pages_of(LEAD_STEPS * tokens) + decode_pages)
         hits: set[int] = set()
-        claimed: dict[bytes | str, int] = {}
-        for claim in self._asked.values():
-            hits |= claim.hits
-            claimed.setdefault(claim.next_hash, claim.pages)
-        for claim in self._asked.values():
-            hits -= claim.awaited  # an earlier request will overwrite these before a later one can hit them
-        claimed_pages = sum(claimed.values())
-        if self._lead.size(hits) < claimed_pages + running_pages:
-            self._lead.extend(claimed_pages + math.ceil(BATCH_FACTOR * running_pages), hits)
+        demanded: dict[bytes | str, int] = {}
+        for demand in self._asked.values():
+            hits |= demand.hits
+            demanded.setdefault(demand.next_hash, demand.pages)
+        for demand in self._asked.values():
+            hits -= demand.awaited  # an earlier request will overwrite these before a later one can hit them
+        demanded_pages = sum(demanded.values())
+        if self._lead.size(hits) < demanded_pages + running_pages:
+            self._lead.extend(demanded_pages + math.ceil(BATCH_FACTOR * running_pages), hits)
         expiring, renewed = self._lead.take_changes(hits)
         if expiring or renewed:
             self._pool.expire(expiring, renewed)
@@ -163,7 +163,7 @@ class LateSaves:
         if self._lead is not None and not self._pool.is_reporting:
             self._remove_hooks()
             self._lead = None
-            self._claims.clear()
+            self._demands.clear()
             self._forget_step()
         if self._lead is None and self._pool.is_memory_short:
             queue = self._block_pool.free_block_queue
@@ -179,19 +179,19 @@ class LateSaves:
     def _pages_of(self, tokens: int) -> int:
         return sum(math.ceil(tokens / layout.block_tokens) for layout in self._pool.layouts)
 
-    def _claim(self, request: Any, have: int, tokens: int) -> _Claim:
+    def _demand(self, request: Any, have: int, tokens: int) -> _Demand:
         """Record that a request is about to allocate pages for ``tokens`` tokens."""
         name = request.request_id
-        claim = self._claims.get(name)
-        if claim is None or claim.have != have:
+        demand = self._demands.get(name)
+        if demand is None or demand.have != have:
             next_block = have // self._pool.layouts[0].hash_block_tokens
             next_hash = request.block_hashes[next_block] if next_block < len(request.block_hashes) else name
-            held_until = None if claim is None else claim.held_until
-            claim = _Claim(have, self._hits(request, have), next_hash, held_until=held_until)
-            self._claims[name] = claim
-        claim.pages = self._pages_of(tokens)
-        self._asked[name] = claim
-        return claim
+            held_until = None if demand is None else demand.held_until
+            demand = _Demand(have, self._hits(request, have), next_hash, held_until=held_until)
+            self._demands[name] = demand
+        demand.pages = self._pages_of(tokens)
+        self._asked[name] = demand
+        return demand
 
     def _hits(self, request: Any, have: int) -> set[int]:
         """Return the pages that hold a request's first ``have`` tokens."""
@@ -204,30 +204,30 @@ class LateSaves:
                     pages.add(blocks[0].block_id)
         return pages
 
-    def _may_overtake(self, lead: Lead, request: Any, claim: _Claim) -> bool:
+    def _may_overtake(self, lead: Lead, request: Any, demand: _Demand) -> bool:
         """Return whether a request is so small that it leaves the held ones their pages and their next step."""
-        is_small = request.num_tokens - claim.have <= self._step_tokens
+        is_small = request.num_tokens - demand.have <= self._step_tokens
         is_as_urgent = all(request.priority <= held.priority for held in self._held.values())
         all_pages = sum(self._pages_of(waiting.num_tokens) for waiting in (request, *self._held.values()))
         if not (is_small and is_as_urgent and all_pages <= self._block_pool.get_num_free_blocks()):
             return False
-        overwritten = lead.first(claim.pages, claim.hits)
-        return all(overwritten.isdisjoint(self._claims[name].hits) for name in self._held)
+        overwritten = lead.first(demand.pages, demand.hits)
+        return all(overwritten.isdisjoint(self._demands[name].hits) for name in self._held)
 
-    def _awaits_saves(self, lead: Lead, claim: _Claim) -> bool:
-        """Return whether a claim would overwrite pages that will soon be saved."""
+    def _awaits_saves(self, lead: Lead, demand: _Demand) -> bool:
+        """Return whether a demand would overwrite pages that will soon be saved."""
         if self._pool.connection is None or not self._pool.is_reporting:
             return False
         agent_keeps_up = self._pool.poll_saves()
-        claim.awaited = self._unsaved(lead, claim.awaited)
-        if not claim.awaited:  # other requests may have taken the saved pages meanwhile
-            claim.awaited = self._unsaved(lead, lead.first(claim.pages, claim.hits))
-        if not claim.awaited:
+        demand.awaited = self._unsaved(lead, demand.awaited)
+        if not demand.awaited:  # other requests may have taken the saved pages meanwhile
+            demand.awaited = self._unsaved(lead, lead.first(demand.pages, demand.hits))
+        if not demand.awaited:
             return False
         now = time.monotonic()
-        if claim.held_until is None:
-            claim.held_until = now + self._wait_s
-        if agent_keeps_up and now < claim.held_until:
+        if demand.held_until is None:
+            demand.held_until = now + self._wait_s
+        if agent_keeps_up and now < demand.held_until:
             return True
         if not self._has_warned:
             self._has_warned = True
