@@ -8,8 +8,10 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
+from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers.demotion import Demotion
+from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.file_threads import FileThreads
 from p2pkv.index.prefix import PrefixIndex
@@ -70,6 +72,7 @@ async def test_a_deletion_outlasts_transfers_in_flight() -> None:
         store=store,
         disk=None,
         shared=SimpleNamespace(store=tier, demotion=demotion, threads=FileThreads("test")),
+        late_pages=LatePages(PageTable()),
         publish=lambda: None,
     )
     put(store)

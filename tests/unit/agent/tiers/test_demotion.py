@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers import demotion as demotion_module
 from p2pkv.agent.tiers.demotion import Demotion, cold_blocks
+from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import TierOrder
@@ -127,7 +129,9 @@ async def test_deleted_blocks_are_not_missed() -> None:
     node = Node()
     node.full = True
     await node.put(KEYS[:4])
-    blocks: Any = SimpleNamespace(store=node.store, disk=node, shared=None, publish=lambda: None)
+    blocks: Any = SimpleNamespace(
+        store=node.store, disk=node, shared=None, late_pages=LatePages(PageTable()), publish=lambda: None
+    )
     await delete_local(blocks, LAYOUT.namespace, KEYS[:4], [])
     await node.resume()
     assert node.demotion.missed_blocks == 0 and not node.writes
