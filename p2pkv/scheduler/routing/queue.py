@@ -42,11 +42,6 @@ requests, which then hold their memory for longer.
 """
 PASSED_S: Final = 10.0
 """Seconds for which smaller requests may take the GPU memory that a request waits for."""
-LATE_S: Final = 1.0
-LATE_YIELD_S: Final = 8.0
-"""Seconds for which a request in the default queue lets later ones pass, once it has waited ``LATE_S`` for GPU memory.
-Nearly full engines clear a backlog slowly, so in order of arrival one burst would make all following requests late.
-"""
 REQUEST_COST_S: Final = 0.1
 """Seconds that each request adds to its tenant's usage besides its prefill, so that cached requests are not free."""
 DEFERRALS_MAX: Final = 16
@@ -142,7 +137,6 @@ class _Entry:
     deferred_at: float = math.inf
     reconsider_at: float = 0.0
     prefetched: bool = False
-    lacked_room: bool = False
 
 
 @dataclass
@@ -325,7 +319,6 @@ class RequestQueue:
                 busy.add(attempt)
                 deferrals[lane] += 1
             elif attempt is Attempt.NO_ROOM:
-                entry.lacked_room = True
                 first_without_room.setdefault(lane, entry)
                 deferrals[lane] += 1
             if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:
@@ -377,19 +370,15 @@ class RequestQueue:
         entry.prefill_s = entry.waiter.prefill_s()
         if now >= entry.reconsider_at:
             entry.awaited = None
-        entry.due_at = entry.arrived_at - entry.age_s + self._yield_s(entry, now)
+        entry.due_at = entry.arrived_at - entry.age_s + self._yield_s(entry)
         bisect.insort(self._flows.setdefault(entry.ticket[:4], []), entry, key=_due_at)
         self._refreshed_at[entry] = now
         self._refreshed_at.move_to_end(entry)
 
-    def _yield_s(self, entry: _Entry, now: float) -> float:
+    def _yield_s(self, entry: _Entry) -> float:
         """Return for how long a request lets later ones pass."""
-        yield_s = YIELD_FACTOR * entry.prefill_s
-        if self.rejects:
-            return min(yield_s, YIELD_SHARE * self.timeout_s)
-        if entry.lacked_room and now - entry.arrived_at >= LATE_S:
-            yield_s += LATE_YIELD_S
-        return min(yield_s, HOLD_YIELD_SHARE * self.timeout_s)
+        timeout_share = YIELD_SHARE if self.rejects else HOLD_YIELD_SHARE
+        return min(YIELD_FACTOR * entry.prefill_s, timeout_share * self.timeout_s)
 
     def _remove(self, entry: _Entry) -> None:
         ticket = entry.ticket

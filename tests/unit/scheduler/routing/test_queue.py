@@ -10,8 +10,6 @@ from p2pkv.bench.sim import virtual_time
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.queue import (
     COLD_S,
-    LATE_S,
-    LATE_YIELD_S,
     PREFETCH_AHEAD,
     Attempt,
     Dropped,
@@ -111,6 +109,17 @@ async def test_cached_requests_pass_a_cold_one_for_a_limited_time():
     fleet = Fleet(timeout_s=100.0)
     await fleet.send("cold", 60.0)
     await asyncio.sleep(49)
+    await fleet.send("early")
+    await asyncio.sleep(2)
+    await fleet.send("late")
+    assert await fleet.release(3) == ["early", "cold", "late"]
+
+
+@in_virtual_time
+async def test_cached_requests_pass_a_cold_one_for_longer_in_the_default_queue():
+    fleet = Fleet(timeout_s=100.0, rejects=False)
+    await fleet.send("cold", 60.0)
+    await asyncio.sleep(89)
     await fleet.send("early")
     await asyncio.sleep(2)
     await fleet.send("late")
@@ -229,7 +238,6 @@ async def test_only_the_front_of_the_queue_is_prefetched_and_only_once():
 async def send_without_room(fleet, name, **ticket):
     waiter = await fleet.send(name, **ticket)
     waiter.try_place = lambda deferred_s: Attempt.NO_ROOM
-    return waiter
 
 
 @in_virtual_time
@@ -240,17 +248,3 @@ async def test_only_cached_requests_of_its_priority_pass_one_that_lacks_gpu_memo
     await fleet.send("low", priority=-1)
     await fleet.send("cached")
     assert await fleet.release(3) == ["cached"]
-
-
-@in_virtual_time
-async def test_request_that_is_late_for_lack_of_gpu_memory_yields_for_a_limited_time():
-    fleet = Fleet(rejects=False)
-    late = await send_without_room(fleet, "late")
-    await fleet.release(1)
-    fleet.slots[""] = 0
-    del late.try_place
-    await asyncio.sleep(2 * LATE_S)
-    await fleet.send("soon after")
-    await asyncio.sleep(LATE_YIELD_S)
-    await fleet.send("long after")
-    assert await fleet.release(3) == ["soon after", "late", "long after"]
