@@ -14,7 +14,6 @@ from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.engines.memory import GpuMemory
 from p2pkv.scheduler.engines.prefill_rate import PrefillEstimator
 from p2pkv.scheduler.engines.read_rates import ReadRates
-from p2pkv.wire.causes import Cause
 from p2pkv.wire.peer import NodeStats
 
 PAUSE_S: Final = 2.0
@@ -55,8 +54,6 @@ REJECTED_RANK_S: Final = 600.0
 """Seconds for which a rank is not used after its engine has rejected its number, as after a scale-down."""
 PUBLISH_S: Final = 0.3
 """Assumed time until gossip announces a new block: the sum of the default ``peer.hold_ms`` and ``peer.flush_ms``."""
-SHORT_EVICTED_SHARE: Final = 0.005
-"""Share of the recent prompt tokens that a node recomputed after evictions, from which its host memory is short."""
 RANK_HEADER: Final = "x-data-parallel-rank"
 _PORTS: Final = {"http": 80, "https": 443}
 
@@ -174,14 +171,6 @@ class Endpoint:
     def has_agents(self) -> bool:
         """Whether the engine and each of its shards have a known, live agent."""
         return bool(self.node) and self._node_alive and all(self.shard_nodes)
-
-    @property
-    def host_memory_is_short(self) -> bool:
-        """Whether the engine's agent reports that evicted prompts are being requested again."""
-        misses = self.agent_stats.misses if self.agent_stats is not None else None
-        if misses is None:
-            return False
-        return misses.computed.get(Cause.EVICTED, 0) > SHORT_EVICTED_SHARE * misses.prompt_tokens
 
     @property
     def waiting(self) -> float:

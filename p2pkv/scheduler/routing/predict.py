@@ -25,8 +25,6 @@ time and displaces other prompts.
 """
 COPY_MAX_S: Final = 0.05
 """Upper bound of each of these costs, so that a turn still moves when its user would notice the wait."""
-DISPLACED_SHARE: Final = 0.5
-"""Share of the tokens displaced by a second copy that are assumed to be recomputed while host memory is short."""
 
 
 class PrefixMatch(NamedTuple):
@@ -184,19 +182,16 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
     queue_s = endpoint.pace.queue_s(request.now)
     queue_s += endpoint.foreign_waiting * max(request.tokens, REST_TOKENS) * token_s  # as if as long as this request
     prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
-    move_s = _move_s(endpoint, match.reach - blocks, match.reach - by_tier[0], match.block_tokens * token_s)
+    move_s = _move_s(match.reach - blocks, match.reach - by_tier[0], match.block_tokens * token_s)
     memory_s = endpoint.memory.wait_s(match.footprint(endpoint, request), request.now)
     return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s, move_s, memory_s)
 
 
-def _move_s(endpoint: Endpoint, off_node_blocks: int, off_gpu_blocks: int, block_s: float) -> float:
+def _move_s(off_node_blocks: int, off_gpu_blocks: int, block_s: float) -> float:
     """Return the cost of the second copies that an engine makes, whether it reads or recomputes those blocks."""
     gpu_copy_s = min(COPY_SHARE * max(0, off_gpu_blocks) * block_s, COPY_MAX_S)
-    if off_node_blocks <= 0:
-        return gpu_copy_s
-    if endpoint.host_memory_is_short:
-        return gpu_copy_s + DISPLACED_SHARE * off_node_blocks * block_s
-    return gpu_copy_s + min(COPY_SHARE * off_node_blocks * block_s, COPY_MAX_S)
+    node_copy_s = min(COPY_SHARE * max(0, off_node_blocks) * block_s, COPY_MAX_S)
+    return gpu_copy_s + node_copy_s
 
 
 def _arrivals(endpoint: Endpoint, match: PrefixMatch, first: int) -> list[tuple[int, float]]:

@@ -1,7 +1,5 @@
 """The choice between a prefiller and the decoder, and between a free engine and a busy one."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from p2pkv.scheduler.engines.endpoint import RAMP_REQUESTS, WAITING_MAX, Endpoint, ServedModel
@@ -13,8 +11,6 @@ from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.placement import Engines, by_role, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch
-from p2pkv.wire.causes import Cause
-from p2pkv.wire.peer import RecentMisses
 
 BLOCKS = 100
 REQUEST = Request("m", BLOCKS * 512, BLOCKS)
@@ -229,11 +225,3 @@ def test_held_request_fetches_its_prefix_rather_than_leave_gpu_memory_unused():
     home, free = with_gpu_memory(1, 60_000, running=20), with_gpu_memory(2, 0, running=0)
     placement = place_with_capacity(RoutingPolicy(), Engines([home, free]), Engines([free]), REQUEST, cached_at(1), 0.0)
     assert placement.order[0].endpoint is free
-
-
-@pytest.mark.parametrize(("evicted_tokens", "moves"), [(0, True), (100, False)])
-def test_turn_waits_longer_for_its_engine_while_host_memory_is_short(evicted_tokens, moves):
-    home, idle = engine(1, backlog_s=1.5), engine(2)
-    idle.agent_stats = SimpleNamespace(misses=RecentMisses(60, 1_000, {Cause.EVICTED: evicted_tokens}, [], 60))
-    best = place(RoutingPolicy(), Engines([home, idle]), REQUEST, cached_at(1)).order[0]
-    assert best.endpoint is (idle if moves else home)
