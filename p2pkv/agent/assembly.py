@@ -236,9 +236,10 @@ class Assembly:
 
     def _shortage_totals(self) -> Totals:
         misses = self.plane.misses.totals()
-        store = self.plane.store
-        evicted_blocks = store.stats().evictions_total + store.quota_evictions
-        return Totals(misses.prompt_tokens, misses.computed[Cause.EVICTED], evicted_blocks)
+        stats = self.plane.store.stats()
+        evicted_blocks = stats.evictions_total + self.plane.store.quota_evictions
+        deleted_blocks = stats.commits_total - stats.blocks_live - evicted_blocks
+        return Totals(misses.prompt_tokens, misses.computed[Cause.EVICTED], evicted_blocks, deleted_blocks)
 
     def _on_blocks_stored(self, keys: Sequence[int]) -> None:
         self.plane.retention.guard.on_blocks_stored(keys)

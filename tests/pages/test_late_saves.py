@@ -326,8 +326,9 @@ def test_late_saves_continue_after_a_restart_with_the_keeper(cluster, start):
     start(agent, LateEngine).close()  # makes memory short
     engine = start(agent, LateEngine, can_save_late=True)
     eventually(lambda: engine.pool.poll_saves() and engine.pool.is_memory_short)
+    assert get(agent, "/v1/status")["memory_short"], "also before the engine's next step"
     engine.pool.start_reporting()
-    eventually(lambda: get(agent, "/v1/status")["saves_late"])
+    engine.report()
     keys = engine.prefill(PAGES, put(agent, new_keys(3)) + new_keys(5))
     agent.kill()
     agent.launch()
@@ -338,3 +339,22 @@ def test_late_saves_continue_after_a_restart_with_the_keeper(cluster, start):
     engine.pool.expire(PAGES, [])
     eventually(lambda: stored(agent, keys) == 8, PATIENCE_S)
     assert second_copies(agent) == 0
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["evicted", "deleted"])
+def test_only_evicted_prompts_make_memory_short(agent, start, is_deleted):
+    engine = start(agent, LateEngine, is_short=False)
+    prompts = [put(agent, new_keys(16)) for _ in range((4 << 20) // LAYOUT.block_bytes // 16 + 2)]
+    assert not engine.report(reporting=False), "a full arena proves nothing"
+    if is_deleted:
+        post(agent, "/v1/evict", model=LAYOUT.model)
+        engine.report(reporting=False)
+    evicted_tokens = 'p2pkv_computed_tokens_total{cause="evicted"}'
+
+    def miss_is_counted():
+        with agent.client() as client:
+            client.open(LAYOUT).match(prompts[0])
+        return agent.metric(evicted_tokens)
+
+    eventually(miss_is_counted, PATIENCE_S)
+    assert engine.report(reporting=False) is not is_deleted

@@ -30,8 +30,9 @@ class Totals(NamedTuple):
     """A node's counters since its start."""
 
     prompt_tokens: int
-    missed_tokens: int  # recomputed because they had been evicted
+    missed_tokens: int  # recomputed because they had been evicted or deleted
     evicted_blocks: int
+    deleted_blocks: int
 
 
 class _Sample(NamedTuple):
@@ -76,7 +77,7 @@ class MemoryShortage:
         self._arena_bytes = arena_bytes
         self._totals = totals
         self._clock = clock
-        self._previous = Totals(0, 0, 0)
+        self._previous = Totals(0, 0, 0, 0)
         self._updated_at = clock()
         self._evicted_at = -math.inf
         self._evidence_at = -math.inf
@@ -111,6 +112,8 @@ class MemoryShortage:
         prompt_tokens = totals.prompt_tokens - self._previous.prompt_tokens
         if totals.evicted_blocks > self._previous.evicted_blocks:
             self._evicted_at = now
+        elif totals.deleted_blocks > self._previous.deleted_blocks:
+            self._evicted_at = -math.inf  # misses prove nothing until the freed memory is full again
         decay = math.exp((self._updated_at - now) / WINDOW_S)
         self._prompt_tokens = decay * self._prompt_tokens + prompt_tokens
         self._evidence_tokens *= decay

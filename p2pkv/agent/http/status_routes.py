@@ -87,7 +87,7 @@ def status_of(
         hit_tokens=hit_tokens,
         peers={state.value: states[state] for state in PeerState},
         findings=findings,
-        saves_late=bool(plane.hbm.late_pages.late_pools),
+        memory_short=plane.hbm.late.is_memory_short,
         shared_storage=plane.tiers.blocks.shared is not None,
         pool=pool,
         memory=_kept(plane),

@@ -257,7 +257,7 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     curve: Annotated[CapacityCurve | None, Meta(description="Null without recent lookups.")] = None
     curve_advice: list[str] = []
     disks: list[DiskStatus] = []
-    saves_late: Annotated[bool, Meta(description="True while memory is short, and GPU pages add to the arena.")] = False
+    memory_short: Annotated[bool, Meta(description="True while GPU pages are saved late, to add to the arena.")] = False
 
 
 class ExaminedRow(msgspec.Struct, kw_only=True):

@@ -66,7 +66,7 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         full = bar(tier["used_bytes"] / tier["bytes"])
         detail = f"{size(tier['used_bytes'])} of {size(tier['bytes'])} in {tier['blocks']} blocks"
         rows.append((tier["tier"], f"{full} {detail}, {size(tier['pinned_bytes'])} pinned"))
-    if report.get("saves_late"):
+    if report.get("memory_short"):
         rows.append(("", "memory is short: GPU pages add to the arena, and are saved only before their reuse"))
     if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
         rows.append(("shared", "configured; the node with the lowest ID reports its size"))

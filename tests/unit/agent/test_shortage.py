@@ -12,12 +12,12 @@ LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block
 class Node:
     def __init__(self, arena_blocks: int = 1_000) -> None:
         self.now = 0.0
-        self.totals = Totals(0, 0, 0)
+        self.totals = Totals(0, 0, 0, 0)
         self.shortage = MemoryShortage(arena_blocks * LAYOUT.block_bytes, lambda: self.totals, lambda: self.now)
 
-    def advance(self, seconds: float, tokens: int = 0, missed: int = 0, evicted: int = 0) -> bool:
+    def advance(self, seconds: float, tokens: int = 0, missed: int = 0, evicted: int = 0, deleted: int = 0) -> bool:
         self.now += seconds
-        self.totals = Totals(*map(sum, zip(self.totals, (tokens, missed, evicted), strict=True)))
+        self.totals = Totals(*map(sum, zip(self.totals, (tokens, missed, evicted, deleted), strict=True)))
         self.shortage.update()
         return self.shortage.is_short
 
@@ -29,6 +29,14 @@ class Node:
 )
 def test_shortage_takes_both_evictions_and_misses(missed: int, evicted: int, is_short: bool) -> None:
     assert Node().advance(1, 100_000, missed, evicted) is is_short
+
+
+def test_misses_after_a_deletion_count_once_the_arena_evicts_again() -> None:
+    node = Node()
+    node.advance(1, 1_000, evicted=10)
+    node.advance(1, deleted=10)
+    assert not node.advance(1, 1_000, missed=1_000)
+    assert node.advance(1, 1_000, missed=1_000, evicted=10, deleted=10)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
