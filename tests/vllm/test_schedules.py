@@ -137,8 +137,9 @@ def test_late_saves_survive_a_preemption_an_abort_and_an_agent_restart(cell):
 def test_lead_that_misses_a_change_of_the_free_queue_is_found(cell, monkeypatch, hook):
     monkeypatch.setattr("p2pkv.connectors.vllm.paged.scheduler.check_free_queue", ignore)
     monkeypatch.setattr(Lead, hook, ignore)
+    hit_oldest_pages = [Ask(0, 1, 40), Finish(0), Ask(0, 0, 195), Finish(0)]
     with pytest.raises(WrongLead):
-        run(cell, Scenario(Settings(nodes=(0,), pages=15), [Shortage(0), Read(0, 0, blocks=4)]))
+        run(cell, Scenario(Settings(nodes=(0,), pages=15), [Shortage(0), Read(0, 0, blocks=4), *hit_oldest_pages]))
 
 
 @pytest.mark.parametrize(
