@@ -202,6 +202,9 @@ class _SimulatedRequest:
         self._assign(placement, match)
         return Attempt.PLACED
 
+    def on_lack_of_memory(self) -> None:
+        """Do nothing, because the simulated engines have no limit on GPU memory."""
+
     def prefill_s(self) -> float:
         fleet = self._fleet
         return uncached_tokens(self._query(), fleet.longest_prefix(self._keys)) / fleet.parameters.tokens_per_s

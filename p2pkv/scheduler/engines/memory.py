@@ -102,6 +102,12 @@ class GpuMemory:
         excess_tokens = max(0.0, used_tokens + needed_tokens - usable_tokens)
         return min(excess_tokens, used_tokens)  # an empty engine takes any request
 
+    def may_fit(self, footprint: Footprint, in_pages_tokens: int) -> bool:
+        """Return whether a request fits if other clients' requests hold the part that is in the engine's pages."""
+        if not self._foreign_requests:
+            return False
+        return not self.lacking_tokens(Footprint(max(0, footprint.tokens - in_pages_tokens)))
+
     def wait_s(self, footprint: Footprint, now: float) -> float:
         """Return the predicted time until a request fits. Answers have unknown lengths, so each running request is
         assumed to be equally likely to end at any moment.

@@ -101,9 +101,15 @@ class Engines(NamedTuple):
     def with_room(self, request: Request, match: PrefixMatch, overdue_at: float) -> Engines:
         """Return the engines whose GPU memory has room for a held request.
 
-        If a role has none, return those at which other requests would take the room first: they wait inside the
-        engine, or it still takes them after ``overdue_at``. The engine's own queue then keeps the request's place.
+        If a role has none, return those at which it may share its prefix with requests that this router cannot see.
+        Otherwise, return those at which other requests would take the room first: they wait inside the engine, or it
+        still takes them after ``overdue_at``. The engine's own queue then keeps the request's place.
         """
+
+        def may_fit_at(engine: Endpoint) -> bool:
+            own_match = match.of(engine)
+            _, (in_pages_blocks, *_) = own_match.local_to(engine)
+            return engine.memory.may_fit(match.footprint(engine, request), in_pages_blocks * own_match.block_tokens)
 
         def is_passed_at(engine: Endpoint) -> bool:
             return engine.foreign_waiting > 0 or engine.memory.admitted_at > overdue_at
@@ -115,6 +121,9 @@ class Engines(NamedTuple):
             roomy = [engine for engine in engines if has_room(engine, request, match)]
             if roomy:
                 return roomy
+            may_have_room = [engine for engine in engines if may_fit_at(engine)]
+            if may_have_room:
+                return may_have_room
             if all(map(is_too_long_for, engines)):  # it is rejected at once, unless its length is overestimated
                 return engines
             return [engine for engine in engines if is_passed_at(engine)]

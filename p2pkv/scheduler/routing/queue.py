@@ -75,6 +75,9 @@ class Waiter(Protocol):
         free engines by returning a busy one. ``deferred_s`` is the time since the request first did that.
         """
 
+    def on_lack_of_memory(self) -> None:
+        """Record that the request waits for GPU memory, or behind one that does."""
+
     def prefill_s(self) -> float:
         """Return the time to compute the part of the prompt that is not cached anywhere."""
 
@@ -319,6 +322,7 @@ class RequestQueue:
                 busy.add(attempt)
                 deferrals[lane] += 1
             elif attempt is Attempt.NO_ROOM:
+                entry.waiter.on_lack_of_memory()
                 first_without_room.setdefault(lane, entry)
                 deferrals[lane] += 1
             if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:

@@ -128,7 +128,8 @@ class HeldRequest:
         held = decision.request.now - self._arrived_at, self._priority
         self._on_placed(decision._replace(held=held, held_for_memory=self._lacked_memory))
 
-    def _on_lack_of_memory(self) -> None:
+    def on_lack_of_memory(self) -> None:
+        """Count the request as held for GPU memory, once."""
         if not self._lacked_memory:
             self._traffic.held_for_memory += 1
         self._lacked_memory = True
@@ -146,18 +147,17 @@ class HeldRequest:
         free = eligible.with_capacity(now)
         if not free.decoders:
             if any(engine.memory.overcommitted for engine in eligible.decoders):
-                self._on_lack_of_memory()
+                self.on_lack_of_memory()
             if eligible.decoders and all(each.crowded for each in eligible.decoders):
                 queue.suspend(self._pool, ReleaseReason.OTHER_CLIENTS)
             return Attempt.NO_CAPACITY
-        # The prompt's keys do not change, so a request that still lacks room needs no new lookup.
+        # A request that still lacks room needs no new lookup, because prefill_s() renews it often enough.
         is_first_lookup = self._lookup is None
         if self._lookup is None:
             self._lookup = chooser.look_up(self._prepared, engines, now)
         request, match = self._lookup
         free = free.with_room(request, match, self._arrived_at + queue.passed_s)
         if not free.decoders:
-            self._on_lack_of_memory()
             self._search_at = now + (len(eligible.decoders) - SHORTLIST_SIZE) * ROOM_SEARCH_S
             return Attempt.NO_ROOM
         if not is_first_lookup:
@@ -165,7 +165,7 @@ class HeldRequest:
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)
         if isinstance(placement, Endpoint):
             if not has_room(placement, request, match):
-                self._on_lack_of_memory()
+                self.on_lack_of_memory()
             return placement
         decision = chooser.decide(
             self._prepared, engines._replace(spare=eligible.spare), request, match, placement, keep_first=True
@@ -177,7 +177,8 @@ class HeldRequest:
         """Return the time to compute the part of the prompt that is not cached anywhere."""
         if not (engines := self._engines()).decoders:
             return 0.0
-        request, match = self._chooser.look_up(self._prepared, engines, time.monotonic())
+        self._lookup = self._chooser.look_up(self._prepared, engines, time.monotonic())
+        request, match = self._lookup
         return uncached_tokens(request, match) * usual_token_s(engines.prefillers or engines.decoders)
 
     def prefetch(self) -> None:

@@ -68,6 +68,9 @@ class Waiter:
         self.fleet.placed.append(self.name)
         return Attempt.PLACED
 
+    def on_lack_of_memory(self):
+        pass
+
     def prefill_s(self):
         return self.cost_s
 

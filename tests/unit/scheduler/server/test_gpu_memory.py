@@ -214,6 +214,46 @@ async def test_request_is_placed_when_other_routers_requests_end():
 
 
 @in_virtual_time
+async def test_requests_behind_one_without_room_count_as_held_for_memory():
+    fleet = Fleet()
+    running = await fleet.fill()
+    held = [await fleet.send(new_prompt(4_000)) for _ in range(4)]
+    await asyncio.sleep(1)
+    fleet.assert_memory_waits(4)
+    for request in running:
+        await request.end()
+    await asyncio.sleep(1)
+    assert all("held_for=gpu_memory" in request.why for request in held)
+
+
+@pytest.mark.parametrize("is_indexed_late", [False, True])
+@in_virtual_time
+async def test_request_joins_another_routers_request_with_the_same_prefix(is_indexed_late):
+    fleet = Fleet()
+    fleet.foreign_tokens = {engine: [6_000] for engine in fleet.engines}
+    fleet.scrape()
+    prefix = new_prompt(6_000)
+    fleet.cache(prefix, fleet.engines[1], Tier.DRAM if is_indexed_late else Tier.HBM)
+    request = await fleet.send(prefix + new_prompt(50))
+    if is_indexed_late:
+        assert request.engine is None
+        fleet.cache(prefix, fleet.engines[1], Tier.HBM)
+        await asyncio.sleep(1)
+    assert request.engine is fleet.engines[1]
+
+
+@in_virtual_time
+async def test_prefix_in_free_pages_makes_no_room_beside_own_requests():
+    fleet = Fleet()
+    prefix = new_prompt(4_000)
+    fleet.cache(prefix, fleet.engines[1], Tier.HBM)
+    await fleet.fill(6_000)
+    fleet.scrape()
+    request = await fleet.send(prefix + new_prompt(50))
+    assert request.engine is None
+
+
+@in_virtual_time
 async def test_large_fleet_is_not_searched_for_room_at_every_tick():
     fleet = Fleet(1_000)
     fleet.foreign_tokens = {engine: [8_000] for engine in fleet.engines}
