@@ -52,7 +52,7 @@ class Fallbacks:
         """
         cause = fallback.cause
         basis = "load" if cause is Cause.BODY_UNREAD else "load and this router's own history"
-        message = f"requests are routed by {basis}, not by the index: {fallback.printable}"
+        message = f"some requests were routed by {basis}, not by the index: {fallback.printable}"
         if cause not in self._latest or now - self._latest[cause][0] >= RECENT_S:
             log.warning("%s", message)
         self.counts[cause] += 1
