@@ -309,7 +309,9 @@ class RoutedRequest:
 
     def _within_queue_limit(self, chosen: RoutingDecision) -> RoutingDecision:
         limit_s = self._traffic.settings.queue_max_s
-        within = [each for each in chosen.order if not limit_s or each.queue_s <= limit_s]
+        if not limit_s:
+            return chosen
+        within = [candidate for candidate in chosen.order if candidate.memory_s + candidate.queue_s <= limit_s]
         if not within:
             message = f"every engine for this request has a queue of more than {limit_s:g} s (router.queue_max_s)"
             raise self._traffic.refuse(429, message)

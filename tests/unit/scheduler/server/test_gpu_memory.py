@@ -214,6 +214,14 @@ async def test_request_is_placed_when_other_routers_requests_end():
 
 
 @in_virtual_time
+async def test_limit_on_the_predicted_wait_includes_the_wait_for_memory():
+    fleet = Fleet(queue_max_s=5)
+    await fleet.fill()
+    request = await fleet.send(new_prompt(4_000))
+    assert request.task.exception().status == 429
+
+
+@in_virtual_time
 async def test_requests_behind_one_without_room_count_as_held_for_memory():
     fleet = Fleet()
     running = await fleet.fill()
