@@ -110,10 +110,12 @@ class MemoryShortage:
         now = self._clock()
         totals = self._totals()
         prompt_tokens = totals.prompt_tokens - self._previous.prompt_tokens
-        if totals.evicted_blocks > self._previous.evicted_blocks:
-            self._evicted_at = now
-        elif totals.deleted_blocks > self._previous.deleted_blocks:
+        evicted_blocks = totals.evicted_blocks - self._previous.evicted_blocks
+        deleted_blocks = totals.deleted_blocks - self._previous.deleted_blocks
+        if deleted_blocks > evicted_blocks:
             self._evicted_at = -math.inf  # misses prove nothing until the freed memory is full again
+        elif evicted_blocks:
+            self._evicted_at = now
         decay = math.exp((self._updated_at - now) / WINDOW_S)
         self._prompt_tokens = decay * self._prompt_tokens + prompt_tokens
         self._evidence_tokens *= decay

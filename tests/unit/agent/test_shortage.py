@@ -34,7 +34,7 @@ def test_shortage_takes_both_evictions_and_misses(missed: int, evicted: int, is_
 def test_misses_after_a_deletion_count_once_the_arena_evicts_again() -> None:
     node = Node()
     node.advance(1, 1_000, evicted=10)
-    node.advance(1, deleted=10)
+    node.advance(1, evicted=10, deleted=500)
     assert not node.advance(1, 1_000, missed=1_000)
     assert node.advance(1, 1_000, missed=1_000, evicted=10, deleted=10)
 
