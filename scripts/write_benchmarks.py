@@ -259,7 +259,7 @@ def capacity_tables(report: Report) -> str:
         "longest_wait_s": "Longest wait, s",
         "recomputed_percent": "Recomputed, %",
     }
-    columns = common | {"overload_tokens_per_s_gpu": "Tokens/s at twice the sessions"}
+    columns = common | {"overload_tokens_per_s_gpu": "Tokens/s per GPU at twice the sessions"}
     rows = []
     for row in capacities:
         bound = "" if row["relation"] == "=" else row["relation"]

@@ -197,7 +197,7 @@ def ratio_rows(table: Table) -> Iterator[RatioRow]:
             others = [] if is_rival(name) else rivals
             if name.endswith(AGAIN):
                 others = [runs for other, runs in systems.items() if other + AGAIN == name]
-            elif name.partition("+")[0] == P2PKV:
+            elif name.partition(AT_VERSION)[0].partition("+")[0] == P2PKV:
                 others = [runs for runs in rivals if runs[0].system.startswith("offload")] or rivals
             for figure in FIGURES if others else ():
                 rows, sign = [compare(own, other, figure) for other in others], -1 if figure == THROUGHPUT else 1

@@ -240,6 +240,7 @@ def test_an_overload_is_compared_with_the_peak_and_with_every_rival():
     assert claims(points)["p2pkv-router.overload"].value == 1.5
     without_overload = host_sweep("mooncake", 40)[:-1]
     assert not claims(points + without_overload)["p2pkv-router.overload"].ok
+    assert "p2pkv-router.overload_share" not in claims(host_sweep("p2pkv-router", 50)[:-1])
 
 
 def test_an_overload_ends_a_sweep_and_the_next_seed_starts_at_its_capacity(tmp_path):

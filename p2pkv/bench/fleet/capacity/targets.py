@@ -37,7 +37,8 @@ def targets(points: Sequence[Point], sizing: Sizing) -> Iterator[Target]:
                 yield _objective_met(regime, system, runs)
             if system in (P2PKV, ROUTED):
                 yield from _session_targets(regime, system, systems)
-            if system == ROUTED and regime.overloads:
+            has_overload = any(not math.isnan(outcome.overload_share) for outcome in runs.values())
+            if system == ROUTED and regime.overloads and has_overload:
                 yield from _overload_targets(regime, systems)
             if system + AGAIN in systems:
                 yield _repeatability(regime, system, systems)
