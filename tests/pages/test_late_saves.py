@@ -69,6 +69,10 @@ def dropped(agent, reason):
     return agent.metric(f'p2pkv_hbm_dropped_saves_total{{reason="{reason}"}}')
 
 
+def status_text(agent):
+    return run_command(["status"], {**os.environ, "P2PKV_HTTP_PORT": str(agent.http_port)}).stdout
+
+
 def findings(agent):
     return {finding["name"]: finding["level"] for finding in get(agent, "/v1/status")["findings"]}
 
@@ -135,16 +139,12 @@ def test_flush_gives_up_on_an_agent_that_hangs_meanwhile(agent, engine, monkeypa
 
 
 def test_switching_off_saves_all_pages_and_switching_on_makes_the_copies_spare(agent, engine):
-    def status():
-        return run_command(["status"], {**os.environ, "P2PKV_HTTP_PORT": str(agent.http_port)}).stdout
-
     keys = engine.prefill(PAGES)
-    assert "memory is short" in status()
+    assert "memory is short" in status_text(agent)
     engine.report(reporting=False)
     keys += engine.prefill(range(8, 12))
     assert stored(agent, keys) == 12
     assert second_copies(agent) == 0
-    assert "memory is short" not in status()
     engine.report()
     assert second_copies(agent) == 12
 
@@ -154,6 +154,7 @@ def test_ample_memory_or_a_disk_keeps_eager_saves(cluster, start, tmp_path, has_
     [agent] = cluster.start(settings={"disk.path": tmp_path, "disk.capacity": "128MiB"} if has_disk else {})
     engine = start(agent, LateEngine, is_short=has_disk)
     assert not engine.report()
+    assert "memory is short" not in status_text(agent)
     assert stored(agent, engine.prefill(PAGES)) == 8
     assert second_copies(agent) == 0
 
