@@ -31,10 +31,8 @@ TICK_S: Final = 0.05
 YIELD_FACTOR: Final = 30.0
 """Seconds for which a request lets later ones pass, per second of its own prefill."""
 YIELD_SHARE: Final = 0.5
-"""Upper bound of that time, as a fraction of the queue's timeout."""
-HOLD_YIELD_SHARE: Final = 0.9
-"""The same in the default queue, whose timeout rejects nothing. Beyond capacity, each uncached prompt evicts a cached
-one, so throughput depends on how long such prompts wait.
+"""Upper bound of that time, as a fraction of the timeout of a queue that rejects. The default queue needs no bound,
+because its timeout sends the request to an engine.
 """
 COLD_S: Final = 0.3
 """Prefill time from which a request may not pass one that waits for GPU memory. Its prefill would slow the running
@@ -381,8 +379,8 @@ class RequestQueue:
 
     def _yield_s(self, entry: _Entry) -> float:
         """Return for how long a request lets later ones pass."""
-        timeout_share = YIELD_SHARE if self.rejects else HOLD_YIELD_SHARE
-        return min(YIELD_FACTOR * entry.prefill_s, timeout_share * self.timeout_s)
+        yield_max_s = YIELD_SHARE * self.timeout_s if self.rejects else math.inf
+        return min(YIELD_FACTOR * entry.prefill_s, yield_max_s)
 
     def _remove(self, entry: _Entry) -> None:
         ticket = entry.ticket

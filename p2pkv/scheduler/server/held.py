@@ -10,7 +10,8 @@ from typing import Final
 from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
-from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place_with_capacity
+from p2pkv.scheduler.routing.overflow import overflow_engines
+from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch, predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
 from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, ReleaseReason, Ticket
@@ -36,6 +37,10 @@ _RELEASE_CAUSES: Final = {
     ReleaseReason.OTHER_CLIENTS: "other clients or routers keep the engines full",
     ReleaseReason.SHUTDOWN: "the router is stopping",
 }
+_THRASHING: Final = (
+    "the open sessions exceed the caches, so uncached prompts queue at a part of the engines. "
+    "Add host memory, a disk tier or replicas"
+)
 
 
 def _header(headers: Mapping[str, str], name: str) -> str:
@@ -116,13 +121,22 @@ class HeldRequest:
             self._release(released)
 
     def _release(self, reason: ReleaseReason) -> None:
-        """Place the request on the best engine, although that may be busy."""
-        traffic, engines = self._traffic, self._selection.current()
+        """Place the request on an engine, although that may be busy."""
+        traffic = self._traffic
+        chooser = self._chooser
+        engines = self._prepared.fitting(self._selection.current())
         if not engines.decoders:
             raise traffic.refuse(503, NO_ENGINE)
         traffic.released[reason] += 1
         traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
-        self._start(self._chooser.rank(self._prepared, engines))
+        request, match = chooser.look_up(self._prepared, engines, time.monotonic())
+        if reason is ReleaseReason.TIMEOUT:
+            overflow = overflow_engines(engines.eligible(chooser.policy, request), request, match)
+            if overflow is not None:
+                traffic.report("overload", _THRASHING, "thrashing")
+                engines = overflow
+        placement = place(chooser.policy, engines, request, match)
+        self._start(chooser.decide(self._prepared, engines, request, match, placement))
 
     def _start(self, decision: RoutingDecision) -> None:
         held = decision.request.now - self._arrived_at, self._priority

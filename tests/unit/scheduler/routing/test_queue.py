@@ -119,14 +119,12 @@ async def test_cached_requests_pass_a_cold_one_for_a_limited_time():
 
 
 @in_virtual_time
-async def test_cached_requests_pass_a_cold_one_for_longer_in_the_default_queue():
+async def test_cached_requests_pass_a_cold_one_until_the_default_queue_releases_it():
     fleet = Fleet(timeout_s=100.0, rejects=False)
     await fleet.send("cold", 60.0)
-    await asyncio.sleep(89)
-    await fleet.send("early")
-    await asyncio.sleep(2)
+    await asyncio.sleep(98)
     await fleet.send("late")
-    assert await fleet.release(3) == ["early", "cold", "late"]
+    assert await fleet.release(2) == ["late", "cold"]
 
 
 @in_virtual_time
