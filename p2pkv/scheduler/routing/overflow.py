@@ -2,7 +2,7 @@
 
 When the open sessions exceed all caches, each uncached prompt evicts a cached one. The default queue cannot hold such
 prompts for long. Spread over all engines, they would delay every cached turn until that has been evicted too. They
-therefore queue inside a part of the engines, the *overflow engines*, and the others keep serving cached turns.
+therefore queue inside a subset of the engines, the *overflow engines*, and the others keep serving cached turns.
 """
 
 from __future__ import annotations
@@ -14,30 +14,55 @@ from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.predict import PrefixMatch, uncached_tokens, usual_token_s
-from p2pkv.scheduler.routing.queue import COLD_S
-from p2pkv.wire.causes import Cause
+from p2pkv.scheduler.routing.queue import COLD_S, HOLD_S
+from p2pkv.wire.causes import EVICTION_AGES_S
 
 THRASHING_SHARE: Final = 0.25
-"""Share of the recently computed tokens that had been evicted, from which a fleet is thrashing. Below it, a backlog
-consists of new prompts, and ends soonest on all engines.
+"""Share of the recently computed tokens that had just been evicted, from which a fleet is thrashing. Below it, a
+backlog consists of new prompts, and ends soonest on all engines.
 """
+RECENT_AGE_BUCKETS: Final = EVICTION_AGES_S.index(900) + 1
+"""The evictions that count. A prompt that returns later says nothing about the sessions that are open now."""
 OVERFLOW_SHARE: Final = 0.4
 """Share of the engines that are overflow engines. A smaller one lengthens the wait of uncached prompts."""
 
 
-def overflow_engines(engines: Engines, request: Request, match: PrefixMatch) -> Engines | None:
-    """Return the engines for a request that the queue can hold no longer, or None if it may go to any of them."""
-    decoders = engines.decoders
-    if engines.prefillers or len(decoders) < 2:
-        return None
-    missing_tokens = uncached_tokens(request, match)
-    is_mostly_uncached = missing_tokens > request.tokens / 2
-    has_long_prefill = missing_tokens * usual_token_s(decoders) >= COLD_S
-    if not (is_mostly_uncached and has_long_prefill and _is_thrashing(decoders)):
-        return None
-    by_name = sorted(decoders, key=lambda engine: engine.name)  # so that all routers choose the same engines
-    count = max(1, int(OVERFLOW_SHARE * len(by_name)))
-    return engines._replace(decoders=by_name[:count], spare=[*by_name[count:], *engines.spare])
+class Overflow:
+    """Chooses the engines for the requests that the default queue can hold no longer.
+
+    Sessions send uncached turns no faster than their engines answer. A burst can, and the other engines would idle
+    after it. The overflow engines therefore get at most the prefill that their whole pool could compute meanwhile, plus
+    ``HOLD_S`` of it.
+
+    Attributes:
+        requests: the number of requests that were sent to overflow engines.
+    """
+
+    def __init__(self) -> None:
+        self.requests = 0
+        self._computed_at: dict[str, float] = {}  # by pool: when all its engines together would have finished them
+
+    def take(self, pool: str, engines: Engines, request: Request, match: PrefixMatch) -> Sequence[Endpoint]:
+        """Return the overflow engines for a request and count it, or return none if it may go to any engine."""
+        decoders = engines.decoders
+        if engines.prefillers or len(decoders) < 2 or not match.keys:
+            return ()
+        missing_tokens = uncached_tokens(request, match)
+        prefill_s = missing_tokens * usual_token_s(decoders)
+        is_cold = missing_tokens > request.tokens / 2 and prefill_s >= COLD_S
+        if not is_cold or not _is_thrashing(decoders):
+            return ()
+
+        now = request.now
+        self._computed_at = {name: at for name, at in self._computed_at.items() if at > now}
+        computed_at = self._computed_at.get(pool, now)
+        is_burst = computed_at > now + HOLD_S
+        if is_burst:
+            return ()
+        self._computed_at[pool] = computed_at + prefill_s / len(decoders)
+        self.requests += 1
+        by_name = sorted(decoders, key=lambda engine: engine.name)  # so that all routers choose the same engines
+        return by_name[: round(OVERFLOW_SHARE * len(by_name))]
 
 
 def _is_thrashing(engines: Sequence[Endpoint]) -> bool:
@@ -46,6 +71,6 @@ def _is_thrashing(engines: Sequence[Endpoint]) -> bool:
     computed_tokens = 0
     for stats in stats_by_node.values():
         if stats is not None and stats.misses is not None:
-            evicted_tokens += stats.misses.computed.get(Cause.EVICTED, 0)
+            evicted_tokens += sum(stats.misses.evicted_by_age[:RECENT_AGE_BUCKETS])
             computed_tokens += sum(stats.misses.computed.values())
     return evicted_tokens > THRASHING_SHARE * computed_tokens

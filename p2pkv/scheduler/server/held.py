@@ -10,7 +10,6 @@ from typing import Final
 from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
-from p2pkv.scheduler.routing.overflow import overflow_engines
 from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch, predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
@@ -38,7 +37,7 @@ _RELEASE_CAUSES: Final = {
     ReleaseReason.SHUTDOWN: "the router is stopping",
 }
 _THRASHING: Final = (
-    "the open sessions exceed the caches, so uncached prompts queue at a part of the engines. "
+    "the open sessions exceed the caches, so uncached prompts queue at a subset of the engines. "
     "Add host memory, a disk tier or replicas"
 )
 
@@ -131,12 +130,20 @@ class HeldRequest:
         traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
         request, match = chooser.look_up(self._prepared, engines, time.monotonic())
         if reason is ReleaseReason.TIMEOUT:
-            overflow = overflow_engines(engines.eligible(chooser.policy, request), request, match)
-            if overflow is not None:
-                traffic.report("overload", _THRASHING, "thrashing")
-                engines = overflow
+            engines = self._narrow_to_overflow(engines, request, match)
         placement = place(chooser.policy, engines, request, match)
         self._start(chooser.decide(self._prepared, engines, request, match, placement))
+
+    def _narrow_to_overflow(self, engines: Engines, request: Request, match: PrefixMatch) -> Engines:
+        """Make all decoders but the overflow engines spare, if the request belongs on those."""
+        eligible = engines.eligible(self._chooser.policy, request)
+        overflow = self._traffic.overflow.take(self._pool, eligible, request, match)
+        if not overflow:
+            return engines
+        self._traffic.report("overload", _THRASHING, "thrashing")
+        chosen = set(overflow)
+        others = [engine for engine in engines.decoders if engine not in chosen]
+        return engines._replace(decoders=overflow, spare=[*others, *engines.spare])
 
     def _start(self, decision: RoutingDecision) -> None:
         held = decision.request.now - self._arrived_at, self._priority

@@ -3,97 +3,151 @@
 import asyncio
 import math
 import time
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
 
+from p2pkv.scheduler.plugins import Request
+from p2pkv.scheduler.routing.overflow import Overflow
+from p2pkv.scheduler.routing.placement import Engines
+from p2pkv.scheduler.routing.predict import NO_MATCH
 from p2pkv.scheduler.routing.queue import HOLD_S
-from p2pkv.wire.causes import Cause
+from p2pkv.scheduler.server import metrics
+from p2pkv.wire.causes import EVICTION_AGES_S, Cause
 from p2pkv.wire.peer import RecentMisses
-from tests.unit.scheduler.server.test_gpu_memory import Fleet, in_virtual_time, new_prompt
+from tests.unit.scheduler.server.simulated_fleet import Fleet, in_virtual_time, new_prompt
 
 ENGINES = 5
 PROMPT_TOKENS = 8_000
-THRASHING = {Cause.EVICTED: 600, Cause.NEW: 400}
 
 
-async def full_fleet(computed):
-    """Return a fleet without GPU memory, whose agents have recently computed tokens for the given causes."""
+async def full_fleet(evicted_tokens=600, new_tokens=400, age_s=60, token_s=1e-4):
+    """Return a fleet without GPU memory, whose agents have recently computed those tokens. By default, it thrashes."""
     fleet = Fleet(ENGINES)
     await fleet.fill()
+    computed = {Cause.EVICTED: evicted_tokens, Cause.NEW: new_tokens}
+    by_age = [evicted_tokens if limit_s == age_s else 0 for limit_s in EVICTION_AGES_S]
     for engine in fleet.engines:
-        engine.pace.token_s = 1e-4
-        engine.agent_stats = SimpleNamespace(misses=RecentMisses(900, 10_000, computed, [], 900))
+        engine.pace.token_s = token_s
+        engine.agent_stats = SimpleNamespace(misses=RecentMisses(900, 10_000, computed, by_age, 900))
     return fleet
 
 
 async def engines_of(fleet, prompts, **arguments):
-    """Send prompts, and return the engines that have them after the longest hold."""
+    """Send prompts, and return how many each engine has after the longest hold."""
     requests = [await fleet.send(prompt, **arguments) for prompt in prompts]
     await asyncio.sleep(HOLD_S + 1)
-    return {request.engine for request in requests}
+    return Counter(request.engine for request in requests)
 
 
-def uncached_prompts(tokens=PROMPT_TOKENS):
-    return [new_prompt(tokens) for _ in range(4 * ENGINES)]
+def uncached_prompts():
+    return [new_prompt(PROMPT_TOKENS) for _ in range(4 * ENGINES)]
 
 
-def reports_thrashing(fleet):
-    return any("exceed the caches" in message for _, message in fleet.traffic.problems())
+def assert_overflows(fleet, count):
+    assert f"p2pkv_router_queue_overflows_total {count}.0" in metrics.render(fleet.traffic)
+    is_reported = any("exceed the caches" in message for _, message in fleet.traffic.problems())
+    assert is_reported == bool(count)
 
 
 @in_virtual_time
-async def test_uncached_prompts_queue_at_a_part_of_a_thrashing_fleet():
-    fleet = await full_fleet(THRASHING)
+async def test_uncached_prompts_queue_at_a_subset_of_a_thrashing_fleet():
+    fleet = await full_fleet()
     expected = set(fleet.engines[:2])
     fleet.engines.reverse()  # another router may have discovered them in any order
-    assert await engines_of(fleet, uncached_prompts()) == expected
-    assert reports_thrashing(fleet)
+    assert set(await engines_of(fleet, uncached_prompts())) == expected
+    assert_overflows(fleet, 20)
 
 
-@pytest.mark.parametrize("computed", [{}, {Cause.EVICTED: 100, Cause.NEW: 900}])
 @in_virtual_time
-async def test_burst_of_new_prompts_uses_all_engines(computed):
-    fleet = await full_fleet(computed)
-    assert await engines_of(fleet, uncached_prompts()) == set(fleet.engines)
-    assert not reports_thrashing(fleet)
+async def test_cached_turn_starts_while_uncached_prompts_wait():
+    fleet = await full_fleet()
+    running = list(fleet.requests)
+    await engines_of(fleet, uncached_prompts())
+    prompt = new_prompt(PROMPT_TOKENS)
+    fleet.cache(prompt, fleet.engines[0])
+    turn = await fleet.send(prompt)
+    for request in running:
+        await request.end()
+    await asyncio.sleep(1)
+    assert turn.engine in fleet.engines[2:]
+    assert "memory_ms" not in turn.why
+
+
+@pytest.mark.parametrize(
+    "misses",
+    [{"evicted_tokens": 0, "new_tokens": 0}, {"evicted_tokens": 100, "new_tokens": 900}, {"age_s": 3_600}],
+    ids=["idle", "new prompts", "old evictions"],
+)
+@in_virtual_time
+async def test_fleet_that_does_not_thrash_uses_all_engines(misses):
+    fleet = await full_fleet(**misses)
+    assert set(await engines_of(fleet, uncached_prompts())) == set(fleet.engines)
+    assert_overflows(fleet, 0)
+
+
+@in_virtual_time
+async def test_large_burst_is_spread_evenly_and_later_prompts_overflow_again():
+    fleet = await full_fleet(token_s=40 / PROMPT_TOKENS)
+    counts = await engines_of(fleet, uncached_prompts())
+    assert all(3 <= counts[engine] <= 5 for engine in fleet.engines)
+    assert_overflows(fleet, 4)  # each takes 8 s of all engines' time
+    for request in fleet.requests[ENGINES:]:
+        await request.end()
+    await asyncio.sleep(1)
+    await engines_of(fleet, [new_prompt(PROMPT_TOKENS)])
+    assert_overflows(fleet, 5)
 
 
 @in_virtual_time
 async def test_short_prompt_does_not_queue_behind_long_ones():
-    fleet = await full_fleet(THRASHING)
-    [engine] = await engines_of(fleet, [new_prompt(2_500)])
-    assert engine is not None
-    assert not reports_thrashing(fleet)
+    fleet = await full_fleet()
+    await engines_of(fleet, [new_prompt(2_500)])
+    assert fleet.traffic.released == {"timeout": 1}
+    assert_overflows(fleet, 0)
 
 
 @in_virtual_time
 async def test_mostly_cached_prompt_does_not_queue_behind_uncached_ones():
-    fleet = await full_fleet(THRASHING)
+    fleet = await full_fleet()
     prompt = new_prompt(PROMPT_TOKENS)
     home = fleet.engines[-1]
     fleet.cache(prompt[:4_500], home)
-    assert await engines_of(fleet, [prompt]) == {home}
+    assert set(await engines_of(fleet, [prompt])) == {home}
+
+
+@in_virtual_time
+async def test_no_overflow_without_a_lookup_or_with_prefillers():
+    fleet = await full_fleet()
+    request = Request("m", PROMPT_TOKENS, now=time.monotonic())
+    uncached = NO_MATCH._replace(keys=[1])
+    flat = Engines(fleet.engines)
+    disaggregated = Engines(fleet.engines[1:], fleet.engines[:1])
+    assert Overflow().take("m", flat, request, uncached) == fleet.engines[:2]
+    assert not Overflow().take("m", flat, request, NO_MATCH)
+    assert not Overflow().take("m", disaggregated, request, uncached)
 
 
 @in_virtual_time
 async def test_requests_that_cannot_be_held_use_all_engines():
-    fleet = await full_fleet(THRASHING)
-    assert await engines_of(fleet, uncached_prompts(), has_deadline=True) == set(fleet.engines)
+    fleet = await full_fleet()
+    assert set(await engines_of(fleet, uncached_prompts(), has_deadline=True)) == set(fleet.engines)
 
 
 @in_virtual_time
 async def test_failing_and_draining_engines_are_replaced():
-    fleet = await full_fleet(THRASHING)
+    fleet = await full_fleet()
     failing, draining, healthy, *_ = fleet.engines
     failing.failed(time.monotonic(), pause_s=math.inf)
     draining.draining = True
-    assert await engines_of(fleet, uncached_prompts()) == {healthy}
+    assert set(await engines_of(fleet, uncached_prompts())) == {healthy}
 
 
 @in_virtual_time
 async def test_other_engines_remain_as_fallbacks():
-    fleet = await full_fleet(THRASHING)
-    await engines_of(fleet, [new_prompt(PROMPT_TOKENS)])
-    decision = fleet.requests[-1].routed._chosen
-    assert {candidate.endpoint for candidate in decision.order} == set(fleet.engines)
+    fleet = await full_fleet()
+    await engines_of(fleet, uncached_prompts())
+    order = [candidate.endpoint for candidate in fleet.requests[-1].routed._chosen.order]
+    assert set(order[:2]) == set(fleet.engines[:2])
+    assert set(order[2:]) == set(fleet.engines[2:])
