@@ -10,7 +10,7 @@ from typing import Final
 from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
-from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place, place_with_capacity
+from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch, predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
 from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, ReleaseReason, Ticket
@@ -37,7 +37,7 @@ _RELEASE_CAUSES: Final = {
     ReleaseReason.SHUTDOWN: "the router is stopping",
 }
 _THRASHING: Final = (
-    "the open sessions exceed the caches, so uncached prompts queue at a subset of the engines. "
+    "the open sessions exceed the caches, so the excess queues at a subset of the engines. "
     "Add host memory, a disk tier or replicas"
 )
 
@@ -122,22 +122,20 @@ class HeldRequest:
     def _release(self, reason: ReleaseReason) -> None:
         """Place the request on an engine, although that may be busy."""
         traffic = self._traffic
-        chooser = self._chooser
-        engines = self._prepared.fitting(self._selection.current())
+        engines = self._selection.current()
         if not engines.decoders:
             raise traffic.refuse(503, NO_ENGINE)
         traffic.released[reason] += 1
         traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
-        request, match = chooser.look_up(self._prepared, engines, time.monotonic())
         if reason is ReleaseReason.TIMEOUT:
-            engines = self._narrow_to_overflow(engines, request, match)
-        placement = place(chooser.policy, engines, request, match)
-        self._start(chooser.decide(self._prepared, engines, request, match, placement))
+            engines = self._narrow_to_overflow(self._prepared.fitting(engines))
+        self._start(self._chooser.rank(self._prepared, engines))
 
-    def _narrow_to_overflow(self, engines: Engines, request: Request, match: PrefixMatch) -> Engines:
+    def _narrow_to_overflow(self, engines: Engines) -> Engines:
         """Make all decoders but the overflow engines spare, if the request belongs on those."""
+        request = self._prepared.request._replace(now=time.monotonic())
         eligible = engines.eligible(self._chooser.policy, request)
-        overflow = self._traffic.overflow.take(self._pool, eligible, request, match)
+        overflow = self._traffic.overflow.take(self._pool, eligible, request, self.prefill_s())
         if not overflow:
             return engines
         self._traffic.report("overload", _THRASHING, "thrashing")

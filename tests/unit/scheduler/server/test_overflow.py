@@ -9,9 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.scheduler.plugins import Request
-from p2pkv.scheduler.routing.overflow import Overflow
+from p2pkv.scheduler.routing.overflow import ANSWER_S, BURST_S, Overflow
 from p2pkv.scheduler.routing.placement import Engines
-from p2pkv.scheduler.routing.predict import NO_MATCH
 from p2pkv.scheduler.routing.queue import HOLD_S
 from p2pkv.scheduler.server import metrics
 from p2pkv.wire.causes import EVICTION_AGES_S, Cause
@@ -89,13 +88,13 @@ async def test_fleet_that_does_not_thrash_uses_all_engines(misses):
 
 @in_virtual_time
 async def test_large_burst_is_spread_evenly_and_later_prompts_overflow_again():
-    fleet = await full_fleet(token_s=40 / PROMPT_TOKENS)
+    fleet = await full_fleet(token_s=199 / PROMPT_TOKENS)
     counts = await engines_of(fleet, uncached_prompts())
     assert all(3 <= counts[engine] <= 5 for engine in fleet.engines)
-    assert_overflows(fleet, 4)  # each takes 8 s of all engines' time
+    assert_overflows(fleet, 4)  # each takes 40 s of all engines' time
     for request in fleet.requests[ENGINES:]:
         await request.end()
-    await asyncio.sleep(1)
+    await asyncio.sleep(40)
     await engines_of(fleet, [new_prompt(PROMPT_TOKENS)])
     assert_overflows(fleet, 5)
 
@@ -109,24 +108,32 @@ async def test_short_prompt_does_not_queue_behind_long_ones():
 
 
 @in_virtual_time
-async def test_mostly_cached_prompt_does_not_queue_behind_uncached_ones():
+async def test_cached_prompt_starts_no_queue_at_another_engine():
     fleet = await full_fleet()
     prompt = new_prompt(PROMPT_TOKENS)
-    home = fleet.engines[-1]
-    fleet.cache(prompt[:4_500], home)
-    assert set(await engines_of(fleet, [prompt])) == {home}
+    fleet.cache(prompt, fleet.engines[-1])
+    [engine] = await engines_of(fleet, [prompt])
+    assert engine in fleet.engines[:2]
 
 
 @in_virtual_time
-async def test_no_overflow_without_a_lookup_or_with_prefillers():
+async def test_burst_of_cached_prompts_is_limited_too():
+    fleet = await full_fleet()
+    overflow = Overflow()
+    request = Request("m", PROMPT_TOKENS, now=time.monotonic())
+    for _ in range(1_000):
+        overflow.take("m", Engines(fleet.engines), request, 0.0)
+    assert overflow.requests == pytest.approx(ENGINES * BURST_S / ANSWER_S, abs=1)
+
+
+@in_virtual_time
+async def test_pool_with_prefillers_has_no_overflow_engines():
     fleet = await full_fleet()
     request = Request("m", PROMPT_TOKENS, now=time.monotonic())
-    uncached = NO_MATCH._replace(keys=[1])
     flat = Engines(fleet.engines)
     disaggregated = Engines(fleet.engines[1:], fleet.engines[:1])
-    assert Overflow().take("m", flat, request, uncached) == fleet.engines[:2]
-    assert not Overflow().take("m", flat, request, NO_MATCH)
-    assert not Overflow().take("m", disaggregated, request, uncached)
+    assert Overflow().take("m", flat, request, 1.0) == fleet.engines[:2]
+    assert not Overflow().take("m", disaggregated, request, 1.0)
 
 
 @in_virtual_time
