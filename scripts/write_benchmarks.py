@@ -3,6 +3,7 @@
 `make bench` writes results/NAME.json. Benchmarks without a new file keep their published result. Quick runs are
 rejected, because they have too few samples. A benchmark that runs once per trace has files named NAME.TRACE.json.
 `p2pkv bench fleet` is published as two runs, "fleet" and "capacity", each with `--out results/NAME` for its plot.
+The runs "capacity-gpu" and "capacity-other" have other fleets or fewer seeds, and no plot.
 """
 
 from __future__ import annotations
@@ -252,7 +253,7 @@ def ratios_table(report: Report) -> str:
 
 
 def capacity_tables(report: Report) -> str:
-    """Return each system's capacity in each scenario, the sweeps' plot, and the scenarios that have a single point."""
+    """Return each system's capacity in each scenario, and the scenarios that have a single point."""
     capacities = [row for row in report["rows"] if "capacity_in" in row]
     common = {
         "tokens_per_s_gpu": "Tokens/s per GPU",
@@ -266,10 +267,7 @@ def capacity_tables(report: Report) -> str:
         spread = f" ({row['lowest']:.0f}-{row['highest']:.0f})" if row["runs"] > 1 else ""
         sessions = f"{bound}{row['sessions']:.0f}{spread}"
         rows.append([f"`{row['capacity_in']}`", f"`{row['system']}`", sessions, *map(row.get, columns)])
-    parts = [
-        table(["Scenario", "System", "Sessions", *columns.values()], rows),
-        "![Latency, throughput and recomputation by sessions](capacity.svg)",
-    ]
+    parts = [table(["Scenario", "System", "Sessions", *columns.values()], rows)]
     searched = {row["capacity_in"] for row in capacities}
     single = {"sessions": "Sessions", "ttft_p90_s": "p90 TTFT, s", **common, "failed": "Failed"}
     points = [
@@ -284,6 +282,8 @@ def capacity_tables(report: Report) -> str:
 
 TABLES: dict[str, Callable[[Report], str]] = {
     "capacity": capacity_tables,
+    "capacity-gpu": capacity_tables,
+    "capacity-other": capacity_tables,
     "faults": faults_table,
     "fleet": fleet_table,
     "hit": hit_table,
