@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from p2pkv.client.cache import Cache
 from p2pkv.types import Status
-from tests.cluster.agents import AgentProcess, eventually, make_layout, visible
+from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 
 pytestmark = [pytest.mark.cluster]
@@ -145,25 +147,24 @@ def test_timed_out_get_leaks_no_lease(pair: list[AgentProcess]) -> None:
     eventually(nothing_held, 8.0, why="leases are released before they expire")
 
 
-def test_both_agents_read_each_other_at_the_same_time(pair: list[AgentProcess]) -> None:
+def test_both_agents_read_each_other_at_the_same_time(cluster: Cluster) -> None:
+    """Earlier tests have filled the shared pair's arenas, in which one read may evict the other's blocks."""
+    cluster.start(2)
+    cluster.connected()
+    pair = cluster.agents
     a, b = (agent.open(LAYOUT) for agent in pair)
     of_a, of_b = new_keys(100), new_keys(100)
     assert all(a.put(of_a, blocks_of(of_a, BLOCK))) and all(b.put(of_b, blocks_of(of_b, BLOCK)))
     visible(a, of_b)
     visible(b, of_a)
-    failures: list[str] = []
-
-    def read(cache: Cache, keys: list[bytes]) -> None:
-        out = [bytearray(BLOCK) for _ in keys]
-        if not all(cache.get_into(keys, out, deadline_ms=10_000)) or out != blocks_of(keys, BLOCK):
-            failures.append("a block is missing or wrong")
-
-    threads = [threading.Thread(target=read, args=(a, of_b)), threading.Thread(target=read, args=(b, of_a))]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(30)
-    assert not failures
+    out_a, out_b = ([bytearray(BLOCK) for _ in range(100)] for _ in pair)
+    with ThreadPoolExecutor(2) as threads:
+        read_by_a = threads.submit(a.get_statuses, of_b, out_a, 10_000)
+        read_by_b = threads.submit(b.get_statuses, of_a, out_b, 10_000)
+    assert Counter(read_by_a.result() + read_by_b.result()) == {Status.OK: 200}
+    assert out_a == blocks_of(of_b, BLOCK)
+    assert out_b == blocks_of(of_a, BLOCK)
+    eventually(lambda: not any(agent.metric("p2pkv_leases") for agent in pair), why="no lease is left")
 
 
 def test_leases_are_released(pair: list[AgentProcess]) -> None:
