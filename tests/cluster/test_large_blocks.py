@@ -8,12 +8,14 @@ import pytest
 
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.types import BLOCK_BYTES_MAX
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
+from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout
 
 pytestmark = pytest.mark.cluster
 
 LAYOUT = make_layout(204 << 20)
 KEY = b"a chunk of 16 blocks"
+# A read reports no progress within a block, and one of this size takes seconds on a busy machine.
+PATIENT = dict.fromkeys(["transport.stall_ms", "peer.silence_ms", "store.lease_ttl_ms"], FOREVER_MS)
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +34,8 @@ def read(agent: AgentProcess) -> bytearray:
 def test_block_above_the_budget_for_pulls_in_flight_is_pulled(cluster: Cluster, block: bytes, transport: str) -> None:
     if transport == "nixl":
         pytest.importorskip("nixl_cu12")
-    holder, reader = cluster.start(2, capacity="512MiB", transport=transport, settings={"transport.in_flight": "64MiB"})
+    settings = {**PATIENT, "transport.in_flight": "64MiB"}
+    holder, reader = cluster.start(2, capacity="512MiB", transport=transport, settings=settings)
     assert holder.open(LAYOUT).put([KEY], [block], deadline_ms=60_000) == [True]
     assert (read(reader) == block) is True
 
@@ -42,7 +45,7 @@ def test_large_block_is_read_from_lower_tier_after_restart(
     cluster: Cluster, block: bytes, tier: str, tmp_path: Path
 ) -> None:
     place = {"disk.path": tmp_path, "disk.capacity": "512MiB"} if tier == "disk" else {"shared.url": tmp_path}
-    (agent,) = cluster.start(capacity="512MiB", settings={**place, f"{tier}.write": "through"})
+    (agent,) = cluster.start(capacity="512MiB", settings={**PATIENT, **place, f"{tier}.write": "through"})
     assert agent.open(LAYOUT).put([KEY], [block], deadline_ms=60_000) == [True]
     eventually(lambda: agent.metric(f"p2pkv_{tier}_written_blocks_total") == 1, 60)
     assert agent.terminate() == 0
