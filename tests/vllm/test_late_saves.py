@@ -231,6 +231,20 @@ def test_postponed_saves_are_made_up(node, monkeypatch, end):
     assert node.start().computes(*prompts) == TAIL_TOKENS * 2
 
 
+def test_stop_right_after_a_shortage_waits_for_the_saves(node, monkeypatch):
+    monkeypatch.setattr(Executor, "shutdown", lambda executor: None, raising=False)
+    engine = node.start_late()
+    fill(engine, 2)
+    pool = side_of(engine).pool
+    keys = [page.key for page in pool._filled.values()]
+    cache = node.agent.open(pool.layouts[0])
+    with pool._changed:
+        monkeypatch.setattr(pool._expiry, "take", lambda now: None)  # the agent has yet to learn of the change
+        pool._expiry._stop()
+    engine.model_executor.shutdown()
+    assert all(in_arena(cache, keys))
+
+
 def test_unsuitable_engines_never_save_late(node, monkeypatch):
     assert side_of(node.start()).pool._can_save_late
     assert not side_of(node.start({"save": False})).pool._can_save_late

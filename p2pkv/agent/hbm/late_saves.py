@@ -157,10 +157,12 @@ class LateSaves:
 
     async def expire_all(self, pool: Pool) -> None:
         """Queue all last copies in an engine's pages for saving, because it is about to lose them."""
-        if self.applies_to(pool):
-            engine = self._engines[pool]
+        engine = self._engines.get(pool)
+        if engine is None or not engine.has_saved_late:
+            return
+        if engine.saves_late:
             engine.expiring.update(self._pools.table.filled_pages(pool.number))
-            await self._review_pages(engine)
+        await self._review_pages(engine)  # the review at the end of a shortage may not have queued all pages yet
 
     async def _review_pages(self, engine: _Engine) -> None:
         """Apply the rule to all of an engine's pages, in steps that keep the event loop responsive."""

@@ -43,7 +43,7 @@ from p2pkv.wire.pages import (
 FLUSH_S: Final = 1.0
 """Maximum time in seconds that a cache reset waits for pending saves. They normally take about 0.1 s."""
 LATE_FLUSH_S: Final = 10.0
-"""The same while pages are saved late, when the agent may have to copy the whole KV cache."""
+"""The same once pages have been saved late, when the agent may have to copy the whole KV cache."""
 HUNG_S: Final = 3.0
 """The time in seconds after which that wait ends if the agent does not answer probes."""
 RETRY_S: Final = 0.005
@@ -114,6 +114,8 @@ class PoolPublisher:
         self._save = save
         self._can_save_late = can_save_late
         self._expiry = ExpiryReports()
+        self.has_saved_late = False
+        """Whether any saves have been postponed. The agent may still be making up for them after a shortage."""
         self._changed = threading.Condition()
         self._filled: dict[int, FilledPage] = {}
         self._unpublished: dict[int, FilledPage | None] = {}  # by page, oldest change first
@@ -186,6 +188,7 @@ class PoolPublisher:
     def start_reporting(self) -> None:
         """Let the agent postpone each page's save until it is passed to :meth:`expire`."""
         with self._changed:
+            self.has_saved_late = True
             self._expiry.start()
             self._changed.notify()
 
@@ -305,7 +308,7 @@ class PoolPublisher:
         return bool(self._unpublished or self._hit_tokens or self._flush or self._report or self._expiry.can_send)
 
     def _flush_s(self) -> float:
-        return LATE_FLUSH_S if self.is_reporting else FLUSH_S
+        return LATE_FLUSH_S if self.has_saved_late else FLUSH_S
 
     def _take_changes(self, pages_max: int) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""

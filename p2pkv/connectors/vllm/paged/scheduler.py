@@ -410,7 +410,7 @@ class SchedulerSide:
 
     def _save_last_copies(self) -> None:
         """Give the agent time for the saves that it has postponed, before the engine stops."""
-        if self.pool.is_reporting:
+        if self.pool.has_saved_late:
             self.pool.flush()
 
     def _before_reset(self) -> None:
