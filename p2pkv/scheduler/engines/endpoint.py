@@ -180,6 +180,12 @@ class Endpoint:
         return max(self.load.waiting, self.pace.sent)
 
     @property
+    def backlog_requests(self) -> float:
+        """The waiting requests of all clients, if the engine has started none since its last metrics."""
+        sent_since_scrape = self.active - self._active_at_scrape + self._ended_since_scrape
+        return max(self.load.waiting + sent_since_scrape, self.pace.sent)
+
+    @property
     def foreign_waiting(self) -> float:
         """The number of waiting requests in the engine's last metrics that cannot have been this router's own."""
         return max(0.0, self.load.waiting - self._sent_at_scrape)

@@ -88,6 +88,11 @@ class GpuMemory:
         return max(0.0, own_size + self._correction_tokens)
 
     @property
+    def mean_prompt_tokens(self) -> float:
+        """The mean length of this router's prompts at the engine, with shared prefixes counted once, or 0."""
+        return self._own_tokens / max(1, len(self._reservations))
+
+    @property
     def overcommitted(self) -> bool:
         """Whether one of this router's requests already waits for pages inside the engine."""
         return bool(self._reservations) and 0 < self.capacity_tokens < self.used_tokens
@@ -116,12 +121,22 @@ class GpuMemory:
         if not lacking_tokens:
             return 0.0
         own_requests = len(self._reservations)
-        mean_age_s = now - self._sent_at_sum / own_requests if own_requests else 0.0
-        duration_s = max(self._duration_s or FIRST_DURATION_S, mean_age_s)
+        duration_s = max(self._duration_s or FIRST_DURATION_S, self._running_age_s(now))
         one_request_tokens = self.used_tokens / max(1.0, own_requests + self._foreign_requests)
         freed_tokens = max(lacking_tokens, one_request_tokens)
         running_tokens = min(self.used_tokens, self.capacity_tokens)
         return duration_s * freed_tokens / running_tokens
+
+    def _running_age_s(self, now: float) -> float:
+        """Return the mean age of this router's running requests. Each new, waiting one would shorten the prediction."""
+        own_requests = len(self._reservations)
+        if not own_requests:
+            return 0.0
+        if not self.overcommitted:
+            return now - self._sent_at_sum / own_requests
+        running_requests = max(1, int(own_requests * self.capacity_tokens / self.used_tokens))
+        oldest = itertools.islice(self._reservations, running_requests)
+        return now - sum(request.sent_at for request in oldest) / running_requests
 
     def reserve(self, footprint: Footprint, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count a request until :meth:`release`, or until its predicted first token if it ``expires``."""

@@ -2,7 +2,7 @@
 
 When the open sessions exceed all caches, each uncached prompt evicts a cached one. The default queue cannot hold the
 excess for long. Spread over all engines, it would delay every cached turn until that has been evicted too. It therefore
-queues inside a subset of the engines, the *overflow engines*, and the others take only what they can start at once.
+queues inside a subset of the engines, the *overflow engines*, and the others stay available for cached turns.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.predict import usual_token_s
-from p2pkv.scheduler.routing.queue import COLD_S
 from p2pkv.wire.causes import EVICTION_AGES_S
 
 THRASHING_SHARE: Final = 0.25
@@ -24,52 +23,48 @@ backlog consists of new prompts, and ends soonest on all engines.
 RECENT_AGE_BUCKETS: Final = EVICTION_AGES_S.index(900) + 1
 """The evictions that count. A prompt that returns later says nothing about the sessions that are open now."""
 OVERFLOW_SHARE: Final = 0.4
-"""Share of the engines that are overflow engines. A smaller one lengthens the wait inside them."""
-BURST_S: Final = 120.0
-"""Seconds of all engines' time that a burst may queue at the overflow engines. They need up to three times as long,
-which is still well within the 600 s that OpenAI's clients wait.
-"""
+"""The least share of the engines that are overflow engines. A smaller one lengthens the wait inside them."""
+WAIT_MAX_S: Final = 300.0
+"""The predicted wait from which an overflow engine is full. OpenAI's clients time out after twice as long."""
 ANSWER_S: Final = 1.0
-"""The assumed share of an engine's time that one answer takes, in seconds. It limits a burst of cached prompts."""
+"""The assumed share of an engine's time that one answer takes, in seconds."""
+SHORT_PROMPT_S: Final = 0.3
+"""Prefill time of a whole prompt below which it evicts too little to be worth a long wait."""
 
 
-class Overflow:
-    """Chooses the engines for the requests that the default queue can hold no longer.
+def overflow_engines(engines: Engines, eligible: Sequence[Endpoint], request: Request) -> Sequence[Endpoint]:
+    """Return the engines for a request that the default queue can hold no longer, or none if it may go to any.
 
-    Sessions send their turns no faster than their engines answer. A burst can, and the other engines would idle
-    after it. The overflow engines therefore get at most the work that their whole pool could do meanwhile, plus
-    ``BURST_S`` of it.
+    Cached prompts are no exception. Inside another engine, they would start a queue in which prompts are evicted.
 
-    Attributes:
-        requests: the number of requests that were sent to overflow engines.
+    Args:
+        eligible: the engines that are healthy, and that the policy allows.
     """
+    decoders = engines.decoders
+    if engines.prefillers or len(eligible) < 2:
+        return ()
+    token_s = usual_token_s(decoders)
+    is_short = request.tokens * token_s < SHORT_PROMPT_S
+    if is_short or not _is_thrashing(decoders):
+        return ()
 
-    def __init__(self) -> None:
-        self.requests = 0
-        self._computed_at: dict[str, float] = {}  # by pool: when all its engines together would have finished them
+    # All routers choose the same engines. An unhealthy one keeps its place, because its replacement would have the
+    # shortest queue, and get all overflow during a pause of seconds.
+    by_name = sorted(decoders, key=lambda engine: engine.name)
+    usual_count = round(OVERFLOW_SHARE * len(by_name))
+    available = {engine for engine in eligible if _wait_s(engine, request, token_s) < WAIT_MAX_S}
+    usual = [engine for engine in by_name[:usual_count] if engine in available]
+    if usual:
+        return usual
+    further = [engine for engine in by_name[usual_count:] if engine in available]
+    return further[:1]
 
-    def take(self, pool: str, engines: Engines, request: Request, prefill_s: float) -> Sequence[Endpoint]:
-        """Return the overflow engines for a request and count it, or return none if it may go to any engine.
 
-        Cached prompts are no exception. Inside another engine, they would start a queue in which prompts are evicted.
-        """
-        decoders = engines.decoders
-        if engines.prefillers or len(decoders) < 2:
-            return ()
-        is_short = request.tokens * usual_token_s(decoders) < COLD_S
-        if is_short or not _is_thrashing(decoders):
-            return ()
-
-        now = request.now
-        self._computed_at = {name: at for name, at in self._computed_at.items() if at > now}
-        computed_at = self._computed_at.get(pool, now)
-        is_burst = computed_at > now + BURST_S
-        if is_burst:
-            return ()
-        self._computed_at[pool] = computed_at + (prefill_s + ANSWER_S) / len(decoders)
-        self.requests += 1
-        by_name = sorted(decoders, key=lambda engine: engine.name)  # so that all routers choose the same engines
-        return by_name[: round(OVERFLOW_SHARE * len(by_name))]
+def _wait_s(engine: Endpoint, request: Request, usual_s: float) -> float:
+    """Predict the wait behind all routers' requests at an engine. Their prompts will be evicted before they start."""
+    prompt_tokens = engine.memory.mean_prompt_tokens or request.tokens
+    prefill_s = prompt_tokens * engine.pace.expected_s(usual_s, request.now)
+    return engine.backlog_requests * (prefill_s + ANSWER_S)
 
 
 def _is_thrashing(engines: Sequence[Endpoint]) -> bool:

@@ -98,6 +98,7 @@ class RoutingDecision(NamedTuple):
         reason: why there is or is not a handoff, or None if the request has no prefillers.
         held: the seconds that the request spent in the router's queue and its priority, or None without a queue.
         held_for_memory: whether it waited there for GPU memory.
+        is_overflow: whether the queue released it to an overflow engine.
     """
 
     prepared: PreparedRequest
@@ -109,6 +110,7 @@ class RoutingDecision(NamedTuple):
     reason: Reason | None
     held: tuple[float, int] | None = None
     held_for_memory: bool = False
+    is_overflow: bool = False
 
     def reserve(self, at: Candidate, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count the request in an engine's GPU memory."""
@@ -318,6 +320,8 @@ class EngineRanker:
             why += f" memory_ms={candidate.memory_s * 1e3:.0f}"
         if chosen.held_for_memory:
             why += " held_for=gpu_memory"
+        if chosen.is_overflow:
+            why += " overflow=1"
         if chosen.held is not None:
             why += f" held_ms={chosen.held[0] * 1e3:.0f} priority={chosen.held[1]}"
         if handoff is not None:

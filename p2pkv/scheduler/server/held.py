@@ -10,6 +10,7 @@ from typing import Final
 from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
+from p2pkv.scheduler.routing.overflow import overflow_engines
 from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, has_room, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch, predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
@@ -127,21 +128,23 @@ class HeldRequest:
             raise traffic.refuse(503, NO_ENGINE)
         traffic.released[reason] += 1
         traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
-        if reason is ReleaseReason.TIMEOUT:
-            engines = self._narrow_to_overflow(self._prepared.fitting(engines))
-        self._start(self._chooser.rank(self._prepared, engines))
+        decision = self._rank_overflow(engines) if reason is ReleaseReason.TIMEOUT else None
+        self._start(decision or self._chooser.rank(self._prepared, engines))
 
-    def _narrow_to_overflow(self, engines: Engines) -> Engines:
-        """Make all decoders but the overflow engines spare, if the request belongs on those."""
+    def _rank_overflow(self, engines: Engines) -> RoutingDecision | None:
+        """Rank the overflow engines before all others, or return None if the request does not belong on those."""
         request = self._prepared.request._replace(now=time.monotonic())
-        eligible = engines.eligible(self._chooser.policy, request)
-        overflow = self._traffic.overflow.take(self._pool, eligible, request, self.prefill_s())
+        fitting = self._prepared.fitting(engines)
+        eligible = fitting.eligible(self._chooser.policy, request)
+        overflow = overflow_engines(fitting, eligible.decoders, request)
         if not overflow:
-            return engines
+            return None
+        self._traffic.overflows += 1
         self._traffic.report("overload", _THRASHING, "thrashing")
         chosen = set(overflow)
-        others = [engine for engine in engines.decoders if engine not in chosen]
-        return engines._replace(decoders=overflow, spare=[*others, *engines.spare])
+        others = [engine for engine in fitting.decoders if engine not in chosen]
+        narrowed = fitting._replace(decoders=overflow, spare=[*others, *fitting.spare])
+        return self._chooser.rank(self._prepared, narrowed)._replace(is_overflow=True)
 
     def _start(self, decision: RoutingDecision) -> None:
         held = decision.request.now - self._arrived_at, self._priority

@@ -69,7 +69,7 @@ class _RouterCollector(Collector):
         released = {why.value: traffic.released[why] for why in ReleaseReason}
         yield counter("p2pkv_router_queue_released", text, released, by="reason")
         text = "Requests that the default queue sent to overflow engines, because sessions exceed the caches."
-        yield counter("p2pkv_router_queue_overflows", text, traffic.overflow.requests)
+        yield counter("p2pkv_router_queue_overflows", text, traffic.overflows)
         text = "Blocks that agents loaded into memory for waiting requests."
         yield counter("p2pkv_router_prefetched_blocks", text, traffic.prefetches.blocks)
         yield counter(

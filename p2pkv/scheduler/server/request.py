@@ -147,10 +147,13 @@ class RoutedRequest:
 
     @property
     def memory_is_short(self) -> bool:
-        """Whether the buffered request bodies use more than half of the router's memory limit for bodies. If True,
-        bodies should not be kept for retries.
+        """Whether the buffered request bodies use so much of their limit that this one should not be kept for retries.
+
+        Overflow requests wait for minutes. They give way early, or their bodies would suspend the queue.
         """
-        return 2 * self._traffic.body_bytes > BODIES * self._traffic.body_max
+        is_overflow = self._chosen is not None and self._chosen.is_overflow
+        share_max = 1 / 4 if is_overflow else 1 / 2
+        return self._traffic.body_bytes > share_max * BODIES * self._traffic.body_max
 
     async def choose(
         self,

@@ -21,7 +21,6 @@ from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import RECENT_S, Fallbacks
 from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.observer import Observer
-from p2pkv.scheduler.routing.overflow import Overflow
 from p2pkv.scheduler.routing.prefetch import Prefetches
 from p2pkv.scheduler.routing.protection import Protections
 from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, ReleaseReason, RequestQueue
@@ -104,7 +103,7 @@ class Traffic:
         self.held_for_memory = 0
         self.refused: Counter[int] = Counter()
         self.released: Counter[ReleaseReason] = Counter()
-        self.overflow = Overflow()
+        self.overflows = 0
         self.fallbacks = Fallbacks()
         self.picker_streams = dict.fromkeys(("read", "bypassed"), 0)
         self.picks = dict.fromkeys(("local", "pull", "load"), 0)

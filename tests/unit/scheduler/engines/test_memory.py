@@ -89,6 +89,18 @@ def test_wait_grows_with_the_lacking_memory_and_the_requests_durations() -> None
     assert engine.memory.wait_s(Footprint(15_000), engine.now) < small_s / 5
 
 
+def test_request_that_queues_behind_an_old_one_never_shortens_the_wait() -> None:
+    engine = Engine()
+    engine.send(66_000)
+    engine.now += 120
+    waits_s = []
+    for _ in range(5):
+        waits_s.append(engine.memory.wait_s(Footprint(66_000), engine.now))
+        engine.send(66_000)
+    assert waits_s == sorted(waits_s)
+    assert waits_s[-1] > 2 * waits_s[0]
+
+
 def test_sliding_windows_make_room_for_more_prompts_than_the_cache_has_tokens() -> None:
     engine = Engine()
     engine.send(80_000)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.scheduler.plugins import Request
-from p2pkv.scheduler.routing.overflow import ANSWER_S, BURST_S, Overflow
+from p2pkv.scheduler.routing.overflow import ANSWER_S, WAIT_MAX_S, overflow_engines
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.queue import HOLD_S
 from p2pkv.scheduler.server import metrics
@@ -19,11 +19,13 @@ from tests.unit.scheduler.server.simulated_fleet import Fleet, in_virtual_time, 
 
 ENGINES = 5
 PROMPT_TOKENS = 8_000
+SLOW_TOKEN_S = (WAIT_MAX_S / 2.5 - ANSWER_S) / PROMPT_TOKENS
+"""A prefill time at which three waiting prompts fill an overflow engine."""
 
 
-async def full_fleet(evicted_tokens=600, new_tokens=400, age_s=60, token_s=1e-4):
+async def full_fleet(evicted_tokens=600, new_tokens=400, age_s=60, token_s=1e-4, **settings):
     """Return a fleet without GPU memory, whose agents have recently computed those tokens. By default, it thrashes."""
-    fleet = Fleet(ENGINES)
+    fleet = Fleet(ENGINES, **settings)
     await fleet.fill()
     computed = {Cause.EVICTED: evicted_tokens, Cause.NEW: new_tokens}
     by_age = [evicted_tokens if limit_s == age_s else 0 for limit_s in EVICTION_AGES_S]
@@ -48,6 +50,7 @@ def assert_overflows(fleet, count):
     assert f"p2pkv_router_queue_overflows_total {count}.0" in metrics.render(fleet.traffic)
     is_reported = any("exceed the caches" in message for _, message in fleet.traffic.problems())
     assert is_reported == bool(count)
+    assert sum("overflow=1" in request.why for request in fleet.requests) == count
 
 
 @in_virtual_time
@@ -86,17 +89,48 @@ async def test_fleet_that_does_not_thrash_uses_all_engines(misses):
     assert_overflows(fleet, 0)
 
 
+@pytest.mark.parametrize("pause_s", [0, 60], ids=["burst", "sustained"])
+@in_virtual_time
+async def test_next_engine_takes_the_overflow_when_waits_reach_their_limit(pause_s):
+    fleet = await full_fleet(token_s=SLOW_TOKEN_S)
+    for _ in range(10):
+        await fleet.send(new_prompt(PROMPT_TOKENS))
+        await asyncio.sleep(pause_s)
+    await asyncio.sleep(HOLD_S + 1)
+    assert [engine.load.waiting for engine in fleet.engines] == [3, 3, 3, 1, 0]
+
+
 @in_virtual_time
 async def test_large_burst_is_spread_evenly_and_later_prompts_overflow_again():
-    fleet = await full_fleet(token_s=199 / PROMPT_TOKENS)
-    counts = await engines_of(fleet, uncached_prompts())
-    assert all(3 <= counts[engine] <= 5 for engine in fleet.engines)
-    assert_overflows(fleet, 4)  # each takes 40 s of all engines' time
+    fleet = await full_fleet(token_s=SLOW_TOKEN_S)
+    assert await engines_of(fleet, uncached_prompts()) == dict.fromkeys(fleet.engines, 4)
+    assert_overflows(fleet, 15)
     for request in fleet.requests[ENGINES:]:
         await request.end()
-    await asyncio.sleep(40)
+    fleet.scrape()
+    [engine] = await engines_of(fleet, [new_prompt(PROMPT_TOKENS)])
+    assert engine in fleet.engines[:2]
+    assert_overflows(fleet, 16)
+
+
+@in_virtual_time
+async def test_wait_counts_other_routers_requests_at_the_length_of_the_queued_prompts():
+    fleet = await full_fleet(token_s=SLOW_TOKEN_S)
+    fleet.foreign_tokens = {engine: [PROMPT_TOKENS] * 3 for engine in fleet.engines[:2]}
+    fleet.scrape()
+    shorter = Request("m", PROMPT_TOKENS // 10, now=time.monotonic())
+    assert overflow_engines(Engines(fleet.engines), fleet.engines, shorter) == [fleet.engines[2]]
+
+
+@in_virtual_time
+async def test_overflow_requests_give_up_their_bodies_before_the_queue_is_suspended():
+    fleet = await full_fleet(body_max="128KiB")
     await engines_of(fleet, [new_prompt(PROMPT_TOKENS)])
-    assert_overflows(fleet, 5)
+    assert not fleet.requests[-1].routed.memory_is_short
+    await engines_of(fleet, [new_prompt(PROMPT_TOKENS) for _ in range(9)])
+    assert fleet.requests[-1].routed.memory_is_short
+    assert not fleet.requests[0].routed.memory_is_short
+    assert fleet.traffic.released == {"timeout": 10}
 
 
 @in_virtual_time
@@ -118,12 +152,11 @@ async def test_cached_prompt_starts_no_queue_at_another_engine():
 
 @in_virtual_time
 async def test_burst_of_cached_prompts_is_limited_too():
-    fleet = await full_fleet()
-    overflow = Overflow()
-    request = Request("m", PROMPT_TOKENS, now=time.monotonic())
-    for _ in range(1_000):
-        overflow.take("m", Engines(fleet.engines), request, 0.0)
-    assert overflow.requests == pytest.approx(ENGINES * BURST_S / ANSWER_S, abs=1)
+    fleet = await full_fleet(token_s=SLOW_TOKEN_S)
+    prompts = [new_prompt(PROMPT_TOKENS) for _ in range(9)]
+    for prompt in prompts:
+        fleet.cache(prompt, fleet.engines[0])
+    assert await engines_of(fleet, prompts) == dict.fromkeys(fleet.engines[:3], 3)
 
 
 @in_virtual_time
@@ -132,14 +165,21 @@ async def test_pool_with_prefillers_has_no_overflow_engines():
     request = Request("m", PROMPT_TOKENS, now=time.monotonic())
     flat = Engines(fleet.engines)
     disaggregated = Engines(fleet.engines[1:], fleet.engines[:1])
-    assert Overflow().take("m", flat, request, 1.0) == fleet.engines[:2]
-    assert not Overflow().take("m", disaggregated, request, 1.0)
+    assert overflow_engines(flat, flat.decoders, request) == fleet.engines[:2]
+    assert not overflow_engines(disaggregated, disaggregated.decoders, request)
 
 
 @in_virtual_time
 async def test_requests_that_cannot_be_held_use_all_engines():
     fleet = await full_fleet()
     assert set(await engines_of(fleet, uncached_prompts(), has_deadline=True)) == set(fleet.engines)
+
+
+@in_virtual_time
+async def test_one_failing_overflow_engine_starts_no_queue_at_another():
+    fleet = await full_fleet()
+    fleet.engines[0].failed(time.monotonic(), pause_s=math.inf)
+    assert set(await engines_of(fleet, uncached_prompts())) == {fleet.engines[1]}
 
 
 @in_virtual_time
