@@ -115,7 +115,7 @@ class PoolPublisher:
         self._can_save_late = can_save_late
         self._expiry = ExpiryReports()
         self.has_saved_late = False
-        """Whether any saves have been postponed. The agent may still be making up for them after a shortage."""
+        """Whether saves have ever been postponed. The engine cannot tell when the agent has made up for them."""
         self._changed = threading.Condition()
         self._filled: dict[int, FilledPage] = {}
         self._unpublished: dict[int, FilledPage | None] = {}  # by page, oldest change first

@@ -46,14 +46,15 @@ class Reservation:
         added_tokens: the tokens that it did not share with another request when it was sent.
         prefilled_at: the predicted time from which it holds all its pages.
         expires: whether it ends at that time, because the router cannot see it end.
+        started_at: the time from which it has had room, if any.
     """
 
     memory: GpuMemory
     footprint: Footprint
     added_tokens: int
-    sent_at: float
     prefilled_at: float
     expires: bool
+    started_at: float | None = None
 
 
 class GpuMemory:
@@ -62,16 +63,19 @@ class GpuMemory:
     Attributes:
         capacity_tokens: the size of the KV cache, or 0 if it is unknown. Every request then fits.
         admitted_at: the last time at which the engine may have taken a request of any client.
+        duration_s: the average time for which a request holds its pages, or 0 until one has ended.
     """
 
     def __init__(self) -> None:
         self.capacity_tokens = 0.0
         self.admitted_at = -math.inf
+        self.duration_s = 0.0
         self._reservations: dict[Reservation, None] = {}  # oldest first
         self._references: Counter[int] = Counter()
         self._own_tokens = 0
-        self._sent_at_sum = 0.0
-        self._duration_s = 0.0
+        self._unstarted: dict[Reservation, None] = {}  # those that should still wait for pages, oldest first
+        self._unstarted_tokens = 0
+        self._started_at_sum = 0.0
         # The engine's gauges may date from any moment since the previous scrape.
         self._scraped_at = -math.inf
         self._peak_tokens = 0
@@ -121,31 +125,24 @@ class GpuMemory:
         if not lacking_tokens:
             return 0.0
         own_requests = len(self._reservations)
-        duration_s = max(self._duration_s or FIRST_DURATION_S, self._running_age_s(now))
+        started_requests = own_requests - len(self._unstarted)
+        mean_age_s = now - self._started_at_sum / started_requests if started_requests else 0.0
+        duration_s = max(self.duration_s or FIRST_DURATION_S, mean_age_s)
         one_request_tokens = self.used_tokens / max(1.0, own_requests + self._foreign_requests)
         freed_tokens = max(lacking_tokens, one_request_tokens)
         running_tokens = min(self.used_tokens, self.capacity_tokens)
         return duration_s * freed_tokens / running_tokens
 
-    def _running_age_s(self, now: float) -> float:
-        """Return the mean age of this router's running requests. Each new, waiting one would shorten the prediction."""
-        own_requests = len(self._reservations)
-        if not own_requests:
-            return 0.0
-        if not self.overcommitted:
-            return now - self._sent_at_sum / own_requests
-        running_requests = max(1, int(own_requests * self.capacity_tokens / self.used_tokens))
-        oldest = itertools.islice(self._reservations, running_requests)
-        return now - sum(request.sent_at for request in oldest) / running_requests
-
     def reserve(self, footprint: Footprint, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count a request until :meth:`release`, or until its predicted first token if it ``expires``."""
         added_tokens = self._unshared_tokens(footprint)
-        reservation = Reservation(self, footprint, added_tokens, now, now + ttft_s, expires)
+        reservation = Reservation(self, footprint, added_tokens, now + ttft_s, expires)
         self._reservations[reservation] = None
         self._references.update(footprint.keys)
         self._own_tokens += added_tokens
-        self._sent_at_sum += now
+        self._unstarted[reservation] = None
+        self._unstarted_tokens += added_tokens
+        self._start_fitting(now)
         self._peak_tokens = max(self._peak_tokens, self._own_tokens)
         self._peak_requests = max(self._peak_requests, len(self._reservations))
         self.admitted_at = now
@@ -164,11 +161,30 @@ class GpuMemory:
         self._own_tokens -= freed_tokens
         if self._correction_tokens < 0:  # the last scrape has already discounted them
             self._correction_tokens = min(0.0, self._correction_tokens + self._size(freed_tokens, 1))
-        self._sent_at_sum -= reservation.sent_at
-        if served:
-            duration_s = now - reservation.sent_at
-            known_s = self._duration_s or duration_s
-            self._duration_s = known_s + DURATION_WEIGHT * (duration_s - known_s)
+        if reservation.started_at is None:
+            self._dequeue(reservation)
+        else:
+            self._started_at_sum -= reservation.started_at
+            if served:
+                duration_s = now - reservation.started_at
+                known_s = self.duration_s or duration_s
+                self.duration_s = known_s + DURATION_WEIGHT * (duration_s - known_s)
+        self._start_fitting(now)
+
+    def _start_fitting(self, now: float) -> None:
+        """Start timing the requests that now have room. With their waits, durations would count the queue twice."""
+        while self._unstarted:
+            oldest = next(iter(self._unstarted))
+            behind_size = self._size(self._unstarted_tokens - oldest.added_tokens, len(self._unstarted) - 1)
+            if 0 < self.capacity_tokens < self.used_tokens - behind_size:
+                return
+            self._dequeue(oldest)
+            oldest.started_at = now
+            self._started_at_sum += now
+
+    def _dequeue(self, reservation: Reservation) -> None:
+        del self._unstarted[reservation]
+        self._unstarted_tokens -= reservation.added_tokens
 
     def forget_metrics(self) -> None:
         """Discard what scrapes have shown. It is outdated, and another engine may take the address."""
@@ -190,6 +206,7 @@ class GpuMemory:
         if self.capacity_tokens:
             self._calibrate(load)
             self._correction_tokens = self._correction(load)
+        self._start_fitting(now)
         self._scraped_at = now
         self._peak_tokens = self._own_tokens
         self._peak_requests = len(self._reservations)

@@ -100,6 +100,7 @@ class HeldRequest:
         tenant = hash(_header(request.headers, tenant_header)) if tenant_header else 0
         model = request.model if request.model in first.models else first.base_model  # clients choose the other names
         lane = model, min(each.context_tokens for each in decoders), self._selection.restriction, self._only
+        traffic.arrivals.add(self._pool, time.monotonic())
         try:
             released = await queue.wait(
                 self,
@@ -118,22 +119,24 @@ class HeldRequest:
             refused.headers |= {REASON_HEADER: dropped.reason.value, "retry-after": str(retry_after_s)}
             raise refused from None
         if released is not None:
-            self._release(released)
+            self.release(released)
 
-    def _release(self, reason: ReleaseReason) -> None:
+    def release(self, reason: ReleaseReason) -> None:
         """Place the request on an engine, although that may be busy."""
         traffic = self._traffic
         engines = self._selection.current()
         if not engines.decoders:
             raise traffic.refuse(503, NO_ENGINE)
         traffic.released[reason] += 1
-        traffic.report("overload", f"requests are sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
+        traffic.report("overload", f"requests were sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
         decision = self._rank_overflow(engines) if reason is ReleaseReason.TIMEOUT else None
         self._start(decision or self._chooser.rank(self._prepared, engines))
 
     def _rank_overflow(self, engines: Engines) -> RoutingDecision | None:
         """Rank the overflow engines before all others, or return None if the request does not belong on those."""
         request = self._prepared.request._replace(now=time.monotonic())
+        if self._traffic.arrivals.has_burst_ended(self._pool, request.now):
+            return None
         fitting = self._prepared.fitting(engines)
         eligible = fitting.eligible(self._chooser.policy, request)
         overflow = overflow_engines(fitting, eligible.decoders, request)

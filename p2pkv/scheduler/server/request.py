@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
@@ -66,6 +67,7 @@ class RoutedRequest:
         self._chosen: RoutingDecision | None = None
         self._fallback: Fallback | None = None
         self._held: HeldRequest | None = None
+        self._prioritized_in: str | None = None  # the pool
         self._has_sidecar = False
         self._last_prefill: RemotePrefill | None = None  # outlasts end_prefill()
         self._expected_at: Endpoint | None = None  # the decoder, during a prefill
@@ -93,6 +95,8 @@ class RoutedRequest:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._traffic.open -= 1
+        if self._prioritized_in is not None:
+            self._traffic.prioritized -= Counter([self._prioritized_in])  # which removes a count of zero
         if self._waiting is not None:
             self._waiting.close()
         self.drop_body()
@@ -149,7 +153,7 @@ class RoutedRequest:
     def memory_is_short(self) -> bool:
         """Whether the buffered request bodies use so much of their limit that this one should not be kept for retries.
 
-        Overflow requests wait for minutes. They give way early, or their bodies would suspend the queue.
+        Overflow requests wait for minutes. Their streams give way early, or their bodies would suspend the queue.
         """
         is_overflow = self._chosen is not None and self._chosen.is_overflow
         share_max = 1 / 4 if is_overflow else 1 / 2
@@ -209,13 +213,24 @@ class RoutedRequest:
         prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
         self._waiting = WaitingPrompts(traffic, prepared.prompt, self._awaits_first_token)
         pool = prepared.fitting(engines).decoders[0].base_model
-        # Such requests cannot be held, and would pass those that are.
-        if has_deadline or body.json.value("priority") not in (None, 0, "0"):
-            queue.suspend(pool, ReleaseReason.BODY_MODE if has_deadline else ReleaseReason.PRIORITY)
-        if queue.optional_for(pool) and not (chosen := chooser.rank(prepared, engines)).worth_holding:
-            self._start(chosen)
-            return
+        if has_deadline:  # such requests cannot be held, and would pass those that are
+            queue.suspend(pool, ReleaseReason.BODY_MODE)
+        has_priority = not queue.rejects and body.json.value("priority") not in (None, 0, "0")
+        if has_priority:
+            self._prioritized_in = pool
+            traffic.prioritized[pool] += 1
+            # So many could fill all engines, and delay held requests that the engines would have served first.
+            if traffic.prioritized[pool] > len(chooser.fleet.usable(pool)):
+                queue.suspend(pool, ReleaseReason.PRIORITY)
+        if has_priority or queue.optional_for(pool):
+            chosen = chooser.rank(prepared, engines)
+            if not chosen.worth_holding:
+                self._start(chosen)
+                return
         held = HeldRequest(traffic, prepared, selection, self._start)
+        if has_priority:
+            held.release(ReleaseReason.PRIORITY)
+            return
         self._held = held if queue.rejects else None
         self.spans.on_queued()
         await held.wait(len(self.body))

@@ -101,6 +101,17 @@ def test_request_that_queues_behind_an_old_one_never_shortens_the_wait() -> None
     assert waits_s[-1] > 2 * waits_s[0]
 
 
+def test_standing_queue_is_not_counted_twice() -> None:
+    """One request runs at a time, and nine wait behind it."""
+    engine = Engine()
+    requests = [engine.send(95_000) for _ in range(10)]
+    for duration_s in [1] + [5] * 99:
+        engine.now += duration_s
+        engine.end(requests.pop(0))
+        requests.append(engine.send(95_000))
+    assert 40 < engine.memory.wait_s(Footprint(95_000), engine.now) < 60
+
+
 def test_sliding_windows_make_room_for_more_prompts_than_the_cache_has_tokens() -> None:
     engine = Engine()
     engine.send(80_000)

@@ -94,8 +94,8 @@ class Fleet:
         [keys] = self.cell.observer.resolve(PromptQuery(model="m"), array("I", prompt).tobytes())[0].keys
         self.cell.observer.index.apply(engine.node - 1, keys, tier)
 
-    async def send(self, prompt, *, at=None, answer_s=math.inf, **arguments):
-        request = Request(self, prompt, answer_s, {"only": at and [at.address]} | arguments)
+    async def send(self, prompt, *, at=None, answer_s=math.inf, priority=0, **arguments):
+        request = Request(self, prompt, answer_s, priority, {"only": at and [at.address]} | arguments)
         self.requests.append(request)
         await asyncio.sleep(0.01)
         return request
@@ -113,7 +113,8 @@ class Fleet:
 class Request:
     """A streamed request that has its first token as soon as it is placed."""
 
-    def __init__(self, fleet, prompt, answer_s, arguments):
+    def __init__(self, fleet, prompt, answer_s, priority, arguments):
+        self.priority = priority
         self.tokens = len(prompt)
         self.engine = None
         self.why = ""
@@ -126,7 +127,7 @@ class Request:
 
     async def _run(self, prompt, answer_s, arguments):
         with self.routed as routed:
-            routed.add(json.dumps({"model": "m", "prompt": prompt, "stream": True}).encode())
+            routed.add(json.dumps({"model": "m", "prompt": prompt, "stream": True, "priority": self.priority}).encode())
             await routed.choose(COMPLETIONS, {}, **arguments)
             if routed.current is not None:
                 self.engine = routed.current.endpoint

@@ -60,12 +60,11 @@ async def test_each_reason_is_reported():
     assert [kind for kind, _ in fleet.traffic.problems()].count("overload") == 2
 
 
-@pytest.mark.parametrize(("reason", "fields"), [("priority", {"priority": 1}), ("body_mode", {"has_deadline": True})])
 @in_virtual_time
-async def test_request_that_cannot_be_held_suspends_holding_briefly(reason, fields):
+async def test_request_that_cannot_be_held_suspends_holding_briefly():
     fleet = Overloaded()
-    await asyncio.gather(await fleet.send(), await fleet.send(**fields), await fleet.send())
-    assert fleet.traffic.released == {reason: 3}
+    await asyncio.gather(await fleet.send(), await fleet.send(has_deadline=True), await fleet.send())
+    assert fleet.traffic.released == {"body_mode": 3}
     await asyncio.sleep(HOLD_S)
     assert not (await fleet.send()).done()
 

@@ -23,10 +23,12 @@ SLOW_TOKEN_S = (WAIT_MAX_S / 2.5 - ANSWER_S) / PROMPT_TOKENS
 """A prefill time at which three waiting prompts fill an overflow engine."""
 
 
-async def full_fleet(evicted_tokens=600, new_tokens=400, age_s=60, token_s=1e-4, **settings):
+async def full_fleet(evicted_tokens=600, new_tokens=400, age_s=60, token_s=1e-4, sees_bursts=False, **settings):
     """Return a fleet without GPU memory, whose agents have recently computed those tokens. By default, it thrashes."""
     fleet = Fleet(ENGINES, **settings)
     await fleet.fill()
+    if not sees_bursts:  # so that one batch can stand for sustained arrivals
+        fleet.traffic.arrivals.has_burst_ended = lambda pool, now: False
     computed = {Cause.EVICTED: evicted_tokens, Cause.NEW: new_tokens}
     by_age = [evicted_tokens if limit_s == age_s else 0 for limit_s in EVICTION_AGES_S]
     for engine in fleet.engines:
@@ -63,6 +65,38 @@ async def test_uncached_prompts_queue_at_a_subset_of_a_thrashing_fleet():
 
 
 @in_virtual_time
+async def test_burst_after_an_overload_uses_all_engines():
+    fleet = await full_fleet(sees_bursts=True)
+    assert await engines_of(fleet, uncached_prompts()) == dict.fromkeys(fleet.engines, 4)
+    assert_overflows(fleet, 0)
+
+
+@pytest.mark.parametrize("pause_s", [1, 20])
+@in_virtual_time
+async def test_sustained_arrivals_are_no_burst(pause_s):
+    fleet = await full_fleet(sees_bursts=True)
+    for _ in range(40):
+        await fleet.send(new_prompt(PROMPT_TOKENS))
+        await asyncio.sleep(pause_s)
+    assert fleet.traffic.overflows == fleet.traffic.released["timeout"] > 10
+
+
+@in_virtual_time
+async def test_requests_with_a_priority_release_the_others_only_if_they_could_fill_all_engines():
+    fleet = await full_fleet()
+    held = await fleet.send(new_prompt(PROMPT_TOKENS))
+    for _ in range(2 * ENGINES):
+        request = await fleet.send(new_prompt(100), priority=1)
+        assert request.engine is not None
+        await request.end()
+    assert not fleet.traffic.released
+    for _ in range(ENGINES + 1):
+        assert held.engine is None
+        await fleet.send(new_prompt(100), priority=1, at=fleet.engines[0])
+    assert held.engine is not None
+
+
+@in_virtual_time
 async def test_cached_turn_starts_while_uncached_prompts_wait():
     fleet = await full_fleet()
     running = list(fleet.requests)
@@ -89,7 +123,7 @@ async def test_fleet_that_does_not_thrash_uses_all_engines(misses):
     assert_overflows(fleet, 0)
 
 
-@pytest.mark.parametrize("pause_s", [0, 60], ids=["burst", "sustained"])
+@pytest.mark.parametrize("pause_s", [0, 60], ids=["within one scrape", "slowly"])
 @in_virtual_time
 async def test_next_engine_takes_the_overflow_when_waits_reach_their_limit(pause_s):
     fleet = await full_fleet(token_s=SLOW_TOKEN_S)
@@ -101,7 +135,16 @@ async def test_next_engine_takes_the_overflow_when_waits_reach_their_limit(pause
 
 
 @in_virtual_time
-async def test_large_burst_is_spread_evenly_and_later_prompts_overflow_again():
+async def test_long_answers_count_toward_the_limit():
+    fleet = await full_fleet()
+    for engine in fleet.engines:
+        engine.memory.duration_s = WAIT_MAX_S / 2.5
+    prompts = [new_prompt(PROMPT_TOKENS) for _ in range(9)]
+    assert await engines_of(fleet, prompts) == dict.fromkeys(fleet.engines[:3], 3)
+
+
+@in_virtual_time
+async def test_backlog_beyond_all_limits_is_spread_evenly_and_later_prompts_overflow_again():
     fleet = await full_fleet(token_s=SLOW_TOKEN_S)
     assert await engines_of(fleet, uncached_prompts()) == dict.fromkeys(fleet.engines, 4)
     assert_overflows(fleet, 15)
@@ -151,7 +194,7 @@ async def test_cached_prompt_starts_no_queue_at_another_engine():
 
 
 @in_virtual_time
-async def test_burst_of_cached_prompts_is_limited_too():
+async def test_cached_prompts_count_toward_the_limit_in_full():
     fleet = await full_fleet(token_s=SLOW_TOKEN_S)
     prompts = [new_prompt(PROMPT_TOKENS) for _ in range(9)]
     for prompt in prompts:
