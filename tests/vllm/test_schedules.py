@@ -281,6 +281,19 @@ def test_two_resets_in_a_row_succeed(cell):
     assert run(cell, Scenario(Settings("offloading"), operations))["requests"] == 1
 
 
+def test_reset_stores_no_page_that_has_left_the_window(cell, monkeypatch):
+    settings = Settings(connector="offloading", kinds=("full", "fine"), pages=76, step_tokens=80, encoder_tokens=40)
+    operations = [
+        *(Ask(0, 4, 97), Step(0), Ask(0, 5, 97, outputs=14), Step(0, 3), Ask(0, 1, 25, outputs=26), Step(0, 2)),
+        *(Ask(0, 1, 174), Step(0, 2), Reset(0, connector=True), Finish(0), Audit()),
+    ]
+    run(cell, Scenario(settings, operations))
+    if Version(vllm.__version__).release < (0, 33):
+        monkeypatch.setattr(tier_internals, "forget_freed_pages_on_reset", ignore)
+        with pytest.raises((KeyError, WrongKV)):  # vLLM crashes if one store names a page twice
+            run(cell, Scenario(settings, operations))
+
+
 def test_load_that_writes_nothing_is_not_excused(cell, monkeypatch):
     monkeypatch.setattr(PageWorker, "load", lambda *arguments: True)
     with pytest.raises(WrongKV):

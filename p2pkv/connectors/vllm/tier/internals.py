@@ -273,6 +273,30 @@ def skip_reallocated_states(engine: Any, scheduler: Any) -> None:
     scheduler.build_connector_meta = hooked
 
 
+def forget_freed_pages_on_reset(engine: Any, scheduler: Any) -> None:
+    """Keep the offloading scheduler from storing pages that left a request's attention window before a cache reset.
+
+    vLLM 0.32 stops tracking such a page once it is stored. After a reset, it stores running requests again from their
+    beginnings, although the page may hold other KV by then.
+    """
+    reset = scheduler.reset_cache
+
+    def hooked() -> None:
+        for request_id, status in scheduler._req_status.items():
+            held_by_group = engine.kv_cache_manager.get_block_ids(request_id)
+            for group, state in zip(scheduler.config.kv_group_configs, status.group_states, strict=True):
+                if group.sliding_window_size_in_chunks is None:
+                    continue
+                held_pages = held_by_group[group.group_idx]
+                for position, page in enumerate(state.block_ids):
+                    is_held = position < len(held_pages) and held_pages[position] == page
+                    if not is_held:
+                        state.block_ids[position] = 0  # the null page, which is never stored
+        reset()
+
+    scheduler.reset_cache = hooked
+
+
 def skip_incomplete_chunks(scheduler: Any) -> None:
     """Keep the offloading scheduler from storing a chunk of which some pages have left the attention window.
 

@@ -237,6 +237,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             internals.suspend_loads_after_resets(engine, scheduler)
         with checking("doubtful_pages"):
             internals.skip_reallocated_states(engine, scheduler)
+            internals.forget_freed_pages_on_reset(engine, scheduler)
             internals.skip_incomplete_chunks(scheduler)
             internals.install_doubt(scheduler, Doubt(engine, workers, self._identity.make_private))
 
