@@ -10,6 +10,10 @@ from typing import Any
 
 import pytest
 
+# gRPC reads this when it is imported. Otherwise it restarts its threads in each forked child, and aborts the child if
+# they find their descriptors closed before the exec.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
 from tests.cluster.agents import Cluster
 from tests.cluster.collector import Collector
 
