@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.connectors.agent_metric import reported_layout
 from p2pkv.connectors.notice import SharingNotice
@@ -270,8 +269,10 @@ class SchedulerSide:
             self.checkpoints.plan(request, have + tokens, self.lookups.branch_point(request.request_id))
         return tokens
 
-    def hit_sources(self, request: Any, tokens: int) -> dict[CacheHitSource, int]:
-        """Split the tokens that a request loads by their source."""
+    def hit_sources(self, request: Any, tokens: int) -> dict[Any, int]:
+        """Split the tokens that a request loads by vLLM's ``CacheHitSource``."""
+        from vllm.v1.metrics.cache_hit_source import CacheHitSource  # vLLM 0.31 neither has it nor calls this
+
         pulled = tokens and self.lookups.tokens_at_peers(request.request_id, tokens)
         sources = {CacheHitSource.P2P: pulled, CacheHitSource.HOST: tokens - pulled}
         return {source: count for source, count in sources.items() if count}
