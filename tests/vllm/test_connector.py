@@ -93,7 +93,7 @@ def test_non_head_major_pages_require_equal_tensor_parallelism(fleet):
 
 def test_engine_of_a_rolling_update_shares_beside_the_old_version(fleet, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("p2pkv.connectors.vllm.common.layout.vllm_version", "0.31.0")
+        patch.setattr("p2pkv.connectors.vllm.common.layout.vllm_version", "0.30.0")
         old = fleet.start(B)
     a, new = fleet.start(A), fleet.start(B)
     assert new.computes(prompt := fleet.computed_by(a)) == 5

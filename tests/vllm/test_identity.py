@@ -134,7 +134,7 @@ def test_an_engine_that_returns_routed_experts_loads_no_block_without_them(fleet
     checks = []
     monkeypatch.setattr(SharingNotice, "disable", lambda self, check, detail: checks.append(check))
     assert fleet.hit(fleet.copy) == 0
-    assert checks == (["token_records"] if engine_identity.vllm_version.startswith("0.32") else [])
+    assert checks == (["token_records"] if engine_identity.vllm_version.startswith(("0.31", "0.32")) else [])
 
 
 def test_a_request_for_prompt_logprobs_loads_nothing(fleet, monkeypatch):

@@ -1,4 +1,4 @@
-"""p2pkv's connectors for vLLM 0.32 to 0.36.
+"""p2pkv's connectors for vLLM 0.31 to 0.36.
 
     --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
 
@@ -37,7 +37,7 @@ def __getattr__(name: str) -> type:
     except ImportError as error:
         if (error.name or "").partition(".")[0] == "vllm":
             raise ConfigError(
-                f"cannot load {name} with the installed vLLM: {error}", hint="Run vLLM 0.32 to 0.36, or a newer p2pkv."
+                f"cannot load {name} with the installed vLLM: {error}", hint="Run vLLM 0.31 to 0.36, or a newer p2pkv."
             ) from error
         raise ConfigError(
             f"cannot load {name}, because p2pkv's installation is incomplete or built for another Python: {error}",

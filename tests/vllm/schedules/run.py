@@ -16,6 +16,7 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
 
+from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
 from tests.vllm.adapter_engine import write_adapter
 from tests.vllm.engine import BLOCK_TOKENS
 from tests.vllm.schedules import scenario as op
@@ -51,6 +52,8 @@ def run(cell: Cell, scenario: Scenario) -> Counter[str]:
     """
     if scenario.settings.encoder_tokens and not ROLLS_BACK_ENCODER:
         scenario = replace(scenario, settings=replace(scenario.settings, priorities=False))
+    if "state" in scenario.settings.kinds and HAS_KNOWN_FAULTS:  # such an engine does not share with drafts
+        scenario = replace(scenario, settings=replace(scenario.settings, drafts=0))
     with contextlib.ExitStack() as stack:
         running = _Run(cell, scenario.settings, stack)
         replicas = range(len(scenario.settings.nodes))

@@ -1,4 +1,4 @@
-"""Keeps concurrent loads from deadlocking an engine. Runs on the scheduler thread.
+"""Keeps concurrent loads from deadlocking or crashing an engine. Runs on the scheduler thread.
 
 A request holds its pages from the start of its load, and cannot be preempted until it runs. vLLM reserves pages for the
 rest of its prompt, but none in a sliding-window group, and without ``scheduler_reserve_full_isl`` it does not check
@@ -7,10 +7,14 @@ that they are free. Loads can then fill the KV cache so that no request ever run
 
 from __future__ import annotations
 
+import weakref
 from typing import Any, Final
 
 from vllm.v1.request import RequestStatus
 
+from p2pkv.connectors.vllm.common.versions import RELEASE
+
+COUNTS_RUNNING_ADAPTERS: Final = RELEASE >= (0, 33)
 _HIDDEN_FAILURE: Final = "p2pkv_has_failed_kv_load"
 
 
@@ -45,6 +49,35 @@ class LoadAdmission:
         if self._offered and sum(self._offered.values()) + pages > self._pages:
             return False
         self._offered[request] = pages
+        return True
+
+
+class AdapterAdmission:
+    """Keeps the running and the loading requests within ``max_loras`` adapters. ``config`` is the ``VllmConfig``.
+
+    Up to 0.32, vLLM counts only the adapters of the step that it is scheduling. If a running request skips that step,
+    a shorter one can start with an adapter too many, and the next step fails an assertion. Hits make requests short.
+    """
+
+    def __init__(self, config: Any) -> None:
+        is_needed = config.lora_config is not None and not COUNTS_RUNNING_ADAPTERS
+        self._adapters_max: int | None = config.lora_config.max_loras if is_needed else None
+        # vLLM does not consult a connector again after a load, so a request keeps its adapter's slot from here on.
+        self._admitted: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    def admits(self, request: Any) -> bool:
+        """Return whether a waiting request may now start to load or to run."""
+        if self._adapters_max is None or request.lora_request is None:
+            return True
+        adapters = {request.lora_request.lora_int_id}
+        for other in list(self._admitted):
+            if other.status == RequestStatus.RUNNING or _waits_with_pages(other):
+                adapters.add(other.lora_request.lora_int_id)
+            elif other.status != RequestStatus.WAITING_FOR_STREAMING_REQ:
+                self._admitted.discard(other)
+        if len(adapters) > self._adapters_max:
+            return False
+        self._admitted.add(request)
         return True
 
 

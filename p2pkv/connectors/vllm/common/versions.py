@@ -10,9 +10,20 @@ from vllm.logger import init_logger
 
 logger = init_logger("vllm.p2pkv")
 
-OLDEST: Final = (0, 32)
+OLDEST: Final = (0, 31)
 NEWEST: Final = (0, 36)
-SUPPORTED: Final = "0.32 to 0.36"
+SUPPORTED: Final = "0.31 to 0.36"
+
+
+def release_of(version: str) -> tuple[int, int]:
+    """Return a version's first two numbers. A build from an untagged checkout counts as the newest supported one."""
+    numbers = re.match(r"(\d+)\.(\d+)", version)
+    if numbers is None or version.startswith(("0.0.", "0.1.dev")):
+        return NEWEST
+    return int(numbers[1]), int(numbers[2])
+
+
+RELEASE: Final = release_of(vllm_version)
 
 
 def check_version(*, version: str = vllm_version) -> None:

@@ -13,7 +13,7 @@ import vllm
 
 from p2pkv.errors import ConfigError
 
-MISLABELING_VERSIONS: Final = ("0.32.", "0.33.", "0.34.")
+MISLABELING_VERSIONS: Final = ("0.31.", "0.32.", "0.33.", "0.34.")
 """The vLLM versions that take checkpoints inside a step without tracking their positions."""
 
 

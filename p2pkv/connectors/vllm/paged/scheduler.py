@@ -18,10 +18,11 @@ from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
-from p2pkv.connectors.vllm.common.admission import LoadAdmission, cancel_reservation
+from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.doubt import Doubt
+from p2pkv.connectors.vllm.common.known_faults import guard_known_faults
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -139,6 +140,8 @@ class SchedulerSide:
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
         require_reports_from_all_stages(config, executor)
         check_scheduler(self._core, manager)
+        guard_known_faults(self._core.scheduler, config, cache)
+        self._adapter_admission = AdapterAdmission(config)
         self._admission = LoadAdmission(manager, config.scheduler_config)
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
         try:
@@ -253,6 +256,8 @@ class SchedulerSide:
     def loadable(self, request: Any, have: int) -> int | None:
         """Return the number of tokens that a request loads beyond its first ``have``, or None if it must wait."""
         if cancel_reservation(self._core.scheduler, request) or self.late_saves.is_saturated:
+            return None
+        if not self._adapter_admission.admits(request):
             return None
         limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
         tokens = self.requests.loadable(request, have, limits)

@@ -23,7 +23,7 @@ from p2pkv.config import parse_size
 from p2pkv.connectors.options import parse_options, require_known
 from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.vllm.common import metrics, sizes
-from p2pkv.connectors.vllm.common.admission import LoadAdmission, cancel_reservation
+from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.introspection import find_scheduler
 from p2pkv.connectors.vllm.common.layout import block_bytes_of, require_one_node, require_shareable, window_tokens
 from p2pkv.connectors.vllm.common.options import TierOptions
@@ -78,6 +78,7 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         """Learn the size of the GPU's KV cache. vLLM calls this in the scheduler, before the first request."""
         super().bind_kv_cache_manager(kv_cache_manager)
         self._engine_scheduler = find_scheduler(kv_cache_manager)
+        self._adapter_admission = AdapterAdmission(self._vllm_config)
         self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config)
 
     def on_new_request(self, request: Any) -> None:
@@ -90,8 +91,8 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
                     tier.synthetic_requests.add(request.request_id)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """Return vLLM's result, but defer a request whose load could deadlock the engine."""
-        if cancel_reservation(self._engine_scheduler, request):
+        """Return vLLM's result, but defer a request whose load could deadlock or crash the engine."""
+        if cancel_reservation(self._engine_scheduler, request) or not self._adapter_admission.admits(request):
             return None, False
         tokens, asynchronous = super().get_num_new_matched_tokens(request, num_computed_tokens)
         if tokens and asynchronous and not self._admission.admits(request, num_computed_tokens + tokens):

@@ -30,6 +30,7 @@ from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.step_order import call_before_steps, worker_connectors
+from p2pkv.connectors.vllm.common.versions import RELEASE
 from p2pkv.connectors.vllm.tier.window_scan import ScanLimiter
 
 RequestContext: Final = getattr(tiering, "SecondaryTierRequestContext", RequestOffloadingContext)
@@ -45,6 +46,13 @@ written to.
 
 COMMITS_HITS: Final = hasattr(TieringOffloadingManager, "commit_hits")
 """Whether loads start in the tiering manager's ``commit_hits`` (vLLM 0.36 and later) instead of its ``lookup``."""
+
+HIT_SOURCES: Final[dict[str, Any]] = {"local": None, "peer": None}
+"""The labels of a tier's hits in vLLM's metrics (0.32 and later)."""
+if RELEASE >= (0, 32):
+    from vllm.v1.metrics.cache_hit_source import CacheHitSource
+
+    HIT_SOURCES.update(local=CacheHitSource.HOST, peer=CacheHitSource.P2P)
 
 
 # --- objects that vLLM does not pass to a tier ---
@@ -176,7 +184,7 @@ def install_identity(scheduler: Any, identity: Any) -> None:
 
 @contextlib.contextmanager
 def pending_flushes_set_aside(scheduler: Any) -> Iterator[None]:
-    """Permit a cache reset before the workers have received the previous one, on which vLLM 0.32 and 0.33 assert."""
+    """Permit a cache reset before the workers have received the previous one, on which vLLM asserts up to 0.33."""
     pending: set[int] = getattr(scheduler, "_current_batch_jobs_to_flush", set())
     earlier = pending.copy()
     pending.clear()
@@ -189,7 +197,7 @@ def pending_flushes_set_aside(scheduler: Any) -> Iterator[None]:
 def suspend_loads_after_resets(engine: Any, scheduler: Any) -> None:
     """Refuse loads until the workers have finished the copies that a cache reset has dropped, as later vLLMs do.
 
-    vLLM 0.32 frees their slots in the CPU pool at once, so a late copy could overwrite a newly loaded chunk.
+    Up to 0.32, vLLM frees their slots in the CPU pool at once, so a late copy could overwrite a newly loaded chunk.
     It also crashes if a request that the reset has preempted starts a load in the next step.
     """
     if hasattr(OffloadingManager, "on_reset_flushed"):
@@ -276,8 +284,8 @@ def skip_reallocated_states(engine: Any, scheduler: Any) -> None:
 def forget_freed_pages_on_reset(engine: Any, scheduler: Any) -> None:
     """Keep the offloading scheduler from storing pages that left a request's attention window before a cache reset.
 
-    vLLM 0.32 stops tracking such a page once it is stored. After a reset, it stores running requests again from their
-    beginnings, although the page may hold other KV by then.
+    Up to 0.32, vLLM stops tracking such a page once it is stored. After a reset, it stores running requests again from
+    their beginnings, although the page may hold other KV by then.
     """
     reset = scheduler.reset_cache
 

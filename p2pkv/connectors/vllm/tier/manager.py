@@ -45,7 +45,6 @@ from vllm.v1.kv_offload.base import (
 )
 from vllm.v1.kv_offload.tiering.base import JobResult as TierJobResult
 from vllm.v1.kv_offload.tiering.base import SecondaryTierManager, TransferJob
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.client import AgentClient, JobResult
 from p2pkv.client.tracing import current_trace, in_trace
@@ -56,6 +55,7 @@ from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config
+from p2pkv.connectors.vllm.common.known_faults import guard_known_faults
 from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -106,8 +106,6 @@ PREFETCHES_MAX: Final = 8
 PREFETCH_MS: Final = 30_000
 """Timeout in milliseconds for a KV block prefetch that is triggered by a router's hint."""
 
-_SOURCES: Final = {"local": CacheHitSource.HOST, "peer": CacheHitSource.P2P}
-
 
 class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     """A vLLM offloading tier that shares the engine's KV blocks with other engines in the cluster through the node's
@@ -127,7 +125,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     # vLLM expects one source per class, but reads this attribute right after each hit. lookup() therefore sets it per
     # block, so that vLLM's metrics distinguish hits at peers from hits at the local agent. vLLM 0.36 reads it once
     # per load, and so attributes a load to the source of its last block.
-    cache_hit_source = CacheHitSource.P2P
+    cache_hit_source = internals.HIT_SOURCES["peer"]
 
     def __init__(
         self,
@@ -222,6 +220,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._identity: BlockIdentity = installed or BlockIdentity(config, workers, layout, self._options.socket)
             on_failure.callback(self._identity.close)
             if installed is None and (engine := internals.find_engine_scheduler()) is not None:
+                guard_known_faults(engine, config, kv_cache)
                 self._guard_stores(engine, scheduler, workers)
             self._session.start(self._layouts)
             on_failure.pop_all()
@@ -282,7 +281,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         """
         if (result := self.peek(key, req_context)) is LookupResult.HIT:
             self._lookups.promise(req_context.req_id, key)
-            self.cache_hit_source = _SOURCES[self._lookups.check(req_context.req_id, key, self._polled_at).label]
+            source = self._lookups.check(req_context.req_id, key, self._polled_at).label
+            self.cache_hit_source = internals.HIT_SOURCES[source]
         return result
 
     def peek(self, key: OffloadKey, req_context: ReqContext, *, at_any_cost: bool = False) -> LookupResult:
