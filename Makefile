@@ -139,7 +139,7 @@ endef
 # for as long as possible, so that they share their module's agents.
 PARALLEL := -n $(TEST_JOBS) --dist worksteal
 ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore=tests/sanitize --ignore=tests/helm --ignore=tests/rdma \
-  --ignore=tests/cuda --ignore=tests/models --ignore=tests/kubernetes
+  --ignore=tests/cuda --ignore=tests/models --ignore=tests/kubernetes --ignore=tests/dynamo
 
 .PHONY: test
 test: export TEST_SHORT ?= 1
@@ -272,6 +272,16 @@ environments:
 .PHONY: test-e2e
 test-e2e: vllm-newest test-connectors $(VENV_S3)/.stamp ## two real vLLM replicas
 	@$(PYTEST) tests/e2e -m e2e --durations=0
+
+# Dynamo opens ports on all interfaces, so it gets a network namespace that has only loopback.
+.PHONY: test-dynamo
+test-dynamo: environments .venv-dynamo/.stamp ## real NVIDIA Dynamo on the vLLM that it requires (needs root, iproute2, micromamba)
+	@CI=true unshare --net sh -c 'ip link set lo up && exec "$$@"' sh $(PYTEST) tests/dynamo --timeout=600 --durations=5
+
+.venv-dynamo/.stamp: requirements/dynamo.txt scripts/setup-dynamo.sh | environments
+	@echo "setup: installing Dynamo for tests (requirements/dynamo.txt)"
+	@scripts/setup-dynamo.sh $(@D) $(VLLM_PYTHON)
+	@touch $@
 
 .PHONY: test-package
 test-package: setup ## build the wheel, and use it outside the checkout under Python 3.12 to 3.14 (needs them, or micromamba)
@@ -461,7 +471,7 @@ lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/b
 
 .PHONY: clean
 clean: ## remove build outputs and environments
-	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_ROUTERS) $(VENV_MOONCAKE) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
+	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_ROUTERS) $(VENV_MOONCAKE) .venv-dynamo .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
 	  .hypothesis .import_linter_cache p2pkv/*.so p2pkv/index/*.so p2pkv/gossip/*.so
 	@find p2pkv tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
 
