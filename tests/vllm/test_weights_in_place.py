@@ -10,6 +10,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +23,7 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     import cloudpickle
     import torch
-    from vllm.model_executor.model_loader import weight_checksum
+    from torch.testing._internal.two_tensor import TwoTensor
     from vllm.v1.engine.core import EngineCore
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
     from vllm.v1.kv_offload.base import LookupResult
@@ -272,10 +273,12 @@ def test_changed_vllm_fails_a_startup_check(
     assert failure.value.check == check
 
 
-def test_incomplete_list_of_weights_gives_no_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert inspect_worker(Worker())[1]
-    monkeypatch.setattr(weight_checksum, "_weights", lambda model: list(model.named_parameters())[1:])
-    assert inspect_worker(Worker())[1] is None
+def test_checksum_covers_the_inner_tensors_of_a_wrapper() -> None:
+    worker = Worker()
+    worker.model.wrapped = torch.nn.Parameter(TwoTensor(torch.ones(4), torch.ones(4)), requires_grad=False)
+    loaded = inspect_worker(worker)[1]
+    worker.model.wrapped.b.zero_()
+    assert inspect_worker(worker)[1] not in (None, loaded)
 
 
 def test_checksum_covers_kv_scales_but_not_scratch_space() -> None:
@@ -290,10 +293,6 @@ def test_checksum_covers_kv_scales_but_not_scratch_space() -> None:
 
 
 CHANGES: dict[str, Callable[[Any], object]] = {
-    "layer.rotary": lambda layer: layer.rotary.data.mul_(2),
-    "layer.eps": lambda layer: setattr(layer, "eps", 1e-5),
-    "layer.tables": lambda layer: layer.tables["a"][0].zero_(),
-    "layer.impl.scale": lambda layer: setattr(layer.impl, "scale", 2.0),
     "layer.forward": lambda layer: setattr(layer, "forward", lambda: None),
     "layer._forward_hooks": lambda layer: layer.register_forward_hook(print),
     "cannot be read": lambda layer: setattr(layer, "sparse", torch.ones(2).to_sparse()),
@@ -314,6 +313,56 @@ def test_extension_that_changes_other_state_ends_sharing(name: str, asleep: bool
     assert core.weights.use()
     assert core.weights.problem.check == "model_changed"
     assert name in core.weights.problem.detail
+
+
+VALUE_CHANGES = {
+    "buffer": lambda layer, value: layer.rotary.data.fill_(value),
+    "number": lambda layer, value: setattr(layer, "eps", value),
+    "nested tensor": lambda layer, value: layer.tables["a"][0].fill_(value),
+    "backend": lambda layer, value: setattr(layer.impl, "scale", value),
+    "new attribute": lambda layer, value: setattr(layer, "derived", torch.full((2,), value)),
+}
+
+
+@pytest.mark.parametrize("asleep", [False, True])
+@pytest.mark.parametrize("kind", VALUE_CHANGES)
+def test_engines_share_only_if_their_extensions_have_set_the_same_values(kind, asleep) -> None:
+    def name_after(*values):
+        core = WatchedCore()
+        for value in values:
+            if asleep:
+                core.model_executor.sleep(1)
+            core.collective_rpc("extension", args=(partial(VALUE_CHANGES[kind], value=value),))
+            core.model_executor.wake_up()
+            core.weights.reset(emptied=True)
+            name = core.weights.use()
+        assert core.weights.problem is None
+        return name
+
+    assert name_after(2.0, 3.0) == name_after(3.0)
+    assert len({"", name_after(2.0), name_after(3.0)}) == 3
+
+
+@pytest.mark.parametrize(("name", "value"), [("compute_logits", print), ("loaded_shard_ids", {"weight": {"q"}})])
+def test_extension_that_cannot_change_kv_keeps_the_cache(name, value) -> None:
+    core = WatchedCore()
+    core.collective_rpc("extension", args=(lambda layer: setattr(layer, name, value),))
+    assert core.weights.use() == ""
+
+
+def test_state_is_not_compared_in_the_middle_of_a_reload() -> None:
+    def take_apart(layer):
+        layer.pending = torch.nn.Parameter(torch.ones(2, device="meta"))
+        layer.loader = print
+
+    def restore(layer):
+        del layer.pending, layer.loader
+
+    core = WatchedCore()
+    core.collective_rpc("extension", args=(take_apart,))
+    core.collective_rpc("update_weights", args=(2.0,))
+    core.collective_rpc("extension", args=(restore,))
+    assert core.weights.use().startswith("memory-")
 
 
 def test_engine_with_another_rotary_table_neither_loads_nor_offers_blocks(start: Callable[..., Core]) -> None:

@@ -161,6 +161,7 @@ class PoolPublisher:
             self.clear()
             self.layouts, self.connection = layouts, None
             self._changed.notify()
+        self._reconnect.changed.set()  # reconnect without a backoff
 
     def record_hit(self, tokens: int, prefill_s: float) -> None:
         """Report that a request has loaded ``tokens`` tokens, whose prefill would take ``prefill_s`` (0 if unknown)."""

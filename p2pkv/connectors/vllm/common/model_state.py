@@ -3,6 +3,9 @@
 A model's *other state* is all that the checksum of its weights omits: non-persistent buffers, and each module's
 attributes, hooks and ``forward``. Steps use some of it as scratch space, so it cannot be compared between engines, but
 only with an earlier record of the same worker when no step has run in between.
+
+If a foreign call has changed an attribute to a plain value, such as a tensor that a trainer derives from new weights,
+that attribute is *adopted*: the checksum of the weights covers it from then on. Code and objects cannot be adopted.
 """
 
 from __future__ import annotations
@@ -20,11 +23,16 @@ HARMLESS_ATTRIBUTES: Final = {
     "adapters, which are identified when they are loaded": r"""
         .*lora_[ab]_stacked.* adapter_enabled expert_lora_slot_rank full_(weight|bias)_stacked full_module_.*""",
     "the bookkeeping of vLLM's weight loaders": r"""
-        _ckpt_.* _direct_reload_.* _(loaded|required)_params _already_called_.* .*_do_torchao_reload load_weights""",
+        _ckpt_.* _direct_reload_.* _(loaded|required)_params _already_called_.* .*_do_torchao_reload load_weights
+        loaded_shard_ids""",
+    "runs after the last layer": "compute_logits",
 }
 """Regular expressions for the names of the module attributes that are not part of the other state, by reason."""
 _DEPTH_MAX: Final = 3
 """The number of nested containers whose items are compared. A container may contain itself."""
+
+_Attribute = tuple[int, str]
+"""The number of a model in its worker, and the path of an attribute in that model."""
 
 
 def models_of(worker: Any) -> list[Any]:
@@ -68,6 +76,27 @@ def checksum(tensor: Any, factors: dict[Any, Any]) -> Any:
     return total
 
 
+def parameter_tensors(model: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the names and tensors that hold the bytes of a model's parameters."""
+    for name, parameter in model.named_parameters():
+        yield from _unwrapped(name, parameter)
+
+
+def _unwrapped(name: str, tensor: Any) -> Iterator[tuple[str, Any]]:
+    from vllm.model_executor.parameter import SharedWeightParameter
+
+    if isinstance(tensor, SharedWeightParameter):
+        parts = tensor.partitions
+    elif hasattr(tensor, "__tensor_flatten__"):  # PyTorch's protocol for wrappers, such as quantized tensors
+        part_names, _ = tensor.__tensor_flatten__()
+        parts = {part_name: getattr(tensor, part_name) for part_name in part_names}
+    else:
+        yield name, tensor
+        return
+    for part_name, part in parts.items():
+        yield from _unwrapped(f"{name}.{part_name}", part)
+
+
 def loaded_buffers(model: Any) -> Any:
     """Yield the buffers that a checkpoint can set, such as KV scales. Steps use the others as scratch space."""
     for prefix, module in model.named_modules():
@@ -84,23 +113,67 @@ def record_other_state(worker: Any) -> None:
         worker.p2pkv_other_state = repr(error)
 
 
-def compare_other_state(worker: Any) -> str:
-    """Describe how the other state differs from its record, or return "" if it is equal. Never raises."""
+def is_reloading(worker: Any) -> bool:
+    """Return whether a layer-wise reload has taken the models apart, and not yet restored them. Never raises."""
+    try:
+        return any(parameter.is_meta for model in models_of(worker) for parameter in model.parameters())
+    except Exception:  # the comparison reports a model that cannot be read
+        return False
+
+
+def compare_other_state(worker: Any) -> tuple[str, bool] | None:
+    """Compare the other state with its record, and adopt the changed attributes if possible. Never raises.
+
+    Returns:
+        None if nothing has changed. Otherwise a description of the change, and whether all of it was adopted.
+    """
     before = getattr(worker, "p2pkv_other_state", "no record")
     record_other_state(worker)
     after = vars(worker).pop("p2pkv_other_state")
     if isinstance(before, str) or isinstance(after, str):
-        return f"may have changed state that cannot be read ({before if isinstance(before, str) else after})"
-    changed = [name for name in before | after if before.get(name) != after.get(name)]
-    return f"changed {changed[0][1]}" + f" and {len(changed) - 1} more" * (len(changed) > 1) if changed else ""
+        return f"may have changed state that cannot be read ({before if isinstance(before, str) else after})", False
+    changed = [attribute for attribute in before | after if before.get(attribute) != after.get(attribute)]
+    if not changed:
+        return None
+    opaque = [attribute for attribute in changed if not _is_value(after.get(attribute))]
+    if not opaque:
+        vars(worker).setdefault("p2pkv_adopted", set()).update(changed)
+    (_, first_path), *others = opaque or changed
+    more = f" and {len(others)} more" if others else ""
+    return f"changed {first_path}{more}", not opaque
 
 
-def _other_state(worker: Any) -> dict[tuple[int, str], object]:
-    """Return a comparable description of each attribute, by the model's number and the attribute's path."""
+def adopted_state(worker: Any) -> list[tuple[_Attribute, object]]:
+    """Return the present values of the adopted attributes, in a form whose text is equal in all processes.
+
+    Raises:
+        ValueError: one of them is no longer a plain value.
+    """
+    adopted = getattr(worker, "p2pkv_adopted", None)
+    if not adopted:
+        return []
+    state = _other_state(worker, adopted)
+    if not all(map(_is_value, state.values())):
+        raise ValueError("an attribute that a worker extension has set can no longer be compared")
+    return [(attribute, state.get(attribute)) for attribute in sorted(adopted)]
+
+
+def _is_value(description: object) -> bool:
+    """Return whether a description covers the whole attribute, instead of naming a type or code."""
+    if isinstance(description, tuple):
+        return all(map(_is_value, description))
+    return description is None or isinstance(description, str)
+
+
+def _other_state(worker: Any, only: set[_Attribute] | None = None) -> dict[_Attribute, object]:
+    """Return a comparable description of each attribute, or ``only`` of some, which includes views of the weights."""
     import torch
 
     models = models_of(worker)
-    excluded = {_storage(tensor) for model in models for tensor in _weights_and_kv(model)} - {None}
+    unread = [tensor for model in models for tensor in _kv_tensors(model)]
+    if only is None:
+        unread += [tensor for model in models for tensor in _weight_tensors(model)]
+    excluded = set(map(_storage, unread)) - {None}
     factors: dict[Any, Any] = {}
     sums: dict[int, object] = {}  # many layers refer to the same tensor
 
@@ -114,7 +187,8 @@ def _other_state(worker: Any) -> dict[tuple[int, str], object]:
             return getattr(value, "__code__", type(value))
         if id(value) not in sums:
             is_read = value.numel() and not value.is_meta and _storage(value) not in excluded
-            sums[id(value)] = value.dtype, value.shape, int(checksum(value, factors)) if is_read else None
+            total = int(checksum(value, factors)) if is_read else None
+            sums[id(value)] = f"{value.dtype} {value.shape} {total}"
         return sums[id(value)]
 
     with torch.inference_mode():
@@ -122,6 +196,7 @@ def _other_state(worker: Any) -> dict[tuple[int, str], object]:
             (number, path): describe(value, _DEPTH_MAX)
             for number, model in enumerate(models)
             for path, value in _attributes(model)
+            if only is None or (number, path) in only
         }
 
 
@@ -134,9 +209,12 @@ def _attributes(model: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f"{prefix}.{name}".lstrip("."), own[name]) for name in own if not harmless.fullmatch(name))
 
 
-def _weights_and_kv(model: Any) -> Iterator[Any]:
+def _weight_tensors(model: Any) -> Iterator[Any]:
     yield from model.parameters()
     yield from (buffer for _, buffer in loaded_buffers(model))
+
+
+def _kv_tensors(model: Any) -> Iterator[Any]:
     for module in model.modules():
         cache = getattr(module, "kv_cache", ())
         yield from cache if isinstance(cache, (list, tuple)) else [cache]

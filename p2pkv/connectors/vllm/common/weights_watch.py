@@ -2,6 +2,7 @@
 
 After an update in place, an engine shares again only once everything derived from the old weights is gone: the KV
 caches, and the encoder cache, whose embeddings would enter new KV. Caches outside the engine never count as empty.
+A connector that can tell old results from new ones takes over that duty, and then shares again at once.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from p2pkv.connectors.plugin import CONNECTORS
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.types import PRIVATE_PREFIX, UPDATED_PREFIX
 
 logger = logging.getLogger("vllm.p2pkv")
@@ -61,6 +62,12 @@ class WeightsWatch:
         self._failure: CheckFailed | None = None
         self._private_name = ""
         self._on_emptied: list[Callable[[], None]] = []
+        self._on_changed: Callable[[], None] | None = None
+
+    @property
+    def loaded_name(self) -> str | None:
+        """The identifier that other engines get if they are updated to this engine's initial weights, if known."""
+        return None if self._loaded is None else f"{UPDATED_PREFIX}{self._loaded}"
 
     @property
     def problem(self) -> CheckFailed | None:
@@ -85,6 +92,12 @@ class WeightsWatch:
     def on_emptied(self, callback: Callable[[], None]) -> None:
         """Register a callback for each reset that empties vLLM's caches."""
         self._on_emptied.append(callback)
+
+    def delegate_stale_results(self, on_changed: Callable[[], None]) -> None:
+        """Call ``on_changed`` after each change of the weights, instead of waiting for vLLM's caches to be reset. The
+        caller must then share nothing that descends from their contents.
+        """
+        self._on_changed = on_changed
 
     def on_encoded(self) -> None:
         """Record that a step fills the encoder cache."""
@@ -136,8 +149,9 @@ class WeightsWatch:
         unknown, or if a cache holds results of other weights. Returns None if the weights must be checksummed first and
         the caller is not on the engine's thread.
         """
+        is_settled = self._settle()  # first, because it may add to what the checksum covers
         self._verify()
-        if self._unverified or not self._settle():
+        if self._unverified or not is_settled:
             return None
         self._used = True
         self._mixed |= self._stale_embeddings
@@ -164,8 +178,15 @@ class WeightsWatch:
     def _change(self, current: str | None) -> None:
         self._current = current
         self._unknown = current is None
-        self._mixed |= self._used
-        self._stale_embeddings |= self._encoded
+        if self._on_changed is None:
+            self._mixed |= self._used
+            self._stale_embeddings |= self._encoded
+        else:
+            try:
+                with checking("weights_mixed"):
+                    self._on_changed()
+            except CheckFailed as failure:
+                self.fail(CheckFailed(failure.check, failure.detail))  # without the traceback's frames
         self._private_name = _new_private_name()
         if self.problem is None and not self._external:
             logger.info("p2pkv: the weights changed; the KV cache is now shared with engines that have the new weights")

@@ -5,7 +5,7 @@ vLLM can change weights in place (``reload_weights``, ``update_weights``, level-
 only of cache resets, and a reset does not imply new weights: it also happens for pauses and level-1 sleep.
 :class:`EngineWorkers` therefore intercepts the engine's RPCs to its workers. After an RPC that may have changed the
 weights, the workers checksum all parameters before the next request. The checksum takes tens of milliseconds on a GPU.
-An RPC that runs code other than vLLM's may also change the rest of the model (:mod:`.model_state`), which ends sharing.
+An RPC that runs code other than vLLM's may also change the rest of the model (:mod:`.model_state`).
 
 RPCs are sent only from the engine's thread, because vLLM's channel to the workers is not thread-safe. vLLM 0.33 and
 later may poll offloading tiers on a second thread. That thread cannot request a checksum, so it does not use the cache
@@ -30,10 +30,13 @@ from p2pkv.connectors.files.model import current_weights
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.model_state import (
+    adopted_state,
     checksum,
     compare_other_state,
+    is_reloading,
     loaded_buffers,
     models_of,
+    parameter_tensors,
     record_other_state,
 )
 from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch, external_sources
@@ -80,21 +83,19 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
         return host, None
     try:
         import torch
-        from vllm.model_executor.model_loader.weight_checksum import _weights
 
         models = models_of(worker)
-        weights = [pair for model in models for pair in _weights(model)]
-        for model in models:
-            listed = {id(tensor) for _, tensor in _weights(model)}
-            if not listed or any(type(it) is torch.nn.Parameter and id(it) not in listed for it in model.parameters()):
-                raise LookupError("vLLM's list of weights omits parameters")
+        weights = [pair for model in models for pair in parameter_tensors(model)]
+        if not weights:
+            raise LookupError("the model has no parameters")
         if any(tensor.numel() == 0 and "weight" in name.rpartition(".")[2] for name, tensor in weights):
             return host, None  # CPU kernels repack weights into buffers that are not visible here
         weights += [pair for model in models for pair in loaded_buffers(model)]
         with torch.inference_mode():
             sums = [(name, str(t.dtype), tuple(t.shape), checksum(t, factors)) for name, t in weights if t.numel()]
             entries = [(*about, int(total)) for *about, total in sums]
-        return host, hashlib.blake2b(repr(entries).encode(), digest_size=16).hexdigest()
+        described = repr([*entries, *adopted_state(worker)])
+        return host, hashlib.blake2b(described.encode(), digest_size=16).hexdigest()
     except Exception as error:  # vLLM and torch may raise any type
         logger.info("p2pkv: cannot checksum this worker's weights: %r", error)
         return host, None
@@ -126,6 +127,8 @@ class EngineWorkers:
         self._last_call: tuple[Any, ...] = ()
         self._after_call: list[Callable[[Any], None]] = []
         self._before_step: list[Callable[[Any], None]] = []
+        self._before_foreign_call: list[Callable[[], None]] = []
+        self._has_adopted = False
         engine = _engine_of(executor)
         with checking("executor_hooks"):
             reports = self._query_workers()
@@ -152,6 +155,10 @@ class EngineWorkers:
         """
         self._after_call.append(after_call)
         self._before_step.append(before_step)
+
+    def before_foreign_call(self, callback: Callable[[], None]) -> None:
+        """Add a callback for each RPC that runs code other than vLLM's. If the callback raises, sharing ends."""
+        self._before_foreign_call.append(callback)
 
     def _check_hooks(self, engine: Any) -> None:
         """Send harmless calls along the two paths on which weight updates, sleep and adapters reach the workers."""
@@ -238,32 +245,47 @@ class EngineWorkers:
         is_own = method in WEIGHT_PRESERVING_CALLS or method in WEIGHT_CALLS
         is_own |= str(getattr(method, "__module__", "")).startswith("vllm.")
         if is_own and method not in ("sleep", "discard"):  # foreign calls may follow while memory cannot be read
-            self._compare_state()
+            # A trainer may mix its own calls with vLLM's in one reload, whose intermediate state means nothing.
+            is_mid_reload = bool(self._foreign_call) and self._is_awake() and any(self.call(is_reloading))
+            if not is_mid_reload:
+                self._compare_state()
             return
         if not self._recorded and self._is_awake():
             self.call(record_other_state)
             self._recorded = True
         if not is_own:
             self._foreign_call = method if isinstance(method, str) else getattr(method, "__name__", "of a function")
+            for callback in self._before_foreign_call:
+                callback()
 
     def _compare_state(self) -> bool:
-        """End sharing if foreign calls have changed other state. Return False if only the engine's thread can tell."""
+        """Handle the changes of other state by foreign calls. Return False if only the engine's thread can tell."""
         if threading.get_ident() != self.weights.engine_thread:
             return not self._foreign_call
         if not (self._recorded or self._foreign_call) or not self._is_awake():  # asleep, it computes and loads nothing
             return True
         try:
-            changes = [each for each in self.call(compare_other_state) if each != ""] if self._foreign_call else []
+            changes = self.call(compare_other_state) if self._foreign_call else []
         except Exception as error:  # vLLM may raise any type
-            changes = [f"left the workers unable to answer ({error!r})"]
-        if changes:
-            detail = (
-                f"the worker call {self._foreign_call}, or one just before it, {changes[0]}. Only weights can be "
-                "compared with those of other engines. Restart the engine."
-            )
-            self.weights.fail(CheckFailed("model_changed", detail))
-        self._recorded, self._foreign_call = False, ""
+            changes = [(f"left the workers unable to answer ({error!r})", False)]
+        for change, is_adopted in filter(None, changes):
+            self._on_state_changed(change, is_adopted=is_adopted)
+        self._recorded = False
+        self._foreign_call = ""
         return True
+
+    def _on_state_changed(self, change: str, *, is_adopted: bool) -> None:
+        cause = f"the worker call {self._foreign_call}, or one just before it, {change}"
+        has_checksums = self.weights.loaded_name is not None
+        if not (is_adopted and has_checksums):
+            detail = f"{cause}, which cannot be compared with other engines. Restart the engine."
+            self.weights.fail(CheckFailed("model_changed", detail))
+            return
+        self._updated = True
+        self.weights.mark_unverified()
+        if not self._has_adopted:
+            self._has_adopted = True
+            logger.warning("p2pkv: %s. This engine now shares only with engines that have the same change.", cause)
 
     def _is_awake(self) -> bool:
         """Return whether the workers' memory may be accessed."""

@@ -84,7 +84,7 @@ class PoolWatch:
         # By page: vLLM's block hash, which includes the group ID, or None if the page is withdrawn.
         self._keys: list[bytes | None] = [None] * len(pool.blocks)
         self._unwritten: dict[int, _Batch] = {}  # by page: those with a key that are not yet written
-        self._withheld: set[int] = set()  # the pages with a key whose requests opted out of sharing
+        self._withheld: set[int] = set()  # the pages with a key that are shared only after their next hit
         self._unsafe: Counter[int] = Counter()
         self._scheduled = self._done = 0  # step numbers
         self._idle_after = [0] * len(pool.blocks)  # by page: the first step scheduled after it was freed
@@ -223,6 +223,11 @@ class PoolWatch:
             self._clear()
             self._on_reset()
         return emptied
+
+    def withhold_all(self) -> None:
+        """Stop sharing each cached page until a request hits it."""
+        self._withheld.update(page for page, key in enumerate(self._keys) if key is not None)
+        self._shared.clear()
 
     def stop(self) -> None:
         """Stop sharing all pages, including future ones."""

@@ -119,6 +119,55 @@ def hook_free_queue(queue: Any, listener: QueueListener) -> Callable[[], None]:
     return _install(hooks)
 
 
+AllocationListener = Callable[[Any, Sequence[Any], Sequence[Any], bool], None]
+"""Takes a request, the cached pages that it has hit, its new pages, and whether it had pages before. The request is
+None for pages that vLLM allocates at any other time.
+"""
+
+
+def hook_allocations(manager: Any, listener: AllocationListener) -> Callable[[], None]:
+    """Patch vLLM's ``KVCacheManager`` to call ``listener`` whenever it has tried to schedule a request. Return a
+    function that removes the patches.
+
+    The request's page table would not do: vLLM replaces a partly hit page there with a copy.
+    """
+    hit: list[Any] = []
+    new: list[Any] = []
+    is_scheduling = False
+
+    def allocate_slots(original: Any, request: Any, *more: Any, **named: Any) -> Any:
+        nonlocal is_scheduling
+        had_pages = request.num_computed_tokens > 0 or any(manager.get_blocks(request.request_id).blocks)
+        is_scheduling = True
+        try:
+            return original(request, *more, **named)
+        finally:
+            is_scheduling = False
+            listener(request, hit, new, had_pages)
+            hit.clear()
+            new.clear()
+
+    def touch(original: Any, blocks: Any, *more: Any, **named: Any) -> Any:
+        if is_scheduling:
+            hit.extend(blocks)
+        return original(blocks, *more, **named)
+
+    def allocate(original: Any, *arguments: Any, **named: Any) -> Any:
+        blocks = original(*arguments, **named)
+        if is_scheduling:
+            new.extend(blocks)
+        else:
+            listener(None, (), blocks, False)
+        return blocks
+
+    hooks: list[_Hook] = [
+        (manager, "allocate_slots", allocate_slots),
+        (manager.block_pool, "touch", touch),
+        (manager.block_pool, "get_new_blocks", allocate),
+    ]
+    return _install(hooks)
+
+
 def _install(hooks: Sequence[_Hook]) -> Callable[[], None]:
     """Wrap methods in hooks, which get the original as their first argument. Return a function that undoes it."""
     found = [(owner, name, hook, getattr(owner, name)) for owner, name, hook in hooks]  # patch all or none
@@ -150,6 +199,15 @@ class EngineCore:
     def recomputes_failed_loads(self) -> bool:
         """Whether the scheduler recomputes a prefix that failed to load, instead of failing its request."""
         return getattr(self.scheduler, "recompute_kv_load_failures", None) is True
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the scheduler admits no requests."""
+        return bool(self.scheduler.pause_state.name != "UNPAUSED")
+
+    def cached_media(self) -> list[str]:
+        """Return the identifiers of the media items whose encoder outputs the workers hold."""
+        return list(self.scheduler.encoder_cache_manager.cached)
 
     def before_workers_stop(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` in a graceful shutdown. vLLM shuts the scheduler's connector down after the workers."""

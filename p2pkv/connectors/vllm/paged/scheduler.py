@@ -4,6 +4,7 @@ workers.
 
 from __future__ import annotations
 
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from itertools import compress, repeat
@@ -41,6 +42,7 @@ from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
+from p2pkv.connectors.vllm.paged.stale_pages import StalePages
 from p2pkv.connectors.vllm.paged.startup_checks import check_free_queue, check_scheduler
 from p2pkv.connectors.vllm.paged.support import (
     USE_OFFLOADING,
@@ -191,6 +193,10 @@ class SchedulerSide:
         self._identity = BlockIdentity(config, self._workers, self._layouts[0], options.socket)
         self._doubt = Doubt(self._core.scheduler, self._workers, self._identity.make_private)
         self._weights_name = ""  # identifies the weights after an in-place update
+        self._stale = StalePages(self._manager)
+        self._reconnect_s = options.lookup_deadline_ms / 1000
+        self._reconnect_deadline = 0.0
+        self._released_at_step = 0
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards) if len(shards) > 1 else None
         _call_checked(self._workers, rpc.mirror_pool, self._layouts)
@@ -216,6 +222,10 @@ class SchedulerSide:
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
         self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
         self.requests = Requests(self.pool, options, self.lookups, self._outcomes)
+        self._workers.weights.delegate_stale_results(self._on_weights_changed)
+        self._workers.observe(after_call=self._after_call, before_step=self._before_step)
+        if config.model_config.enable_sleep_mode:
+            self._workers.before_foreign_call(self._release_if_paused)
 
     @property
     def has_pending_work(self) -> bool:
@@ -228,14 +238,19 @@ class SchedulerSide:
         not been verified yet.
         """
         name = self._workers.weights.use()
-        if name is not None and name != self._weights_name and not self.watch.stopped:
+        if name is None or self.watch.stopped:
+            return name is not None
+        if name != self._weights_name:
             self._weights_name = name
+            if self.pool.connection is not None:
+                self._reconnect_deadline = time.monotonic() + self._reconnect_s
             self.pool.rename([with_weights(layout, name) if name else layout for layout in self._layouts])
-            if problem := self._workers.weights.problem:
-                self._notice.disable(problem.check, problem.detail)
-            else:
-                self._notice.clear()
-        return name is not None
+        problem = self._workers.weights.problem or self._stale.problem
+        if problem is not None:
+            self._notice.disable(problem.check, problem.detail)
+        elif self._notice.check:
+            self._notice.clear()
+        return True
 
     def close(self) -> None:
         """Disconnect from the agent."""
@@ -259,7 +274,11 @@ class SchedulerSide:
             return None
         if not self._adapter_admission.admits(request):
             return None
-        limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
+        # A request that continues old KV gives the same output as without p2pkv only if it computes the rest from it.
+        can_load = self.sync_weights() and not self._stale.is_hit_stale(request, have)
+        limits = self._limits(request) if can_load else Limits(0, 0)
+        if self.pool.connection is None and time.monotonic() < self._reconnect_deadline:
+            return None  # or the rollouts that have queued up during a weight update would all miss
         tokens = self.requests.loadable(request, have, limits)
         if tokens and not self._admission.admits(request, have + tokens):
             return None
@@ -375,15 +394,19 @@ class SchedulerSide:
             self._agents.record(report.node_by_rank)
         self._slow_copies += report.slow_copies
         report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
-        if (filled := self.watch.written(report.done)) and self.sync_weights():
+        filled = self.watch.written(report.done)
+        if filled and self.sync_weights():
             for group, pages, keys in filled:
-                self.pool.fill(compress(zip(pages, repeat(group), keys), self._identity.shares_each(keys)))
-                self.late_saves.on_published(pages)
+                self._publish(group, *self._stale.without_stale(pages, keys))
         size = self._layouts[0].hash_block_tokens
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
             step, tokens, position = self._prefills.popleft()
             if step in report.step_s:
                 self._pace.sample(position / size, report.step_s[step] * size / tokens, tokens / size)
+
+    def _publish(self, group: int, pages: list[int], keys: list[bytes]) -> None:
+        self.pool.fill(compress(zip(pages, repeat(group), keys), self._identity.shares_each(keys)))
+        self.late_saves.on_published(pages)
 
     def take_stats(self) -> ConnectorStats | None:
         """Return the statistics for metrics if anything has changed since the last call, and None otherwise."""
@@ -418,6 +441,23 @@ class SchedulerSide:
         """Give the agent time for the saves that it has postponed, before the engine stops."""
         if self.pool.has_saved_late:
             self.pool.flush()
+
+    def _on_weights_changed(self) -> None:
+        self._stale.on_weights_changed(self._core.cached_media())
+
+    def _after_call(self, method: Any) -> None:
+        if method == "reset_encoder_cache":
+            self._stale.on_encoder_reset()
+
+    def _before_step(self, planned: Any) -> None:
+        self._stale.on_media_evicted(planned.free_encoder_mm_hashes)
+
+    def _release_if_paused(self) -> None:
+        """Stop all access to a paused engine's pages. SkyRL's extension unmaps them without vLLM's sleep call."""
+        if self._core.is_paused and self._released_at_step != self._step:
+            self._released_at_step = self._step
+            self.watch.withhold_all()
+            self._workers.call(rpc.release_pages, self._take_pool_update())
 
     def _before_reset(self) -> None:
         """Prepare a reset of vLLM's prefix cache, and give the agents time to save and announce the newest pages."""

@@ -16,13 +16,19 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
-from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, hook_free_queue, skips_loads
+from p2pkv.connectors.vllm.paged.internals import (
+    EngineCore,
+    hook_allocations,
+    hook_block_pool,
+    hook_free_queue,
+    skips_loads,
+)
 from p2pkv.connectors.vllm.paged.lead import Lead
 
 FIELDS: Final = {
     SchedulerOutput: "scheduled_new_reqs scheduled_cached_reqs num_scheduled_tokens preempted_req_ids "
     "total_num_scheduled_tokens finished_req_ids scheduled_encoder_inputs kv_connector_metadata "
-    "kv_connector_block_state",
+    "kv_connector_block_state free_encoder_mm_hashes",
     NewRequestData: "req_id num_computed_tokens",
     CachedRequestData: "req_ids num_computed_tokens",
     KVConnectorBlockState: "boundary_state_offloads",
@@ -180,9 +186,39 @@ def _check_page_life(manager: Any, request: Request, recorder: _Recorder) -> Non
     pool.free_blocks(blocks)
     _expect(_ids(blocks) <= recorder.freed, "freed a page without calling append_n or prepend_n")
 
+    _check_hit(manager, request)
+
     recorder.unhashed.clear()
     hashed = [each for each in hashed if each.block_hash is not None]
     pool.evict_blocks(_ids(hashed))
     _expect(_ids(hashed) <= recorder.unhashed, "evicted a page without calling _remove_cached_block_hashes")
     manager.reset_prefix_cache()
     _expect(recorder.was_reset, "reset its prefix cache without calling the pool's reset_prefix_cache")
+
+
+def _check_hit(manager: Any, cached: Request) -> None:
+    """Repeat a request whose pages are cached, and check that the hooks attribute all of its pages to it."""
+    request = _request(cached.num_tokens)
+    request.block_hashes = cached.block_hashes
+    reported: set[int] = set()
+
+    def record(owner: Any, hit: Sequence[Any], new: Sequence[Any], had_pages: bool) -> None:
+        if owner is request and not had_pages:
+            reported.update(_ids(hit), _ids(new))
+
+    manager.new_step_starts()  # recurrent state cannot be hit in the step that computes it
+    hit_blocks, hit_tokens, *_ = manager.get_computed_blocks(request)
+    if hit_tokens % manager.coordinator.scheduler_block_size:
+        return  # a partial hit would queue a copy for the first real step
+    remove_hooks = hook_allocations(manager, record)
+    try:
+        new_tokens = request.num_tokens - hit_tokens
+        manager.allocate_slots(
+            request, new_tokens, hit_tokens, hit_blocks, delay_cache_blocks=True, has_scheduled_reqs=False
+        )
+        held = itertools.chain(*manager.get_blocks(request.request_id).blocks)
+        held_pages = _ids(block for block in held if not block.is_null)
+    finally:
+        remove_hooks()
+        manager.free(request)
+    _expect(held_pages <= reported, "gave a request a cached page without calling touch")
