@@ -66,7 +66,30 @@ def generate(seed: int) -> Scenario:
     can_save_late = settings.connector == "paged" and settings.save and set(settings.kinds) <= {"full", "fine"}
     if can_save_late and rng.random() < 0.7:
         operations = list(_with_shortages(rng, len(settings.nodes), operations))
+    if rng.random() < 0.4:
+        operations = list(_with_training(rng, len(settings.nodes), operations))
     return Scenario(settings, operations)
+
+
+def _with_training(rng: random.Random, replicas: int, operations: list[Operation]) -> Iterator[Operation]:
+    """Yield the operations between the updates of an asynchronous trainer, which never resets a cache.
+
+    Most requests have the number of the last update as their salt. Others continue an older rollout, or have the next
+    salt too early.
+    """
+    step = 0
+    for operation in operations:
+        if isinstance(operation, Ask | Read):
+            salt = max(0, step + rng.choice((0, 0, 0, -1, -1, 1)))
+            yield replace(operation, salt=salt)
+            continue
+        yield operation
+        if not isinstance(operation, Step | Finish) or rng.random() > 0.15:
+            continue
+        step += 1
+        for replica in range(replicas):
+            if rng.random() < 0.9:
+                yield from (Pause(replica, "keep", clear=False), Update(replica, step), Resume(replica))
 
 
 def _with_shortages(rng: random.Random, replicas: int, operations: list[Operation]) -> Iterator[Operation]:

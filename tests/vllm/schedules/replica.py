@@ -151,6 +151,7 @@ class Replica:
             mm_features=features,
             lora_request=adapter,
             priority=ask.priority,
+            cache_salt=str(ask.salt) if ask.salt else None,
             block_hasher=self.core.request_block_hasher,
         )
         request.other_load = ask.other

@@ -212,7 +212,8 @@ class _Run:
         self._settle(read.replica)
         stride = read.blocks * BLOCK_TOKENS
         for end in range(stride + 1, len(whole.tokens) + stride, stride):
-            request = self._ask(op.Ask(read.replica, read.text, end, adapter=read.adapter), whole.prefix(end))
+            ask = op.Ask(read.replica, read.text, end, adapter=read.adapter, salt=read.salt)
+            request = self._ask(ask, whole.prefix(end))
             self._run(read.replica, until=request.is_finished)
             if end == stride + 1:  # a connector notices new weights only with a request, and then reconnects
                 self._settle(read.replica)
@@ -232,7 +233,7 @@ class _Run:
                 self.apply(operation)
             if ask.adapter:
                 self.apply(op.LoadAdapter(auditor, ask.adapter))
-            self._read(op.Read(auditor, ask.text, adapter=ask.adapter), prompt)
+            self._read(op.Read(auditor, ask.text, adapter=ask.adapter, salt=ask.salt), prompt)
             self.counts["audits"] += 1
 
     def _reset(self, reset: Callable[[], Any]) -> None:

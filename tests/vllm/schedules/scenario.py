@@ -78,6 +78,8 @@ class Ask(_Value):
     inplace: bool = False
     """Whether the request reloads its adapter."""
     other: OtherLoad | None = None
+    salt: int = 0
+    """The request's ``cache_salt``, or 0 for none."""
 
 
 class Read(_Value):
@@ -89,6 +91,7 @@ class Read(_Value):
     """The number of blocks that each request adds."""
     turn: bool = False
     adapter: int = 0
+    salt: int = 0
 
 
 class Audit(_Value):
