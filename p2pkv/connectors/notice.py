@@ -1,4 +1,4 @@
-"""Reports that an engine serves without sharing its KV cache, or with slow copies, to its agent.
+"""Reports that an engine serves without sharing its KV cache, with slow copies or without late saves, to its agent.
 
 The notice is an idle connection whose ATTACH message names the problem. The agent keeps no other state, so the
 notice ends with the engine's process. Agents of 1.0.0 and 1.1.0 ignore those fields, and show only the connection's
@@ -62,6 +62,21 @@ class SlowCopiesNotice(_Notice):
         elif self._attach is None or self._attach.slow_copies != text:
             self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), slow_copies=text)
             self._reconnect.wake()
+
+
+class EagerSavesNotice(_Notice):
+    """The reason why one engine saves every page at once, even when memory is short."""
+
+    def __init__(self, socket: str | None, engine: str) -> None:
+        super().__init__(socket, engine, "cannot save late")
+
+    def report(self, problem: str) -> None:
+        """Log the reason, and report it until the notice is closed."""
+        log.warning("p2pkv: every page is saved at once, even when memory is short, because %s", problem)
+        name = _fit(self._engine, NAME_CHARS_MAX)
+        text = _fit(problem, TEXT_CHARS_MAX)
+        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), eager_saves=text)
+        self._reconnect.wake()
 
 
 class SharingNotice(_Notice):

@@ -256,5 +256,14 @@ def test_unsuitable_engines_never_save_late(node, monkeypatch):
             queue.remove(block)
         return blocks
 
+    def status():
+        return node.agent.http("/v1/status")[1].decode()
+
+    assert "late-saves-disabled" not in status()
     monkeypatch.setattr(FreeKVCacheBlockQueue, "popleft_n", pop_from_tail)
     assert not side_of(node.start()).pool._can_save_late
+    eventually(lambda: "late-saves-disabled" in status())
+    assert "does not reuse pages in the order of its free queue" in status()
+    assert "sharing-disabled" not in status()
+    node.engines.pop().close()
+    eventually(lambda: "late-saves-disabled" not in status())

@@ -17,6 +17,7 @@ with warnings.catch_warnings():
     from vllm.v1.kv_offload.tiering import manager
     from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
 
+    from p2pkv.connectors.vllm.common import name_check
     from p2pkv.connectors.vllm.common.metrics import SHARING_DISABLED, STORE_BLOCKS
     from p2pkv.connectors.vllm.tier import internals, self_test
     from tests.vllm.test_tier_usable_prefix import PROMPT, agents, cell  # noqa: F401
@@ -77,6 +78,10 @@ def scheduler_is_out_of_reach(patch):
     patch.setattr("p2pkv.connectors.vllm.common.introspection.FRAMES_MAX", 1)
 
 
+def names_have_moved(patch):
+    patch.setattr(name_check, "PACKAGE", name_check.PACKAGE / "v1")
+
+
 def tiers_need_a_new_method(patch):
     def teleport(self): ...
 
@@ -98,6 +103,7 @@ def status(agent):
     ("change", "check"),
     [
         (scheduler_is_out_of_reach, "engine_config"),
+        (names_have_moved, "private_names"),
         (tiers_need_a_new_method, "tier_interface"),
         (requests_bypass_the_hook, "block_hashes"),
         (lookup_bypasses_the_hook, "load_plan"),

@@ -129,6 +129,10 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
     if slow := [f"{each.name}: {each.slow_copies}" for each in plane.engines.connections if each.slow_copies]:
         text = f"{len(slow)} engine workers use only a part of the arena directly; {min(slow)}"
         yield Finding("arena-unregistered", WARNING, text, "See GPU and driver memory in docs/guide/planning.md.")
+    eager = {engine.name: engine.eager_saves for engine in plane.engines.connections if engine.eager_saves}
+    if eager:
+        text = f"late saves are disabled in {abbreviate(sorted(eager))}, because {min(eager.values())}"
+        yield Finding("late-saves-disabled", WARNING, text, "Upgrade p2pkv, or run a supported version of vLLM.")
     if last_hour["refused caches"]:
         refused = plane.engines.context.open_errors
         text = f"{refused.problem} (refusals in the last hour: {last_hour['refused caches']})"

@@ -135,6 +135,11 @@ class EngineConnection:
         return self._attached.slow_copies if self._attached else ""
 
     @property
+    def eager_saves(self) -> str:
+        """The reason why the engine cannot save late, if its handshake gave one."""
+        return getattr(self._attached, "eager_saves", "")
+
+    @property
     def client(self) -> EngineClient | None:
         """This connection's part in an engine, or None if it has no cache, worker or failed check."""
         rank = self._session.rank

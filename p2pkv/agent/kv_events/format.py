@@ -1,4 +1,4 @@
-"""The KV event wire format of vLLM 0.32 to 0.36 and SGLang (``vllm/distributed/kv_events.py``). Performs no I/O.
+"""The KV event wire format of vLLM 0.31 to 0.36 and SGLang (``vllm/distributed/kv_events.py``). Performs no I/O.
 
 A message has three frames: the topic, an 8-byte big-endian sequence number, and a MessagePack array of the timestamp,
 the events and the data-parallel rank. An event is a map with a ``type`` field. A block hash is the last 8 bytes of

@@ -80,9 +80,9 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
         AFFECTS_KV: """cache_dtype kv_cache_dtype_skip_layers sliding_window mamba_cache_dtype mamba_ssm_cache_dtype
             mamba_cache_mode use_replayssm replayssm_buffer_len use_kda_recoverssm kv_sharing_fast_prefill
             swa_bounded_replay sliding_window_cache_dtype""",
-        LAYOUT: """block_size user_specified_block_size kv_cache_layout prefix_match_unit hash_block_size
-            prefix_caching_hash_algo mamba_block_size mamba_page_size_padded skip_page_size_padded is_attention_free
-            _block_size_resolved""",
+        LAYOUT: """block_size user_specified_block_size user_specified_mamba_block_size kv_cache_layout
+            prefix_match_unit hash_block_size prefix_caching_hash_algo mamba_block_size mamba_page_size_padded
+            skip_page_size_padded is_attention_free _block_size_resolved""",
         RUNNING: """gpu_memory_utilization num_gpu_blocks_override enable_prefix_caching num_gpu_blocks num_cpu_blocks
             prefix_cache_retention_interval enable_mamba_shared_prefix_checkpoint effective_attention_block_size
             kv_cache_size_tokens kv_cache_max_concurrency cache_hit_alignment_tokens kv_cache_memory_bytes
@@ -94,7 +94,7 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
         RUNNING: "backend prefill_backend ssu_algorithm stochastic_rounding_philox_rounds",
     },
     "ParallelConfig": {
-        AFFECTS_KV: "cp_kv_cache_interleave_size worker_cls",
+        AFFECTS_KV: "cp_kv_cache_interleave_size worker_cls sd_worker_cls",
         LAYOUT: """pipeline_parallel_size tensor_parallel_size prefill_context_parallel_size
             decode_context_parallel_size dcp_kv_cache_interleave_size world_size""",
         RUNNING: """data_parallel_size data_parallel_size_local data_parallel_rank data_parallel_rank_local

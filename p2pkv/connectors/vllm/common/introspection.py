@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -30,6 +31,12 @@ def find_executor() -> Any | None:
 def find_scheduler(kv_cache_manager: Any) -> Any | None:
     """Search the call stack for the vLLM scheduler that owns a ``KVCacheManager``. Return None if it is not found."""
     return find_in_callers("self", lambda it: getattr(it, "kv_cache_manager", None) is kv_cache_manager)
+
+
+def is_called_by_engine() -> bool:
+    """Return whether vLLM's engine core is on the call stack, at any depth. A failed search is then a fault."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(module.startswith("vllm.v1.engine.") for module in modules)
 
 
 def find_in_callers(name: str, accept: Callable[[Any], bool]) -> Any | None:

@@ -20,6 +20,7 @@ from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.plugin import register_connectors
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.versions import check_version
 from p2pkv.connectors.vllm.paged.metadata import Step, WorkerReport
@@ -66,6 +67,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         self._has_stepped = self._failure_exported = False
         with self._startup_check("connector_interface"):
             self._check_interface()
+            check_private_names("paged")
             self._configure(vllm_config, kv_cache_config)
 
     @contextlib.contextmanager

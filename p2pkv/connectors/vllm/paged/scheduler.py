@@ -14,8 +14,7 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.connectors.agent_metric import reported_layout
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.notice import EagerSavesNotice, SharingNotice
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
@@ -112,7 +111,7 @@ def _group_rules(config: VllmConfig, layout: Layout) -> GroupRules:
     return GroupRules(layout.block_tokens, stages, prompt_only=stages > 1 and config.speculative_config is not None)
 
 
-def _can_save_late(manager: Any, layouts: Sequence[Layout]) -> bool:
+def _can_save_late(manager: Any, layouts: Sequence[Layout], notice: EagerSavesNotice) -> bool:
     """Return whether the connector can tell which pages an engine of one shard will reuse next."""
     shares_all_groups = len(layouts) == len(manager.coordinator.single_type_managers)
     # Windows and recurrent states free and reuse pages while their request runs, which cannot wait for a save.
@@ -121,7 +120,7 @@ def _can_save_late(manager: Any, layouts: Sequence[Layout]) -> bool:
     try:
         check_free_queue(manager.block_pool)
     except CheckFailed as failure:
-        log.warning("p2pkv: every page is saved at once, even when memory is short: %s", failure.detail)
+        notice.report(str(failure))
         return False
     return True
 
@@ -146,9 +145,11 @@ class SchedulerSide:
         self._adapter_admission = AdapterAdmission(config)
         self._admission = LoadAdmission(manager, config.scheduler_config)
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
+        self._eager_saves = EagerSavesNotice(options.socket, f"vllm {config.kv_transfer_config.engine_id}")
         try:
             self._start_sharing(config, cache, options)
         except BaseException:
+            self._eager_saves.close()
             self._workers.call(rpc.checked, rpc.detach)
             raise
         self.retention = RetentionHints(self._agent_session)
@@ -202,7 +203,7 @@ class SchedulerSide:
         _call_checked(self._workers, rpc.mirror_pool, self._layouts)
         attachment = (options.socket, name, self._layouts, shards[0].names)
         if self._agents is None:
-            can_save_late = options.save and _can_save_late(self._manager, self._layouts)
+            can_save_late = options.save and _can_save_late(self._manager, self._layouts, self._eager_saves)
             self.pool = SharedPool(*attachment, pages=cache.num_blocks, save=options.save, can_save_late=can_save_late)
         else:
             self.pool = RelayedPool(*attachment, pages=cache.num_blocks, save=options.save)
@@ -254,6 +255,7 @@ class SchedulerSide:
 
     def close(self) -> None:
         """Disconnect from the agent."""
+        self._eager_saves.close()
         self._identity.close()
         self.pool.close()
 

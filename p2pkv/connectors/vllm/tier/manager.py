@@ -54,9 +54,10 @@ from p2pkv.connectors.vllm.common import metrics, versions
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
-from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config
+from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config, is_called_by_engine
 from p2pkv.connectors.vllm.common.known_faults import guard_known_faults
 from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable, with_weights
+from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
@@ -183,10 +184,14 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
 
     def _start(self, given: Mapping[str, Any], layouts: dict[int, Layout] | None) -> None:
         """Run the startup checks, connect to the agent, and install the planner. ``given`` has vLLM's arguments."""
+        check_private_names("offloading")
         with checking("tier_interface"):
             view = given["parent_ctx"].kv_view if "parent_ctx" in given else given["primary_kv_view"]
         config, kv_cache = find_vllm_config(), internals.find_kv_cache_config()
         scheduler, executor = internals.find_offloading_scheduler(), find_executor()
+        engine = internals.find_engine_scheduler()
+        if (engine is None or executor is None) and is_called_by_engine():  # the guards of stores need both
+            raise CheckFailed("engine_core", "vLLM's scheduler or executor is not among the tier's callers")
         if layouts is None:
             if config is None or kv_cache is None or scheduler is None:
                 raise CheckFailed("engine_config", "the tier cannot find vLLM's configuration or offloading scheduler")
@@ -219,7 +224,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             layout = self._layouts[self._rate_group]
             self._identity: BlockIdentity = installed or BlockIdentity(config, workers, layout, self._options.socket)
             on_failure.callback(self._identity.close)
-            if installed is None and (engine := internals.find_engine_scheduler()) is not None:
+            if installed is None and engine is not None:
                 guard_known_faults(engine, config, kv_cache)
                 self._guard_stores(engine, scheduler, workers)
             self._session.start(self._layouts)
