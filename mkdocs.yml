@@ -19,6 +19,7 @@ nav:
       - vLLM models: models.md
       - vLLM offloading connector: offloading-connector.md
       - GPUs and RDMA: gpu.md
+      - RL rollouts: rl.md
       - SGLang: sglang.md
       - Other engines: other-engines.md
       - Cache compatibility: sharing.md

@@ -38,6 +38,7 @@ ORDER = {
     "test_multi_node.py": 0,
     "test_newest_vllm.py": -1,
     "test_tracing.py": -1,
+    "test_training.py": 0,
     "test_verify_causes.py": 0,
     "test_bench_single.py": 0,
 }

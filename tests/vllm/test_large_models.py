@@ -9,6 +9,7 @@ import sys
 import threading
 import warnings
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -25,6 +26,7 @@ with warnings.catch_warnings():
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
 from p2pkv.errors import ConfigError
 from tests.cluster.agents import Cluster, eventually
@@ -352,6 +354,23 @@ def test_engine_shares_before_during_and_after_sleep(fleet, hosts, monkeypatch):
     assert b.computes(prompt) == 5
     assert a.computes(prompt) == 5
     assert b.computes(fleet.computed_by(a)) == 5
+
+
+@pytest.mark.parametrize("hosts", [(0,), (0, 1)])
+def test_extension_may_unmap_the_pages_of_a_paused_engine(fleet, hosts):
+    a, b = fleet.pair(hosts, sleep=True)
+    prompt = fleet.computed_by(a)
+    with patch.object(EngineWorkers, "_compare_state", return_value=True):  # these workers have no model
+        a.model_executor.collective_rpc("liveness_probe")
+        assert b.computes(prompt) == 5
+        assert b.scheduler.reset_prefix_cache()
+
+        a.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        a.model_executor.collective_rpc("sleep_for_weight_sync")
+        fleet.wait_seen(prompt, 0)
+        a.scheduler.set_pause_state(PauseState.UNPAUSED)
+        assert a.computes(prompt) == 5
+        fleet.wait_seen(prompt, 160)
 
 
 def test_request_right_after_sleep_finds_the_blocks_of_all_hosts(tmp_path, monkeypatch):

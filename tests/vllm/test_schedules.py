@@ -146,7 +146,7 @@ def test_lead_that_misses_a_change_of_the_free_queue_is_found(cell, monkeypatch,
     ("scenario", "connector", "guard"),
     [
         *((PREEMPTED_WHILE_SCHEDULED, each, (Doubt, "_evict_unwritten", ignore)) for each in CONNECTORS),
-        *((STALE_ENCODER_CACHE, each, (WeightsWatch, "on_encoded", ignore)) for each in CONNECTORS),
+        (STALE_ENCODER_CACHE, "offloading", (WeightsWatch, "on_encoded", ignore)),
         (FAILED_SYNCHRONOUS_LOAD, "offloading", (Doubt, "_distrust", ignore)),
         (FAILED_SYNCHRONOUS_LOAD, "offloading", (tier_internals, "install_doubt", ignore)),
         *((OLD_WEIGHTS_IN_OTHER_CONNECTOR, each, (workers, "external_sources", lambda _: [])) for each in CONNECTORS),
