@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import Layout
-from p2pkv.wire import pages, retention
+from p2pkv.wire import catalog, pages, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
@@ -472,5 +472,7 @@ CODEC: Final = Codec(
         EngineType.POOL_DESCRIBED: pages.PoolDescribed,
         EngineType.RELEASE_PAGES: pages.ReleasePages,
         EngineType.PAGES_RELEASED: pages.PagesReleased,
+        EngineType.SYNC_CATALOG: catalog.SyncCatalog,
+        EngineType.CATALOG_CHANGES: catalog.CatalogChanges,
     }
 )

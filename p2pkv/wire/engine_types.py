@@ -57,6 +57,8 @@ class EngineType(enum.IntEnum):
     EXPIRE_PAGES = 111
     PAGES_EXPIRED = 112
     REPORT_READ = 110
+    SYNC_CATALOG = 113
+    CATALOG_CHANGES = 114
 
 
 ENGINE_PROTOCOL_MIN: Final = 3
