@@ -205,8 +205,16 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         if self._scheduler is not None:
             self._scheduler.stepped(connector_output)
 
+    def take_events(self) -> list[Any]:
+        """Return KV events for the blocks in this node's memory and on its disk. Never waits for the agent."""
+        if self._scheduler is None or self._scheduler.events is None:
+            return []
+        return self._scheduler.events.outbox.take()
+
     def has_pending_push_work(self) -> bool:
         """Return whether an idle or paused engine must keep stepping, to finish loads or to share its pages."""
+        if self._scheduler is not None and self._scheduler.events is not None:
+            self._scheduler.events.outbox.on_idle()  # vLLM asks only between steps, and only if it has no requests
         # vLLM exports metrics only after a step. Until they name the agent, a router sends the engine no cached prompt.
         return not self._has_stepped or (self._scheduler is not None and self._scheduler.has_pending_work)
 

@@ -221,6 +221,21 @@ class EngineCore:
         if hasattr(self.executor, "shutdown"):
             remove_hook = _install([(self.executor, "shutdown", shutdown)])
 
+    def observe_events(self, listener: Callable[[Sequence[Any]], None]) -> None:
+        """Pass each step's KV events of the prefix cache to ``listener``, before vLLM asks the connector for more."""
+
+        def take_events(original: Any) -> Any:
+            events = original()
+            listener(events or ())
+            return events
+
+        _install([(self._manager, "take_events", take_events)])
+
+    def event_publisher(self) -> Callable[[Any], None]:
+        """Return the function that queues a batch of KV events for the thread of vLLM's publisher."""
+        publish: Callable[[Any], None] = self.scheduler.kv_event_publisher.publish
+        return publish
+
     def free_waiting(self, request: Any) -> None:
         """Free the pages of a waiting request whose load has ended, as vLLM does after a failed load."""
         request.num_computed_tokens = 0

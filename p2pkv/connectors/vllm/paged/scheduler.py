@@ -8,7 +8,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from itertools import compress, repeat
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
@@ -20,7 +20,7 @@ from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
 from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.known_faults import guard_known_faults
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
@@ -53,6 +53,9 @@ from p2pkv.connectors.vllm.paged.tensors import BlockShape
 from p2pkv.connectors.vllm.paged.worker import host_id
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
+
+if TYPE_CHECKING:
+    from p2pkv.connectors.vllm.paged.events.service import NodeEvents
 
 PREFILL_TOKENS_MIN: Final = 64
 """Minimum number of tokens that a request must compute in one step to count toward the measured prefill rate. A request
@@ -152,6 +155,7 @@ class SchedulerSide:
             self._eager_saves.close()
             self._workers.call(rpc.checked, rpc.detach)
             raise
+        self.events = self._start_events(config, options.socket, cache.num_blocks)
         self.retention = RetentionHints(self._agent_session)
         self._unfinished: dict[str, Any] = {}  # requests by ID
         self._verify_reports = VerifyReports()
@@ -228,6 +232,19 @@ class SchedulerSide:
         if config.model_config.enable_sleep_mode:
             self._workers.before_foreign_call(self._release_if_paused)
 
+    def _start_events(self, config: VllmConfig, socket: str | None, pages: int) -> NodeEvents | None:
+        """Add the node's blocks to vLLM's KV events, if those are enabled. Sharing continues if that fails."""
+        if config.kv_events_config is None or not config.kv_events_config.enable_kv_cache_events:
+            return None
+        try:
+            with checking("kv_events"):
+                from p2pkv.connectors.vllm.paged.events.service import NodeEvents
+
+                return NodeEvents(self._core, socket, lambda: () if self.watch.stopped else self.pool.layouts, pages)
+        except CheckFailed as failure:
+            log.warning("p2pkv: KV events omit the arena and the disk: %s", failure.detail)
+            return None
+
     @property
     def has_pending_work(self) -> bool:
         """Whether further steps are needed to finish loads, or to confirm and publish written pages."""
@@ -256,6 +273,8 @@ class SchedulerSide:
     def close(self) -> None:
         """Disconnect from the agent."""
         self._eager_saves.close()
+        if self.events is not None:
+            self.events.close()
         self._identity.close()
         self.pool.close()
 
@@ -264,6 +283,8 @@ class SchedulerSide:
         self._identity.on_new_request(request)
         self._unfinished[request.request_id] = request
         self._outcomes.on_new_request(request)
+        if self.events is not None:
+            self.events.on_new_request()
         self.retention.on_new_request(request.request_id, request.kv_hints, lambda: self._chains(request))
 
     def may_load(self, request: Any) -> bool:
@@ -407,7 +428,10 @@ class SchedulerSide:
                 self._pace.sample(position / size, report.step_s[step] * size / tokens, tokens / size)
 
     def _publish(self, group: int, pages: list[int], keys: list[bytes]) -> None:
-        self.pool.fill(compress(zip(pages, repeat(group), keys), self._identity.shares_each(keys)))
+        is_shared = self._identity.shares_each(keys)
+        self.pool.fill(compress(zip(pages, repeat(group), keys), is_shared))
+        if self.events is not None:
+            self.events.own.on_shared(group, compress(keys, is_shared))
         self.late_saves.on_published(pages)
 
     def take_stats(self) -> ConnectorStats | None:

@@ -1,0 +1,149 @@
+"""The thread that synchronizes an engine's KV events with the agent's catalog."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from vllm.distributed.kv_events import AllBlocksCleared, KVEventBatch
+
+from p2pkv.client.connection import Connection
+from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
+from p2pkv.connectors.vllm.paged.events.descriptions import OwnBlocks, next_batch
+from p2pkv.connectors.vllm.paged.events.outbox import Outbox
+from p2pkv.connectors.vllm.paged.events.reported import ReportedBlocks
+from p2pkv.connectors.vllm.paged.internals import EngineCore
+from p2pkv.types import DIGEST_NAMESPACE_BIT, Layout
+from p2pkv.wire.catalog import FEATURE, CatalogChanges, SyncCatalog
+from p2pkv.wire.engine import Open, Opened
+
+POLL_S: Final = 0.05
+"""The interval between requests to the agent while neither side has a backlog."""
+YIELD_S: Final = 0.005
+"""The pause between the batches of a backlog, which leaves most of the time to the scheduler and the agent."""
+
+
+def event_layout(layouts: Sequence[Layout]) -> Layout | None:
+    """Return the layout that stands for an engine: the first with full attention in the scheduler's own shard.
+
+    Routers match prefixes only in such a group.
+    """
+    for layout in layouts:
+        if not layout.rank and not layout.window_tokens and layout.namespace & DIGEST_NAMESPACE_BIT:
+            return layout
+    return None
+
+
+class NodeEvents:
+    """Reports the node's blocks in one engine's KV events. No method but :meth:`close` waits for the agent.
+
+    Args:
+        layouts: returns the layouts whose blocks the engine can load now, on any thread.
+        pages: the number of the engine's GPU pages.
+
+    Raises:
+        ValueError: none of the layouts can be reported.
+    """
+
+    def __init__(
+        self, core: EngineCore, socket: str | None, layouts: Callable[[], Sequence[Layout]], pages: int
+    ) -> None:
+        self._layouts = layouts
+        self._layout = event_layout(layouts())  # that of the reported blocks
+        if self._layout is None:
+            raise ValueError("the first shard has no KV cache group with full attention and vLLM's block hashes")
+        publish = core.event_publisher()
+        self.own = OwnBlocks(self._layout.group, self._layout.block_tokens, pages)
+        self.outbox = Outbox(lambda events: publish(KVEventBatch(ts=time.time(), events=events)))
+        self._reported = ReportedBlocks(self._layout.group, self._layout.block_tokens)
+        self._resets = 0  # those that the reported blocks reflect
+        self._dropped_blocks = 0  # those that the agent has counted
+        self._is_started = False
+        self._thread = keep_attached(socket, "p2pkv KV event reporting", self._serve)
+        core.before_workers_stop(self.close)  # vLLM closes its publisher before the connector
+        core.observe_events(self._on_step)
+
+    def on_new_request(self) -> None:
+        """Start reporting. Routers subscribe only once an engine is up, so they would miss an earlier snapshot."""
+        if not self._is_started:
+            self._is_started = True
+            self._thread.wake()
+
+    def close(self) -> None:
+        """Stop reporting."""
+        self._thread.close(timeout_s=1.0)
+
+    def _on_step(self, events: Sequence[Any]) -> None:
+        self.outbox.on_step(was_reset=AllBlocksCleared in map(type, events))
+        self.own.on_step(events)
+
+    # --- on the background thread
+
+    def _serve(self, connection: Connection) -> None:
+        layout = event_layout(self._layouts())
+        if FEATURE not in connection.ready.features:
+            log.warning("p2pkv: KV events omit the arena and the disk, because the agent is too old. Upgrade it.")
+            layout = None
+        if layout != self._layout:
+            self._remove_all()
+            self._layout = layout
+        if layout is None:
+            while not connection.hangup.poll(0) and not self._thread.closed.wait(POLL_S):
+                self.outbox.add([], self._resets)
+            return
+        connection.request(Open(layout), Opened, deadline=request_deadline())
+        self.own.has_agent = True
+        try:
+            self._restore_catalog(connection, layout)
+            while not self._thread.closed.is_set() and event_layout(self._layouts()) == layout:
+                has_backlog = self._sync(connection, layout)
+                self._thread.ready()
+                self._thread.closed.wait(YIELD_S if has_backlog else POLL_S)
+        finally:
+            self.own.has_agent = False
+
+    def _restore_catalog(self, connection: Connection, layout: Layout) -> None:
+        """Describe the reported blocks again. A restarted agent may have kept them, but not their descriptions."""
+        descriptions = self._reported.descriptions()
+        batch = next_batch(descriptions)
+        while batch and not self._thread.closed.wait(YIELD_S):
+            request = SyncCatalog(layout.namespace, batch, read=False)
+            connection.request(request, CatalogChanges, deadline=request_deadline())
+            batch = next_batch(descriptions)
+
+    def _sync(self, connection: Connection, layout: Layout) -> bool:
+        """Exchange one batch with the agent. Return whether either side has more."""
+        resets = self.outbox.resets
+        was_reset = resets != self._resets
+        if was_reset:
+            self._remove_all()  # the outbox discards these events
+            self._resets = resets
+        request = SyncCatalog(
+            layout.namespace,
+            self.own.peek(),
+            read=not self.outbox.is_full,
+            restart=was_reset,
+            dropped_blocks=self.own.dropped_blocks - self._dropped_blocks,
+        )
+        response = connection.request(request, CatalogChanges, deadline=request_deadline())
+        self.own.confirm(request.described)
+        self._dropped_blocks += request.dropped_blocks
+        if response.starts_snapshot:
+            self._reported.start_snapshot()
+        self.outbox.add(self._reported.apply(response.changes), self._resets)
+        if response.ends_snapshot:
+            self._remove_unlisted()
+        return response.has_more or self.own.has_unsent
+
+    def _remove_all(self) -> None:
+        self._reported.start_snapshot()
+        self._remove_unlisted()
+
+    def _remove_unlisted(self) -> None:
+        for events in self._reported.remove_unlisted():
+            self.outbox.add(events, self._resets)
+            while not self._thread.closed.wait(YIELD_S) and self.outbox.is_full:
+                self.outbox.add([], self._resets)  # the engine may have become idle
+            if self._thread.closed.is_set():
+                return
