@@ -107,6 +107,8 @@ TABLE: Final = (
         [
             Names("v1.core.kv_cache_utils", "DEFAULT_NONE_HASH_SEED"),
             Names(_CONFIG, "num_hash_lookahead_tokens", since=(0, 33)),
+            Names("distributed.kv_events:BlockStored", "token_ids"),
+            Names("distributed.kv_events:BlockStored", "lookahead_token_ids", since=(0, 33)),
         ],
         check=BY_NAME,
         upstream="Publish the parameters of the block hashes.",

@@ -1,0 +1,136 @@
+"""The faults of older vLLM versions neither spread wrong KV nor crash an engine because of its hits."""
+
+import contextlib
+import warnings
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    import torch
+    from vllm import SamplingParams
+    from vllm.v1 import kv_cache_interface as specs
+    from vllm.v1.request import Request, RequestStatus
+
+    from p2pkv.connectors.vllm.common import admission, known_faults
+    from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS
+    from tests.vllm.paged_engine import PagedEngine, connector
+    from tests.vllm.schedules.cell import Cell
+    from tests.vllm.schedules.replica import Replica
+    from tests.vllm.schedules.run import run
+    from tests.vllm.schedules.transfers import Transfers
+
+from p2pkv.connectors.vllm.common.checks import CheckFailed
+from tests.cluster.agents import eventually
+from tests.vllm.schedules.scenario import Ask, Scenario, Settings, Step
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+FAULTY = pytest.mark.skipif(not known_faults.HAS_KNOWN_FAULTS, reason="vLLM 0.32 has fixed it")
+CONNECTORS = ("paged", "offloading")
+
+
+@pytest.fixture(scope="module")
+def cell():
+    with Cell() as started:
+        yield started
+
+
+def expect_failed_check(cell, settings, check):
+    agent = cell.agents[0]
+    with contextlib.closing(Replica(0, settings, cell.model, agent.socket, cell.new_tenant(), Counter())) as replica:
+        finding = f"{replica.core.vllm_config.kv_transfer_config.engine_id}, because the check {check} failed"
+        eventually(lambda: finding in agent.http("/v1/status")[1].decode())
+
+
+def read_after_streaming(cell):
+    """Stream input that replaces a block's last token. Then ask another engine for the texts with and without it."""
+    transfer = connector(cell.agents[0].socket, tenant=cell.new_tenant(), direct=False, lookup_wait_ms=PATIENCE_MS)
+    with (
+        contextlib.closing(PagedEngine(cell.model, transfer)) as writer,
+        contextlib.closing(PagedEngine(cell.model, transfer)) as reader,
+    ):
+
+        def stream(tokens):
+            params = SamplingParams(max_tokens=1, ignore_eos=True)
+            request = Request("session", tokens, params, None, block_hasher=writer._hasher, resumable=True)
+            writer.scheduler.add_request(request)
+            writer.computes()
+            session = writer.scheduler.requests["session"]
+            assert session.status == RequestStatus.WAITING_FOR_STREAMING_REQ
+            return list(session.all_token_ids)
+
+        with_sampled_token = stream([5] * (BLOCK_TOKENS - 1))
+        streamed = stream([120] * (BLOCK_TOKENS + 2))
+        assert writer.scheduler.connector._scheduler.pool.flush()
+        reader.computes([*with_sampled_token, 7])
+        assert reader.computes(streamed) == 2
+
+
+def test_streamed_input_is_shared_under_the_hashes_of_its_own_text(cell, monkeypatch):
+    read_after_streaming(cell)
+    if known_faults.HAS_KNOWN_FAULTS:
+        monkeypatch.setattr(known_faults, "HAS_KNOWN_FAULTS", False)
+        with pytest.raises(AssertionError, match="WRONG KV"):
+            read_after_streaming(cell)
+
+
+@FAULTY
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_recurrent_state_with_drafts_ends_sharing(cell, monkeypatch, name):
+    monkeypatch.setattr(Replica, "_find_transfers", lambda self: Transfers())
+    expect_failed_check(cell, Settings(name, kinds=("state", "full"), drafts=2), "known_faults")
+
+
+def test_tier_that_cannot_find_the_executor_ends_sharing(cell, monkeypatch):
+    monkeypatch.setattr(Replica, "_find_transfers", lambda self: Transfers())
+    monkeypatch.setattr("p2pkv.connectors.vllm.tier.manager.find_executor", lambda: None)
+    expect_failed_check(cell, Settings("offloading"), "engine_core")
+
+
+def guard(*, mode="align", stages=1, state_tokens=BLOCK_TOKENS, replay=False):
+    """Apply the guard to an engine with recurrent state and a window."""
+    state = specs.MambaSpec(block_size=state_tokens, shapes=((4,),), dtypes=(torch.float32,), mamba_cache_mode=mode)
+    shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
+    window = specs.SlidingWindowMLASpec(**shape, sliding_window=32, bounded_replay=replay)
+    groups = [specs.KVCacheGroupSpec(["state"], state), specs.KVCacheGroupSpec(["window"], window)]
+    config = SimpleNamespace(
+        speculative_config=None,
+        parallel_config=SimpleNamespace(pipeline_parallel_size=stages),
+        cache_config=SimpleNamespace(block_size=BLOCK_TOKENS, enable_prefix_caching=True),
+    )
+    scheduler = SimpleNamespace(_update_request_as_session=None)
+    known_faults.guard_known_faults(scheduler, config, specs.KVCacheConfig(8, [], groups))
+
+
+@FAULTY
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        ({"mode": "all"}, "mamba-cache-mode all"),
+        ({"stages": 2}, "pipeline parallelism"),
+        ({"state_tokens": 2 * BLOCK_TOKENS}, "different block sizes"),
+        ({"replay": True}, "swa-bounded-replay"),
+    ],
+)
+def test_only_the_affected_configuration_fails_the_check(change, cause):
+    guard()
+    with pytest.raises(CheckFailed, match=cause):
+        guard(**change)
+
+
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_hit_does_not_start_beside_too_many_adapters(cell, monkeypatch, name):
+    settings = Settings(
+        name, kinds=("state", "full"), pages=22, reserve_prompt=False, asynchronous=True, adapter_slots=1
+    )
+    crowd = [Ask(0, 4, 80, adapter=1), Ask(0, 1, 195, adapter=2), Ask(0, 2, 195), Ask(0, 3, 36, adapter=1)]
+    scenario = Scenario(settings, [Ask(1, 0, 195, adapter=2), Step(1, 3), *crowd])
+    assert run(cell, scenario)["requests"] == 5
+    if name == "paged" and not admission.COUNTS_RUNNING_ADAPTERS:
+        monkeypatch.setattr(admission, "COUNTS_RUNNING_ADAPTERS", True)
+        with pytest.raises(AssertionError) as crash:
+            run(cell, scenario)
+        assert "max_loras" in str(crash.traceback[-1].statement)
