@@ -48,7 +48,7 @@ RUN pip wheel --no-build-isolation --no-deps --wheel-dir /wheels \
   && python3 -m zipfile --extract /wheels/p2pkv-*.whl /opt/p2pkv/engine
 
 FROM ${BASE}
-# The RDMA libraries are for NIXL. socat relays KV events in engine pods (examples/kubernetes/vllm-llm-d.yaml).
+# The RDMA libraries are for NIXL. socat relays KV events in engine pods (examples/kubernetes/vllm-llm-d-relay.yaml).
 # hadolint ignore=DL3008
 RUN apt-get update \
   && apt-get install --yes --no-install-recommends ibverbs-providers libibverbs1 librdmacm1 socat \

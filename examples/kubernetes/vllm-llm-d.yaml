@@ -1,6 +1,5 @@
 # A variant of vllm.yaml that lets llm-d's endpoint picker see each node's HBM, memory and disk (docs/kv-events.md).
-# Requires the chart helm/p2pkv with presets/llm-d.yaml. vLLM publishes its KV events to the agent, and two relays expose the
-# agent's events on this pod's address, where llm-d looks for them.
+# Requires the chart helm/p2pkv. The connector adds the node's tiers to vLLM's own KV events.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -9,7 +8,7 @@ metadata:
 spec:
   replicas: 2
   strategy:
-    rollingUpdate: {maxSurge: 0, maxUnavailable: 1} # a surge pod would need a spare node
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1} # a surge pod would need a spare GPU
   selector:
     matchLabels: {app: vllm}
   template:
@@ -17,12 +16,6 @@ spec:
       labels: {app: vllm}
     spec:
       enableServiceLinks: false # a Service named vllm would set VLLM_PORT, which vLLM reads as a setting
-      affinity:
-        podAntiAffinity: # the agent's events describe a node, so each node must have only one of these pods
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app: vllm}
       securityContext:
         supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
       terminationGracePeriodSeconds: 75 # includes the preStop hook
@@ -35,9 +28,7 @@ spec:
       containers:
         - name: vllm
           image: vllm/vllm-openai:v0.36.0
-          # The umask and the group let the agent connect to vLLM's sockets.
-          command: [sh, -c, 'umask 007 && exec "$@"', sh, vllm, serve, Qwen/Qwen3-8B]
-          securityContext: {runAsUser: 0, runAsGroup: 7841}
+          command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --enable-prompt-tokens-details
             - --shutdown-timeout=25 # time to finish requests, and to save the blocks that only the GPU holds
@@ -46,13 +37,16 @@ spec:
               {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
             - --kv-events-config
             - |
-              {"enable_kv_cache_events": true, "publisher": "zmq",
-                "endpoint": "ipc:///kv-events/events", "replay_endpoint": "ipc:///kv-events/events-replay"}
+              {"enable_kv_cache_events": true, "publisher": "zmq", "topic": "kv@$(POD_IP):8000@Qwen/Qwen3-8B",
+                "endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:5558"}
           env:
             - {name: PYTHONPATH, value: /p2pkv}
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           ports:
             - {name: http, containerPort: 8000}
+            - {name: kv-events, containerPort: 5557}
+            - {name: kv-replay, containerPort: 5558}
           startupProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 5
@@ -68,30 +62,7 @@ spec:
             - {name: agent, mountPath: /run/p2pkv, readOnly: true}
             - {name: package, mountPath: /p2pkv, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
-            - {name: kv-events, mountPath: /kv-events}
-        - name: kv-events
-          image: p2pkv:1.3.0
-          command: [socat, "TCP-LISTEN:5557,fork,reuseaddr,keepalive,max-children=32", "UNIX-CONNECT:/run/p2pkv/events"]
-          ports:
-            - {name: kv-events, containerPort: 5557}
-          securityContext: {runAsUser: 65534, allowPrivilegeEscalation: false, readOnlyRootFilesystem: true}
-          resources:
-            requests: {cpu: 10m, memory: 16Mi}
-          volumeMounts:
-            - {name: agent, mountPath: /run/p2pkv, readOnly: true}
-        - name: kv-replay
-          image: p2pkv:1.3.0
-          command: [socat, "TCP-LISTEN:5558,fork,reuseaddr,keepalive,max-children=32", "UNIX-CONNECT:/run/p2pkv/events-replay"]
-          ports:
-            - {name: kv-replay, containerPort: 5558}
-          securityContext: {runAsUser: 65534, allowPrivilegeEscalation: false, readOnlyRootFilesystem: true}
-          resources:
-            requests: {cpu: 10m, memory: 16Mi}
-          volumeMounts:
-            - {name: agent, mountPath: /run/p2pkv, readOnly: true}
       volumes:
-        - name: kv-events # writable, unlike the agent's directory above it
-          hostPath: {path: /run/p2pkv/vllm, type: DirectoryOrCreate}
         - name: agent # mount the directory, because a restarted agent creates a new socket
           hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}
         - name: package

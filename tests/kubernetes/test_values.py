@@ -91,7 +91,7 @@ def test_tls_without_keepers(kube: Kube, release: Release, engines: Engines, tmp
 
 def test_llm_d_example_relays_events_and_needs_the_group(kube: Kube, release: Release) -> None:
     release.install(SMALL, presets=("llm-d",))
-    example = (ROOT / "examples" / "kubernetes" / "vllm-llm-d.yaml").read_text()
+    example = (ROOT / "examples" / "kubernetes" / "vllm-llm-d-relay.yaml").read_text()
     objects = yaml.safe_load_all(example.replace("image: p2pkv:", f"image: {kube.registry}/p2pkv:"))
     spec = one(list(objects), "Deployment")["spec"]["template"]["spec"] | {"terminationGracePeriodSeconds": 0}
     engine, image = spec["containers"][0], f"{kube.registry}/p2pkv:next"

@@ -1,4 +1,4 @@
-# KV events for llm-d's endpoint picker (docs/kv-events.md), with the engine pods of examples/kubernetes/vllm-llm-d.yaml.
+# KV events for llm-d's endpoint picker (docs/kv-events.md), with the engine pods of examples/kubernetes/vllm-llm-d-relay.yaml.
 # Use it on top of another preset: -f presets/vllm.yaml -f presets/llm-d.yaml
 config:
   events:

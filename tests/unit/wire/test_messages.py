@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
-from p2pkv.types import Layout
+from p2pkv.types import Layout, Tier
 from p2pkv.wire import (
+    catalog,
     checkpoints,
     curve,
     deletions,
@@ -230,6 +231,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
     "engine": [
         st.builds(ReportRead, u64, st.builds(TraceContext, names, names), u64, u64, u32, u32, u32),
         *PASSED_ON,
+        st.builds(catalog.SyncCatalog, u64, st.just([catalog.DescribedBlock(2**64 - 1, None, b"d")]), st.booleans()),
+        st.builds(catalog.CatalogChanges, st.lists(st.builds(catalog.BlockChange, u64, st.sampled_from(Tier)))),
         st.builds(pages.AskFabric),
         st.builds(pages.ExpirePages, st.booleans(), st.binary(max_size=16), st.binary(max_size=16)),
         st.builds(pages.PagesExpired, st.booleans()),
