@@ -15,7 +15,7 @@ with warnings.catch_warnings():
     from vllm.v1 import kv_cache_interface as specs
     from vllm.v1.request import Request, RequestStatus
 
-    from p2pkv.connectors.vllm.common import admission, known_faults
+    from p2pkv.connectors.vllm.common import admission, known_faults, versions
     from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS
     from tests.vllm.paged_engine import PagedEngine, connector
     from tests.vllm.schedules.cell import Cell
@@ -129,7 +129,7 @@ def test_hit_does_not_start_beside_too_many_adapters(cell, monkeypatch, name):
     crowd = [Ask(0, 4, 80, adapter=1), Ask(0, 1, 195, adapter=2), Ask(0, 2, 195), Ask(0, 3, 36, adapter=1)]
     scenario = Scenario(settings, [Ask(1, 0, 195, adapter=2), Step(1, 3), *crowd])
     assert run(cell, scenario)["requests"] == 5
-    if name == "paged" and not admission.COUNTS_RUNNING_ADAPTERS:
+    if name == "paged" and versions.RELEASE == (0, 32):  # 0.31 has the same fault, but survives this scenario
         monkeypatch.setattr(admission, "COUNTS_RUNNING_ADAPTERS", True)
         with pytest.raises(AssertionError) as crash:
             run(cell, scenario)

@@ -19,6 +19,7 @@ with warnings.catch_warnings():
     from vllm.v1.core.sched.interface import PauseState
     from vllm.v1.request import RequestStatus
 
+    from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from tests.vllm.engine import PATIENCE_MS, make_model
     from tests.vllm.paged_engine import connector
     from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS, ShardedEngine
@@ -35,6 +36,7 @@ from tests.vllm.test_connector import prompt_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 NEWEST = pytest.mark.skipif(not HAS_LAYER_CONFIGS, reason="needs the KV cache groups of vLLM 0.35")
+STATE_IN_STAGES = pytest.mark.skipif(HAS_KNOWN_FAULTS, reason="vLLM 0.31 does not share a pipeline's recurrent state")
 HYBRID = ("state", "full")
 _models = itertools.count()
 
@@ -98,7 +100,7 @@ def fleet(agents, tmp_path):
         ((0, 0, 1, 1), {"kinds": HYBRID}),
         ((0, 0, 0, 1), {}),
         ((0, 0), {"stages": [[0], [0]]}),
-        ((0, 0, 1, 1), {"kinds": HYBRID, "stages": [[0], [1]]}),
+        pytest.param((0, 0, 1, 1), {"kinds": HYBRID, "stages": [[0], [1]]}, marks=STATE_IN_STAGES),
         ((0, 1, 1), {"stages": [[0], [], [0]]}),
         ((0, 1), {"dcp": 2}),
         pytest.param((0,), {"kinds": ("full", "drafter")}, marks=NEWEST),
@@ -152,6 +154,7 @@ def test_first_step_does_not_zero_the_pages_of_its_load(fleet):
     b.step(planned)
 
 
+@STATE_IN_STAGES
 def test_load_into_freed_pages_follows_a_pipeline_stages_late_commit(fleet):
     a, b = fleet.pair((0, 1), kinds=HYBRID, stages=[[0, 1], [0, 1]])
     prompt, first_stage = fleet.computed_by(a), b.model_executor.workers[0]
@@ -373,6 +376,7 @@ def test_extension_may_unmap_the_pages_of_a_paused_engine(fleet, hosts):
         fleet.wait_seen(prompt, 160)
 
 
+@STATE_IN_STAGES
 def test_request_right_after_sleep_finds_the_blocks_of_all_hosts(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pkv.connectors.pages.pool.FLUSH_S", 9.0)
     monkeypatch.setattr("p2pkv.connectors.vllm.paged.relay.INDEX_WAIT_S", 30.0)

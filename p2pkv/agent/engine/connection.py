@@ -137,7 +137,7 @@ class EngineConnection:
     @property
     def eager_saves(self) -> str:
         """The reason why the engine cannot save late, if its handshake gave one."""
-        return getattr(self._attached, "eager_saves", "")
+        return self._attached.eager_saves if self._attached else ""
 
     @property
     def client(self) -> EngineClient | None:

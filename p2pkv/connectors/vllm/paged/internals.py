@@ -1,7 +1,7 @@
 """Everything that ``P2PKVConnector`` patches or reads in vLLM beyond its connector interface.
 
 :mod:`.startup_checks` tests these uses in the running engine. The hooks that both connectors need are in ``common``:
-``workers``, ``doubt`` and ``step_order``.
+``workers``, ``doubt`` and ``step_order``. Its ``private_names`` lists the names that all of them rely on.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def hook_free_queue(queue: Any, listener: QueueListener) -> Callable[[], None]:
         return original(blocks, *more, **named)
 
     hooks: list[_Hook] = [(queue, "popleft_n", pop), (queue, "remove", remove), (queue, "prepend_n", prepend)]
-    if hasattr(queue, "insert_before_cached"):  # not in vLLM 0.32
+    if hasattr(queue, "insert_before_cached"):  # from vLLM 0.35 on
         hooks.append((queue, "insert_before_cached", prepend))
     return _install(hooks)
 
