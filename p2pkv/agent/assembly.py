@@ -39,6 +39,7 @@ from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import open_tiers
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
+from p2pkv.agent.tiers.retirement import Retirement
 from p2pkv.clock import Moment
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
@@ -130,6 +131,8 @@ class Assembly:
         retention = Retention(
             config, state=state, network=network, tiers=tiers, transfers=transfers, deletions=deletions
         )
+        retirement = Retirement(blocks, tiers.eviction, network, lambda: publish_metadata(self.plane))
+        exits.callback(retirement.stop)
         service = CacheService(
             node=node,
             tracer=tracer,
@@ -195,6 +198,7 @@ class Assembly:
             pool=pool,
             curve=CurveService(network, tiers.store, hbm.late.added_bytes, learns=tiers.eviction.learns),
             retention=retention,
+            retirement=retirement,
             service=service,
             hbm=hbm,
             misses=misses,

@@ -213,6 +213,7 @@ class Agent:
             plane.pool.tick,
             plane.curve.tick,
             plane.retention.tick,
+            plane.retirement.tick,
             transfers.corruption.tick,
             transfers.estimates_file.tick,
             self.diagnostics.tick,

@@ -22,6 +22,7 @@ from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.agent.tiers.retirement import Retirement
 from p2pkv.config import Config
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
@@ -53,6 +54,7 @@ class DataPlane:
     pool: PoolMember
     curve: CurveService
     retention: Retention
+    retirement: Retirement
     service: CacheService
     misses: MissCounter
     hbm: HbmTier

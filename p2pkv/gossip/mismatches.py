@@ -71,13 +71,23 @@ class Mismatch(NamedTuple):
         return any(name == GPU_ITEM and NOTHING not in values for name, *values in self.fields)
 
     @property
+    def is_weight_update(self) -> bool:
+        """Whether the engines differ only in weights that were updated in place, as during each training step."""
+        return self.field_names == {"revision"} and self._has_updated_weights
+
+    @property
+    def _has_updated_weights(self) -> bool:
+        revisions = [value for name, *both in self.fields if name == "revision" for value in both]
+        return any(revision.startswith(UPDATED_PREFIX) for revision in revisions)
+
+    @property
     def advice(self) -> str:
         """Advice for the operator on fixing this KV cache layout mismatch, so that the two groups of nodes can share KV
         blocks.
         """
         if self.gpus_differ:
             return "Engines share only with those on the same GPU architecture (docs/sharing.md)."
-        if any(value.startswith(UPDATED_PREFIX) for name, *both in self.fields if name == "revision" for value in both):
+        if self._has_updated_weights:
             return "Engines that were updated in place share only with others that got the same update."
         return next((advice for name, advice in ADVICE.items() if name in self.field_names), DEFAULT_ADVICE)
 

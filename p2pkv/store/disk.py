@@ -301,6 +301,11 @@ class DiskStore:
     # ---- lookup
 
     @property
+    def core(self) -> _native.Store:
+        """The metadata store. Callers may change its eviction order, but not its blocks, which are journaled."""
+        return self._core
+
+    @property
     def paused(self) -> bool:
         """Whether the disk is out of use, so that its blocks count as absent."""
         return self.withdrawn or bool(self.backoff)

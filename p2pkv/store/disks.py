@@ -134,6 +134,9 @@ class Disks:
     def count(self, namespace: int) -> int:
         return sum(disk.count(namespace) for disk in self.all)
 
+    def is_retired(self, namespace: int) -> bool:
+        return any(disk.core.is_retired(namespace) for disk in self.all)
+
     def evictable(self, namespace: int, most: int) -> list[bytes]:
         interleaved = itertools.zip_longest(*(disk.evictable(namespace, most) for disk in self._readable()))
         return list(itertools.islice(filter(None, itertools.chain.from_iterable(interleaved)), most))

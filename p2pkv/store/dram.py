@@ -227,6 +227,10 @@ class DramStore:
             self.core.drop(namespace)
             self.core.open(namespace, layout.block_bytes, slot_bytes_for(layout.block_bytes))
 
+    def is_retired(self, namespace: int) -> bool:
+        """Return whether a namespace's blocks are of weights that no engine has any more."""
+        return self.core.is_retired(namespace)
+
     def is_fenced(self, namespace: int) -> bool:
         """Return whether an eviction keeps new blocks out of a namespace. Thread-safe."""
         layout = self._layouts.get(namespace) if self.fences else None

@@ -177,6 +177,18 @@ def test_crash_keeps_the_copies_in_the_arena_and_counts_the_others(agent, engine
     assert agent.metric("p2pkv_memory_short") == 0
 
 
+@pytest.mark.long
+def test_weight_update_does_not_count_unsaved_pages_as_lost(agent, engine, start):
+    other = start(agent, LateEngine)
+    other.prefill(range(3))
+    engine.prefill(PAGES)
+    engine.pool.rename([LAYOUT.replace(revision="memory-1")])
+    eventually(lambda: engine.pool.connection, PATIENCE_S)
+    other.crash()
+    assert eventually(lambda: dropped(agent, "engine_gone")) == 3
+    assert dropped(agent, "page_reused") == 0
+
+
 def test_finding_ignores_a_few_reused_pages_but_not_many(cluster, start):
     [agent] = cluster.start()
     engine = start(agent, LateEngine, pages=256)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -22,6 +23,10 @@ log = logging.getLogger(__name__)
 
 COMPARE_S: Final = 5.0
 """Interval in seconds between comparisons of the layouts. Each one updates the log and the metrics."""
+UPDATE_S: Final = 300.0
+"""Time in seconds for which a model's engines may disagree on updated weights without a pause. Replicas never get an
+update at the same moment.
+"""
 
 
 class LayoutFindings:
@@ -39,6 +44,8 @@ class LayoutFindings:
         self._network = network
         self._layouts = layouts
         self._compared: tuple[int, NodeMetadata] | None = None
+        self._found: dict[Mismatch, Finding] = {}
+        self._updating_since: dict[str, float] = {}  # by model
         self.mismatches: dict[Mismatch, Finding] = {}
         self.by_peer: dict[int, list[str]] = {}
 
@@ -48,15 +55,26 @@ class LayoutFindings:
         network = self._network
         if self._compared != (now := (network.changes, own := network.card)):
             peers = {peer.label: peer.card for peer in network.peers() if peer.alive}
-            found, self.by_peer = await asyncio.to_thread(
+            self._found, self.by_peer = await asyncio.to_thread(
                 lambda: (mismatches_in_use(peers | {network.label(own.node): own}), _by_peer(own, peers))
             )
-            # The nodes and values change throughout a rolling update, which is logged once.
-            known = set(map(_subject, self.mismatches))
-            for each in [each for each in found if _subject(each) not in known][:NAMED_MAX]:
-                log.warning("%s. %s", found[each].text, each.advice)
-            self.mismatches, self._compared = found, now
+            self._compared = now
+        found = self._without_recent_updates(time.monotonic())
+        # The nodes and values change throughout a rolling update, which is logged once.
+        known = set(map(_subject, self.mismatches))
+        for mismatch in [mismatch for mismatch in found if _subject(mismatch) not in known][:NAMED_MAX]:
+            log.warning("%s. %s", found[mismatch].text, mismatch.advice)
+        self.mismatches = found
         return list(self.mismatches.values())[:NAMED_MAX]
+
+    def _without_recent_updates(self, now: float) -> dict[Mismatch, Finding]:
+        updating = {mismatch.model for mismatch in self._found if mismatch.is_weight_update}
+        self._updating_since = {model: self._updating_since.get(model, now) for model in updating}
+        return {
+            mismatch: finding
+            for mismatch, finding in self._found.items()
+            if not mismatch.is_weight_update or now - self._updating_since[mismatch.model] >= UPDATE_S
+        }
 
     async def watch(self) -> None:
         """Compare the layouts periodically, so that logs and metrics stay current without a status request."""
@@ -88,7 +106,8 @@ def _by_peer(own: NodeMetadata, peers: Mapping[str, NodeMetadata]) -> dict[int, 
         nodes_by_layouts.setdefault(frozenset(layouts_in_use(card)), []).append(card.node)
     found, ours = dict[int, list[str]](), layouts_in_use(own)
     for theirs, nodes in nodes_by_layouts.items():
-        isolating = [each for each in mismatches({"here": ours, "there": list(theirs)}) if each.isolates]
+        differing = mismatches({"here": ours, "there": list(theirs)})
+        isolating = [mismatch for mismatch in differing if mismatch.isolates and not mismatch.is_weight_update]
         if fields := sorted({name for each in isolating for name in each.field_names}):
             found |= dict.fromkeys(nodes, fields)
     return found

@@ -27,10 +27,12 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.fetch.plan import IN_PAGES
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
-from p2pkv.wire.pages import UPDATE_PAGES_MAX, ExpirePages, PagesExpired, UpdatePages
+from p2pkv.wire.pages import UPDATE_PAGES_MAX, AttachPool, ExpirePages, PagesExpired, UpdatePages
 
 SAVE_WAIT_S: Final = 2.0
 """Maximum time in seconds for which the response to a report waits for its saves."""
+RETURN_S: Final = 1.0
+"""Time in seconds within which an engine attaches again after a weight update. It normally takes 0.05 s."""
 
 
 @dataclass(eq=False)
@@ -226,12 +228,19 @@ class LateSaves:
             unsaved_blocks += self._store.present(needed.namespace, needed.hashes).count(0)
         return unsaved_blocks
 
-    def on_engine_gone(self, unsaved_blocks: int) -> None:
+    def on_engine_gone(self, pool: Pool, unsaved_blocks: int) -> None:
         """Count the blocks that a disconnected engine has not saved, and have their former homes keep their copies."""
         # A stopping agent disconnects its engines itself. They keep their pages for the next agent.
         if unsaved_blocks and not self._service.state.stopping:
-            self._dropped.add("engine_gone", unsaved_blocks)
+            asyncio.get_running_loop().call_later(RETURN_S, self._count_unless_updated, pool.spec, unsaved_blocks)
             self._claims.on_pages_lost()
+
+    def _count_unless_updated(self, gone: AttachPool, unsaved_blocks: int) -> None:
+        has_new_weights = any(
+            pool.spec.workers == gone.workers and pool.spec.namespaces != gone.namespaces for pool in self._pools.all
+        )
+        if not has_new_weights:
+            self._dropped.add("engine_gone", unsaved_blocks)
 
     def _update_late_pools(self) -> None:
         late_pools = list(filter(self.applies_to, self._engines))

@@ -323,4 +323,4 @@ class PagesSession:
             pools.apply(pool, UpdatePages.of(part))
             await asyncio.sleep(0)
         pools.table.remove_pool(pool.number)
-        self._tier.late.on_engine_gone(unsaved_blocks)
+        self._tier.late.on_engine_gone(pool, unsaved_blocks)

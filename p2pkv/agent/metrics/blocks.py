@@ -106,7 +106,7 @@ def arena(store: DramStore) -> Iterator[Metric]:
     yield gauge("p2pkv_leases", "Active leases.", stats.leases)
     text = "Leases that expired before they were released."
     yield counter("p2pkv_leases_expired", text, stats.leases_expired_total)
-    yield counter("p2pkv_evictions", "Blocks evicted.", stats.evictions_total)
+    yield counter("p2pkv_evictions", "Blocks evicted, except those of retired weights.", stats.evictions_total)
     yield counter(
         "p2pkv_no_space", "Slot allocations that failed because the arena had no space.", stats.no_space_total
     )

@@ -28,6 +28,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.diagnostics.tiers import without_block_names
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.agent.tiers.quotas import QuotaStore
+from p2pkv.agent.tiers.retirement import retired_keys
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import P2PKVError
 from p2pkv.fetch.plan import SHARED_NODE
@@ -151,7 +152,7 @@ class OtherCopies:
 
     async def count_left_behind(self, counts: Counter[str]) -> None:
         """Count the KV blocks that exist only on this node, by storage tier. A block that is in several tiers is
-        counted under the slowest.
+        counted under the slowest. Retired blocks are no loss, and are not counted.
 
         ``counts`` is updated in place. It is initialized with all of the node's blocks, and decremented as copies are
         found elsewhere. If the coroutine is cancelled, the total is therefore an upper bound.
@@ -161,11 +162,13 @@ class OtherCopies:
         held = [(tier, keys) for tier, keys in self._service.holders.index.snapshot(SELF_SLOT) if tier != Tier.SHARED]
         counts.update({tier.name.lower(): len(keys) // KEY_BYTES for tier, keys in held})
         await self.check_shared()
+        retired = await retired_keys(blocks)
         for tier, packed in held:
             saved = await self._in_arena(set(unpack_keys(packed))) if tier == Tier.HBM else set()
             for start in range(0, len(packed), STEP_BLOCKS * KEY_BYTES):
                 keys = packed[start : start + STEP_BLOCKS * KEY_BYTES]
                 unique = await self._unique(keys)
+                is_retired = retired.has(keys)
                 none = bytes(len(unique))
                 # A node announces only its fastest tier for each block, so the index hides its own lower ones.
                 shared = blocks.shared.has(keys) if blocks.shared is not None and self._shared_works() else none
@@ -176,7 +179,7 @@ class OtherCopies:
                 counts.update(
                     "ssd" if on_disk[i] else "dram" if key in saved else tier.name.lower()
                     for i, key in enumerate(memoryview(keys).cast("Q"))
-                    if unique[i] and not shared[i] and key not in foreign
+                    if unique[i] and not shared[i] and not is_retired[i] and key not in foreign
                 )
                 await asyncio.sleep(0)
 

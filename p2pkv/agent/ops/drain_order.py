@@ -66,7 +66,9 @@ class DrainOrder:
 
     async def _scan(self, stores: Sequence[Pages]) -> Listing:
         """Yield a page of each layout and store in turn, because one model's layouts are useless without each other."""
-        layouts, in_use = self._service.store.layouts(), set(self._service.blocks.layouts.in_use)
+        store = self._service.store
+        layouts = [layout for layout in store.layouts() if not store.is_retired(layout.namespace)]
+        in_use = set(self._service.blocks.layouts.in_use)
         for group in [each for each in layouts if each in in_use], [each for each in layouts if each not in in_use]:
             turns = deque((layout, _read_pages(pages, layout.namespace)) for layout in group for pages in stores)
             while turns:

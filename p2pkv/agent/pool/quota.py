@@ -17,7 +17,7 @@ from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EXPECTED_FRACTION
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
-from p2pkv.types import Layout
+from p2pkv.types import Layout, namespace_of
 from p2pkv.wire.pool import Usage
 
 PROMPT_SHARE_MAX: Final = 1 / 2
@@ -78,7 +78,15 @@ class QuotaRoom:
         if math.isinf(capacity := self.capacity(namespace)) or (layout := self._store.layout(namespace)) is None:
             return 0
         spare = min(SPARE_BLOCKS_MAX, min(advisor.expected, EXPECTED_FRACTION * capacity) + advisor.reserve * capacity)
-        return max(0, int(more + spare - self._intake.free_quota(layout.tenant) / _slot_bytes(layout)))
+        free_bytes = self._intake.free_quota(layout.tenant) + self._retired_bytes(layout.tenant)
+        return max(0, int(more + spare - free_bytes / _slot_bytes(layout)))
+
+    def _retired_bytes(self, tenant: str) -> int:
+        return sum(
+            self._store.count(namespace_of(layout)) * _slot_bytes(layout)
+            for layout in self._store.layouts()
+            if layout.tenant == tenant and self._store.is_retired(namespace_of(layout))
+        )
 
     def _prompts_of(self, blocks: BlockRange) -> Iterator[tuple[int, Chain]]:
         """Yield each known prompt that ends among the blocks, after the index of its last block among them."""

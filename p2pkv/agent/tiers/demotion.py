@@ -280,6 +280,8 @@ class Demotion:
     def _count_missed(self) -> None:
         """Count the blocks that were evicted before their write, unless the tier or memory has another copy."""
         for lost in self._queue.take_lost():
+            if self._store.is_retired(lost.namespace):
+                continue
             self._backlog.on_overtaken()
             in_tier = self._tier.has_copies(lost)
             in_memory = self._store.present(lost.namespace, lost.hashes())

@@ -87,6 +87,7 @@ class Eviction:
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
         self._waiting: deque[tuple[Chain, StoreBatch | None, float]] = deque()  # lookups and stores
         self._waiting_blocks = 0
+        self._tracks_retired = False
         self._arrived = array("Q")
         self._next_step: asyncio.Handle | None = None
 
@@ -177,6 +178,11 @@ class Eviction:
             self._arrived.extend(keys)
             self.schedule_step()
 
+    def on_retired(self) -> None:
+        """Have the policy forget the blocks of retired layouts."""
+        self._tracks_retired = True
+        self.schedule_step()
+
     def schedule_step(self) -> None:
         """Let the policy select victims on the next iteration of the event loop."""
         if self._next_step is None:
@@ -196,7 +202,9 @@ class Eviction:
             now = self._waiting[0][2] if self._waiting else self.clock()
             if self._advisor is not None:
                 self._advisor.on_blocks_stored(arrived)
-                more = self._advisor.select_victims(now)
+                if self._tracks_retired:
+                    self._tracks_retired = self._advisor.forget_retired(now)
+                more = self._advisor.select_victims(now) or self._tracks_retired
         except Exception:  # a policy may be a third-party plugin
             log.exception("the eviction policy failed; falling back to LRU until the agent restarts")
             self._policy = self._advisor = None

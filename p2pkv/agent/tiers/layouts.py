@@ -2,7 +2,8 @@
 opened by local engines or learned from peers.
 
 Each layout has its own namespace, so engines with different layouts coexist. The blocks of a layout that no
-engine uses are evicted like any others, and a layout that has been replaced is dropped once it is empty.
+engine uses are evicted like any others, unless it is retired (``retired_weights``). A layout that has been replaced is
+dropped once it is empty.
 
 The number of layouts is limited. When an engine opens a layout beyond the limit, the least recently used layout is
 dropped, preferring layouts that no engine has open. The placeholders that publish versions of LoRA adapters never
@@ -96,7 +97,7 @@ class Layouts:
         layouts = list(self._registered.values())
         others = [each for each in layouts if not is_adapter_version(each)]
         if len(others) > ADVERTISED_MAX:
-            others.sort(key=self._open.__contains__)
+            others.sort(key=lambda layout: (layout in self._open, not self._store.is_retired(namespace_of(layout))))
         return [*filter(is_adapter_version, layouts), *others[-ADVERTISED_MAX:]]
 
     @property
@@ -223,6 +224,19 @@ class Layouts:
         for namespace in dropped:
             self._drop(namespace)
         if dropped:
+            self._on_change()
+
+    def drop_unused(self, layouts: Sequence[Layout]) -> None:
+        """Drop those of the layouts that have no engine and no block in the arena, and that no tenant depends on."""
+        count_before = len(self._registered)
+        for layout in layouts:
+            namespace = namespace_of(layout)
+            if namespace not in self._registered or layout in self._open or self._store.count(namespace):
+                continue
+            assigns_tenant = namespace in self._opened and list(self._opened.values()).count(layout.tenant) == 1
+            if not assigns_tenant:
+                self._drop(namespace)
+        if len(self._registered) < count_before:
             self._on_change()
 
     def adopt(self, layout: Layout) -> int:

@@ -266,7 +266,8 @@ class LocalBlocks:
         if self._quotas:
             for namespace, keys in self._quotas.excess(self.store, self._excess_max).items():
                 self.store.delete_range(namespace, keys)
-                self.store.quota_evictions += len(keys)
+                if not self.store.is_retired(namespace):
+                    self.store.quota_evictions += len(keys)
         changes = self.store.take_changes()
         named: list[tuple[Sequence[int], Sequence[int]]] = (
             [] if changes is None else [(changes.dram, changes.namespaces)]

@@ -15,7 +15,7 @@ from p2pkv.store.base import StoreStats, slot_bytes_for
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
-from p2pkv.types import DEFAULT_TENANT, Layout
+from p2pkv.types import DEFAULT_TENANT, Layout, namespace_of
 
 
 class QuotaStore(Protocol):
@@ -24,6 +24,7 @@ class QuotaStore(Protocol):
     def layouts(self) -> list[Layout]: ...
     def count(self, namespace: int) -> int: ...
     def keys(self, namespace: int, limit: int) -> list[bytes]: ...
+    def is_retired(self, namespace: int) -> bool: ...
     def stats(self) -> StoreStats: ...
     def evictable(self, namespace: int, most: int) -> list[bytes]: ...
 
@@ -86,6 +87,7 @@ class Quotas:
         for tenant, layouts in tenant_layouts.items():
             excess = used.get(tenant, 0) - self._limits[tenant]
             layouts.sort(key=lambda each: -store.count(each.namespace) * each.block_bytes)
+            layouts.sort(key=lambda layout: not store.is_retired(namespace_of(layout)))
             for source, layout in product(sources, layouts):
                 if excess <= 0:
                     break

@@ -173,6 +173,8 @@ class WritePlanner:
         Args:
             namespace: that of the blocks for whose sake the prompt is written.
         """
+        if self._store.is_retired(namespace):
+            return Plan([], 0, is_whole=True)
         # Blocks that were stored together without a lookup may be unrelated to each other.
         is_chain = prompt.is_ordered and (
             prompt.chain.predecessor is not None or self._prompts.was_looked_up(prompt.chain)

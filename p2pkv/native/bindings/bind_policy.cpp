@@ -128,6 +128,7 @@ void bind_policy(nb::module_& m) {
             "namespace"_a, "hashes"_a, "keys"_a, "until"_a)
         .def("recall", [](TrackedBlocks& self, nb::handle keys) { self.recall(to_chain(keys)); }, "keys"_a)
         .def("forget", [](TrackedBlocks& self, nb::handle keys) { self.forget(to_chain(keys)); }, "keys"_a)
+        .def("forget_retired", &TrackedBlocks::forget_retired, "policy"_a, "most"_a, "now"_a)
         .def("on_stored", [](TrackedBlocks& self, nb::handle keys) { self.on_stored(to_chain(keys)); }, "keys"_a)
         .def("expire", &TrackedBlocks::expire, "now"_a)
         .def("queue_untracked", &TrackedBlocks::queue_untracked, "namespace"_a, "count"_a)

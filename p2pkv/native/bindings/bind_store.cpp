@@ -388,6 +388,8 @@ void bind_store(nb::module_& m) {
             [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare_unevictable(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
         .def("keep_borrowed", &Store::keep_borrowed)
+        .def("set_retired", &Store::set_retired, "namespace"_a, "retired"_a)
+        .def("is_retired", &Store::is_retired, "namespace"_a)
         .def("borrowed_bytes", &Store::borrowed_bytes)
         .def(
             "choose", [](Store& store, uint64_t space, nb::handle keys) { return pack(store.choose(space, Keys(keys).views())); },

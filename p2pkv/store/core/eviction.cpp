@@ -60,7 +60,7 @@ bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
 }
 
 void Store::evict(Block& block) {
-    ++counters_.evictions;
+    if (!block.home->retired) ++counters_.evictions;  // the counter shows a lack of memory
     unlist(block);
 }
 
@@ -81,6 +81,13 @@ SizeClass* Store::surplus_donor(const SizeClass& size) const {
 // Evict a whole extent from the other slot size with the coldest block, if that block is cold enough. A policy may queue
 // a young block, so such a victim's age says nothing. With a policy, a size that has run out of victims takes from a surplus.
 bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves) {
+    // Retired blocks go first, whatever their age. Fewer than an extent's worth would take live neighbors with them.
+    if (own != nullptr && own->home->retired) return false;
+    for (const auto& other : sizes_) {
+        if (other.get() == &size || !options_.evict) continue;
+        const bool fills_extent = retired_blocks(*other) * other->slots.slot_bytes >= slots_.extent_bytes();
+        if (fills_extent && reclaim_from(*other, size, moves)) return true;
+    }
     SizeClass* donor = nullptr;
     double coldest = 0;
     bool donor_queued = false;

@@ -380,6 +380,26 @@ void LeafPolicy::release(const std::vector<Key>& chain, size_t first, double now
     }
 }
 
+std::vector<LeafPolicy::Key> LeafPolicy::release_if(const std::function<bool(Key)>& is_unwanted, size_t most, double now) {
+    std::vector<Run*> ends;
+    size_t end_blocks = 0;
+    for (const auto& [group, leaves] : leaves_)
+        for (auto leaf = leaves.begin(); leaf != leaves.end() && end_blocks < most; ++leaf) {
+            Run* run = std::get<Run*>(*leaf);
+            if (!is_unwanted(run->keys.front())) continue;
+            ends.push_back(run);
+            end_blocks += run->cached;
+        }
+    std::vector<Key> released;
+    for (Run* run : ends)
+        for (; run->step != kNoLeaf && released.size() < most; run = run->before) {
+            released.insert(released.end(), run->keys.begin(), run->keys.begin() + static_cast<ptrdiff_t>(run->cached));
+            dequeue(*run);
+            set_cached(*run, 0, now);
+        }
+    return released;
+}
+
 // ---- the tree of runs
 
 LeafPolicy::Run* LeafPolicy::child(const Run* run, Key first) const {

@@ -89,6 +89,8 @@ class LeafPolicy {
     bool grow(Key last, std::vector<Key> keys, const Usage& usage, double now);
     // Stop caching the blocks of a chain from position `first`, because another cache now observes their reuse.
     void release(const std::vector<Key>& chain, size_t first, double now);
+    // Stop caching the prompts whose blocks `is_unwanted` flags, up to about `most` blocks. Returns their keys.
+    std::vector<Key> release_if(const std::function<bool(Key)>& is_unwanted, size_t most, double now);
 
     // ---- surviving a restart (leaf_snapshot.cpp)
 

@@ -11,6 +11,7 @@
 //
 // Borrowed blocks are spare copies of blocks that a peer keeps. They wait in a queue of their own, never turn cold, and are
 // evicted before all others, except for the newest few: the other workers of a replica may be about to read those.
+// The blocks of retired namespaces wait in the same queue.
 //
 // A protected block is deferred when its turn comes. It waits in a third queue, which `victim` and `search` do not scan, until
 // it is used or spared. Eviction therefore stays O(1) amortized even if every block is protected.
@@ -69,8 +70,13 @@ class Lru {
         borrowed_.push_back(block);
         note_queued(block, Queue::borrowed);
     }
-    void keep_borrowed() {
-        while (borrowed_.size() != 0) move_to_hot_end(*borrowed_.front());
+    template <class Wanted>
+    void keep_borrowed(Wanted&& wanted) {
+        for (Block* next = borrowed_.front(); next != nullptr;) {
+            Block& block = *next;
+            next = borrowed_.after(block);
+            if (wanted(block)) move_to_hot_end(block);
+        }
     }
     size_t borrowed() const { return borrowed_.size(); }
     // The number of borrowed blocks that are evicted before the chosen ones.

@@ -67,11 +67,14 @@ Blocks Store::cool(double share) {
     }
     for (const BlockRef& block : out) block->cold = true;
     chosen_cold_.clear();
-    for (const auto& size : sizes_)
-        size->lru.cool(static_cast<size_t>(share * static_cast<double>(size->lru.size())), [&](Block& block) {
+    for (const auto& size : sizes_) {
+        const auto wanted = static_cast<size_t>(share * static_cast<double>(size->lru.size()));
+        // Retired blocks go first, so they keep the others that much further from eviction.
+        size->lru.cool(wanted - std::min(wanted, retired_blocks(*size)), [&](Block& block) {
             prefetch_hotter(block);
             out.push_back(slots_.occupant(block));
         });
+    }
     return out;
 }
 
@@ -198,6 +201,7 @@ std::vector<uint8_t> Store::spare(uint64_t id, KeySpan keys, bool borrowed_too) 
     return visit_backwards(id, keys, [&](Block& block) {
         if (block.borrowed && !borrowed_too) return false;
         block.home->size.lru.spare(block);
+        borrow_if_retired(block);
         return true;
     });
 }
@@ -215,6 +219,7 @@ std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_vi
         if (retained && !block.retained) size.lru.spare(block);
         size.retained = size.retained + retained - block.retained;
         block.retained = retained;
+        borrow_if_retired(block);
         return true;
     });
 }
@@ -242,7 +247,38 @@ std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_vie
 
 void Store::keep_borrowed() {
     const std::lock_guard lock(mutex_);
-    for (const auto& size : sizes_) size->lru.keep_borrowed();
+    for (const auto& size : sizes_) size->lru.keep_borrowed([](const Block& block) { return !block.home->retired; });
+}
+
+bool Store::set_retired(uint64_t id, bool retired) {
+    const std::lock_guard lock(mutex_);
+    Space* space = find(id);
+    if (space == nullptr || space->retired == retired) return false;
+    space->retired = retired;
+    if (retired) {
+        retired_spaces_.push_back(space);
+    } else {
+        std::erase(retired_spaces_, space);
+    }
+    return true;
+}
+
+bool Store::is_retired(uint64_t id) const {
+    const std::lock_guard lock(mutex_);
+    const Space* space = find(id);
+    return space != nullptr && space->retired;
+}
+
+// Return roughly how many blocks of retired namespaces await their eviction.
+size_t Store::retired_blocks(const SizeClass& size) const {
+    size_t blocks = 0;
+    for (const Space* space : retired_spaces_)
+        if (&space->size == &size) blocks += space->listed.size();
+    return std::min(blocks, size.lru.borrowed_surplus());  // retained ones are not borrowed
+}
+
+void Store::borrow_if_retired(Block& block) {
+    if (block.home->retired && !block.retained) block.home->size.lru.borrow(block);
 }
 
 uint64_t Store::borrowed_bytes() const {

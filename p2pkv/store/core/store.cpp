@@ -64,6 +64,7 @@ size_t Store::drop(uint64_t id) {
     while (Block* block = space.listed.front()) unlist(*block);
     space.blocks.each([](Block& block) { block.home = nullptr; });  // only reservations remain
     SizeClass& size = space.size;
+    std::erase(retired_spaces_, &space);
     spaces_.erase(found);
     if (--size.namespaces == 0) std::erase_if(sizes_, [&](const auto& each) { return each.get() == &size; });
     return count;
@@ -181,6 +182,7 @@ void Store::list(Block& block, const Digest& checksum, double used_at) {
     update_record(block);
     add_to_directory(block);
     live_bytes_ += block.length;
+    borrow_if_retired(block);
 }
 
 void Store::add_to_directory(Block& block) {

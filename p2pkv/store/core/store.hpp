@@ -46,6 +46,7 @@ struct Space {
     SizeClass& size;
     Table blocks;                 // live and writing
     List<&Block::listed> listed;  // live blocks in insertion order
+    bool retired = false;         // see Store::set_retired
 };
 
 struct Options {
@@ -220,8 +221,12 @@ class Store {
     // Return one byte per key: 1 if the block was read since it was stored. Applies pending direct reads first.
     std::vector<uint8_t> reused(uint64_t space, const std::vector<std::string_view>& keys, double now);
     uint64_t borrowed_bytes() const;
-    // Treat all borrowed blocks as recently used blocks of this store.
+    // Treat all borrowed blocks as recently used blocks of this store, unless their namespace is retired.
     void keep_borrowed();
+    // Set whether no engine can use a namespace's blocks. If so, new and spared ones are borrowed, unless retained.
+    // Returns whether the setting changed. The caller must then `spare` the stored blocks, which it can do in steps.
+    bool set_retired(uint64_t space, bool retired);
+    bool is_retired(uint64_t space) const;
 
     // ---- protection (protections.cpp)
 
@@ -304,6 +309,8 @@ class Store {
     };
 
     Space* find(uint64_t space) const;
+    size_t retired_blocks(const SizeClass& size) const;
+    static void borrow_if_retired(Block& block);
     Block* find_live(const Space& space, std::string_view key) const;
     Block* at_place(std::string_view place) const;
     // Return each key's live block, or null.
@@ -397,6 +404,7 @@ class Store {
     LeaseTable leases_;
     EventQueue events_;
     std::unordered_map<uint64_t, std::unique_ptr<Space>> spaces_;
+    std::vector<const Space*> retired_spaces_;
     std::vector<std::unique_ptr<SizeClass>> sizes_;  // the oldest first
     std::unordered_map<uint64_t, std::vector<Block*>> parked_;
     Blocks chosen_cold_;  // made cold by `choose`, and not yet reported by `cool`

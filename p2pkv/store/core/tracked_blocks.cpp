@@ -99,6 +99,16 @@ void TrackedBlocks::forget(IndexKeys keys) {
     });
 }
 
+size_t TrackedBlocks::forget_retired(LeafPolicy& policy, size_t most, double now) {
+    const auto is_retired = [&](uint64_t key) {
+        const Entry* entry = find(key);
+        return entry != nullptr && (store_.is_retired(entry->space) || store_.block_bytes(entry->space) == 0);
+    };
+    const std::vector<uint64_t> released = policy.release_if(is_retired, most, now);
+    forget(released);
+    return released.size();
+}
+
 void TrackedBlocks::on_stored(IndexKeys keys) {
     if (awaited_ == 0) return;
     std::vector<Arrival*> with_rejected;

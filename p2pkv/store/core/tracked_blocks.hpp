@@ -29,6 +29,8 @@ class TrackedBlocks {
     void recall(IndexKeys keys);
     // Stop keeping and expecting blocks, without queueing them.
     void forget(IndexKeys keys);
+    // Forget about `most` blocks of retired or dropped namespaces, here and in the policy. Returns their number.
+    size_t forget_retired(LeafPolicy& policy, size_t most, double now);
     // Stop waiting for blocks, and queue the rejected ones for eviction.
     void on_stored(IndexKeys keys);
     void expire(double now);

@@ -154,6 +154,18 @@ class EvictionAdvisor:
         """
         self._tracked.on_stored(pack_keys(keys))
 
+    def forget_retired(self, now: float) -> bool:
+        """Forget some retired blocks, which the store evicts without the policy. Return whether more may be left.
+
+        A policy cannot be told which ones, so it gives up as many as it has too many. Stored ones revert to LRU order.
+        """
+        excess = self._tracked.kept - self._tracked.expected - self._dram.stats().blocks_live
+        if excess <= 0:
+            return False
+        kept = self._tracked.kept
+        self._tracked.forget(pack_keys(self._policy.evict(min(excess, VICTIMS_PER_STEP), self._advance(now))))
+        return self._tracked.kept < kept
+
     def select_victims(self, now: float) -> bool:
         """Select blocks to evict if too few slots are free or already queued for eviction.
 

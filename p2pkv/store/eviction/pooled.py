@@ -33,6 +33,8 @@ FULL_RESERVE_FRACTION: Final = 1 / 32
 POLL_WEIGHT: Final = 1 / 16
 SPARE_CHECKED_MAX: Final = 2 * STORE_BATCH_BLOCKS
 """Number of spare blocks up to which their count is exact in an arena with several slot sizes."""
+FORGET_STEP_BLOCKS: Final = 16_384
+"""Number of retired blocks that the policy forgets in one step."""
 
 _NOT: Final = bytes([1]) + bytes(255)
 
@@ -100,6 +102,10 @@ class PooledAdvisor(EvictionAdvisor):
         depth = self._leaves.protect(keys, now + seconds, now)
         self._tracked.recall(keys[: depth * KEY_BYTES])
         return depth
+
+    def forget_retired(self, now: float) -> bool:
+        """Forget some prompts of retired layouts. Return whether more may be left."""
+        return self._tracked.forget_retired(self._leaves, FORGET_STEP_BLOCKS, self._advance(now)) >= FORGET_STEP_BLOCKS
 
     def snapshot(self) -> Iterator[bytes]:
         """Return what the policy knows about the cached blocks. See :meth:`LeafLru.snapshot`."""
