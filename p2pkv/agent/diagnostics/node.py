@@ -55,6 +55,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
         [
             *_node(plane),
             *_engines(plane, last_hour),
+            *_engine_events(last_hour),
             *cell,
             *_rdma_paths(plane, last_hour),
             *_blocks(plane, history),
@@ -140,6 +141,14 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
     if connections := last_hour["refused connections"]:
         text = f"{connections} engine connections were rejected in the last hour"
         yield Finding("engine-refused", WARNING, text, "Raise engine.connections_max.")
+
+
+def _engine_events(last_hour: Counter[str]) -> Iterator[Finding]:
+    omitted = last_hour["omitted events"]
+    resyncs = last_hour["event resyncs"]
+    if omitted or resyncs:
+        text = f"in the last hour, the engines' KV events omitted {omitted} blocks and fell behind {resyncs} times"
+        yield Finding("events-incomplete", NOTE, text, "The blocks still hit. See Limits in docs/kv-events.md.")
 
 
 def _retention(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
@@ -244,6 +253,8 @@ def faults(plane: DataPlane) -> Counter[str]:
     found["refused leases"], found["lost retained"] = plane.retention.refused, plane.retention.guard.lost_blocks
     found["direct reads"] = plane.hbm.reads.failed
     found["expired pages"] = plane.hbm.late.expired_pages
+    found["omitted events"] = plane.tiers.blocks.catalog.dropped_blocks
+    found["event resyncs"] = plane.tiers.blocks.catalog.resyncs
     found.update(pool_faults(plane))
     found.update(tier_faults(plane.tiers.blocks))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})

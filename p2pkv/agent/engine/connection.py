@@ -38,6 +38,7 @@ from p2pkv.agent.engine.session import (
 from p2pkv.agent.engine.tenants import credentials_of
 from p2pkv.agent.framing import EngineWire
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
+from p2pkv.wire.catalog import FEATURE as CATALOG
 from p2pkv.wire.engine import (
     CODEC,
     MATCH_BATCHES,
@@ -281,7 +282,16 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES, PREFILL_REPORTS, LATE_SAVES],
+            [
+                RETENTION,
+                RETENTION_PARTS,
+                MATCH_BATCHES,
+                PACKED_READS,
+                PACKED_PAGES,
+                PREFILL_REPORTS,
+                LATE_SAVES,
+                CATALOG,
+            ],
         )
         if service.spans.tracer.enabled:
             ready.features.append(TRACING)

@@ -39,6 +39,7 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout
+from p2pkv.wire.catalog import SyncCatalog
 from p2pkv.wire.engine import (
     Load,
     MapRegion,
@@ -74,6 +75,7 @@ Request = (
     | EndRetention
     | ReportPrefill
     | ReportRead
+    | SyncCatalog
     | PagesRequest
 )
 RequestWithFds = MapRegion | AttachPool | AttachWorker
@@ -175,6 +177,9 @@ class EngineSession:
                 return self._context.retention.retain(self.check_namespace(namespace), keys, lease_id, ttl_ms, more)
             case EndRetention():
                 return self._context.retention.release(self.check_namespace(message.namespace).tenant, message.lease_id)
+            case SyncCatalog():
+                self.check_namespace(message.namespace)
+                return self._service.blocks.catalog.sync(self._holder, message, time.monotonic())
             case Warm():
                 return self._context.warmup.warm(message)
             case PagesChanged() | UpdatePages():
@@ -281,6 +286,7 @@ class EngineSession:
     def close_caches(self) -> None:
         """Cancel a disconnected engine's LOAD requests, and close the KV-cache layouts that it had opened."""
         self._prompts.finish_lookup()
+        self._service.blocks.catalog.disconnect(self._holder)
         for load in self.loads:
             load.cancel()
         for layout in self._in_use.values():

@@ -22,6 +22,7 @@ from p2pkv.agent.metrics import blocks, hit_rate
 from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.retention.guard import Place
 from p2pkv.agent.retention.service import Retention
+from p2pkv.agent.tiers.catalog import BlockCatalog
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.joining import JoinFailure
 from p2pkv.gossip.views import PeerState
@@ -64,6 +65,7 @@ class AgentCollector(Collector):
         yield from blocks.served(plane.transfers.transports)
         yield from _fallback(plane.transfers.transports)
         yield from _events(plane.events)
+        yield from _catalog(plane.tiers.blocks.catalog)
         yield from _cell(plane.network, plane.index)
         yield from _deprecated()
 
@@ -239,6 +241,13 @@ def _events(events: KvEvents | None) -> Iterator[Metric]:
     yield counter("p2pkv_events_malformed", text, sum(engine.malformed for engine in engines))
     text = "Blocks that are in the HBM of every local engine of their model, according to KV events."
     yield gauge("p2pkv_hbm_blocks", text, 0 if events is None else len(events.engines))
+
+
+def _catalog(catalog: BlockCatalog) -> Iterator[Metric]:
+    yield gauge("p2pkv_events_catalog_blocks", "Blocks whose tokens are kept for the engines' KV events.", len(catalog))
+    text = "Blocks omitted from the engines' KV events because their tokens were dropped."
+    yield counter("p2pkv_events_omitted_blocks", text, catalog.dropped_blocks)
+    yield counter("p2pkv_events_resyncs", "Snapshots for engines whose KV events fell behind.", catalog.resyncs)
 
 
 def _deprecated() -> Iterator[Metric]:

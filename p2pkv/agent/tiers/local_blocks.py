@@ -12,10 +12,12 @@ import contextlib
 import time
 from array import array
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable, group_keys, select_keys
 from p2pkv.agent.tiers.arena_sample import ArenaSample
+from p2pkv.agent.tiers.catalog import BlockCatalog
 from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, cold_blocks
 from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.tiers.layouts import Layouts
@@ -134,6 +136,7 @@ class LocalBlocks:
         are announced to peers as being in HBM, even if a slower tier also has a copy.
         """
         self.late_pages = LatePages(self.pages)
+        self.catalog = BlockCatalog(partial(index.tiers, SELF_SLOT), arena.capacity_bytes)
         self._index = index
         self._ownership = ownership
         self._cold_share = COLD_SHARE
@@ -377,8 +380,10 @@ class LocalBlocks:
 
     def _announce(self, keys: bytes, tier: Tier) -> None:
         if keys:
-            self._ownership.record(array("Q", keys), tier, time.monotonic())
+            now = time.monotonic()
+            self._ownership.record(array("Q", keys), tier, now)
             self._index.apply(SELF_SLOT, keys, tier)
+            self.catalog.on_announced(keys, now)
             if self._on_published is not None:
                 self._published.frombytes(keys)
 
@@ -399,6 +404,7 @@ class LocalBlocks:
         """Expire leases, run the lower tiers' maintenance, and publish the changes. Called about once a second."""
         self.store.expire(now := time.monotonic())
         self.layouts.sweep(now, self.disk.store.count if self.disk else lambda namespace: 0)
+        self.catalog.tick(now)
         if self.disk is not None:
             self.disk.tick()
         if self.shared is not None:
