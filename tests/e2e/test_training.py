@@ -83,15 +83,16 @@ def _logs_in_failure_reports(fleet, request):
 def check_sharing(fleet, prompt, salt):
     """Compute a prompt on the first replica, and load it on the second. Return the output."""
     first, second, plain = fleet.replicas
-    computed = complete(first.url, prompt, salt=salt)
 
-    def is_indexed():
+    def indexed_tokens():
         query = {"model": fleet.model.name, "token_ids": prompt, "cache_salt": salt}
         tenants = query_agent(fleet.agents[1].http, "/query", query)
-        return any(found["GPU"] == TOKENS for nodes in tenants.values() for found in nodes.values())
+        return max((found["GPU"] for nodes in tenants.values() for found in nodes.values()), default=0)
 
+    eventually(lambda: indexed_tokens() == 0, 30, why="the pages of the last step have left the index")
+    computed = complete(first.url, prompt, salt=salt)
     expected = complete(plain.url, prompt, salt=salt).tokens
-    eventually(is_indexed, 30)
+    eventually(lambda: indexed_tokens() == TOKENS, 30)
     loaded = complete(second.url, prompt, salt=salt)
     assert (computed.cached_tokens, computed.tokens) == (0, expected)
     assert (loaded.cached_tokens, loaded.tokens) == (TOKENS, expected)

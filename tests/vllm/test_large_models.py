@@ -366,8 +366,8 @@ def test_extension_may_unmap_the_pages_of_a_paused_engine(fleet, hosts):
     with patch.object(EngineWorkers, "_compare_state", return_value=True):  # these workers have no model
         a.model_executor.collective_rpc("liveness_probe")
         assert b.computes(prompt) == 5
-        assert b.scheduler.reset_prefix_cache()
 
+        prompt = fleet.computed_by(a)
         a.scheduler.set_pause_state(PauseState.PAUSED_ALL)
         a.model_executor.collective_rpc("sleep_for_weight_sync")
         fleet.wait_seen(prompt, 0)
