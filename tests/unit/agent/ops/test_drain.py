@@ -72,6 +72,7 @@ class Leaving:
             holders=SimpleNamespace(of=self._sources, index=PrefixIndex()),
             blocks=SimpleNamespace(
                 publish=lambda: None,
+                store=self.store,
                 layouts=SimpleNamespace(in_use=self.in_use),
                 disk=None,
                 shared=None,
