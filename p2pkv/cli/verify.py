@@ -1,4 +1,4 @@
-"""``p2pkv verify``: show that running vLLM engines share their KV cache, and that what they load is right."""
+"""``p2pkv verify``: show that running engines share their KV cache, and that what they load is right."""
 
 from __future__ import annotations
 
@@ -15,8 +15,12 @@ from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import ConfigOption, Endpoint, JsonOption, plain
 from p2pkv.cli.ops.status import show
 from p2pkv.cli.verification.causes import CellView
-from p2pkv.cli.verification.engine import URL_HINT, Engine, base_url
+from p2pkv.cli.verification.dynamo import workers_of
+from p2pkv.cli.verification.engine import Engine
 from p2pkv.cli.verification.run import TOKENS, TOKENS_MAX, Result, verify_pair
+from p2pkv.cli.verification.server import URL_HINT, Server, base_url
+from p2pkv.cli.verification.sglang import SglangEngine
+from p2pkv.cli.verification.vllm import VllmEngine
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.monitor.findings import Finding
 
@@ -24,7 +28,10 @@ from p2pkv.monitor.findings import Finding
 def verify(
     engines: Annotated[
         list[str],
-        typer.Option(metavar="URL,URL", help="vLLM servers. The first computes a prompt; the others load it."),
+        typer.Option(
+            metavar="URL,URL",
+            help="vLLM or SGLang servers, or a Dynamo frontend.",
+        ),
     ],
     model: Annotated[str, typer.Option(help="The served model or adapter; default: the base model.")] = "",
     tokens: Annotated[
@@ -46,7 +53,7 @@ def verify(
     config: ConfigOption = None,
     json_: JsonOption = False,
 ) -> None:
-    """Test that running vLLM engines share their KV cache. Sends a new prompt to the first engine and then to each of
+    """Test that running engines share their KV cache. Sends a new prompt to the first engine and then to each of
     the others, and compares each hit's log probabilities with a recompute.
 
     Exits with 1, and names the cause, if an engine has no hit or loads wrong KV.
@@ -54,11 +61,9 @@ def verify(
     urls = [base_url(text) for text in re.findall(r"[^,\s]+", ",".join(engines))]
     if twice := [url for url in urls if urls.count(url) > 1]:
         raise InvalidArgument("--engines names the same engine twice", url=twice[0], hint=URL_HINT)
-    if len(urls) < 2:
-        raise InvalidArgument("--engines needs at least two engines", hint=URL_HINT)
     if not re.fullmatch(r"[ -~]*", api_key := api_key.strip()):  # the HTTP library's error would print the key
         raise InvalidArgument("the API key contains characters other than printable ASCII")
-    source, *readers = (Engine(url, model=model, api_key=api_key, timeout_s=timeout) for url in urls)
+    source, *readers = _engines([Server(url, api_key=api_key, timeout_s=timeout) for url in urls], model)
     if not json_:
         show([plain(f"Sending a new prompt for {source.model} to {source.url}, and then to:")])
     results = []
@@ -73,6 +78,28 @@ def verify(
     else:
         show(["", f"{failed} of {len(results)} failed." if failed else "The engines share their KV cache."])
     raise typer.Exit(1 if failed else 0)
+
+
+def _engines(servers: list[Server], model: str) -> list[Engine]:
+    """Return the engines that the servers run or route to, of which there must be at least two."""
+    engines: list[Engine] = []
+    hint = URL_HINT
+    for server in servers:
+        match server.model().owned_by:
+            case "vllm":
+                engines.append(VllmEngine(server, model))
+            case "sglang":
+                engines.append(SglangEngine(server, model))
+            case "nvidia":
+                engines += workers_of(server, model)
+                hint = "Behind a Dynamo frontend, only the model's aggregated or prefill workers count."
+            case _:
+                raise InvalidArgument("the server is not vLLM, SGLang or Dynamo", url=server.url, hint=URL_HINT)
+    if len(engines) < 2:
+        raise InvalidArgument("--engines needs at least two engines", found=len(engines), hint=hint)
+    if len(set(map(type, engines))) > 1:
+        raise InvalidArgument("--engines mixes kinds of servers", hint="Verify vLLM, SGLang and Dynamo separately.")
+    return engines
 
 
 def _cell_view(agent: str, config: Path | None) -> CellView:
@@ -101,6 +128,8 @@ def _lines(result: Result) -> Iterator[str]:
         yield f"  TTFT           {', '.join(shown)}"
     if result.logprob_difference is not None:
         yield f"  logprobs       differ by {result.logprob_difference:.3f} (tolerance {result.tolerance:.3f})"
+    elif result.ok:
+        yield "  logprobs       not compared: that needs two decode workers with NixlConnector"
     if result.cause:
         yield f"  cause          {plain(result.cause.text)} [{result.cause.name}]"
         yield f"                 -> {plain(result.cause.todo)}"

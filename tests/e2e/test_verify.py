@@ -2,8 +2,9 @@
 
 import pytest
 
-from p2pkv.cli.verification.engine import Engine
 from p2pkv.cli.verification.run import verify_pair
+from p2pkv.cli.verification.server import Server
+from p2pkv.cli.verification.vllm import VllmEngine
 from p2pkv.client import AgentClient
 from p2pkv.launch.engine import CHUNK_TOKENS
 from tests.cluster.agents import eventually
@@ -26,7 +27,7 @@ def test_one_wrong_block_with_a_valid_checksum_fails(pair):
     def stored():
         return {(layout, key) for layout, keys in stored_blocks(pair.agent_a).items() for key in keys}
 
-    class Source(Engine):
+    class Source(VllmEngine):
         def complete(self, prompt, salt):
             before, answer = stored(), super().complete(prompt, salt)
             if len(prompt) > TOKENS:
@@ -38,7 +39,8 @@ def test_one_wrong_block_with_a_valid_checksum_fails(pair):
                     assert all(cache.get_into([other], [block])) and all(cache.put([key], [block]))
             return answer
 
-    result = verify_pair(Source(pair.a.url, timeout_s=300), Engine(pair.b.url, timeout_s=300), TOKENS, pytest.fail)
+    source = Source(Server(pair.a.url, timeout_s=300))
+    result = verify_pair(source, VllmEngine(Server(pair.b.url, timeout_s=300)), TOKENS, pytest.fail)
     assert (result.ok, result.cached_tokens, result.cause.name) == (False, TOKENS, "wrong-kv"), result
 
 

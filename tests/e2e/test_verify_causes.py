@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.cli.verification.engine import Engine
+from p2pkv.cli.verification.server import Server
+from p2pkv.cli.verification.vllm import VllmEngine
 from p2pkv.errors import InvalidArgument
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import prompt_of
@@ -66,7 +67,7 @@ def test_busy_engines_pass_with_their_exact_cached_tokens(fleet):
     done, seeds = threading.Event(), itertools.count()
 
     def load():
-        engines = [Engine(replica.url, api_key=KEY, timeout_s=300) for replica in fleet.replicas]
+        engines = [VllmEngine(Server(replica.url, api_key=KEY, timeout_s=300)) for replica in fleet.replicas]
         while not done.is_set():
             prompt = prompt_of(next(seeds), 300)
             for engine in engines * 2:
@@ -89,7 +90,7 @@ def test_one_wrong_page_fails(fleet):
 
 def test_missing_api_key_is_named(fleet):
     with pytest.raises(InvalidArgument, match="VLLM_API_KEY"):
-        Engine(fleet.replicas[0].url, timeout_s=60)
+        Server(fleet.replicas[0].url, timeout_s=60)
 
 
 def test_one_engine_under_two_names_fails(fleet):

@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 
 from p2pkv.cli.verification import causes
+from p2pkv.cli.verification.answers import Answer
 from p2pkv.cli.verification.causes import Cause, CellView
-from p2pkv.cli.verification.engine import Answer, Engine
+from p2pkv.cli.verification.engine import Engine
 from p2pkv.cli.verification.probes import PHRASE_TOKENS, Comparison, compare, make_probes
 from p2pkv.connectors.verify_reports import SALT_PREFIX
 from p2pkv.errors import InvalidArgument, P2PKVError
@@ -93,9 +94,11 @@ def _verify(
             return Cause("same-engine", text, "Pass each engine's own address, not a router's or a load balancer's.")
         if result.cached_tokens:
             result.hit_ttft_ms = round(answer.ttft_s * 1e3, 1)
+            if answer.report and answer.report.is_kv_unused:  # the logprobs would match even after a wrong load
+                return None
             return _check_hit(source, reader, probes, salt, answer, result)
         result.recompute_ttft_ms = round(answer.ttft_s * 1e3, 1) if answer.cached_tokens else None
-        cause = causes.of_engine(source.url, computed) or causes.of_engine(reader.url, answer)
+        cause = source.problem(computed) or reader.problem(answer)
         cause = cause or causes.of_pair(computed, answer)
         if cause and cause.name != "no-agent":  # an idle engine may not have noticed yet that its agent has started
             break
@@ -112,7 +115,7 @@ def _warm_up(*engines: Engine) -> tuple[range, list[Answer]]:
         try:
             return token_ids, [each.complete(list(token_ids[-PHRASE_TOKENS:]), _new_salt()) for each in engines]
         except InvalidArgument as error:
-            if not candidates or "vocab" not in error.problem:
+            if not candidates or engines[0].vocabulary_error not in error.problem:
                 raise
 
 

@@ -7,9 +7,10 @@ import pytest
 
 from p2pkv.cli import main
 from p2pkv.cli.verification import causes
+from p2pkv.cli.verification.answers import Answer, Metrics
 from p2pkv.cli.verification.causes import CellView
-from p2pkv.cli.verification.engine import Answer, Metrics, base_url
 from p2pkv.cli.verification.probes import PROBES_MAX, compare, distance, make_probes
+from p2pkv.cli.verification.server import base_url
 from p2pkv.connectors.verify_reports import SALT_PREFIX, VerifyReport, VerifyReports
 from tests.cluster.agents import make_layout
 
@@ -30,7 +31,7 @@ def test_urls_are_accepted_as_typed(typed, url):
 @pytest.mark.parametrize(
     ("engines", "error"),
     [
-        ("a,", "at least two"),
+        (",", "at least two"),
         ("a, http://a:8000/v1", "twice"),
         ("a:b", "invalid"),
         ("ftp://a", "invalid"),
@@ -146,11 +147,12 @@ def test_hits_of_other_requests_are_not_taken_for_the_prompts():
     assert answer(loaded, "prompt_tokens_total 200").cached_tokens == (0, 0)
 
 
-def report_for(salt, computed_tokens):
+def report_for(salt, computed_tokens, own_tokens=64, handover=None):
     stats = SimpleNamespace(num_local_cached_tokens=16, num_external_cached_tokens=64)
     request = SimpleNamespace(request_id="r", cache_salt=salt, prefill_stats=stats, num_computed_tokens=computed_tokens)
+    request.kv_transfer_params = handover
     reports = VerifyReports()
-    reports.allocated(request)
+    reports.allocated(request, own_tokens)
     return reports.finished(request, [make_layout(tenant="secret")])
 
 
@@ -161,3 +163,16 @@ def test_reports_reveal_neither_other_clients_hits_nor_the_layout():
 
 def test_reports_exclude_blocks_that_failed_to_load():
     assert [report_for(SALT_PREFIX, tokens)["p2pkv"]["loaded_tokens"] for tokens in (80, 32, 0)] == [64, 16, 0]
+
+
+def test_reports_exclude_what_another_connector_loaded():
+    report = report_for(f"dynamo-cache-salt:{SALT_PREFIX}", 80, own_tokens=0)["p2pkv"]
+    assert (report["loaded_tokens"], report["foreign_tokens"]) == (0, 64)
+
+
+def test_decode_worker_forwards_only_the_report_of_its_prefill_worker():
+    handover = {"remote_engine_id": "prefill"}
+    assert report_for(SALT_PREFIX, 80, 0, handover) is None
+    assert report_for(SALT_PREFIX, 80, 0, handover | {"p2pkv": "malformed"}) is None
+    forwarded = report_for(SALT_PREFIX, 80, 0, handover | {"p2pkv": {"loaded_tokens": 32}})
+    assert forwarded == {"p2pkv": {"loaded_tokens": 32, "is_kv_unused": True}}

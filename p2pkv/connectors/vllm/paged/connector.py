@@ -19,6 +19,7 @@ from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.plugin import register_connectors
+from p2pkv.connectors.verify_reports import report_failed_check
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
@@ -220,7 +221,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
         """Discard the state of a finished request, and let vLLM free its KV pages immediately."""
-        return False, None if self._scheduler is None else self._scheduler.finished(request)
+        if self._scheduler is None:
+            return False, report_failed_check(request, self._notice.check)
+        return False, self._scheduler.finished(request)
 
     request_finished_all_groups = request_finished
 

@@ -15,9 +15,10 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.connectors.agent_metric import reported_layout
 from p2pkv.connectors.notice import EagerSavesNotice, SharingNotice
+from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.verify_reports import VerifyReports
+from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
@@ -326,7 +327,9 @@ class SchedulerSide:
 
     def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
         """Handle a request's admission, with its pages by KV cache group and the number of tokens to load."""
-        self._verify_reports.allocated(request)
+        if is_from_verify(request):
+            reasons = [span.reason for span in self.lookups.explain(request.request_id)]
+            self._verify_reports.allocated(request, tokens, reasons)
         self.late_saves.discard(request.request_id)
         self.watch.on_admitted(request, blocks)
         self.requests.allocated(request, blocks, tokens)
@@ -340,7 +343,9 @@ class SchedulerSide:
         self.late_saves.discard(name)
         self._outcomes.on_finished(name)
         self.checkpoints.finished(name)
-        return self._verify_reports.finished(request, self.pool.layouts)
+        connection = self.pool.connection
+        node = "" if connection is None else f"{connection.ready.node:016x}"
+        return self._verify_reports.finished(request, self.pool.layouts, node, self._notice.check)
 
     def _limits(self, request: Any) -> Limits:
         if self.watch.stopped or (request.block_hashes and not self._identity.shares(request.block_hashes[0])):

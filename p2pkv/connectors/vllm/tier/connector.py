@@ -101,7 +101,8 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
 
     def update_state_after_alloc(self, request: Any, *arguments: Any, **named: Any) -> Any:
         """Start a request's copy to the GPU, and record its hit for ``p2pkv verify``."""
-        self._reports.allocated(request)
+        own_tokens = arguments[1] if len(arguments) > 1 else named.get("num_external_tokens", 0)
+        self._reports.allocated(request, own_tokens)
         return super().update_state_after_alloc(request, *arguments, **named)
 
     def request_finished_all_groups(self, request: Any, *arguments: Any, **named: Any) -> tuple[bool, Any]:
