@@ -46,6 +46,6 @@ def aggregated(_aggregated: Stack, request: pytest.FixtureRequest) -> Stack:
     request.node.clusters = [_aggregated]
     for worker in list(_aggregated.workers):
         if not worker.child.alive:
-            _aggregated.workers.remove(worker)
+            _aggregated.remove_worker(worker)
             _aggregated.wait_for(_aggregated.start_worker(worker.agent))
     return _aggregated

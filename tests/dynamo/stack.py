@@ -20,7 +20,7 @@ from p2pkv.launch.engine import IN_PROCESS_WORKER, cpu_environment, engine_envir
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok, wait_visible
-from tests.cluster.agents import AgentProcess, Cluster
+from tests.cluster.agents import AgentProcess, Cluster, eventually
 
 OVERLAY = Path(__file__).parents[2] / ".venv-dynamo"
 MODEL = "tiny"
@@ -123,6 +123,12 @@ class Stack(ExitStack):
         child = self._start("dynamo.vllm", [*arguments, *flags], variables)
         self.workers.append(Worker(child, agent, f"http://127.0.0.1:{system_port}", request_port))
         return self.workers[-1]
+
+    def remove_worker(self, worker: Worker) -> None:
+        """Kill a worker, and wait until the frontend no longer lists it."""
+        worker.child.kill()
+        self.workers.remove(worker)
+        eventually(lambda: all(instance["instance_id"] != worker.id for instance in self.instances()), START_S)
 
     def wait_for(self, *workers: Worker, prefillers: Sequence[Worker] = ()) -> None:
         """Wait until each of the workers has served a request through the frontend."""
