@@ -20,6 +20,7 @@ nav:
       - vLLM offloading connector: offloading-connector.md
       - GPUs and RDMA: gpu.md
       - RL rollouts: rl.md
+      - NVIDIA Dynamo: dynamo.md
       - SGLang: sglang.md
       - Other engines: other-engines.md
       - Cache compatibility: sharing.md

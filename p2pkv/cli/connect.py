@@ -25,7 +25,7 @@ def connect(
     group: Annotated[int, typer.Option(min=0, max=2**31 - 1, help="The chart's engines.group.")] = 7841,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
 ) -> None:
-    """Print a Kubernetes manifest with its vLLM and SGLang containers connected to the agents of their nodes.
+    """Print a Kubernetes manifest with its vLLM, SGLang and Dynamo workers connected to the agents of their nodes.
 
     Pipe the output to kubectl apply -f -. The command itself changes no file and contacts no cluster.
     """

@@ -23,6 +23,9 @@ def built_in(each: dict[str, Any]) -> list[dict[str, Any]]:
         group = each["spec"]["leaderWorkerTemplate"]
         common = {"apiVersion": "v1", "kind": "PodTemplate", "metadata": each["metadata"]}
         return [common | {"template": group[name]} for name in ("leaderTemplate", "workerTemplate")]
+    if each["kind"] == "DynamoGraphDeployment":
+        common = {"apiVersion": "v1", "kind": "PodTemplate", "metadata": each["metadata"]}
+        return [common | {"template": component["podTemplate"]} for component in each["spec"]["components"]]
     return [] if each["apiVersion"].startswith(CUSTOM_GROUPS) else [each]
 
 

@@ -12,7 +12,9 @@ from tests.helm.charts import CHART, PRODUCTION_ROUTER, ROOT, ROUTER, Object, on
 from tests.unit.docs.fences import blocks
 
 POOL = ROUTER | {"router.pool.selector": {"app": "vllm"}}
-EXAMPLES = sorted(path for path in (ROOT / "examples" / "kubernetes").glob("*.yaml") if path.stem != "priskv")
+EXAMPLES = sorted(
+    path for path in (ROOT / "examples" / "kubernetes").glob("*.yaml") if path.stem not in ("priskv", "dynamo")
+)
 """The example manifests that contain an inference engine."""
 
 

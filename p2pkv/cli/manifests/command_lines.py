@@ -1,64 +1,31 @@
-"""Finds vLLM or SGLang in a container's arguments or shell script, and adds the options that enable the connector."""
+"""Finds an engine in a container's arguments or shell script, and adds the options that enable the connector."""
 
 from __future__ import annotations
 
 import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
-from typing import Final, NamedTuple
+from copy import deepcopy
+from typing import Final
 
-from p2pkv.cli.manifests.documents import Object, entries
+from p2pkv.cli.manifests.documents import Object, entries, find
+from p2pkv.cli.manifests.engines import CONNECTOR, DYNAMO_VLLM, TRANSFER_OPTION, VLLM, Engine, engine_of
 from p2pkv.errors import InvalidArgument
 
-
-class Engine(NamedTuple):
-    """How to recognize an engine, and connect it.
-
-    Attributes:
-        program: the command that precedes ``serve``.
-        modules: the modules that start the server with ``python -m``.
-        conflicts: the options that select a connector or a cache backend.
-        options: the options to add, each with its value if it has one. One that the user has set is skipped.
-    """
-
-    program: str
-    modules: tuple[str, ...]
-    conflicts: tuple[str, ...]
-    options: tuple[tuple[str, ...], ...]
-    conflict_hint: str
-
-
-VLLM: Final = Engine(
-    "vllm",
-    ("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
-    ("--kv-transfer-config", "--kv-offloading-size"),
-    (
-        ("--enable-prompt-tokens-details",),
-        ("--kv-transfer-config", '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
-    ),
-    "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",
-)
-SGLANG: Final = Engine(
-    "sglang",
-    ("sglang.launch_server",),
-    ("--hicache-storage-backend", "--hicache-storage-backend-extra-config", "--enable-unified-cache-external-linker",
-     "--enable-lmcache", "--disable-radix-cache"),
-    (
-        ("--enable-metrics",),
-        ("--enable-cache-report",),
-        ("--page-size", "64"),
-        ("--enable-hierarchical-cache",),
-        ("--hicache-storage-backend", "dynamic"),
-        (
-            "--hicache-storage-backend-extra-config",
-            '{"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "class_name": "P2PKVStorage"}',
-        ),
-    ),
-    "Remove that option, and run this again.",
-)  # fmt: skip
+NIXL_HOST: Final[Object] = {
+    "name": "VLLM_NIXL_SIDE_CHANNEL_HOST",
+    "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}},
+}
+"""Dynamo sets this variable for a ``NixlConnector``, but not within a ``MultiConnector``. The default is localhost."""
 SHELLS: Final = frozenset({"sh", "bash", "dash", "ash", "zsh"})
 
+_MULTI_START: Final = (
+    '{"kv_connector":"MultiConnector","kv_role":"kv_both","kv_load_failure_policy":"recompute",'
+    '"kv_connector_extra_config":{"connectors":['
+)
+_MULTI_END: Final = "," + CONNECTOR + "]}}"
+_PREFILL: Final = re.compile("disaggregation.mode[ =]prefill|--is-prefill-worker", re.IGNORECASE)
+_DECODE: Final = re.compile("disaggregation.mode[ =]decode|--is-decode-worker", re.IGNORECASE)
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
 _VLLM_IMAGE: Final = re.compile(r"(^|/)vllm-(openai|cpu)[^/]*$")  # their entrypoint is the server
 _SHELL_TOKEN: Final = re.compile(
@@ -66,7 +33,7 @@ _SHELL_TOKEN: Final = re.compile(
       [ \t]++ | \\\n | \#.*+
     | (?: \d*+[<>]++&? | &>++ ) [ \t]*+ (?: "[^"]*+" | [^\s;&|()"] )*+
     | (?P<word> (?: '[^']*+' | `[^`]*+` | \$\{[^{}]*+\} | \\.
-                  | \$\( (?: [^()] | \([^()]*+\) )*+ \)
+                  | \$\( (?: [^()] | \( (?: [^()] | \([^()]*+\) )*+ \) )*+ \)
                   | " (?: \$\([^()]*+\) | \\(?s:.) | [^"\\] )*+ "
                   | (?!\$\() [^\s'"`\\;&|<>()] )++ )
     | (?P<end> [\n;&|()] )
@@ -76,39 +43,92 @@ _SHELL_TOKEN: Final = re.compile(
 )
 
 
-def enable_connector(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> bool:
-    """Add the connector's options to a container, and return whether it runs an engine.
+class Excluded(InvalidArgument):
+    """Raised for an engine that cannot use the connector, and that keeps working beside connected ones."""
+
+
+def enable_connector(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> Engine | None:
+    """Add the connector's options to a container, and return the engine that it runs, if any.
 
     ``uses_entrypoint`` tells whether a container without a command runs its image's entrypoint.
 
     Raises:
+        Excluded: the container was left unchanged.
         InvalidArgument: the engine has another connector.
     """
-    places = [
-        (words, at) for key in ("command", "args") for words in [container.get(key) or []] for at in range(len(words))
-    ]
-    arguments = [str(words[at]) for words, at in places]
-    if (position := _script_position(arguments)) is not None:
-        (words, at), script, found = places[position], arguments[position], False
-        for command, end in reversed(list(_simple_commands(script))):
-            executed = _evaluated(command) if "eval" in command else command
-            if command[0] not in ("echo", "printf") and (engine := _engine_of(executed)):
-                options = _missing_options(engine, executed, _variables(container, script), warn)
-                if "eval" in command:  # the shell parses them twice
-                    options = list(map(shlex.quote, options))
-                found, words[at] = True, " ".join([words[at][:end], *map(shlex.quote, options)]) + words[at][end:]
-        if found and re.search(r"\bPYTHONPATH=(?!\S*(PYTHONPATH|/p2pkv))", script):
-            raise InvalidArgument("its script replaces PYTHONPATH", hint="Append :$PYTHONPATH to that value.")
-        if found or not re.search(r"\$\{?@", script):  # otherwise the script may run its own arguments
-            return found
-    by_entrypoint = (
-        uses_entrypoint and not container.get("command") and _VLLM_IMAGE.search(container.get("image") or "")
-    )
-    if (engine := _engine_of(arguments) or (VLLM if by_entrypoint else None)) is None:
-        return False
-    if options := _missing_options(engine, arguments, _variables(container, " ".join(arguments)), warn):
+    arguments = _arguments(container)
+    position = _script_position(arguments)
+    engine = None if position is None else _enable_in_script(container, position, warn)
+    runs_arguments = position is None or re.search(r"\$\{?@", arguments[position])
+    if engine is None and runs_arguments:
+        engine = _enable_in_arguments(container, warn, uses_entrypoint=uses_entrypoint)
+    if engine is DYNAMO_VLLM and "NixlConnector" in str(container) and not find(container, "env", NIXL_HOST["name"]):
+        entries(container, "env").append(deepcopy(NIXL_HOST))
+    return engine
+
+
+def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> Engine | None:
+    arguments = _arguments(container)
+    runs_entrypoint = uses_entrypoint and not container.get("command")
+    is_vllm_image = _VLLM_IMAGE.search(container.get("image") or "")
+    engine = engine_of(arguments) or (VLLM if runs_entrypoint and is_vllm_image else None)
+    if engine is None:
+        return None
+    settings = " ".join([*arguments, *_variables(container, " ".join(arguments))])
+    _check_exclusions(engine, settings)
+    nixl_at = _nixl_position(engine, arguments, settings)
+    if nixl_at is not None:
+        _replace_argument(container, nixl_at, _combined(arguments[nixl_at], quote=""))
+        return engine
+    options = _missing_options(engine, settings, warn)
+    if options:
         entries(container, "args").extend(options)
-    return True
+    return engine
+
+
+def _enable_in_script(container: Object, position: int, warn: Callable[[str], None]) -> Engine | None:
+    script = _arguments(container)[position]
+    variables = _variables(container, script)
+    found = None
+    for tokens in reversed(list(_simple_commands(script))):  # a change moves all later offsets
+        command = [token[0].strip("'\"") for token in tokens]
+        is_evaluated = "eval" in command
+        executed = _evaluated(command) if is_evaluated else command
+        engine = engine_of(executed)
+        if engine is None or command[0] in ("echo", "printf"):
+            continue
+        found = engine
+        settings = " ".join([*executed, *variables])
+        _check_exclusions(engine, settings)
+        nixl_at = None if is_evaluated else _nixl_position(engine, [token[0] for token in tokens], settings)
+        if nixl_at is not None:
+            replaced = tokens[nixl_at]
+            replacement = _combined(replaced[0], quote="'")
+        else:
+            options = _missing_options(engine, settings, warn)
+            if is_evaluated:  # the shell parses them twice
+                options = list(map(shlex.quote, options))
+            replaced = tokens[-1]
+            replacement = " ".join([replaced[0], *map(shlex.quote, options)])
+        script = script[: replaced.start()] + replacement + script[replaced.end() :]
+    if found is None:
+        return None
+    if re.search(r"\bPYTHONPATH=(?!\S*(PYTHONPATH|/p2pkv))", script):
+        raise InvalidArgument("its script replaces PYTHONPATH", hint="Append :$PYTHONPATH to that value.")
+    _replace_argument(container, position, script)
+    return found
+
+
+def _arguments(container: Object) -> list[str]:
+    return [str(word) for key in ("command", "args") for word in container.get(key) or []]
+
+
+def _replace_argument(container: Object, position: int, word: str) -> None:
+    command = container.get("command") or []
+    if position < len(command):
+        command[position] = word
+    else:
+        container["args"][position - len(command)] = word
 
 
 def _script_position(arguments: Sequence[str]) -> int | None:
@@ -122,18 +142,16 @@ def _script_position(arguments: Sequence[str]) -> int | None:
     return None
 
 
-def _simple_commands(script: str) -> Iterator[tuple[list[str], int]]:
-    """Yield each command's words, and the offset of its end. Stops at syntax that it does not know."""
-    words: list[str] = []
-    end = 0
+def _simple_commands(script: str) -> Iterator[list[re.Match[str]]]:
+    """Yield each command's words. Stops at syntax that it does not know."""
+    words: list[re.Match[str]] = []
     for token in _SHELL_TOKEN.finditer(script + "\n\n"):
         if token["unknown"]:
             return
         if token["word"]:
-            words.append(token["word"].strip("'\""))
-            end = token.end()
+            words.append(token)
         elif token["end"] and words:
-            yield words, end
+            yield words
             words = []
 
 
@@ -143,32 +161,65 @@ def _evaluated(command: Sequence[str]) -> list[str]:
     return [] if re.search(r"[\n;&|#]", text) else text.split()
 
 
-def _engine_of(words: Sequence[str]) -> Engine | None:
-    for first, second in pairwise(words):
-        for engine in (VLLM, SGLANG):
-            if (first.rpartition("/")[2], second) == (engine.program, "serve") or (
-                first == "-m" and second in engine.modules
-            ):
-                return engine
-    return None
-
-
 def _variables(container: Object, text: str) -> list[str]:
-    """Return the values of the variables that a command line or script uses or assigns, which may hold options."""
+    """Return the variables that may hold options: those that a command line uses or assigns, and those of engines."""
     used = set(re.findall(r"\$[({]?(\w+)", text))
-    values = [str(each.get("value", "")) for each in container.get("env") or [] if each["name"] in used]
+    values = [
+        f"{variable['name']}={variable.get('value', '')}"
+        for variable in container.get("env") or []
+        if variable["name"] in used or variable["name"].endswith(("_DISAGGREGATION_MODE", "_ALLOC_CONF"))
+    ]
     return values + re.findall(r"""(?m)^[ \t]*(?:export )?\w+\+?=(\([^)]*|'[^']*|".*)""", text)
 
 
-def _missing_options(
-    engine: Engine, words: Sequence[str], variables: Sequence[str], warn: Callable[[str], None]
-) -> list[str]:
-    text = " ".join([*words, *variables])
-    given = {each.replace("_", "-").replace("--no-", "--") for each in re.findall(r"--[\w-]+", text)}
-    if conflicts := sorted(given.intersection(engine.conflicts)):
-        if _CONNECTED.search(text):
-            return []
+def _check_exclusions(engine: Engine, settings: str) -> None:
+    for pattern, reason in engine.exclusions:
+        if re.search(pattern, settings, re.IGNORECASE) and not _CONNECTED.search(settings):
+            raise Excluded(reason)
+
+
+def _given_options(settings: str) -> list[str]:
+    return [option.replace("_", "-").replace("--no-", "--") for option in re.findall(r"--[\w-]+", settings)]
+
+
+def _nixl_position(engine: Engine, words: Sequence[str], settings: str) -> int | None:
+    """Return the index of the word that configures a Dynamo worker's only connector, if that is ``NixlConnector``."""
+    conflicts = [option for option in _given_options(settings) if option in engine.conflicts]
+    has_only_nixl = conflicts == [TRANSFER_OPTION] and set(re.findall(r"\w+Connector", settings)) == {"NixlConnector"}
+    # vLLM makes only a top-level engine_id unique among data-parallel ranks.
+    if engine is not DYNAMO_VLLM or not has_only_nixl or "engine_id" in settings:
+        return None
+    for at, word in enumerate(words):
+        if word.startswith(f"{TRANSFER_OPTION}="):
+            return at
+        if at and words[at - 1] == TRANSFER_OPTION:
+            return at
+    return None
+
+
+def _combined(word: str, quote: str) -> str:
+    """Put a connector and p2pkv's into a ``MultiConnector``. The value is not parsed, since it may use variables."""
+    value = word.removeprefix(f"{TRANSFER_OPTION}=")
+    option = word.removesuffix(value)
+    if quote and re.fullmatch("'[^']*'", value):
+        return f"{option}'{_MULTI_START}{value[1:-1]}{_MULTI_END}'"
+    return f"{option}{quote}{_MULTI_START}{quote}{value}{quote}{_MULTI_END}{quote}"
+
+
+def _missing_options(engine: Engine, settings: str, warn: Callable[[str], None]) -> list[str]:
+    given = set(_given_options(settings))
+    conflicts = sorted(given.intersection(engine.conflicts))
+    if conflicts and _CONNECTED.search(settings):
+        return []
+    if conflicts:
         raise InvalidArgument(f"it already has {conflicts[0]}", hint=engine.conflict_hint)
+    if engine is DYNAMO_VLLM and _PREFILL.search(settings):
+        raise InvalidArgument(
+            f"it is a prefill worker without {TRANSFER_OPTION}",
+            hint="Give it NixlConnector in that option, which hands the KV over. Then run this again.",
+        )
+    if engine is DYNAMO_VLLM and _DECODE.search(settings):
+        warn(f"this decode worker has no NixlConnector in {TRANSFER_OPTION}, so it prefills each prompt again")
     if "--config" in given:
         warn("the added options override any connector in its --config file")
     return [word for option in engine.options if option[0] not in given for word in option]

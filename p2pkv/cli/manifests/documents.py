@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from typing import Any, Final
 
 import yaml
@@ -14,6 +15,8 @@ from p2pkv.errors import InvalidArgument
 Object = dict[str, Any]
 
 BYTES_MAX: Final = 16 << 20
+DEPTH_MAX: Final = 100
+"""The deepest nesting of a manifest. Writing YAML takes several stack frames per level."""
 SERVER_FIELDS: Final = ("creationTimestamp", "generation", "managedFields", "resourceVersion", "uid")
 SERVER_ANNOTATIONS: Final = ("kubectl.kubernetes.io/last-applied-configuration", "deployment.kubernetes.io/revision")
 _TAG: Final = "tag:yaml.org,2002:"
@@ -47,6 +50,7 @@ def load(data: bytes, name: str) -> list[Object]:
     """
     try:
         documents = _parse(decode(data, name))
+        _check_depth(documents)
     except (yaml.YAMLError, ValueError, TypeError, LookupError, RecursionError) as error:
         reason = TOO_DEEP if isinstance(error, RecursionError) else " ".join(str(error).split())
         hint = "Render templates first, for example with helm template." if b"{{" in data else ""
@@ -78,6 +82,15 @@ def _parse(text: str) -> list[Any]:
     return [_unshared(_Loader("").construct_document(root)) for root in roots]
 
 
+def _check_depth(value: Any, depth: int = 0) -> None:
+    if not isinstance(value, dict | list | tuple):
+        return
+    if depth > DEPTH_MAX:
+        raise ValueError(TOO_DEEP)
+    for child in value.values() if isinstance(value, dict) else value:
+        _check_depth(child, depth + 1)
+
+
 def _unshared(value: Any) -> Any:
     """Copy each use of an alias, so that a change to one container does not reach another."""
     if isinstance(value, dict):
@@ -90,6 +103,15 @@ def dump(objects: list[Object], *, as_json: bool) -> str:
     if as_json:
         return json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=2) + "\n"
     return yaml.dump_all(_unshared(objects), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 20)
+
+
+def pod_specs(value: Any) -> Iterator[Object]:
+    """Yield the pod specs at any depth, so that custom resources such as a LeaderWorkerSet work too."""
+    if isinstance(value, dict) and isinstance(value.get("containers"), list):
+        yield value
+    elif isinstance(value, dict | list):
+        for child in value.values() if isinstance(value, dict) else value:
+            yield from pod_specs(child)
 
 
 def section(parent: Object, key: str) -> Object:

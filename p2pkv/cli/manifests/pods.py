@@ -32,6 +32,10 @@ def connect_container(pod: Object, container: Object, *, image: str, socket_volu
     set_default(container, "PYTHONPATH", PACKAGE_DIRECTORY)
     _extend(container, "PYTHONPATH", ":", PACKAGE_DIRECTORY)
     _extend(container, "VLLM_PLUGINS", ",", "p2pkv")  # if it is set, vLLM loads no other plugins
+
+
+def delay_stop(pod: Object, container: Object) -> None:
+    """Keep a terminating engine serving until routers stop choosing it, unless it has its own hook."""
     if not section(container, "lifecycle").get("preStop"):
         container["lifecycle"]["preStop"] = {"exec": {"command": ["sleep", str(PRE_STOP_S)]}}
         pod["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", DEFAULT_GRACE_S) + PRE_STOP_S

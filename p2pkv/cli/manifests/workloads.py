@@ -6,12 +6,12 @@ import hashlib
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
-from p2pkv.cli.manifests import restricted
-from p2pkv.cli.manifests.command_lines import enable_connector
-from p2pkv.cli.manifests.documents import Object
-from p2pkv.cli.manifests.pods import connect_container
+from p2pkv.cli.manifests import dynamo, restricted
+from p2pkv.cli.manifests.command_lines import Excluded, enable_connector
+from p2pkv.cli.manifests.documents import Object, pod_specs
+from p2pkv.cli.manifests.pods import connect_container, delay_stop
 from p2pkv.errors import InvalidArgument
 
 SERVICE_NAME: Final = re.compile("[a-z][-a-z0-9]{0,62}")
@@ -36,6 +36,7 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
         InvalidArgument: there is no engine, or one cannot be connected.
     """
     added: dict[str, Object] = {}
+    excluded: list[str] = []
     connected = False
     for each in objects:
         workload = _Workload(each, options, report)
@@ -50,6 +51,9 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
             raise InvalidArgument(
                 f"{workload.label} has a missing or malformed field", reason=error, hint=hint
             ) from None
+        excluded += workload.excluded
+    if not connected and excluded:
+        raise InvalidArgument(f"cannot connect {excluded[0]}")
     if not connected and options.container:
         raise InvalidArgument(f"the manifest has no container named {options.container}")
     if not connected:
@@ -67,29 +71,53 @@ class _Workload:
         self._report = report
         self._namespace = source["metadata"].get("namespace") or options.namespace
         self._host_path = {"hostPath": {"path": options.directory, "type": "DirectoryOrCreate"}}
-        self.label = f"{source['kind']}/{source['metadata'].get('name', '')}".lower()
+        self._serves_http = False
+        self._name = f"{source['kind']}/{source['metadata'].get('name', '')}".lower()
+        self.label = self._name
+        """The object, and the Dynamo component that is being changed."""
+        self.excluded: list[str] = []
+        """The label and the reason of each engine that was left unchanged."""
 
     def connect(self) -> bool:
         """Connect every engine of the object, and return whether it has any."""
-        options, pods = self._options, list(_pod_specs(self._source))
-        claim = {"persistentVolumeClaim": {"claimName": restricted.CLAIM, "readOnly": True}}
-        servers = [list(filter(self._enable, pod["containers"])) for pod in pods]
-        images = {each.get("image") for found in servers for each in found}
+        if self._source["kind"] not in dynamo.KINDS:
+            return self._connect_pods(list(pod_specs(self._source)))
+        connected = False
+        for component in dynamo.workers_of(self._source):
+            self.label = f"{self._name} ({component.name})"
+            with component.pods() as pods:
+                connected |= self._connect_pods(pods)
+        self.label = self._name
+        return connected
+
+    def _connect_pods(self, pods: list[Object]) -> bool:
+        classified = [self._enable_all(pod) for pod in pods]
+        images = {server.get("image") for servers, _ in classified for server in servers}
         if images and pods[0] is self._source.get("spec") and self._source["kind"] != "Pod":
             hint = "Connect the Deployment that is made from it, or install p2pkv in the engine's image."
             raise InvalidArgument("it has no pod template, which the init container needs", hint=hint)
-        for pod, found in zip(pods, servers, strict=True):
+        for pod, (servers, unknown) in zip(pods, classified, strict=True):
             # Ray's workers get the options from their leader, but need the package and their own node's agent.
-            engines = found or [each for each in pod["containers"] if each.get("image") in images]
-            if not engines and any(re.search("vllm|sglang", each.get("image") or "") for each in pod["containers"]):
+            engines = servers or [container for container in unknown if container.get("image") in images]
+            has_engine_image = any(re.search("vllm|sglang", container.get("image") or "") for container in unknown)
+            if engines:
+                self._connect_pod(pod, engines)
+            elif has_engine_image or (unknown and self._source["kind"] in dynamo.KINDS):
                 self._warn("skipped a pod that may run an engine; --container selects it")
-            for container in engines:
-                volume = claim if options.restricted else self._host_path
-                connect_container(pod, container, image=options.image, socket_volume=volume, group=options.group)
-                self._report(f"{self.label}: connected the container {container['name']}")
-            if engines and options.restricted:
-                restricted.restrict(pod, self._warn)
         return bool(images)
+
+    def _connect_pod(self, pod: Object, engines: list[Object]) -> None:
+        options = self._options
+        claim = {"persistentVolumeClaim": {"claimName": restricted.CLAIM, "readOnly": True}}
+        volume = claim if options.restricted else self._host_path
+        for container in engines:
+            connect_container(pod, container, image=options.image, socket_volume=volume, group=options.group)
+            # Dynamo stops routing to a worker only on SIGTERM, and then lets its requests finish.
+            if self._serves_http and self._source["kind"] not in dynamo.KINDS:
+                delay_stop(pod, container)
+            self._report(f"{self.label}: connected the container {container['name']}")
+        if options.restricted:
+            restricted.restrict(pod, self._warn)
 
     def companions(self) -> Iterator[Object]:
         """Yield the objects that the connected pods and the router need."""
@@ -99,7 +127,7 @@ class _Workload:
             if not self._namespace:
                 raise InvalidArgument("--restricted must know its namespace", hint="Add --namespace.")
             yield from restricted.socket_claim(self._namespace, self._host_path)
-        if self._source["kind"] in ("Deployment", "StatefulSet"):
+        if self._serves_http and self._source["kind"] in ("Deployment", "StatefulSet"):
             yield self._headless_service()
 
     def _headless_service(self) -> Object:
@@ -117,27 +145,35 @@ class _Workload:
             "spec": {"clusterIP": "None", "selector": labels},
         }
 
+    def _enable_all(self, pod: Object) -> tuple[list[Object], list[Object]]:
+        """Add the connector's options. Return the containers that have them, and those whose program is unknown."""
+        servers: list[Object] = []
+        unknown: list[Object] = []
+        for container in pod["containers"]:
+            try:
+                if self._enable(container):
+                    servers.append(container)
+                elif not dynamo.is_auxiliary(container):
+                    unknown.append(container)
+            except Excluded as reason:
+                self.excluded.append(f"{self.label}: {reason.message}")
+                self._warn(f"skipped the container {container['name']}: {reason.message}")
+        return servers, unknown
+
     def _enable(self, container: Object) -> bool:
         if self._options.container not in ("", container["name"]):
             return False
         is_ray = self._source["kind"].startswith("Ray")  # KubeRay supplies the command
-        if enable_connector(container, self._warn, uses_entrypoint=not is_ray):
-            return True
-        if self._options.container:
+        engine = enable_connector(container, self._warn, uses_entrypoint=not is_ray)
+        if engine is None:
+            if not self._options.container or dynamo.is_auxiliary(container):
+                return False
             self._warn("the engine's command line was not found; add the connector's options to it (docs/engines.md)")
-        return bool(self._options.container)
+        self._serves_http |= engine is None or not engine.is_dynamo_worker
+        return True
 
     def _warn(self, text: str) -> None:
         self._report(f"warning: {self.label}: {text}")
-
-
-def _pod_specs(value: Any) -> Iterator[Object]:
-    """Yield the pod specs at any depth, so that custom resources such as a LeaderWorkerSet work too."""
-    if isinstance(value, dict) and isinstance(value.get("containers"), list):
-        yield value
-    elif isinstance(value, dict | list):
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from _pod_specs(each)
 
 
 def _identity(source: Object) -> str:

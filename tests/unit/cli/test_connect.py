@@ -164,6 +164,7 @@ def test_a_named_container_gets_the_mounts_and_a_warning(connect):
         ("name: {{ .Release.Name }}", [], "helm template"),
         ("{kind: ServingRuntime, metadata: {}, spec: {containers: [{name: a, args: [vllm, serve]}]}}", [], "template"),
         ("replicas: 2", [], "lacks kind"),
+        pytest.param("{kind: A, metadata: {a: " + "[" * 300 + "]" * 300 + "}}", [], "within 100 levels", id="deep"),
         ("a: &a [*a]", [], "YAML nodes"),
     ],
 )

@@ -1,0 +1,105 @@
+"""The engines that ``p2pkv connect`` recognizes, and the options that enable their connectors."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+TRANSFER_OPTION: Final = "--kv-transfer-config"
+
+
+class Engine(NamedTuple):
+    """How to recognize an engine, and connect it.
+
+    Attributes:
+        program: the command that precedes ``serve``, if there is one.
+        modules: the modules that start the server with ``python -m``.
+        conflicts: the options that select a connector or a cache backend.
+        options: the options to add, each with its value if it has one. One that the user has set is skipped.
+        exclusions: patterns of the options and variables with which the engine is left unchanged, and the reasons.
+    """
+
+    program: str | None
+    modules: tuple[str, ...]
+    conflicts: tuple[str, ...] = ()
+    options: tuple[tuple[str, ...], ...] = ()
+    conflict_hint: str = "Remove that option, and run this again."
+    exclusions: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def is_dynamo_worker(self) -> bool:
+        """Whether the engine gets its requests from Dynamo's frontend, and not over HTTP."""
+        return self.modules[0].startswith("dynamo.")
+
+
+VLLM: Final = Engine(
+    "vllm",
+    ("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
+    (TRANSFER_OPTION, "--kv-offloading-size"),
+    (
+        ("--enable-prompt-tokens-details",),
+        (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
+    ),
+    "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",
+)
+SGLANG: Final = Engine(
+    "sglang",
+    ("sglang.launch_server",),
+    ("--hicache-storage-backend", "--hicache-storage-backend-extra-config", "--enable-unified-cache-external-linker",
+     "--enable-lmcache", "--disable-radix-cache"),
+    (
+        ("--enable-metrics",),
+        ("--enable-cache-report",),
+        ("--page-size", "64"),
+        ("--enable-hierarchical-cache",),
+        ("--hicache-storage-backend", "dynamic"),
+        (
+            "--hicache-storage-backend-extra-config",
+            '{"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "class_name": "P2PKVStorage"}',
+        ),
+    ),
+)  # fmt: skip
+
+# Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space
+# after the last mention of the engine's name, even within quotes.
+CONNECTOR: Final = '{"kv_connector":"P2PKVConnector","kv_role":"kv_both"}'
+_NO_KV_CACHE: Final = (
+    r"--[\w-]*(embedding|classify|rerank|encode|diffusion|generation)-worker|disaggregation.mode[ =]encode",
+    "it does not generate text",
+)
+DYNAMO_VLLM: Final = Engine(
+    None,
+    ("dynamo.vllm",),
+    (*VLLM.conflicts, "--connector"),
+    ((TRANSFER_OPTION, CONNECTOR),),  # it rejects the options of vLLM's HTTP server
+    "Remove that option, or put both connectors into a MultiConnector (docs/dynamo.md). Then run this again.",
+    (
+        _NO_KV_CACHE,
+        ("--no.enable.prefix.caching", "the connector does not work with --no-enable-prefix-caching"),
+        ("expandable_segments: ?True", "the connector does not work with PyTorch's expandable_segments:True"),
+    ),
+)
+DYNAMO_SGLANG: Final = Engine(
+    None,
+    ("dynamo.sglang",),
+    SGLANG.conflicts,
+    tuple(tuple(word.replace(" ", "") for word in option) for option in SGLANG.options),
+    exclusions=(_NO_KV_CACHE, ("disaggregation.mode[ =]decode", "SGLang's decode workers run without a prefix cache")),
+)
+DYNAMO_TRTLLM: Final = Engine(
+    None,
+    ("dynamo.trtllm",),
+    exclusions=(("", "TensorRT-LLM's connector is set in the engine's configuration file (docs/other-engines.md)"),),
+)
+
+
+def engine_of(words: Sequence[str]) -> Engine | None:
+    """Return the engine that a command starts, if any."""
+    for first, second in pairwise(words):
+        for engine in (VLLM, SGLANG, DYNAMO_VLLM, DYNAMO_SGLANG, DYNAMO_TRTLLM):
+            runs_program = first.rpartition("/")[2] == engine.program and second == "serve"
+            runs_module = first == "-m" and second in engine.modules
+            if runs_program or runs_module:
+                return engine
+    return None
