@@ -220,7 +220,7 @@ def test_untested_vllm_warns() -> None:
 def test_vllm_without_a_required_class_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(tiering, "TransferJob")
     monkeypatch.delitem(sys.modules, vllm_tier.__name__)  # so that the export imports it again
-    with pytest.raises(ConfigError, match=r"(?s)P2PKVTier.*TransferJob.*0\.32 to 0\.36"):
+    with pytest.raises(ConfigError, match=r"(?s)P2PKVTier.*TransferJob.*0\.31 to 0\.36"):
         _ = importlib.import_module("p2pkv.connectors.vllm").P2PKVTier
 
 
