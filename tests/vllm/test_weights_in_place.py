@@ -238,7 +238,8 @@ class WatchedCore(EngineCore):
         self.model_executor = UniProcExecutor.__new__(UniProcExecutor)
         self.model_executor.sleeping_tags = set()
         self.model_executor.driver_worker = Worker()
-        self.weights = EngineWorkers(self.model_executor).weights
+        self.workers = EngineWorkers(self.model_executor)
+        self.weights = self.workers.weights
 
 
 def test_new_weight_version_reveals_an_update_that_bypassed_the_executor() -> None:
@@ -343,7 +344,10 @@ def test_engines_share_only_if_their_extensions_have_set_the_same_values(kind, a
     assert len({"", name_after(2.0), name_after(3.0)}) == 3
 
 
-@pytest.mark.parametrize(("name", "value"), [("compute_logits", print), ("loaded_shard_ids", {"weight": {"q"}})])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("compute_logits", print), ("loaded_shard_ids", {"weight": {"q"}}), ("topk_indices_buffer", torch.zeros(2))],
+)
 def test_extension_that_cannot_change_kv_keeps_the_cache(name, value) -> None:
     core = WatchedCore()
     core.collective_rpc("extension", args=(lambda layer: setattr(layer, name, value),))
@@ -361,8 +365,21 @@ def test_state_is_not_compared_in_the_middle_of_a_reload() -> None:
     core = WatchedCore()
     core.collective_rpc("extension", args=(take_apart,))
     core.collective_rpc("update_weights", args=(2.0,))
+    assert core.weights.use() is None
     core.collective_rpc("extension", args=(restore,))
+    core.weights.reset(emptied=True)
     assert core.weights.use().startswith("memory-")
+
+
+def test_state_is_not_read_while_an_extension_may_have_unmapped_it() -> None:
+    core = WatchedCore()
+    core.workers.expect_foreign_sleep(lambda: True, lambda: None)
+    core.collective_rpc("extension", args=(CHANGES["layer.forward"],))
+    with patch.object(model_state, "_other_state") as read:
+        core.model_executor.reset_mm_cache()
+    read.assert_not_called()
+    core.model_executor.execute_model(STEP)
+    assert core.weights.problem.check == "model_changed"
 
 
 def test_engine_with_another_rotary_table_neither_loads_nor_offers_blocks(start: Callable[..., Core]) -> None:

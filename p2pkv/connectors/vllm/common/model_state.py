@@ -25,6 +25,7 @@ HARMLESS_ATTRIBUTES: Final = {
     "the bookkeeping of vLLM's weight loaders": r"""
         _ckpt_.* _direct_reload_.* _(loaded|required)_params _already_called_.* .*_do_torchao_reload load_weights
         loaded_shard_ids""",
+    "scratch space, which level-2 sleep discards": r".*topk_indices_buffer _mtp_hidden_buffer .*workspace(_buffer)?",
     "runs after the last layer": "compute_logits",
 }
 """Regular expressions for the names of the module attributes that are not part of the other state, by reason."""
@@ -121,7 +122,7 @@ def is_reloading(worker: Any) -> bool:
         return False
 
 
-def compare_other_state(worker: Any) -> tuple[str, bool] | None:
+def adopt_changes(worker: Any) -> tuple[str, bool] | None:
     """Compare the other state with its record, and adopt the changed attributes if possible. Never raises.
 
     Returns:
@@ -166,7 +167,11 @@ def _is_value(description: object) -> bool:
 
 
 def _other_state(worker: Any, only: set[_Attribute] | None = None) -> dict[_Attribute, object]:
-    """Return a comparable description of each attribute, or ``only`` of some, which includes views of the weights."""
+    """Return a comparable description of each attribute.
+
+    Args:
+        only: selects the attributes. Views of the weights are then checksummed too, because they may be any slice.
+    """
     import torch
 
     models = models_of(worker)

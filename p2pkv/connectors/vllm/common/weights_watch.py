@@ -33,8 +33,8 @@ class WeightsWatch:
         version: callback that returns the label that the engine's user has given to the weights. A new label reveals
             an update that has bypassed the caller.
         external: the result of :func:`external_sources`.
-        settle: callback that completes the caller's own checks before each use, and returns False if it cannot do so on
-            the current thread.
+        settle: callback that completes the caller's own checks before each use, and returns False if it cannot do so
+            now or on the current thread.
     """
 
     def __init__(
@@ -125,11 +125,11 @@ class WeightsWatch:
         if self._failure is None:
             self._private_name, self._failure = _new_private_name(), failure
 
-    def reset(self, *, emptied: bool) -> None:
+    def reset(self, *, emptied: bool, can_read: bool = True) -> None:
         """Handle a vLLM cache reset by rechecking the weights.
 
         ``emptied`` is true if the GPU prefix cache was also cleared, so that the engine holds no blocks from earlier
-        weights.
+        weights. Without ``can_read``, the checksum waits for their next use.
         """
         self.engine_thread = threading.get_ident()
         if emptied:
@@ -140,7 +140,8 @@ class WeightsWatch:
             for callback in self._on_emptied:
                 callback()
         self.recheck()
-        self._verify()  # checksum now, while no request is waiting
+        if can_read:
+            self._verify()  # checksum now, while no request is waiting
 
     def use(self) -> str | None:
         """Return an identifier of the current weights. Call this before computing, storing or loading KV blocks.

@@ -30,9 +30,9 @@ from p2pkv.connectors.files.model import current_weights
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.model_state import (
+    adopt_changes,
     adopted_state,
     checksum,
-    compare_other_state,
     is_reloading,
     loaded_buffers,
     models_of,
@@ -127,7 +127,8 @@ class EngineWorkers:
         self._last_call: tuple[Any, ...] = ()
         self._after_call: list[Callable[[Any], None]] = []
         self._before_step: list[Callable[[Any], None]] = []
-        self._before_foreign_call: list[Callable[[], None]] = []
+        self._is_paused: Callable[[], bool] = lambda: False
+        self._before_foreign_sleep: Callable[[], None] = lambda: None
         self._has_adopted = False
         engine = _engine_of(executor)
         with checking("executor_hooks"):
@@ -156,9 +157,17 @@ class EngineWorkers:
         self._after_call.append(after_call)
         self._before_step.append(before_step)
 
-    def before_foreign_call(self, callback: Callable[[], None]) -> None:
-        """Add a callback for each RPC that runs code other than vLLM's. If the callback raises, sharing ends."""
-        self._before_foreign_call.append(callback)
+    def expect_foreign_sleep(self, is_paused: Callable[[], bool], before_call: Callable[[], None]) -> None:
+        """Assume that any foreign call to a paused engine may unmap its memory until it resumes, as SkyRL's own sleep
+        does. ``before_call`` precedes each such call.
+        """
+        self._is_paused = is_paused
+        self._before_foreign_sleep = before_call
+
+    @property
+    def may_be_unmapped(self) -> bool:
+        """Whether a foreign call may have put the workers to sleep without vLLM's knowledge."""
+        return bool(self._foreign_call) and self._is_paused()
 
     def _check_hooks(self, engine: Any) -> None:
         """Send harmless calls along the two paths on which weight updates, sleep and adapters reach the workers."""
@@ -245,9 +254,8 @@ class EngineWorkers:
         is_own = method in WEIGHT_PRESERVING_CALLS or method in WEIGHT_CALLS
         is_own |= str(getattr(method, "__module__", "")).startswith("vllm.")
         if is_own and method not in ("sleep", "discard"):  # foreign calls may follow while memory cannot be read
-            # A trainer may mix its own calls with vLLM's in one reload, whose intermediate state means nothing.
-            is_mid_reload = bool(self._foreign_call) and self._is_awake() and any(self.call(is_reloading))
-            if not is_mid_reload:
+            runs_model = method == "execute_dummy_batch"  # a real step compares the state in _on_step
+            if runs_model or not self.may_be_unmapped:
                 self._compare_state()
             return
         if not self._recorded and self._is_awake():
@@ -255,17 +263,20 @@ class EngineWorkers:
             self._recorded = True
         if not is_own:
             self._foreign_call = method if isinstance(method, str) else getattr(method, "__name__", "of a function")
-            for callback in self._before_foreign_call:
-                callback()
+            if self.may_be_unmapped:
+                self._before_foreign_sleep()
 
     def _compare_state(self) -> bool:
-        """Handle the changes of other state by foreign calls. Return False if only the engine's thread can tell."""
+        """Handle the changes of other state by foreign calls. Return False if they are not known yet."""
         if threading.get_ident() != self.weights.engine_thread:
             return not self._foreign_call
         if not (self._recorded or self._foreign_call) or not self._is_awake():  # asleep, it computes and loads nothing
             return True
+        # A reload may span several calls. A model with a checksum has no placeholders at any other time.
+        if self._foreign_call and self.weights.loaded_name is not None and any(self.call(is_reloading)):
+            return False
         try:
-            changes = self.call(compare_other_state) if self._foreign_call else []
+            changes = self.call(adopt_changes) if self._foreign_call else []
         except Exception as error:  # vLLM may raise any type
             changes = [(f"left the workers unable to answer ({error!r})", False)]
         for change, is_adopted in filter(None, changes):

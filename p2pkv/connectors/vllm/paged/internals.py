@@ -207,7 +207,8 @@ class EngineCore:
 
     def cached_media(self) -> list[str]:
         """Return the identifiers of the media items whose encoder outputs the workers hold."""
-        return list(self.scheduler.encoder_cache_manager.cached)
+        cache = self.scheduler.encoder_cache_manager
+        return [*cache.cached, *cache.freed]  # a preemption may undo the evictions of the step being scheduled
 
     def before_workers_stop(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` in a graceful shutdown. vLLM shuts the scheduler's connector down after the workers."""

@@ -60,7 +60,7 @@ def flush_saves(worker: Any) -> None:
 
 
 def release_pages(worker: Any, update: PoolUpdate | None) -> None:
-    """Stop the worker's access to its pages after a cache reset."""
+    """Stop the worker's access to its pages, once none of them is shared."""
     _worker_side().release_pages(update)
 
 

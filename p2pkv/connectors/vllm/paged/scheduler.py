@@ -231,7 +231,7 @@ class SchedulerSide:
         self._workers.weights.delegate_stale_results(self._on_weights_changed)
         self._workers.observe(after_call=self._after_call, before_step=self._before_step)
         if config.model_config.enable_sleep_mode:
-            self._workers.before_foreign_call(self._release_if_paused)
+            self._workers.expect_foreign_sleep(lambda: self._core.is_paused, self._release_pages)
 
     def _start_events(self, config: VllmConfig, socket: str | None, pages: int) -> NodeEvents | None:
         """Add the node's blocks to vLLM's KV events, if those are enabled. Sharing continues if that fails."""
@@ -483,9 +483,9 @@ class SchedulerSide:
     def _before_step(self, planned: Any) -> None:
         self._stale.on_media_evicted(planned.free_encoder_mm_hashes)
 
-    def _release_if_paused(self) -> None:
-        """Stop all access to a paused engine's pages. SkyRL's extension unmaps them without vLLM's sleep call."""
-        if self._core.is_paused and self._released_at_step != self._step:
+    def _release_pages(self) -> None:
+        """Stop all access to the pages of a paused engine, which keeps its prefix cache."""
+        if self._released_at_step != self._step:
             self._released_at_step = self._step
             self.watch.withhold_all()
             self._workers.call(rpc.release_pages, self._take_pool_update())
@@ -505,4 +505,4 @@ class SchedulerSide:
     def _on_reset(self) -> None:
         """Handle a reset of vLLM's prefix cache. vLLM always resets the cache before it sleeps."""
         self._workers.call(rpc.release_pages, self._take_pool_update())
-        self._workers.weights.reset(emptied=True)
+        self._workers.weights.reset(emptied=True, can_read=not self._workers.may_be_unmapped)

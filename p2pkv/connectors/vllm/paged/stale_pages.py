@@ -15,7 +15,7 @@ from typing import Any, Final
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.paged.internals import hook_allocations
 
-STALE_REQUESTS_MAX: Final = 1000
+STALE_REQUESTS_MAX: Final = 10_000
 """The number of consecutive stale requests at which an engine counts as not sharing. The further turns of old rollouts
 are stale too, but new rollouts come between them.
 """

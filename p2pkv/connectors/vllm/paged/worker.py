@@ -187,7 +187,7 @@ class WorkerSide:
             self._mirror.flush()
 
     def release_pages(self, update: PoolUpdate | None) -> None:
-        """Stop copying from the pages after a cache reset, because vLLM may unmap them next, as in sleep mode."""
+        """Stop copying from the pages until the next step, because they may be unmapped, as in sleep mode."""
         if self._mirror is not None and update is not None:
             self._mirror.apply(update)
         if self._pages is not None:
