@@ -284,6 +284,17 @@ TABLE: Final = (
         only="paged",
     ),
     Reliance(
+        "report the node's tiers in vLLM's KV events; otherwise they are omitted, with a warning",
+        [
+            Names(_SCHEDULER, "kv_event_publisher"),
+            Names("v1.core.kv_cache_manager:KVCacheManager", "take_events"),
+            Names(f"{_CONNECTORS}.base:KVConnectorBase_V1", "take_events"),
+        ],
+        check=NO_GUARD,
+        upstream="Show connectors the prefix cache's events, and let them publish while the engine is idle.",
+        only="paged",
+    ),
+    Reliance(
         "copy many pages in one call",
         [Names("_custom_ops", "swap_blocks_batch")],
         check="page_copy",

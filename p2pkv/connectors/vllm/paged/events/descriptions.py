@@ -42,6 +42,14 @@ decode_description: Final = msgspec.msgpack.Decoder(Description).decode
 decode_hashes: Final = msgspec.msgpack.Decoder(Hashes).decode
 
 
+def check_event_fields() -> None:
+    """Raise AttributeError if vLLM has renamed a field of its events, which would otherwise fail a step."""
+    stored = BlockStored([0], None, [0], 1, None, MEDIUM_GPU, None)
+    _encode(stored, 0)
+    for event in (stored, BlockRemoved([0], MEDIUM_GPU)):
+        _ = event.block_hashes, event.group_idx, event.medium
+
+
 def index_hash(block_hash: EventHash) -> int:
     """Return the number by which the agent knows a block."""
     return int.from_bytes(block_hash[-8:]) if isinstance(block_hash, bytes) else block_hash

@@ -11,10 +11,13 @@ from typing import Any, Final
 
 import msgspec
 from vllm.distributed.kv_events import MEDIUM_CPU, MEDIUM_STORAGE, BlockRemoved, BlockStored
+from vllm.logger import init_logger
 
 from p2pkv.connectors.vllm.paged.events.descriptions import Description, EventHash, decode_description, decode_hashes
 from p2pkv.types import Tier
 from p2pkv.wire.catalog import BATCH_BLOCKS, BlockChange
+
+logger = init_logger("vllm.p2pkv")
 
 MEDIA: Final = {Tier.DRAM: MEDIUM_CPU, Tier.SSD: MEDIUM_STORAGE}
 
@@ -61,10 +64,11 @@ class ReportedBlocks:
                 continue
             if known is not None:
                 removed[known.tier].append(decode_hashes(known.description).block_hash)
-            if change.tier not in MEDIA:
+            description = _decode(change)
+            if description is None:
                 self._blocks.pop(change.block, None)
                 continue
-            _extend_runs(runs, change.tier, decode_description(change.description))
+            _extend_runs(runs, change.tier, description)
             self._blocks[change.block] = _Block(change.tier, change.description, self._snapshot)
         # Removals come last, because llm-d cannot resolve a parent that has left its last tier.
         events = [self._stored(tier, run) for tier, run in runs]
@@ -92,6 +96,17 @@ class ReportedBlocks:
         if first.lookahead_token_ids is not None:
             event.lookahead_token_ids = [block.lookahead_token_ids for block in run]
         return event
+
+
+def _decode(change: BlockChange) -> Description | None:
+    """Return the description of a block that can be reported."""
+    if change.tier not in MEDIA:
+        return None
+    try:
+        return decode_description(change.description)
+    except (msgspec.DecodeError, UnicodeError):
+        logger.warning_once("p2pkv: KV events omit blocks that another client has described in an unknown format")
+        return None
 
 
 def _extend_runs(runs: list[tuple[Tier, list[Description]]], tier: Tier, block: Description) -> None:

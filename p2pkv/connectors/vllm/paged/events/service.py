@@ -10,7 +10,7 @@ from vllm.distributed.kv_events import AllBlocksCleared, KVEventBatch
 
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
-from p2pkv.connectors.vllm.paged.events.descriptions import OwnBlocks, next_batch
+from p2pkv.connectors.vllm.paged.events.descriptions import OwnBlocks, check_event_fields, next_batch
 from p2pkv.connectors.vllm.paged.events.outbox import Outbox
 from p2pkv.connectors.vllm.paged.events.reported import ReportedBlocks
 from p2pkv.connectors.vllm.paged.internals import EngineCore
@@ -44,6 +44,7 @@ class NodeEvents:
 
     Raises:
         ValueError: none of the layouts can be reported.
+        AttributeError: vLLM's events have changed.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class NodeEvents:
         self._layout = event_layout(layouts())  # that of the reported blocks
         if self._layout is None:
             raise ValueError("the first shard has no KV cache group with full attention and vLLM's block hashes")
+        check_event_fields()
         publish = core.event_publisher()
         self.own = OwnBlocks(self._layout.group, self._layout.block_tokens, pages)
         self.outbox = Outbox(lambda events: publish(KVEventBatch(ts=time.time(), events=events)))
