@@ -123,7 +123,9 @@ TABLE: Final = (
         "notice changes of the weights and adapters",
         [
             Names(_WORKER, "execute_model sleep wake_up discard reload_weights reset_encoder_cache add_lora"),
-            Names(_WORKER, "get_model get_draft_model"),
+            Names(_WORKER, "get_model get_draft_model execute_dummy_batch"),
+            Names(_SCHEDULER, "encoder_cache_manager pause_state"),
+            Names("v1.core.encoder_cache_manager:EncoderCacheManager", "cached freed"),
             Names(_CONFIG, "kv_transfer_config ec_transfer_config"),
             Names("config.parallel:ParallelConfig", "enable_eplb data_parallel_size is_moe_model"),
             Names("model_executor.layers.attention.attention:Attention", "kv_cache impl"),
