@@ -76,6 +76,7 @@ class DynamoWorker(Engine):
     def __init__(self, server: Server, model: str, worker_id: int, decoder_id: int | None = None) -> None:
         super().__init__(server, model)
         self.url = f"{server.url}#{worker_id:x}"  # as in the label worker_id of its metrics
+        self.hands_over = decoder_id is not None
         self._worker_id = worker_id
         self._decoder_id = decoder_id
 

@@ -36,6 +36,8 @@ class Engine(ABC):
 
     vocabulary_error = "vocab"
     """A part of the error for a token that the model does not have."""
+    hands_over = False
+    """Whether a decode worker receives the engine's KV, and may share it in the engine's place."""
 
     def __init__(self, server: Server, model: str = "") -> None:
         served = server.model(model)

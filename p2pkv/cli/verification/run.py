@@ -94,6 +94,9 @@ def _verify(
             return Cause("same-engine", text, "Pass each engine's own address, not a router's or a load balancer's.")
         if result.cached_tokens:
             result.hit_ttft_ms = round(answer.ttft_s * 1e3, 1)
+            source_problem = source.problem(computed) or causes.of_pair(computed, answer)
+            if source.hands_over and source_problem:  # the hit came from its decode worker
+                return source_problem
             if answer.report and answer.report.is_kv_unused:  # the logprobs would match even after a wrong load
                 return None
             return _check_hit(source, reader, probes, salt, answer, result)

@@ -95,6 +95,29 @@ def stores(cell, blocks, work, *arguments):
     return answer
 
 
+def verify(cell, source, reader):
+    """Run ``p2pkv verify``, and return the reader's cached tokens and the name of its cause."""
+    arguments = ["--json", "--engines", f"{source},{reader}", "--agent", cell.a.http]
+    done = subprocess.run(["p2pkv", "verify", *arguments], capture_output=True, text=True, timeout=600)
+    print(done.stdout, done.stderr)
+    [result] = json.loads(done.stdout)["engines"]
+    assert done.returncode == (1 if result["cause"] else 0)
+    return result["cached_tokens"], result["cause"] and result["cause"]["name"]
+
+
+@pytest.mark.long
+def test_verify_passes_only_while_sglang_servers_share(cell, launch, tmp_path):
+    model = tmp_path / "model"
+    shape = ["--layers=2", "--hidden=128", "--intermediate=256", "--heads=2", "--kv-heads=2"]
+    subprocess.run([sys.executable, "-m", "p2pkv.demo.tiny_model", model, *shape], check=True)
+    a, b = sglangs(cell, launch, model, HICACHE, LINKER, more=["--enable-metrics", "--context-length=1024"])
+    assert verify(cell, a, b) == (960, None)
+    assert verify(cell, b, a) == (960, None)
+    assert verify(cell, b, b.replace("127.0.0.1", "localhost")) == (0, "same-engine")
+    assert post(f"{b}/update_weights_from_disk", model_path=str(model))["success"]
+    assert verify(cell, a, b) == (0, "sharing-disabled")
+
+
 @pytest.mark.long
 def test_sglang_with_hicache_and_with_the_linker_pull_from_each_other(cell, launch, llama):
     a, b = sglangs(cell, launch, llama, HICACHE, LINKER, more=["--admin-api-key=test", "--enable-metrics"])
