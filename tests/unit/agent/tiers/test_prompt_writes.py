@@ -106,6 +106,8 @@ class Node:
 @pytest.fixture
 def make_node(tmp_path, monkeypatch):
     monkeypatch.setattr("os.fdatasync", lambda fd: None)  # closing would wait seconds for the scattered writes
+    # A slow real disk would cut batches short, which `Node.write` counts in full.
+    monkeypatch.setattr("p2pkv.agent.tiers.demotion.BATCH_S", 600.0)
     nodes = []
 
     def make(layouts=(BASE,), **options):
