@@ -9,7 +9,7 @@ of a prompt from its beginning, as they require, although late saves copy it fro
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 ARENA_SHARE: Final = 1 / 1_024
 """The catalog's size limit relative to the arena. At 48 KiB per token, it describes two to five arenas."""
 BUDGET_BYTES_MIN: Final = 64 << 20
-ENTRY_BYTES: Final = 300
+ENTRY_BYTES: Final = 350
 """The memory that a block takes in addition to its description."""
 ABSENT_S: Final = 30.0
 """How long a description is kept without its block. Pages are published on another connection, and may follow it."""
@@ -66,7 +66,9 @@ class BlockCatalog:
     def __init__(self, tiers: Callable[[bytes], Sequence[int]], arena_bytes: int) -> None:
         self._tiers = tiers
         self._free_bytes = max(BUDGET_BYTES_MIN, int(arena_bytes * ARENA_SHARE))
-        self._entries: dict[int, _Entry] = {}  # by index key, in the order of their description: parents first
+        self._entries: dict[int, _Entry] = {}  # by index key
+        # In the order of their description, so parents come first.
+        self._keys_by_namespace: defaultdict[int, dict[int, None]] = defaultdict(dict)
         self._on_disk: OrderedDict[int, None] = OrderedDict()  # in the order of their demotion
         self._absent_since: OrderedDict[int, float] = OrderedDict()
         self._announced: deque[Sequence[int]] = deque()  # steps of keys that are not examined yet
@@ -101,7 +103,8 @@ class BlockCatalog:
         reader = self._readers.get(connection)
         starts_snapshot = False
         if reader is None or reader.namespace != request.namespace or request.restart:
-            reader = self._readers[connection] = _Reader(request.namespace, self._entries)
+            snapshot = self._keys_by_namespace.get(request.namespace, ())
+            reader = self._readers[connection] = _Reader(request.namespace, snapshot)
             starts_snapshot = True
         changes = self._read(reader)
         ends_snapshot = reader.is_in_snapshot and not reader.next_keys
@@ -134,6 +137,7 @@ class BlockCatalog:
                     continue
                 parent_key = None if block.parent is None else block.parent ^ salt
                 self._entries[key] = _Entry(namespace, parent_key, block.description)
+                self._keys_by_namespace[namespace][key] = None
             if self._entries[key].tier is Tier.GONE:
                 self._absent_since[key] = now
                 self._absent_since.move_to_end(key)
@@ -152,7 +156,12 @@ class BlockCatalog:
         return True
 
     def _forget(self, key: int) -> None:
-        self._free_bytes += len(self._entries.pop(key).description) + ENTRY_BYTES
+        entry = self._entries.pop(key)
+        self._free_bytes += len(entry.description) + ENTRY_BYTES
+        keys = self._keys_by_namespace[entry.namespace]
+        del keys[key]
+        if not keys:
+            del self._keys_by_namespace[entry.namespace]
 
     def _count_dropped(self, blocks: int, cause: str) -> None:
         if blocks and not self.dropped_blocks:

@@ -58,6 +58,12 @@ def test_a_response_is_bounded(size_bytes, expected):
     assert len(node.read().changes) == expected
 
 
+def test_the_snapshot_of_new_weights_does_not_walk_the_old_blocks():
+    node = Node()
+    node.store(range(2 * BATCH_BLOCKS))
+    assert node.catalog.sync(2, SyncCatalog(NAMESPACE + 1, [], read=True), node.now).ends_snapshot
+
+
 def test_tokens_are_forgotten_soon_after_their_block():
     node = Node()
     node.store(range(3))
