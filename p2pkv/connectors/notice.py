@@ -1,4 +1,4 @@
-"""Reports that an engine serves without sharing its KV cache, with slow copies or without late saves, to its agent.
+"""Tells the agent that an engine serves with slow copies, or without sharing, late saves or the node's KV events.
 
 The notice is an idle connection whose ATTACH message names the problem. The agent keeps no other state, so the
 notice ends with the engine's process. Agents of 1.0.0 and 1.1.0 ignore those fields, and show only the connection's
@@ -76,6 +76,21 @@ class EagerSavesNotice(_Notice):
         name = _fit(self._engine, NAME_CHARS_MAX)
         text = _fit(problem, TEXT_CHARS_MAX)
         self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), eager_saves=text)
+        self._reconnect.wake()
+
+
+class MissingEventsNotice(_Notice):
+    """The reason why one engine's KV events omit the node's blocks."""
+
+    def __init__(self, socket: str | None, engine: str) -> None:
+        super().__init__(socket, engine, "cannot report the node's blocks")
+
+    def report(self, problem: str) -> None:
+        """Log the reason, and report it until the notice is closed."""
+        log.warning("p2pkv: KV events omit the arena and the disk, because %s", problem)
+        name = _fit(self._engine, NAME_CHARS_MAX)
+        text = _fit(problem, TEXT_CHARS_MAX)
+        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), missing_events=text)
         self._reconnect.wake()
 
 

@@ -46,6 +46,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
     failed_check: FailedCheck | None = None  # the agent reports it for as long as the connection lasts
     slow_copies: Text = ""  # likewise: why a worker has not registered the whole arena
     eager_saves: Text = ""  # likewise: the failed check that keeps an engine from saving late
+    missing_events: Text = ""  # likewise: why an engine's KV events omit the node's blocks
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True):

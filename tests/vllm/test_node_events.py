@@ -85,6 +85,10 @@ def side_of(engine):
     return engine.scheduler.connector._scheduler
 
 
+def has_events_notice(agent):
+    return b"omit the arena and the disk" in agent.http("/v1/status")[1]
+
+
 def compute(engine, blocks=BLOCKS):
     """Compute a new prompt, wait until it is saved, and return it."""
     prompt = new_prompt(blocks)
@@ -318,6 +322,29 @@ def test_sharing_continues_if_vllm_changes_its_events(node, monkeypatch):
     engine = node.start()
     assert side_of(engine).events is None
     compute(engine)
+    eventually(lambda: has_events_notice(node.agent))
+
+
+def test_an_unexpected_event_stops_only_the_reports(node):
+    engine = node.start()
+    engine.router.wait_for(compute(engine))
+    eventually(lambda: not has_events_notice(node.agent))
+    engine.pool.kv_event_queue.append(BlockRemoved(None, "GPU", group_idx=0))
+    engine.scheduler.kv_cache_manager.take_events()
+    compute(engine)
+    engine.router.wait_for()
+    eventually(lambda: has_events_notice(node.agent))
+    assert not side_of(engine).events.own._newly_shared
+
+
+@pytest.mark.parametrize("fields", [{"lora_id": 1 << 64}, {"lora_name": "\ud800"}, {"extra_keys": [(object(),)]}])
+def test_a_block_that_cannot_be_described_does_not_hold_up_the_others(fields):
+    own = descriptions.OwnBlocks(group=0, block_tokens=1, pages=8)
+    stored = descriptions.BlockStored([2], None, [0], 1, None, "GPU", None, group_idx=0)
+    own.on_shared(0, [b"\1", b"\2"])
+    own.on_step([msgspec.structs.replace(stored, block_hashes=[1], **fields), stored])
+    assert [described.block for described in own.peek()] == [2]
+    assert own.dropped_blocks == 1
 
 
 def test_an_older_agent_gets_no_request_and_the_queue_stays_bounded(node, monkeypatch):

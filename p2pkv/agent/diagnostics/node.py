@@ -55,7 +55,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
         [
             *_node(plane),
             *_engines(plane, last_hour),
-            *_engine_events(last_hour),
+            *_engine_events(plane, last_hour),
             *cell,
             *_rdma_paths(plane, last_hour),
             *_blocks(plane, history),
@@ -143,7 +143,12 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
         yield Finding("engine-refused", WARNING, text, "Raise engine.connections_max.")
 
 
-def _engine_events(last_hour: Counter[str]) -> Iterator[Finding]:
+def _engine_events(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
+    causes = {engine.name: engine.missing_events for engine in plane.engines.connections if engine.missing_events}
+    if causes:
+        engines = abbreviate(sorted(causes))
+        text = f"the KV events of {engines} omit the arena and the disk, because {min(causes.values())}"
+        yield Finding("events-disabled", WARNING, text, "The blocks still hit. If vLLM has changed, upgrade p2pkv.")
     omitted = last_hour["omitted events"]
     resyncs = last_hour["event resyncs"]
     if omitted or resyncs:

@@ -141,6 +141,11 @@ class EngineConnection:
         return self._attached.eager_saves if self._attached else ""
 
     @property
+    def missing_events(self) -> str:
+        """The reason why the engine's KV events omit this node's blocks, if its handshake gave one."""
+        return self._attached.missing_events if self._attached else ""
+
+    @property
     def client(self) -> EngineClient | None:
         """This connection's part in an engine, or None if it has no cache, worker or failed check."""
         rank = self._session.rank

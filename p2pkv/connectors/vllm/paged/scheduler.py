@@ -14,8 +14,7 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.connectors.agent_metric import reported_layout
-from p2pkv.connectors.notice import EagerSavesNotice, SharingNotice
-from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.notice import EagerSavesNotice, MissingEventsNotice, SharingNotice
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
@@ -156,6 +155,7 @@ class SchedulerSide:
             self._eager_saves.close()
             self._workers.call(rpc.checked, rpc.detach)
             raise
+        self._missing_events = MissingEventsNotice(options.socket, f"vllm {config.kv_transfer_config.engine_id}")
         self.events = self._start_events(config, options.socket, cache.num_blocks)
         self.retention = RetentionHints(self._agent_session)
         self._unfinished: dict[str, Any] = {}  # requests by ID
@@ -241,10 +241,13 @@ class SchedulerSide:
             with checking("kv_events"):
                 from p2pkv.connectors.vllm.paged.events.service import NodeEvents
 
-                return NodeEvents(self._core, socket, lambda: () if self.watch.stopped else self.pool.layouts, pages)
+                return NodeEvents(self._core, socket, self._loadable_layouts, pages, self._missing_events)
         except CheckFailed as failure:
-            log.warning("p2pkv: KV events omit the arena and the disk: %s", failure.detail)
+            self._missing_events.report(str(failure))
             return None
+
+    def _loadable_layouts(self) -> Sequence[Layout]:
+        return () if self.watch.stopped else self.pool.layouts
 
     @property
     def has_pending_work(self) -> bool:
@@ -274,6 +277,7 @@ class SchedulerSide:
     def close(self) -> None:
         """Disconnect from the agent."""
         self._eager_saves.close()
+        self._missing_events.close()
         if self.events is not None:
             self.events.close()
         self._identity.close()
@@ -436,7 +440,7 @@ class SchedulerSide:
         is_shared = self._identity.shares_each(keys)
         self.pool.fill(compress(zip(pages, repeat(group), keys), is_shared))
         if self.events is not None:
-            self.events.own.on_shared(group, compress(keys, is_shared))
+            self.events.on_shared(group, compress(keys, is_shared))
         self.late_saves.on_published(pages)
 
     def take_stats(self) -> ConnectorStats | None:

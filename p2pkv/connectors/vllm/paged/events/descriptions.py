@@ -89,7 +89,7 @@ def _encode(event: Any, number: int) -> bytes | None:
     )
     try:
         encoded = msgspec.msgpack.encode(description)
-    except UnicodeError:
+    except (UnicodeError, OverflowError, TypeError):
         return None
     return encoded if len(encoded) <= BATCH_BYTES else None
 

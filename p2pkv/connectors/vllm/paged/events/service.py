@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from vllm.distributed.kv_events import AllBlocksCleared, KVEventBatch
 
 from p2pkv.client.connection import Connection
+from p2pkv.connectors.notice import MissingEventsNotice
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.paged.events.descriptions import OwnBlocks, check_event_fields, next_batch
 from p2pkv.connectors.vllm.paged.events.outbox import Outbox
 from p2pkv.connectors.vllm.paged.events.reported import ReportedBlocks
@@ -48,13 +50,21 @@ class NodeEvents:
     """
 
     def __init__(
-        self, core: EngineCore, socket: str | None, layouts: Callable[[], Sequence[Layout]], pages: int
+        self,
+        core: EngineCore,
+        socket: str | None,
+        layouts: Callable[[], Sequence[Layout]],
+        pages: int,
+        notice: MissingEventsNotice,
     ) -> None:
         self._layouts = layouts
+        self._notice = notice
+        self._has_failed = False
         self._layout = event_layout(layouts())  # that of the reported blocks
         if self._layout is None:
             raise ValueError("the first shard has no KV cache group with full attention and vLLM's block hashes")
         check_event_fields()
+        KVEventBatch(ts=0.0, events=[])  # on the background thread, a changed signature would only be logged
         publish = core.event_publisher()
         self.own = OwnBlocks(self._layout.group, self._layout.block_tokens, pages)
         self.outbox = Outbox(lambda events: publish(KVEventBatch(ts=time.time(), events=events)))
@@ -72,18 +82,33 @@ class NodeEvents:
             self._is_started = True
             self._thread.wake()
 
+    def on_shared(self, group: int, block_hashes: Iterable[bytes]) -> None:
+        """Record that blocks are shared, so that their tokens may leave the engine."""
+        if not self._has_failed:
+            self.own.on_shared(group, block_hashes)
+
     def close(self) -> None:
         """Stop reporting."""
         self._thread.close(timeout_s=1.0)
 
     def _on_step(self, events: Sequence[Any]) -> None:
         self.outbox.on_step(was_reset=AllBlocksCleared in map(type, events))
-        self.own.on_step(events)
+        if self._has_failed:
+            return
+        try:
+            with checking("kv_events"):
+                self.own.on_step(events)
+        except CheckFailed as failure:  # an exception in a step would stop the engine
+            self._has_failed = True
+            self._notice.report(str(failure))
 
     # --- on the background thread
 
+    def _layout_to_report(self) -> Layout | None:
+        return None if self._has_failed else event_layout(self._layouts())
+
     def _serve(self, connection: Connection) -> None:
-        layout = event_layout(self._layouts())
+        layout = self._layout_to_report()
         if FEATURE not in connection.ready.features:
             log.warning("p2pkv: KV events omit the arena and the disk, because the agent is too old. Upgrade it.")
             layout = None
@@ -98,7 +123,7 @@ class NodeEvents:
         self.own.has_agent = True
         try:
             self._restore_catalog(connection, layout)
-            while not self._thread.closed.is_set() and event_layout(self._layouts()) == layout:
+            while not self._thread.closed.is_set() and self._layout_to_report() == layout:
                 has_backlog = self._sync(connection, layout)
                 self._thread.ready()
                 self._thread.closed.wait(YIELD_S if has_backlog else POLL_S)
