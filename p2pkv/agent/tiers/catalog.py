@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.agent.tiers.key_queue import KeyQueue
 from p2pkv.index.hashing import pack_keys, unpack_keys
 from p2pkv.types import Tier, namespace_salt
 from p2pkv.wire.catalog import BATCH_BLOCKS, BATCH_BYTES, BlockChange, CatalogChanges, DescribedBlock, SyncCatalog
@@ -35,6 +36,8 @@ STEP_KEYS: Final = 2_048
 """Number of keys that are examined at once. A deletion can announce a whole arena."""
 STEPS_MAX: Final = 8_192
 TICK_STEPS: Final = 16
+SHARDS: Final = 1_024
+"""Number of tables of entries. Resizing a single one would stall the event loop for over 0.1 s per TiB of arena."""
 
 _REPORTED_AS: Final[dict[int, Tier]] = {Tier.HBM: Tier.DRAM, Tier.DRAM: Tier.DRAM, Tier.SSD: Tier.SSD}
 
@@ -43,7 +46,10 @@ class _Entry(msgspec.Struct, gc=False):
     namespace: int
     parent_key: int | None
     description: bytes
+    segment: int  # in the queue of its namespace
     tier: Tier = Tier.GONE
+    tier_segment: int = 0  # in the queue of its tier
+    absent_since: float = 0.0
 
 
 class _Reader:
@@ -66,11 +72,10 @@ class BlockCatalog:
     def __init__(self, tiers: Callable[[bytes], Sequence[int]], arena_bytes: int) -> None:
         self._tiers = tiers
         self._free_bytes = max(BUDGET_BYTES_MIN, int(arena_bytes * ARENA_SHARE))
-        self._entries: dict[int, _Entry] = {}  # by index key
-        # In the order of their description, so parents come first.
-        self._keys_by_namespace: defaultdict[int, dict[int, None]] = defaultdict(dict)
-        self._on_disk: OrderedDict[int, None] = OrderedDict()  # in the order of their demotion
-        self._absent_since: OrderedDict[int, float] = OrderedDict()
+        self._shards: list[dict[int, _Entry]] = [{} for _ in range(SHARDS)]  # by index key
+        self._count = 0
+        self._keys_by_namespace: defaultdict[int, KeyQueue] = defaultdict(KeyQueue)  # as described: parents first
+        self._keys_by_tier = {Tier.SSD: KeyQueue(), Tier.GONE: KeyQueue()}
         self._announced: deque[Sequence[int]] = deque()  # steps of keys that are not examined yet
         self._readers: dict[int, _Reader] = {}  # by connection
         self.dropped_blocks = 0
@@ -79,11 +84,11 @@ class BlockCatalog:
         """The number of times that an engine fell so far behind that it needed a snapshot."""
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return self._count
 
     def on_announced(self, keys: bytes, now: float) -> None:
         """Record that the tiers of the packed index keys may have changed."""
-        if not self._entries:
+        if not self._count:
             return
         unpacked = unpack_keys(keys)
         self._announced.extend(unpacked[at : at + STEP_KEYS] for at in range(0, len(unpacked), STEP_KEYS))
@@ -121,45 +126,61 @@ class BlockCatalog:
         """Examine announced keys, and forget the blocks that have been absent for too long."""
         for _ in range(min(steps, len(self._announced))):
             self._refresh(self._announced.popleft(), now)
-        for _ in range(min(steps * STEP_KEYS, len(self._absent_since))):
-            key = next(iter(self._absent_since))
-            if now - self._absent_since[key] < ABSENT_S:
+        for _ in range(steps * STEP_KEYS):
+            key = next(iter(self._keys_by_tier[Tier.GONE]), None)
+            if key is None or now - self._shard(key)[key].absent_since < ABSENT_S:
                 break
-            del self._absent_since[key]
             self._forget(key)
 
     def _add(self, namespace: int, blocks: Sequence[DescribedBlock], now: float) -> None:
         salt = namespace_salt(namespace)
         keys = [block.block ^ salt for block in blocks]
         for key, block in zip(keys, blocks, strict=True):
-            if key not in self._entries:
-                if not self._reserve(len(block.description) + ENTRY_BYTES):
-                    continue
+            entry = self._shard(key).get(key)
+            if entry is None and self._reserve(len(block.description) + ENTRY_BYTES):
                 parent_key = None if block.parent is None else block.parent ^ salt
-                self._entries[key] = _Entry(namespace, parent_key, block.description)
-                self._keys_by_namespace[namespace][key] = None
-            if self._entries[key].tier is Tier.GONE:
-                self._absent_since[key] = now
-                self._absent_since.move_to_end(key)
+                segment = self._keys_by_namespace[namespace].append(key)
+                entry = self._shard(key)[key] = _Entry(namespace, parent_key, block.description, segment)
+                self._count += 1
+                self._enter_tier(key, entry, Tier.GONE, now)
+            elif entry is not None and entry.tier is Tier.GONE:  # its time starts over
+                self._leave_tier(key, entry)
+                self._enter_tier(key, entry, Tier.GONE, now)
         self._refresh(keys, now)
+
+    def _shard(self, key: int) -> dict[int, _Entry]:
+        return self._shards[(key >> 32) % SHARDS]  # dictionaries use the low bits
+
+    def _enter_tier(self, key: int, entry: _Entry, tier: Tier, now: float) -> None:
+        entry.tier = tier
+        if tier in self._keys_by_tier:
+            entry.tier_segment = self._keys_by_tier[tier].append(key)
+        if tier is Tier.GONE:
+            entry.absent_since = now
+
+    def _leave_tier(self, key: int, entry: _Entry) -> None:
+        if entry.tier in self._keys_by_tier:
+            self._keys_by_tier[entry.tier].remove(key, entry.tier_segment)
 
     def _reserve(self, size_bytes: int) -> bool:
         """Take memory from the budget, if necessary from the blocks that have been only on disk for longest."""
         while self._free_bytes < size_bytes:
             self._count_dropped(1, "the agent's catalog of their tokens is full")
-            if not self._on_disk:
+            key = next(iter(self._keys_by_tier[Tier.SSD]), None)
+            if key is None:
                 return False
-            key, _ = self._on_disk.popitem(last=False)
             self._notify(key)
             self._forget(key)
         self._free_bytes -= size_bytes
         return True
 
     def _forget(self, key: int) -> None:
-        entry = self._entries.pop(key)
+        entry = self._shard(key).pop(key)
+        self._count -= 1
+        self._leave_tier(key, entry)
         self._free_bytes += len(entry.description) + ENTRY_BYTES
         keys = self._keys_by_namespace[entry.namespace]
-        del keys[key]
+        keys.remove(key, entry.segment)
         if not keys:
             del self._keys_by_namespace[entry.namespace]
 
@@ -170,30 +191,25 @@ class BlockCatalog:
 
     def _refresh(self, keys: Iterable[int], now: float) -> None:
         """Bring the tiers of the described blocks among ``keys`` up to date."""
-        described = list(filter(self._entries.__contains__, keys))
+        described = [key for key in keys if key in self._shard(key)]
         for key, announced in zip(described, self._tiers(pack_keys(described)), strict=True):
-            entry = self._entries[key]
+            entry = self._shard(key)[key]
             tier = _REPORTED_AS.get(announced, Tier.GONE)
             if tier is entry.tier:
                 continue
-            entry.tier = tier
-            self._on_disk.pop(key, None)
-            self._absent_since.pop(key, None)
-            if tier is Tier.SSD:
-                self._on_disk[key] = None
-            elif tier is Tier.GONE:
-                self._absent_since[key] = now
+            self._leave_tier(key, entry)
+            self._enter_tier(key, entry, tier, now)
             self._notify(key)
         self._drop_slow_readers()
 
     def _notify(self, key: int) -> None:
-        namespace = self._entries[key].namespace
+        namespace = self._shard(key)[key].namespace
         for reader in self._readers.values():
             if reader.namespace == namespace:
                 reader.changed[key] = None
 
     def _drop_slow_readers(self) -> None:
-        limit = max(BEHIND_BLOCKS_MIN, len(self._entries) * BEHIND_SHARE)
+        limit = max(BEHIND_BLOCKS_MIN, self._count * BEHIND_SHARE)
         slow = [connection for connection, reader in self._readers.items() if len(reader.changed) > limit]
         for connection in slow:
             if not self.resyncs:
@@ -212,7 +228,7 @@ class BlockCatalog:
             if not reader.next_keys or size_bytes >= BATCH_BYTES:
                 break
             key = reader.next_keys.popleft()
-            entry = self._entries.get(key)
+            entry = self._shard(key).get(key)
             if entry is not None and entry.namespace == reader.namespace and entry.tier is not Tier.GONE:
                 changes.append(BlockChange(key ^ salt, entry.tier, entry.description))
                 size_bytes += len(entry.description)
@@ -226,5 +242,5 @@ class BlockCatalog:
         while key is not None and key in reader.changed:
             del reader.changed[key]
             reader.next_keys.appendleft(key)
-            entry = self._entries.get(key)
+            entry = self._shard(key).get(key)
             key = None if entry is None else entry.parent_key
