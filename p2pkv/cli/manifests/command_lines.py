@@ -26,6 +26,10 @@ _MULTI_START: Final = (
 _MULTI_END: Final = "," + CONNECTOR + "]}}"
 _PREFILL: Final = re.compile("disaggregation.mode[ =]prefill|--is-prefill-worker", re.IGNORECASE)
 _DECODE: Final = re.compile("disaggregation.mode[ =]decode|--is-decode-worker", re.IGNORECASE)
+_ENGINE_VARIABLES: Final = ("_DISAGGREGATION_MODE", "_ALLOC_CONF")
+_VARIABLE: Final = re.compile(r"\$[({]?(\w+)")
+_MODE_VARIABLE: Final = re.compile(rf"(?<=disaggregation.mode[ =]){_VARIABLE.pattern}", re.IGNORECASE)
+_OPTION_LISTS: Final = re.compile(r"""(?m)^[ \t]*(?:export )?\w+\+?=(\([^)]*|'[^']*|".*)""")
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
 _VLLM_IMAGE: Final = re.compile(r"(^|/)vllm-(openai|cpu)[^/]*$")  # their entrypoint is the server
 _SHELL_TOKEN: Final = re.compile(
@@ -74,7 +78,7 @@ def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses
     engine = engine_of(arguments) or (VLLM if runs_entrypoint and is_vllm_image else None)
     if engine is None:
         return None
-    settings = " ".join([*arguments, *_variables(container, " ".join(arguments))])
+    settings = _settings(container, arguments)
     _check_exclusions(engine, settings)
     nixl_at = _nixl_position(engine, arguments, settings)
     if nixl_at is not None:
@@ -88,7 +92,7 @@ def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses
 
 def _enable_in_script(container: Object, position: int, warn: Callable[[str], None]) -> Engine | None:
     script = _arguments(container)[position]
-    variables = _variables(container, script)
+    original = script
     found = None
     for tokens in reversed(list(_simple_commands(script))):  # a change moves all later offsets
         command = [token[0].strip("'\"") for token in tokens]
@@ -98,7 +102,7 @@ def _enable_in_script(container: Object, position: int, warn: Callable[[str], No
         if engine is None or command[0] in ("echo", "printf"):
             continue
         found = engine
-        settings = " ".join([*executed, *variables])
+        settings = _settings(container, executed, original)
         _check_exclusions(engine, settings)
         nixl_at = None if is_evaluated else _nixl_position(engine, [token[0] for token in tokens], settings)
         if nixl_at is not None:
@@ -161,15 +165,28 @@ def _evaluated(command: Sequence[str]) -> list[str]:
     return [] if re.search(r"[\n;&|#]", text) else text.split()
 
 
-def _variables(container: Object, text: str) -> list[str]:
-    """Return the variables that may hold options: those that a command line uses or assigns, and those of engines."""
-    used = set(re.findall(r"\$[({]?(\w+)", text))
-    values = [
-        f"{variable['name']}={variable.get('value', '')}"
-        for variable in container.get("env") or []
-        if variable["name"] in used or variable["name"].endswith(("_DISAGGREGATION_MODE", "_ALLOC_CONF"))
-    ]
-    return values + re.findall(r"""(?m)^[ \t]*(?:export )?\w+\+?=(\([^)]*|'[^']*|".*)""", text)
+def _variables(container: Object, script: str) -> dict[str, str]:
+    """Return the variables that a container or its script sets."""
+    values = {variable["name"]: str(variable.get("value", "")) for variable in container.get("env") or []}
+    for tokens in _simple_commands(script):
+        for token in tokens:
+            name, equals, value = token[0].partition("=")
+            if equals and name.isidentifier():
+                values[name] = f"{value} {values.get(name, '')}"  # the earlier value may be extended, or still apply
+    return values
+
+
+def _settings(container: Object, command: Sequence[str], script: str = "") -> str:
+    """Return the text in which to search for an engine's options: its command and variables, without quotes."""
+    variables = _variables(container, script)
+    line = " ".join(command)
+    used = set(_VARIABLE.findall(script or line))
+    parts = [line]
+    parts += [f"{name}={value}" for name, value in variables.items() if name.endswith(_ENGINE_VARIABLES)]
+    parts += [str(variable.get("value", "")) for variable in container.get("env") or [] if variable["name"] in used]
+    parts += _OPTION_LISTS.findall(script)
+    text = re.sub("['\"]", "", " ".join(parts))
+    return _MODE_VARIABLE.sub(lambda match: variables.get(match[1], "").lstrip("'\""), text)
 
 
 def _check_exclusions(engine: Engine, settings: str) -> None:

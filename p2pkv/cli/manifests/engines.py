@@ -77,7 +77,10 @@ DYNAMO_VLLM: Final = Engine(
     (
         _NO_KV_CACHE,
         ("--no.enable.prefix.caching", "the connector does not work with --no-enable-prefix-caching"),
-        ("expandable_segments: ?True", "the connector does not work with PyTorch's expandable_segments:True"),
+        (
+            "(?s)^(?!.*--enable.(cumem.allocator|sleep.mode)).*expandable_segments: ?True",
+            "with PyTorch's expandable_segments:True, the connector needs --enable-cumem-allocator",
+        ),
     ),
 )
 DYNAMO_SGLANG: Final = Engine(

@@ -160,3 +160,24 @@ def test_errors_name_the_component_and_the_cause(graph, worker, cause):
 def test_the_example_lacks_nothing():
     [example] = documents.load(EXAMPLE.read_bytes(), EXAMPLE.name)
     assert connect(example) == example
+
+
+@pytest.mark.parametrize(
+    "worker",
+    [
+        {"args": ['python3 -m dynamo.sglang --disaggregation-mode="decode"']},
+        {"args": ['MODE=decode\npython3 -m dynamo.sglang --disaggregation-mode "${MODE}"']},
+        container("--disaggregation-mode", "$(MODE)", module="sglang", env=[{"name": "MODE", "value": "decode"}]),
+        {"args": ["export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True && python3 -m dynamo.vllm"]},
+        {"args": ["export DYN_VLLM_DISAGGREGATION_MODE='encode'\npython3 -m dynamo.vllm"]},
+    ],
+)
+def test_exclusions_are_found_in_quotes_and_variables(worker):
+    with pytest.raises(InvalidArgument, match=r"decode workers|expandable_segments|does not generate"):
+        connect(beta(worker))
+
+
+@pytest.mark.parametrize("option", ["--enable-cumem-allocator", "--enable-sleep-mode"])
+def test_expandable_segments_are_accepted_with_vllms_own_allocator(option):
+    variable = {"name": "PYTORCH_CUDA_ALLOC_CONF", "value": "expandable_segments:True"}
+    assert OPTION in main_of(connect(beta(container(option, env=[variable]))))["args"]
