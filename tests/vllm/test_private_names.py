@@ -9,7 +9,7 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
-    from p2pkv.connectors.vllm.common import name_check, versions
+    from p2pkv.connectors.vllm.common import name_check, source_names, versions
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.private_names import BY_NAME, NO_GUARD, TABLE
@@ -72,11 +72,11 @@ def test_scan_finds_each_kind_of_use(source):
     [("self._inflight_prefills", {"paged", "offloading"}), ("reset_successful", {"offloading"})],
 )
 def test_rename_fails_the_check_of_the_connectors_that_need_the_name(tmp_path, monkeypatch, name, affected):
-    original = name_check.PACKAGE / "v1/core/sched/scheduler.py"
+    original = source_names.PACKAGE / "v1/core/sched/scheduler.py"
     renamed = tmp_path / "scheduler.py"
     renamed.write_text(original.read_text().replace(name, f"{name}_v2"))
-    read = name_check._names_by_scope
-    monkeypatch.setattr(name_check, "_names_by_scope", lambda path: read(renamed if path == original else path))
+    read = source_names._names_by_scope
+    monkeypatch.setattr(source_names, "_names_by_scope", lambda path: read(renamed if path == original else path))
     for connector in affected:
         with pytest.raises(CheckFailed, match=name.removeprefix("self.")):
             name_check.check_private_names(connector)
@@ -84,8 +84,20 @@ def test_rename_fails_the_check_of_the_connectors_that_need_the_name(tmp_path, m
         name_check.check_private_names(connector)
 
 
+@pytest.mark.parametrize("version", ["0.1.dev1+g0123abc", "dev"])
+def test_untagged_build_is_identified_by_its_source(version):
+    assert versions.release_of(version) == versions.RELEASE
+
+
+def test_nightly_build_may_lack_what_the_next_release_removes(monkeypatch):
+    major, minor = versions.RELEASE
+    monkeypatch.setattr(name_check, "RELEASE", (major, minor - 1))
+    monkeypatch.setattr(name_check, "IS_DEVELOPMENT_BUILD", True)
+    assert [name for reliance in TABLE for name in name_check.missing_names(reliance)] == []
+
+
 def test_supported_versions_are_the_pinned_ones():
     pins = re.findall(r"^vllm==(\S+)", (ROOT / "requirements/vllm-sources.txt").read_text(), re.MULTILINE)
-    assert versions.release_of(pins[0]) == versions.NEWEST == versions.release_of("0.1.dev1+g0123abc")
+    assert versions.release_of(pins[0]) == versions.NEWEST
     assert versions.release_of(pins[-1]) == versions.OLDEST
     assert versions.SUPPORTED in (ROOT / "docs/choosing-a-connector.md").read_text()

@@ -185,6 +185,12 @@ TABLE: Final = (
         upstream="Give connectors a stable description of the KV cache.",
     ),
     Reliance(
+        "label hits with their source in vLLM's metrics",
+        [Names("v1.metrics.cache_hit_source", "CacheHitSource", since=(0, 32))],
+        check=NO_GUARD,
+        upstream="Export the labels with the connector interface.",
+    ),
+    Reliance(
         "leave a model runner unpatched if it calls the connector before it writes to pages",
         [
             Names(_RUNNER, "kv_connector"),
