@@ -371,6 +371,18 @@ def test_state_is_not_compared_in_the_middle_of_a_reload() -> None:
     assert core.weights.use().startswith("memory-")
 
 
+def test_step_with_placeholders_ends_sharing_with_a_reason() -> None:
+    def drop_weights(layer):
+        layer.unused = torch.nn.Parameter(torch.ones(2, device="meta"))
+        layer.forward = print
+
+    core = WatchedCore()
+    core.collective_rpc("extension", args=(drop_weights,))
+    core.model_executor.execute_model(STEP)
+    assert core.weights.use() is not None  # the connectors report problems only with a name
+    assert core.weights.problem.check == "model_changed"
+
+
 def test_state_is_not_read_while_an_extension_may_have_unmapped_it() -> None:
     core = WatchedCore()
     core.workers.expect_foreign_sleep(lambda: True, lambda: None)

@@ -266,14 +266,16 @@ class EngineWorkers:
             if self.may_be_unmapped:
                 self._before_foreign_sleep()
 
-    def _compare_state(self) -> bool:
+    def _compare_state(self, *, is_step: bool = False) -> bool:
         """Handle the changes of other state by foreign calls. Return False if they are not known yet."""
         if threading.get_ident() != self.weights.engine_thread:
             return not self._foreign_call
         if not (self._recorded or self._foreign_call) or not self._is_awake():  # asleep, it computes and loads nothing
             return True
         # A reload may span several calls. A model with a checksum has no placeholders at any other time.
-        if self._foreign_call and self.weights.loaded_name is not None and any(self.call(is_reloading)):
+        # A step cannot wait for its end, because it computes KV with the state as it is.
+        may_wait = bool(self._foreign_call) and self.weights.loaded_name is not None and not is_step
+        if may_wait and any(self.call(is_reloading)):
             return False
         try:
             changes = self.call(adopt_changes) if self._foreign_call else []
@@ -322,6 +324,7 @@ class EngineWorkers:
     def _on_step(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> None:
         self.weights.engine_thread, self._stepped = threading.get_ident(), True
         if scheduler_output.num_scheduled_tokens:
+            self._compare_state(is_step=True)
             self.weights.use()
             if scheduler_output.scheduled_encoder_inputs:
                 self.weights.on_encoded()
