@@ -27,9 +27,17 @@ _MULTI_END: Final = "," + CONNECTOR + "]}}"
 _PREFILL: Final = re.compile("disaggregation.mode[ =]prefill|--is-prefill-worker", re.IGNORECASE)
 _DECODE: Final = re.compile("disaggregation.mode[ =]decode|--is-decode-worker", re.IGNORECASE)
 _ENGINE_VARIABLES: Final = ("_DISAGGREGATION_MODE", "_ALLOC_CONF")
+"""The endings of the variables that engines read themselves."""
 _VARIABLE: Final = re.compile(r"\$[({]?(\w+)")
-_MODE_VARIABLE: Final = re.compile(rf"(?<=disaggregation.mode[ =]){_VARIABLE.pattern}", re.IGNORECASE)
-_OPTION_LISTS: Final = re.compile(r"""(?m)^[ \t]*(?:export )?\w+\+?=(\([^)]*|'[^']*|".*)""")
+_MODE_VARIABLE: Final = re.compile(r"(?<=disaggregation.mode[ =])\$[({]?(?P<name>\w+)(?::?[-=])?", re.IGNORECASE)
+"""The start of ``$MODE``, ``$(MODE)``, ``${MODE}`` or ``${MODE:-default}`` as the mode. The default follows it."""
+_OPTION_LISTS: Final = re.compile(
+    r"""
+    ^ [ \t]* (?:export[ ])? \w+ \+? =   # a line that assigns or extends a variable
+    ( \([^)]* | '[^']* | ".* )          # an array or quoted text, which may hold options
+    """,
+    re.MULTILINE | re.VERBOSE,
+)
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
 _VLLM_IMAGE: Final = re.compile(r"(^|/)vllm-(openai|cpu)[^/]*$")  # their entrypoint is the server
 _SHELL_TOKEN: Final = re.compile(
@@ -186,13 +194,18 @@ def _settings(container: Object, command: Sequence[str], script: str = "") -> st
     parts += [str(variable.get("value", "")) for variable in container.get("env") or [] if variable["name"] in used]
     parts += _OPTION_LISTS.findall(script)
     text = re.sub("['\"]", "", " ".join(parts))
-    return _MODE_VARIABLE.sub(lambda match: variables.get(match[1], "").lstrip("'\""), text)
+    return _MODE_VARIABLE.sub(lambda match: _literal(variables.get(match["name"], "")), text)
+
+
+def _literal(assigned: str) -> str:
+    """Return text that starts with an assigned value, or with its default if it is ``${NAME:-default}``."""
+    return re.sub(r"^\$\{\w+:?[-=]", "", assigned.lstrip("'\""))
 
 
 def _check_exclusions(engine: Engine, settings: str) -> None:
-    for pattern, reason in engine.exclusions:
-        if re.search(pattern, settings, re.IGNORECASE) and not _CONNECTED.search(settings):
-            raise Excluded(reason)
+    for exclusion in engine.exclusions:
+        if exclusion.applies_to(settings) and not _CONNECTED.search(settings):
+            raise Excluded(exclusion.reason)
 
 
 def _given_options(settings: str) -> list[str]:

@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 TRANSFER_OPTION: Final = "--kv-transfer-config"
+
+
+class Exclusion(NamedTuple):
+    """A reason to leave an engine unchanged. ``pattern`` and ``unless`` are searched in its options and variables."""
+
+    reason: str
+    pattern: str = ""
+    unless: str | None = None
+
+    def applies_to(self, settings: str) -> bool:
+        """Return whether an engine with these options and variables is excluded."""
+        if self.unless is not None and re.search(self.unless, settings, re.IGNORECASE):
+            return False
+        return re.search(self.pattern, settings, re.IGNORECASE) is not None
 
 
 class Engine(NamedTuple):
@@ -17,7 +32,7 @@ class Engine(NamedTuple):
         modules: the modules that start the server with ``python -m``.
         conflicts: the options that select a connector or a cache backend.
         options: the options to add, each with its value if it has one. One that the user has set is skipped.
-        exclusions: patterns of the options and variables with which the engine is left unchanged, and the reasons.
+        exclusions: the cases in which the engine is left unchanged.
     """
 
     program: str | None
@@ -25,7 +40,7 @@ class Engine(NamedTuple):
     conflicts: tuple[str, ...] = ()
     options: tuple[tuple[str, ...], ...] = ()
     conflict_hint: str = "Remove that option, and run this again."
-    exclusions: tuple[tuple[str, str], ...] = ()
+    exclusions: tuple[Exclusion, ...] = ()
 
     @property
     def is_dynamo_worker(self) -> bool:
@@ -64,36 +79,40 @@ SGLANG: Final = Engine(
 # Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space
 # after the last mention of the engine's name, even within quotes.
 CONNECTOR: Final = '{"kv_connector":"P2PKVConnector","kv_role":"kv_both"}'
-_NO_KV_CACHE: Final = (
-    r"--[\w-]*(embedding|classify|rerank|encode|diffusion|generation)-worker|disaggregation.mode[ =]encode",
+_NO_KV_CACHE: Final = Exclusion(
     "it does not generate text",
+    r"--(?!no-)[\w-]*(embedding|classify|rerank|encode|diffusion|generation)-worker|disaggregation.mode[ =]encode",
 )
+_NO_PREFIX_CACHE: Final = Exclusion(
+    "the connector does not work with --no-enable-prefix-caching", "--no.enable.prefix.caching"
+)
+_MOVABLE_PAGES: Final = Exclusion(
+    "with PyTorch's expandable_segments:True, the connector needs --enable-cumem-allocator",
+    "expandable_segments: ?True",
+    unless="--enable.cumem.allocator|--enable.sleep.mode",  # sleep mode enables that allocator
+)
+_SGLANG_DECODE: Final = Exclusion("SGLang's decode workers run without a prefix cache", "disaggregation.mode[ =]decode")
 DYNAMO_VLLM: Final = Engine(
     None,
     ("dynamo.vllm",),
     (*VLLM.conflicts, "--connector"),
     ((TRANSFER_OPTION, CONNECTOR),),  # it rejects the options of vLLM's HTTP server
     "Remove that option, or put both connectors into a MultiConnector (docs/dynamo.md). Then run this again.",
-    (
-        _NO_KV_CACHE,
-        ("--no.enable.prefix.caching", "the connector does not work with --no-enable-prefix-caching"),
-        (
-            "(?s)^(?!.*--enable.(cumem.allocator|sleep.mode)).*expandable_segments: ?True",
-            "with PyTorch's expandable_segments:True, the connector needs --enable-cumem-allocator",
-        ),
-    ),
+    (_NO_KV_CACHE, _NO_PREFIX_CACHE, _MOVABLE_PAGES),
 )
 DYNAMO_SGLANG: Final = Engine(
     None,
     ("dynamo.sglang",),
     SGLANG.conflicts,
     tuple(tuple(word.replace(" ", "") for word in option) for option in SGLANG.options),
-    exclusions=(_NO_KV_CACHE, ("disaggregation.mode[ =]decode", "SGLang's decode workers run without a prefix cache")),
+    exclusions=(_NO_KV_CACHE, _SGLANG_DECODE),
 )
 DYNAMO_TRTLLM: Final = Engine(
     None,
     ("dynamo.trtllm",),
-    exclusions=(("", "TensorRT-LLM's connector is set in the engine's configuration file (docs/other-engines.md)"),),
+    exclusions=(
+        Exclusion("TensorRT-LLM's connector is set in the engine's configuration file (docs/other-engines.md)"),
+    ),
 )
 
 

@@ -167,6 +167,8 @@ def test_the_example_lacks_nothing():
     [
         {"args": ['python3 -m dynamo.sglang --disaggregation-mode="decode"']},
         {"args": ['MODE=decode\npython3 -m dynamo.sglang --disaggregation-mode "${MODE}"']},
+        {"args": ['python3 -m dynamo.sglang --disaggregation-mode "${MODE:-decode}"']},
+        {"args": ['MODE="${ROLE:-decode}"\npython3 -m dynamo.sglang --disaggregation-mode $MODE']},
         container("--disaggregation-mode", "$(MODE)", module="sglang", env=[{"name": "MODE", "value": "decode"}]),
         {"args": ["export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True && python3 -m dynamo.vllm"]},
         {"args": ["export DYN_VLLM_DISAGGREGATION_MODE='encode'\npython3 -m dynamo.vllm"]},
@@ -181,3 +183,17 @@ def test_exclusions_are_found_in_quotes_and_variables(worker):
 def test_expandable_segments_are_accepted_with_vllms_own_allocator(option):
     variable = {"name": "PYTORCH_CUDA_ALLOC_CONF", "value": "expandable_segments:True"}
     assert OPTION in main_of(connect(beta(container(option, env=[variable]))))["args"]
+
+
+@pytest.mark.parametrize(
+    "worker",
+    [
+        container("--no-embedding-worker"),
+        {
+            "args": ["python3 -m dynamo.sglang --disaggregation-mode ${MODE:-decode}"],
+            "env": [{"name": "MODE", "value": "prefill"}],
+        },
+    ],
+)
+def test_a_negated_option_or_an_unused_default_excludes_nothing(worker):
+    assert "P2PKV" in str(main_of(connect(beta(worker)))["args"])
