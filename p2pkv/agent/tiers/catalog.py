@@ -29,13 +29,16 @@ ENTRY_BYTES: Final = 350
 """The memory that a block takes in addition to its description."""
 ABSENT_S: Final = 30.0
 """How long a description is kept without its block. Pages are published on another connection, and may follow it."""
+ABSENT_WHEN_FULL_S: Final = 2.0
+"""The same in a full catalog. A busy node can evict more blocks in ``ABSENT_S`` than its arena holds."""
 BEHIND_BLOCKS_MIN: Final = 65_536
 BEHIND_SHARE: Final = 0.25
-"""A reader gets a snapshot once its unread changes exceed both that number and this share of the catalog."""
+"""A reader gets a snapshot once its backlog has grown by more than both that number and this share of the catalog."""
 STEP_KEYS: Final = 2_048
 """Number of keys that are examined at once. A deletion can announce a whole arena."""
 STEPS_MAX: Final = 8_192
 TICK_STEPS: Final = 16
+"""Minimum number of steps per tick. One takes up to 15 ms, so the engines' polls spread them out where they can."""
 SHARDS: Final = 1_024
 """Number of tables of entries. Resizing a single one would stall the event loop for over 0.1 s per TiB of arena."""
 
@@ -60,6 +63,12 @@ class _Reader:
         self.next_keys = deque(snapshot)
         self.is_in_snapshot = True
         self.changed: OrderedDict[int, None] = OrderedDict()
+        self.initial_keys = len(self.next_keys)  # 0 once it has caught up
+
+    @property
+    def backlog_growth(self) -> int:
+        """The number of keys by which the reader is further behind than at first, or since it has caught up."""
+        return len(self.next_keys) + len(self.changed) - self.initial_keys
 
 
 class BlockCatalog:
@@ -78,6 +87,7 @@ class BlockCatalog:
         self._keys_by_tier = {Tier.SSD: KeyQueue(), Tier.GONE: KeyQueue()}
         self._announced: deque[Sequence[int]] = deque()  # steps of keys that are not examined yet
         self._readers: dict[int, _Reader] = {}  # by connection
+        self._syncs_since_tick = 0
         self.dropped_blocks = 0
         """The number of descriptions that did not fit into the catalog or into an engine's queue."""
         self.resyncs = 0
@@ -96,11 +106,13 @@ class BlockCatalog:
 
     def tick(self, now: float) -> None:
         """Continue the deferred work, also while no engine is connected."""
-        self._advance(TICK_STEPS, now)
+        self._advance(max(0, TICK_STEPS - self._syncs_since_tick), now)
+        self._syncs_since_tick = 0
 
     def sync(self, connection: int, request: SyncCatalog, now: float) -> CatalogChanges:
         """Execute an engine's request. The caller must check that the engine may use the namespace."""
         self._advance(1, now)
+        self._syncs_since_tick += 1
         self._count_dropped(request.dropped_blocks, "an engine could not send their tokens")
         self._add(request.namespace, request.described, now)
         if not request.read:
@@ -116,6 +128,8 @@ class BlockCatalog:
         if ends_snapshot:
             reader.is_in_snapshot = False
         has_more = bool(reader.next_keys or reader.changed or self._announced)
+        if not has_more:
+            reader.initial_keys = 0
         return CatalogChanges(changes, has_more, starts_snapshot, ends_snapshot)
 
     def disconnect(self, connection: int) -> None:
@@ -127,17 +141,23 @@ class BlockCatalog:
         for _ in range(min(steps, len(self._announced))):
             self._refresh(self._announced.popleft(), now)
         for _ in range(steps * STEP_KEYS):
-            key = next(iter(self._keys_by_tier[Tier.GONE]), None)
-            if key is None or now - self._shard(key)[key].absent_since < ABSENT_S:
+            if not self._forget_oldest_absent(now - ABSENT_S):
                 break
-            self._forget(key)
+
+    def _forget_oldest_absent(self, absent_by: float) -> bool:
+        """Forget one block that has been absent since ``absent_by`` or earlier. Return whether there was one."""
+        key = next(iter(self._keys_by_tier[Tier.GONE]), None)
+        if key is None or self._shard(key)[key].absent_since > absent_by:
+            return False
+        self._forget(key)
+        return True
 
     def _add(self, namespace: int, blocks: Sequence[DescribedBlock], now: float) -> None:
         salt = namespace_salt(namespace)
         keys = [block.block ^ salt for block in blocks]
         for key, block in zip(keys, blocks, strict=True):
             entry = self._shard(key).get(key)
-            if entry is None and self._reserve(len(block.description) + ENTRY_BYTES):
+            if entry is None and self._reserve(len(block.description) + ENTRY_BYTES, now):
                 parent_key = None if block.parent is None else block.parent ^ salt
                 segment = self._keys_by_namespace[namespace].append(key)
                 entry = self._shard(key)[key] = _Entry(namespace, parent_key, block.description, segment)
@@ -162,9 +182,11 @@ class BlockCatalog:
         if entry.tier in self._keys_by_tier:
             self._keys_by_tier[entry.tier].remove(key, entry.tier_segment)
 
-    def _reserve(self, size_bytes: int) -> bool:
-        """Take memory from the budget, if necessary from the blocks that have been only on disk for longest."""
+    def _reserve(self, size_bytes: int, now: float) -> bool:
+        """Take memory from the budget, if necessary from absent blocks, and then from the oldest ones on disk."""
         while self._free_bytes < size_bytes:
+            if self._forget_oldest_absent(now - ABSENT_WHEN_FULL_S):
+                continue
             self._count_dropped(1, "the agent's catalog of their tokens is full")
             key = next(iter(self._keys_by_tier[Tier.SSD]), None)
             if key is None:
@@ -209,8 +231,9 @@ class BlockCatalog:
                 reader.changed[key] = None
 
     def _drop_slow_readers(self) -> None:
+        """Give up on readers that lose ground. One that gains would never reach new blocks if it started over."""
         limit = max(BEHIND_BLOCKS_MIN, self._count * BEHIND_SHARE)
-        slow = [connection for connection, reader in self._readers.items() if len(reader.changed) > limit]
+        slow = [connection for connection, reader in self._readers.items() if reader.backlog_growth > limit]
         for connection in slow:
             if not self.resyncs:
                 log.warning("an engine's KV events are over %d blocks behind; it resynchronizes from a snapshot", limit)

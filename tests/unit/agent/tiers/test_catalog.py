@@ -96,3 +96,48 @@ def test_a_slow_reader_gets_a_snapshot(monkeypatch):
     assert response.ends_snapshot
     assert [change.block for change in response.changes] == [0, 1, 2, 3]
     assert node.catalog.resyncs == 1
+
+
+def test_a_full_catalog_reuses_the_memory_of_evicted_blocks_first(monkeypatch):
+    monkeypatch.setattr(catalog, "BUDGET_BYTES_MIN", 4 * (catalog.ENTRY_BYTES + 1))
+    node = Node()
+    node.store(range(3))
+    node.announce([1], Tier.SSD)
+    node.announce([2], Tier.GONE)
+    node.changes()
+    node.now += 10
+    node.describe([10])  # its page is published later
+    node.store([11])
+    assert node.catalog.dropped_blocks == 0
+    node.store([12])
+    node.announce([10], Tier.HBM)
+    assert set(node.changes()) == {(1, Tier.GONE), (10, Tier.DRAM), (11, Tier.DRAM), (12, Tier.DRAM)}
+
+
+def test_a_reader_that_gains_on_a_busy_node_keeps_its_snapshot(monkeypatch):
+    monkeypatch.setattr(catalog, "BEHIND_BLOCKS_MIN", BATCH_BLOCKS)
+    node = Node()
+    stored = 16 * BATCH_BLOCKS
+    node.store(range(stored))
+    for _ in range(40):
+        if not node.read().has_more:
+            break
+        node.store(range(stored, stored + BATCH_BLOCKS // 2))
+        stored += BATCH_BLOCKS // 2
+    assert node.catalog.resyncs == 1
+    assert not node.changes()
+    node.announce(range(stored // 2), Tier.SSD)  # the snapshot no longer excuses a backlog
+    assert any(node.read().starts_snapshot for _ in range(8))
+
+
+def test_a_tick_leaves_a_backlog_to_engines_that_poll(monkeypatch):
+    monkeypatch.setattr(catalog, "STEP_KEYS", 1)
+    node = Node()
+    node.describe(range(3 * catalog.TICK_STEPS))
+    node.now += catalog.ABSENT_S
+    for _ in range(catalog.TICK_STEPS):
+        node.read()
+    node.catalog.tick(node.now)
+    assert len(node.catalog) == 2 * catalog.TICK_STEPS
+    node.catalog.tick(node.now)
+    assert len(node.catalog) == catalog.TICK_STEPS
