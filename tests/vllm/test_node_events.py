@@ -251,6 +251,19 @@ def test_deleted_blocks_are_removed(node):
     engine.router.wait_for(*prompts)
 
 
+def test_deleted_blocks_are_removed_while_a_gpu_page_holds_them(node):
+    engine = node.start()
+    kept = compute(engine)
+    deleted = engine.add(new_prompt())
+    engine.computes()
+    eventually(side_of(engine).pool.flush)
+    engine.router.wait_for(kept, deleted.prompt_token_ids)
+    node.agent.open(side_of(engine).pool.layouts[0]).delete(deleted.block_hashes, deadline_ms=20_000)
+    engine.router.wait_for(kept)
+    assert engine.router.held("GPU") >= prefixes(deleted.prompt_token_ids)
+    node.start().router.wait_for(kept)  # from a snapshot
+
+
 @pytest.mark.long
 def test_blocks_are_reported_before_their_late_save(node):
     switched_agent.set_short(node.agent.socket, True)

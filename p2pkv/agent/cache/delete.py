@@ -54,7 +54,7 @@ async def delete_local(
             each.demotion.cancel(namespace, keys)
     deleted = set(compress(keys, blocks.store.delete_range(namespace, keys)))
     deleted |= blocks.late_pages.holding(namespace, keys)
-    blocks.late_pages.delete(index_keys(namespace, keys))
+    blocks.delete_in_pages(index_keys(namespace, keys))
     for tier in (blocks.disk, blocks.shared) if tiers is None else tiers:
         if tier is not None and keys:
             if isinstance(tier, DiskTier):  # a write that hangs must not keep the other blocks readable

@@ -265,7 +265,7 @@ class Eraser:
                 if evicted_keys is None:
                     await withdraw_pages(self._plane, Selection(namespace=layout.namespace))
                 else:
-                    blocks.late_pages.delete(pack_keys(evicted_keys))
+                    blocks.delete_in_pages(pack_keys(evicted_keys))
             stores: list[DramStore | Disks] = [blocks.store, blocks.disk.store] if blocks.disk else [blocks.store]
             for store in stores:
                 for layout in store.layouts():

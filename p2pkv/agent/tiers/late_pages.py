@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from p2pkv._native import PageTable
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.types import Tier
 from p2pkv.wire.pages import UPDATE_PAGES_MAX
 
 
@@ -54,7 +55,7 @@ class LatePages:
 
     def delete(self, keys: bytes) -> None:
         """Mark those of the index keys that are in pages as deleted."""
-        if self.namespaces:
+        if len(self._table):
             in_no_page = unpack_keys(self._table.without(keys))
             self._deleted |= set(unpack_keys(keys)).difference(in_no_page)
 
@@ -70,6 +71,12 @@ class LatePages:
             return []
         blocks = Chain.of(namespace, hashes)
         return blocks.select(bytes(map(self._deleted.__contains__, blocks.unpacked)), 1).hashes
+
+    def hide_deleted(self, keys: bytes, tiers: Sequence[int]) -> Sequence[int]:
+        """Return the tiers of the packed index keys, with GONE for the marked blocks."""
+        if not self._deleted:
+            return tiers
+        return [Tier.GONE if key in self._deleted else tier for key, tier in zip(unpack_keys(keys), tiers, strict=True)]
 
     def unmark(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Forget the deletion of blocks that have left all pages, or that a new request has stored again."""

@@ -12,7 +12,6 @@ import contextlib
 import time
 from array import array
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable, group_keys, select_keys
@@ -136,7 +135,7 @@ class LocalBlocks:
         are announced to peers as being in HBM, even if a slower tier also has a copy.
         """
         self.late_pages = LatePages(self.pages)
-        self.catalog = BlockCatalog(partial(index.tiers, SELF_SLOT), arena.capacity_bytes)
+        self.catalog = BlockCatalog(self._catalog_tiers, arena.capacity_bytes)
         self._index = index
         self._ownership = ownership
         self._cold_share = COLD_SHARE
@@ -323,6 +322,14 @@ class LocalBlocks:
         if self._on_published is not None:
             self._on_published(self._published, [(array("Q", gone), array("Q", [namespace]) * len(removed_hashes))])
             self._published = array("Q")
+
+    def delete_in_pages(self, keys: bytes) -> None:
+        """Keep deleted blocks that remain in GPU pages out of background saves and out of the engines' KV events."""
+        self.late_pages.delete(keys)
+        self.catalog.on_announced(keys, time.monotonic())
+
+    def _catalog_tiers(self, keys: bytes) -> Sequence[int]:
+        return self.late_pages.hide_deleted(keys, self._index.tiers(SELF_SLOT, keys))
 
     def on_hbm_events(self, gone: Sequence[int], added: Sequence[int]) -> None:
         """Announce to peers the HBM blocks that local engines' KV events reported as added or removed.

@@ -73,6 +73,7 @@ async def test_a_deletion_outlasts_transfers_in_flight() -> None:
         disk=None,
         shared=SimpleNamespace(store=tier, demotion=demotion, threads=FileThreads("test")),
         late_pages=LatePages(PageTable()),
+        delete_in_pages=lambda keys: None,
         publish=lambda: None,
     )
     put(store)

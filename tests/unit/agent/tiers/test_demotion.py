@@ -130,7 +130,12 @@ async def test_deleted_blocks_are_not_missed() -> None:
     node.full = True
     await node.put(KEYS[:4])
     blocks: Any = SimpleNamespace(
-        store=node.store, disk=node, shared=None, late_pages=LatePages(PageTable()), publish=lambda: None
+        store=node.store,
+        disk=node,
+        shared=None,
+        late_pages=LatePages(PageTable()),
+        delete_in_pages=lambda keys: None,
+        publish=lambda: None,
     )
     await delete_local(blocks, LAYOUT.namespace, KEYS[:4], [])
     await node.resume()
