@@ -150,12 +150,17 @@ class PoolWatch:
         if not self._withheld:
             return
         share_tokens = self._share_tokens(request)
-        for block in (block for blocks in groups for block in blocks if block.block_id in self._withheld):
-            if block.block_hash is not None and block.block_hash_num_tokens <= share_tokens:
-                self._withheld.remove(block.block_id)
-                if block.block_id not in self._unwritten:
-                    self._keys[block.block_id] = None
-                    self.on_hashed(request, [block])
+        for blocks in groups:
+            written = []
+            for block in blocks:
+                page = block.block_id
+                if page not in self._withheld or block.block_hash is None or block.block_hash_num_tokens > share_tokens:
+                    continue
+                self._withheld.remove(page)
+                if page not in self._unwritten:
+                    self._keys[page] = None
+                    written.append(block)
+            self.on_hashed(request, written)
 
     def quarantine(self, report: WorkerReport) -> None:
         """Pin GPU pages that a timed-out NIXL read may still write to, so that vLLM cannot reuse them.
