@@ -9,7 +9,7 @@ import sys
 import threading
 import warnings
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -137,9 +137,10 @@ def test_branching_prompt_retains_both_its_branch_point_and_its_end(fleet):
 def test_vllm_that_may_mislabel_states_is_refused(monkeypatch):
     state = SimpleNamespace(cache_hit_alignment_tokens=16, has_prefill_checkpoint_blocks=True)
     coordinator = SimpleNamespace(single_type_managers=[state], scheduler_block_size=64)
-    monkeypatch.setattr("vllm.__version__", "0.36.0")
+    monkeypatch.setattr("vllm.__version__", "0.1.dev1+g0123abc")  # an untagged build, which only its source identifies
+    monkeypatch.setattr("p2pkv.connectors.vllm.common.versions.RELEASE", (0, 35))
     Checkpoints(coordinator, 0)
-    monkeypatch.setattr("vllm.__version__", "0.34.1")
+    monkeypatch.setattr("p2pkv.connectors.vllm.common.versions.RELEASE", (0, 34))
     with pytest.raises(ConfigError, match="prefix-match-unit"):
         Checkpoints(coordinator, 0)
 
@@ -360,7 +361,7 @@ def test_engine_shares_before_during_and_after_sleep(fleet, hosts, monkeypatch):
 
 
 @pytest.mark.parametrize("hosts", [(0,), (0, 1)])
-def test_extension_may_unmap_the_pages_of_a_paused_engine(fleet, hosts):
+def test_extension_may_unmap_the_pages_of_a_paused_engine(fleet, hosts, monkeypatch):
     a, b = fleet.pair(hosts, sleep=True)
     prompt = fleet.computed_by(a)
     with patch.object(EngineWorkers, "_compare_state", return_value=True):  # these workers have no model
@@ -372,8 +373,12 @@ def test_extension_may_unmap_the_pages_of_a_paused_engine(fleet, hosts):
         a.model_executor.collective_rpc("sleep_for_weight_sync")
         fleet.wait_seen(prompt, 0)
         a.scheduler.set_pause_state(PauseState.UNPAUSED)
+        watch = a.scheduler.connector._scheduler.watch
+        monkeypatch.setattr(watch, "on_hashed", Mock(wraps=watch.on_hashed))
         assert a.computes(prompt) == 5
         fleet.wait_seen(prompt, 160)
+        queued = [call.args[1] for call in watch.on_hashed.call_args_list]
+        assert sum(map(bool, queued)) == 1, "the pages of a hit are queued together"
 
 
 @STATE_IN_STAGES

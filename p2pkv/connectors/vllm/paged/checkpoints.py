@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-import vllm
-
+from p2pkv.connectors.vllm.common import versions
 from p2pkv.errors import ConfigError
 
-MISLABELING_VERSIONS: Final = ("0.31.", "0.32.", "0.33.", "0.34.")
-"""The vLLM versions that take checkpoints inside a step without tracking their positions."""
+LAST_MISLABELING_RELEASE: Final = (0, 34)
+"""The last vLLM release that takes checkpoints inside a step without tracking their positions."""
 
 
 class Checkpoints:
@@ -30,7 +29,7 @@ class Checkpoints:
         self._lookahead_tokens = lookahead_tokens
         partial_hits = any(group.cache_hit_alignment_tokens < self._alignment_tokens for group in groups)
         inside_steps = any(getattr(group, "has_prefill_checkpoint_blocks", False) for group in groups)
-        if partial_hits and inside_steps and vllm.__version__.startswith(MISLABELING_VERSIONS):
+        if partial_hits and inside_steps and versions.RELEASE <= LAST_MISLABELING_RELEASE:
             raise ConfigError(
                 "this vLLM can cache a recurrent state under the wrong position after a hit inside a block",
                 hint="Remove --prefix-match-unit and --decode-context-parallel-size, or run vLLM 0.35 or later.",
