@@ -84,6 +84,15 @@ def test_rename_fails_the_check_of_the_connectors_that_need_the_name(tmp_path, m
         name_check.check_private_names(connector)
 
 
+@pytest.mark.skipif(versions.RELEASE < (0, 32), reason="vLLM does not label hits yet")
+def test_moved_hit_sources_fail_the_check_instead_of_the_first_hit(monkeypatch):
+    moved = source_names.PACKAGE / "v1/metrics/cache_hit_source.py"
+    read = source_names._names_by_scope
+    monkeypatch.setattr(source_names, "_names_by_scope", lambda path: {} if path == moved else read(path))
+    with pytest.raises(CheckFailed, match="CacheHitSource"):
+        name_check.check_private_names("paged")
+
+
 @pytest.mark.parametrize("version", ["0.1.dev1+g0123abc", "dev"])
 def test_untagged_build_is_identified_by_its_source(version):
     assert versions.release_of(version) == versions.RELEASE

@@ -186,8 +186,8 @@ TABLE: Final = (
     ),
     Reliance(
         "label hits with their source in vLLM's metrics",
-        [Names("v1.metrics.cache_hit_source", "CacheHitSource", since=(0, 32))],
-        check=NO_GUARD,
+        [Names("v1.metrics.cache_hit_source:CacheHitSource", "HOST P2P", since=(0, 32))],
+        check=BY_NAME,
         upstream="Export the labels with the connector interface.",
     ),
     Reliance(
