@@ -21,7 +21,7 @@ from vllm.v1.request import Request
 
 from p2pkv.connectors.pages.device import HostDevice, copy_on_host
 from p2pkv.connectors.vllm import P2PKVConnector
-from p2pkv.connectors.vllm.common import introspection, name_check
+from p2pkv.connectors.vllm.common import introspection, source_names
 from p2pkv.connectors.vllm.paged import support
 from tests.cluster.agents import eventually
 from tests.vllm.paged_engine import connector
@@ -76,7 +76,7 @@ FAULTS = {
     "new abstract method": ("connector_interface", new_abstract_method),
     "renamed hook": ("connector_interface", lambda patch: patch.delattr(KVConnectorBase_V1, "handle_preemptions")),
     "moved function": ("imports", moved_function),
-    "moved names": ("private_names", lambda patch: patch.setattr(name_check, "PACKAGE", name_check.PACKAGE / "v1")),
+    "moved names": ("private_names", lambda patch: patch.setattr(source_names, "PACKAGE", source_names.PACKAGE / "v1")),
     "deeper call stack": ("engine_core", lambda patch: patch.setattr(introspection, "FRAMES_MAX", 1)),
     "policy read earlier": ("failure_policy", fixed(Scheduler, "recompute_kv_load_failures", lambda _: False)),
     "removed field": ("scheduler_fields", fixed(Request, "kv_hints", None)),

@@ -17,7 +17,7 @@ with warnings.catch_warnings():
     from vllm.v1.kv_offload.tiering import manager
     from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
 
-    from p2pkv.connectors.vllm.common import name_check
+    from p2pkv.connectors.vllm.common import source_names
     from p2pkv.connectors.vllm.common.metrics import SHARING_DISABLED, STORE_BLOCKS
     from p2pkv.connectors.vllm.tier import internals, self_test
     from tests.vllm.test_tier_usable_prefix import PROMPT, agents, cell  # noqa: F401
@@ -79,7 +79,7 @@ def scheduler_is_out_of_reach(patch):
 
 
 def names_have_moved(patch):
-    patch.setattr(name_check, "PACKAGE", name_check.PACKAGE / "v1")
+    patch.setattr(source_names, "PACKAGE", source_names.PACKAGE / "v1")
 
 
 def tiers_need_a_new_method(patch):
