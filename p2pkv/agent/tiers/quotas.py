@@ -86,7 +86,7 @@ class Quotas:
             sources.append(lambda namespace, count: store.core.deferred(namespace, count).hashes())
         for tenant, layouts in tenant_layouts.items():
             excess = used.get(tenant, 0) - self._limits[tenant]
-            layouts.sort(key=lambda each: -store.count(each.namespace) * each.block_bytes)
+            layouts.sort(key=lambda each: -store.count(namespace_of(each)) * each.block_bytes)
             layouts.sort(key=lambda layout: not store.is_retired(namespace_of(layout)))
             for source, layout in product(sources, layouts):
                 if excess <= 0:
@@ -94,8 +94,9 @@ class Quotas:
                 slot_bytes = slot_bytes_in(store, layout)
                 if most is not None:
                     excess = min(excess, most * slot_bytes)
-                keys = source(layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
-                victims.setdefault(layout.namespace, []).extend(keys)
+                namespace = namespace_of(layout)
+                keys = source(namespace, min(store.count(namespace), -(-excess // slot_bytes)))
+                victims.setdefault(namespace, []).extend(keys)
                 excess -= len(keys) * slot_bytes
         if not any(victims.values()):
             self._checked_commits = commits
@@ -108,7 +109,7 @@ def used_by_tenant(store: QuotaStore) -> Mapping[str, int]:
     """
     used: dict[str, int] = {}
     for layout in store.layouts():
-        size = store.count(layout.namespace) * slot_bytes_in(store, layout)
+        size = store.count(namespace_of(layout)) * slot_bytes_in(store, layout)
         used[layout.tenant] = used.get(layout.tenant, 0) + size
     return used
 

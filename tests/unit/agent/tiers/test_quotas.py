@@ -89,3 +89,13 @@ def test_layouts_are_scanned_only_after_new_blocks(monkeypatch: pytest.MonkeyPat
 def test_invalid_size_names_the_setting() -> None:
     with pytest.raises(ConfigError, match=r"store\.quotas"):
         Quotas(["a=much"], MIB, key="store.quotas")
+
+
+def test_check_does_not_fingerprint_the_layouts_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = SingleBlockStore(MIB)
+    for step in range(100):
+        fill(store, layout("trainer").replace(revision=f"memory-{step}"), range(1))
+    quotas = Quotas(["trainer=25%"], MIB, key="store.quotas")
+    victims = quotas.excess(store)
+    monkeypatch.delattr(Layout, "namespace")
+    assert victims and quotas.excess(store) == victims
