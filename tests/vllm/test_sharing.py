@@ -226,6 +226,13 @@ def test_dummy_weights_require_a_revision(tmp_path: Path) -> None:
     assert (found.model, found.revision) == ("chat", "v7")
 
 
+def test_dummy_weights_do_not_share_with_the_real_ones_of_their_revision(tmp_path: Path) -> None:
+    model = make_model(tmp_path)
+    [dummy] = layouts(make_config(model, load_format="dummy"), revision="v7")
+    [real] = layouts(make_config(model), revision="v7")
+    assert dummy.namespace != real.namespace
+
+
 def test_hashes_that_differ_between_processes_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     model = make_model(tmp_path)

@@ -129,10 +129,13 @@ def common_fields(
         vllm_config.model_config.model and source_of(vllm_config.model_config, None).model_name, "the model"
     )
     algorithm, seed = hash_identity(vllm_config)
-    dummy_weights = None if revision else _dummy_weights(vllm_config, workers)
-    weights, items = engine_identity(vllm_config, workers.call if workers else None, revision or dummy_weights)
-    if dummy_weights:
-        items["load_format"] = "dummy"  # state that no update replaces still comes from the loader
+    has_dummy_weights = source_of(vllm_config.model_config, vllm_config.load_config).load_format == "dummy"
+    if has_dummy_weights and not revision and workers is not None:
+        revision = workers.weights.loaded_name  # their checksum
+    weights, items = engine_identity(vllm_config, workers.call if workers else None, revision)
+    if has_dummy_weights:
+        # The operator's revision may name the real weights. State that no update replaces also comes from the loader.
+        items["load_format"] = "dummy"
     items = token_record_items(vllm_config) | items
     logger.info("p2pkv: replicas share with this engine if they also have %s and %s", weights, items)
     warn_if_path_remains(vllm_config)
@@ -149,12 +152,6 @@ def common_fields(
         # vLLM 0.32 has no lookahead: each hash ends with its own block.
         "hash_lookahead_tokens": getattr(vllm_config, "num_hash_lookahead_tokens", 0),
     }
-
-
-def _dummy_weights(vllm_config: VllmConfig, workers: EngineWorkers | None) -> str | None:
-    """Return the identifier of the random weights with which an engine awaits its trainer, if it has such weights."""
-    is_dummy = source_of(vllm_config.model_config, vllm_config.load_config).load_format == "dummy"
-    return workers.weights.loaded_name if is_dummy and workers is not None else None
 
 
 def checked(layout: Layout) -> Layout:
