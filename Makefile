@@ -275,7 +275,7 @@ test-e2e: vllm-newest test-connectors $(VENV_S3)/.stamp ## two real vLLM replica
 
 # Dynamo opens ports on all interfaces, so it gets a network namespace that has only loopback.
 .PHONY: test-dynamo
-test-dynamo: environments .venv-dynamo/.stamp ## real NVIDIA Dynamo on the vLLM that it requires (needs root, iproute2, micromamba)
+test-dynamo: environments .venv-dynamo/.stamp $(VENV_ROUTERS)/.stamp ## real NVIDIA Dynamo on the vLLM that it requires (needs root, iproute2, micromamba)
 	@CI=true unshare --net sh -c 'ip link set lo up && exec "$$@"' sh $(PYTEST) tests/dynamo --timeout=600 --durations=5
 
 .venv-dynamo/.stamp: requirements/dynamo.txt scripts/setup-dynamo.sh | environments

@@ -84,7 +84,6 @@ def start_vllm(stack, agent, port, events_port, replay_port):
     return start(stack, f"vllm-{port}", command, P2PKV_SOCKET=agent.socket)
 
 
-@pytest.mark.skipif(not VLLM_ROUTER.exists(), reason="needs make bench-setup")
 def test_vllm_router_routes_to_the_arena(new_stack):
     with new_stack() as stack:
         agents = stack.cluster.start(2, capacity="256MiB")
