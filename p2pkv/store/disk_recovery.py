@@ -95,8 +95,10 @@ def drop_beyond(core: _native.Store, size: int) -> int:
 
 def records_in_eviction_order(core: _native.Store, layouts: Sequence[Layout]) -> bytes:
     """Return a record per block, numbered so that a restart restores the current eviction order."""
-    by_slot_size = {disk_slot_bytes(each): each.namespace for each in layouts}
-    places = (place for namespace in by_slot_size.values() for place in core.next(namespace, ORDERED_BLOCKS_MAX)[1])
+    by_slot_size = {disk_slot_bytes(layout): layout.namespace for layout in layouts}
+    places: list[bytes] = []
+    for namespace in by_slot_size.values():
+        places += core.next(namespace, ORDERED_BLOCKS_MAX, queued=True)[1]  # retired blocks are queued
     records = b"".join(
         core.record_range(core.lookup_range(int.from_bytes(namespace, "little"), [place[8:] for place in run]))
         for namespace, run in groupby(places, lambda place: place[:8])

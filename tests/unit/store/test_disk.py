@@ -102,6 +102,17 @@ def test_blocks_survive_restart(tmp_path: Path, layout: MakeLayout, key: Key) ->
     assert all(get(disk, ours.namespace, key(i)) == content(i) for i in range(50) if i != 7)
 
 
+def test_retired_blocks_survive_a_clean_restart(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours = layout(SIZE)
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        disk.register(ours)
+        disk.core.set_retired(ours.namespace, True)
+        for i in range(5):
+            assert put(disk, ours.namespace, key(i), content(i))
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        assert (disk.restored_blocks, disk.startup_loss) == (5, None)
+
+
 def reopened(path: Path, capacity: int = 16 * MIB) -> DiskStore:
     """Reopen the directory as a new process would, after the old one died and lost its lock."""
     copy = path.with_name(path.name + "'")
