@@ -224,6 +224,19 @@ def test_an_agents_restart_withdraws_only_the_lost_blocks(node, keeper):
     eventually(lambda: engine.router.held() == sibling.router.held() == expected, 30)
 
 
+def test_blocks_are_withdrawn_while_the_agent_is_down_and_return_with_it(node, monkeypatch):
+    monkeypatch.setattr(service, "OUTAGE_S", 0)
+    node.use_new_agent(keeper=True)
+    engine = node.start()
+    prompts = [compute(engine) for _ in range(4)]
+    engine.router.wait_for(*prompts)
+    node.agent.kill()
+    engine.router.wait_for()
+    node.agent.launch()
+    node.agent.ready()
+    engine.router.wait_for(*prompts)
+
+
 @pytest.mark.long
 def test_demoted_blocks_move_to_storage(node, tmp_path):
     disk = {"disk.path": tmp_path / "disk", "disk.capacity": "256MiB", "disk.write": "all"}

@@ -24,11 +24,19 @@ def request_deadline() -> float:
 
 
 def keep_attached(
-    socket: str | None, name: str, serve: Callable[[Connection], None], hang_timeout_s: float = math.inf
+    socket: str | None,
+    name: str,
+    serve: Callable[[Connection], None],
+    hang_timeout_s: float = math.inf,
+    before_attempt: Callable[[], None] = lambda: None,
 ) -> ReconnectThread:
-    """Return an unstarted thread that passes each new connection to ``serve``, and closes the connection afterwards."""
+    """Return an unstarted thread that passes each new connection to ``serve``, and closes the connection afterwards.
+
+    The thread calls ``before_attempt`` before each attempt to connect.
+    """
 
     def attach() -> None:
+        before_attempt()
         connection = Connection(socket or find_socket(), name=name, deadline=request_deadline())
         with contextlib.closing(connection):
             connection.watch(hang_timeout_s)

@@ -5,8 +5,9 @@ Dynamo and llm-d count a block's ``BlockStored`` events, so none may be repeated
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -23,7 +24,7 @@ MEDIA: Final = {Tier.DRAM: MEDIUM_CPU, Tier.SSD: MEDIUM_STORAGE}
 
 
 class _Block(msgspec.Struct, gc=False):
-    tier: Tier
+    tier: Tier  # GONE while the block is withdrawn
     description: bytes
     snapshot: int
 
@@ -53,16 +54,27 @@ class ReportedBlocks:
             unlisted = [block for block in batch if self._blocks[block].snapshot != self._snapshot]
             yield self.apply(BlockChange(block, Tier.GONE) for block in unlisted)
 
+    def withdraw_all(self) -> Iterator[list[Any]]:
+        """Withdraw all blocks in batches, and yield the events of each. Their descriptions stay."""
+        blocks = iter(self._blocks.values())
+        for _ in range(0, len(self._blocks), BATCH_BLOCKS):
+            removed: defaultdict[Tier, list[EventHash]] = defaultdict(list)
+            for block in itertools.islice(blocks, BATCH_BLOCKS):
+                if block.tier is not Tier.GONE:
+                    removed[block.tier].append(decode_hashes(block.description).block_hash)
+                    block.tier = Tier.GONE
+            yield self._removed(removed)
+
     def apply(self, changes: Iterable[BlockChange]) -> list[Any]:
         """Record the changes of one response, and return their events."""
         runs: list[tuple[Tier, list[Description]]] = []
         removed: defaultdict[Tier, list[EventHash]] = defaultdict(list)
         for change in changes:
             known = self._blocks.get(change.block)
-            if known is not None and known.tier is change.tier:
-                known.snapshot = self._snapshot
-                continue
-            if known is not None:
+            if known is not None and known.tier is not Tier.GONE:
+                if known.tier is change.tier:
+                    known.snapshot = self._snapshot
+                    continue
                 removed[known.tier].append(decode_hashes(known.description).block_hash)
             description = _decode(change)
             if description is None:
@@ -71,10 +83,13 @@ class ReportedBlocks:
             _extend_runs(runs, change.tier, description)
             self._blocks[change.block] = _Block(change.tier, change.description, self._snapshot)
         # Removals come last, because llm-d cannot resolve a parent that has left its last tier.
-        events = [self._stored(tier, run) for tier, run in runs]
-        for tier, hashes in removed.items():
-            events.append(BlockRemoved(block_hashes=hashes, medium=MEDIA[tier], group_idx=self._group))
-        return events
+        return [self._stored(tier, run) for tier, run in runs] + self._removed(removed)
+
+    def _removed(self, by_tier: Mapping[Tier, list[EventHash]]) -> list[Any]:
+        return [
+            BlockRemoved(block_hashes=hashes, medium=MEDIA[tier], group_idx=self._group)
+            for tier, hashes in by_tier.items()
+        ]
 
     def _stored(self, tier: Tier, run: Sequence[Description]) -> Any:
         first = run[0]

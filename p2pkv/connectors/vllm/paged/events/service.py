@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
@@ -24,6 +25,8 @@ POLL_S: Final = 0.05
 """The interval between requests to the agent while neither side has a backlog."""
 YIELD_S: Final = 0.005
 """The pause between the batches of a backlog, which leaves most of the time to the scheduler and the agent."""
+OUTAGE_S: Final = 10.0
+"""The time without an agent after which its blocks are withdrawn. A restart takes less, and then causes no events."""
 
 
 def event_layout(layouts: Sequence[Layout]) -> Layout | None:
@@ -72,7 +75,8 @@ class NodeEvents:
         self._resets = 0  # those that the reported blocks reflect
         self._dropped_blocks = 0  # those that the agent has counted
         self._is_started = False
-        self._thread = keep_attached(socket, "p2pkv KV event reporting", self._serve)
+        self._withdraw_at = math.inf  # unless the agent answers again before
+        self._thread = keep_attached(socket, "p2pkv KV event reporting", self._serve, before_attempt=self._on_detached)
         core.before_workers_stop(self.close)  # vLLM closes its publisher before the connector
         core.observe_events(self._on_step)
 
@@ -106,6 +110,13 @@ class NodeEvents:
 
     def _layout_to_report(self) -> Layout | None:
         return None if self._has_failed else event_layout(self._layouts())
+
+    def _on_detached(self) -> None:
+        """Withdraw the node's blocks once the agent has been away for too long, because the engine cannot load them."""
+        if time.monotonic() >= self._withdraw_at:
+            self._withdraw_at = math.inf
+            self._publish(self._reported.withdraw_all())
+        self.outbox.add([], self._resets)  # the engine may have become idle
 
     def _serve(self, connection: Connection) -> None:
         layout = self._layout_to_report()
@@ -154,21 +165,22 @@ class NodeEvents:
             dropped_blocks=self.own.dropped_blocks - self._dropped_blocks,
         )
         response = connection.request(request, CatalogChanges, deadline=request_deadline())
+        self._withdraw_at = time.monotonic() + OUTAGE_S
         self.own.confirm(request.described)
         self._dropped_blocks += request.dropped_blocks
         if response.starts_snapshot:
             self._reported.start_snapshot()
         self.outbox.add(self._reported.apply(response.changes), self._resets)
         if response.ends_snapshot:
-            self._remove_unlisted()
+            self._publish(self._reported.remove_unlisted())
         return response.has_more or self.own.has_unsent
 
     def _remove_all(self) -> None:
         self._reported.start_snapshot()
-        self._remove_unlisted()
+        self._publish(self._reported.remove_unlisted())
 
-    def _remove_unlisted(self) -> None:
-        for events in self._reported.remove_unlisted():
+    def _publish(self, batches: Iterable[Sequence[Any]]) -> None:
+        for events in batches:
             self.outbox.add(events, self._resets)
             while not self._thread.closed.wait(YIELD_S) and self.outbox.is_full:
                 self.outbox.add([], self._resets)  # the engine may have become idle
