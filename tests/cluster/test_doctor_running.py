@@ -59,6 +59,35 @@ def test_an_edited_file_that_cannot_start_fails(shell: Config, tmp_path: Path) -
     assert done.returncode == 1 and "FAIL arena" in done.stdout and "FAIL peer port" in done.stdout
 
 
+@pytest.mark.parametrize("socket_is_chosen", [False, True])
+def test_an_agent_with_another_socket_is_recognized_on_its_ports(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, socket_is_chosen: bool
+) -> None:
+    (agent,) = cluster.start()
+    unused = str(cluster.directory / "default.sock")
+    monkeypatch.delenv("P2PKV_SOCKET", raising=False)
+    monkeypatch.setattr("p2pkv.cli.ops.doctor.find_socket", lambda: unused)
+    monkeypatch.setattr("p2pkv.cli.ops.doctor.SYSTEM", str(cluster.directory / "system"))
+    monkeypatch.setattr(Config, "socket_path", unused)
+    settings = {"peer.port": agent.peer_port, "http.port": agent.http_port, "state_dir": ":memory:"}
+    settings |= {"transport.kind": "tcp", "store.capacity": "16MiB"}
+    if socket_is_chosen:
+        settings["engine.socket"] = unused
+    checks = {check.name: check for check in examine(load(environ={}, overrides=settings.items()))}
+    if not socket_is_chosen:
+        assert f"process {agent.pid} " in checks["agent"].value and not failed(checks)
+        return
+    assert failed(checks) == {"peer port", "http port"}  # a second agent could not start
+    for name in failed(checks):
+        assert "p2pkv agent" in checks[name].value
+        assert str(agent.socket) in checks[name].hint and "Stop" not in checks[name].hint
+
+
+def test_another_programs_port_is_not_attributed_to_an_agent(shell: Config) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert in_agent.find_socket_by_port(taken.getsockname()[1]) == ""
+
+
 def test_a_restart_frees_what_the_agent_holds() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

@@ -40,6 +40,8 @@ CHECKS_S: Final = 60.0
 CONNECT_S: Final = 5.0
 ACCEPT_PAUSE_S: Final = 1.0
 REPORT_BYTES_MAX: Final = 1 << 20
+TCP_LISTEN: Final = "0A"
+"""The state of a listening socket in /proc/net/tcp."""
 
 
 class Room(msgspec.Struct, frozen=True):
@@ -76,6 +78,20 @@ def find_process(path: str) -> int:
         if user and int(user[1]) in users:
             return int(pid)
     return 0
+
+
+def find_socket_by_port(port: int) -> str:
+    """Return the engine socket of the agent that listens on a TCP port, or "". Another user's agent needs root."""
+    table = read_text(Path("/proc/net/unix"))
+    for pid in map(int, re.findall(r"@p2pkv-agent-\S+-(\d+)$", table, re.MULTILINE)):
+        files = _open_files(pid)
+        listening = [row for row in _tcp_sockets(files) if row[3] == TCP_LISTEN]
+        if port not in map(_local_port, listening):
+            continue
+        for inode, path in re.findall(r" (\d+) (/.*)$", table, re.MULTILINE):
+            if f"socket:[{inode}]" in files and find_process(path) == pid:
+                return str(path)
+    return ""
 
 
 def ask(pid: int) -> Report:
@@ -164,12 +180,28 @@ def _room(arena: int) -> Room:
 
 def _ports() -> tuple[int, ...]:
     """Return the agent's local TCP ports, which a setting of 0 does not reveal."""
+    sockets = _tcp_sockets(_open_files(os.getppid()))
+    return tuple({_local_port(row) for row in sockets})
+
+
+def _open_files(pid: int) -> set[str]:
+    """Return the targets of a process's descriptors, or none if it has exited or belongs to another user."""
     files = set()
-    for descriptor in Path(f"/proc/{os.getppid()}/fd").glob("*"):
-        with contextlib.suppress(OSError):
-            files.add(os.readlink(descriptor))
+    with contextlib.suppress(OSError):
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):
+                files.add(os.readlink(descriptor))
+    return files
+
+
+def _tcp_sockets(files: set[str]) -> list[list[str]]:
+    """Return the rows of /proc/net/tcp and tcp6 that describe one of these open files."""
     rows = [line.split() for kind in ("tcp", "tcp6") for line in read_text(Path("/proc/net", kind)).splitlines()[1:]]
-    return tuple({int(row[1].rpartition(":")[2], 16) for row in rows if f"socket:[{row[9]}]" in files})
+    return [row for row in rows if f"socket:[{row[9]}]" in files]
+
+
+def _local_port(row: list[str]) -> int:
+    return int(row[1].rpartition(":")[2], 16)
 
 
 def _main() -> None:

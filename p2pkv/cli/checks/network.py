@@ -7,6 +7,7 @@ import os
 import socket
 import stat
 from pathlib import Path
+from typing import Final
 
 from p2pkv.agent.engine.server import group_id, set_permissions
 from p2pkv.agent.engine.tenants import Tenants
@@ -19,6 +20,8 @@ from p2pkv.gossip.auth.tls import Tls
 from p2pkv.paths import SOCKET_PATH_BYTES_MAX
 from p2pkv.web.tls import HttpTls
 from p2pkv.wire.peer import Address
+
+IN_USE: Final = "in use"
 
 
 def agent_is_listening(path: str) -> bool:
@@ -58,7 +61,7 @@ def check_port(host: str, port: int, setting: str, *, running: bool = False, dat
             if running:
                 return ok(f"{value}: in use; an agent runs here")
             hint = f"Stop the process that listens on it (ss -ltnp), or set {setting}; 0 = any free port."
-            return fail(f"{value}: in use", hint)
+            return fail(f"{value}: {IN_USE}", hint)
         if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
             hint = f"Set {setting.replace('.port', '.host')} to a local address (see `ip address`)."
             return fail(f"{value}: not an address of this host", hint)

@@ -68,6 +68,30 @@ def examine_running(path: str, config: Config, given: Collection[str]) -> list[C
     return list({check.name: check for check in (here[0], *own, *here)}.values())
 
 
+def examine_beside(checks: list[Check], config: Config, given: Collection[str]) -> list[Check]:
+    """Return ``checks``, corrected for an agent that has the configured ports but another engine socket.
+
+    Unless the user has chosen a socket, that agent is the one to examine. Otherwise the settings describe a second
+    agent, which needs ports of its own.
+    """
+    ports = {"peer port": ("peer.port", config.peer.port), "http port": ("http.port", config.http.port)}
+    socket_is_chosen = bool(config.engine.socket or os.environ.get("P2PKV_SOCKET"))
+    corrected = {check.name: check for check in checks}
+    for check in checks:
+        if check.name not in ports or not check.value.endswith(network.IN_USE):
+            continue
+        setting, port = ports[check.name]
+        path = in_agent.find_socket_by_port(port)
+        if not path:
+            continue
+        if not socket_is_chosen and (of_agent := examine_running(path, config, given)):
+            return of_agent
+        value = f"{check.value} by a p2pkv agent with another engine socket"
+        hint = f"To check that agent, set engine.socket to {path}. To start a second one, set {setting}."
+        corrected[check.name] = msgspec.structs.replace(check, value=value, hint=hint)
+    return list(corrected.values())
+
+
 def _from_outside(agent: Check, path: str, pid: int, config: Config, given: Collection[str] = ()) -> list[Check]:
     checks: list[PendingCheck] = [(Group.RUNTIME, AGENT, lambda: agent)]
     local = local_checks(config, running=path)

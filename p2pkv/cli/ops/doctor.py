@@ -115,7 +115,9 @@ def examine(config: Config, given: Collection[str] = ()) -> list[Check]:
     chosen = config.engine.socket or os.environ.get("P2PKV_SOCKET") or os.path.exists(path)
     if not chosen and in_agent.find_process(system := f"{SYSTEM}/agent.sock"):
         path = system  # the service has not created its socket yet
-    return running.examine_running(path, config, given) or run_checks(local_checks(config))
+    if of_agent := running.examine_running(path, config, given):
+        return of_agent
+    return running.examine_beside(run_checks(local_checks(config)), config, given)
 
 
 def _keys_in_file(config: Path | None) -> list[str]:
