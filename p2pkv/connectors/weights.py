@@ -129,7 +129,7 @@ def tensors_of(file: Path, file_name: str) -> list[TensorRange]:
                     for (start, end), shape in [(entry["data_offsets"], entry["shape"])]
                     for rows in [shape[0] if len(shape) == 2 and EMBEDDINGS.search(name) else 0]
                 ]
-            except (ValueError, TypeError, KeyError, AttributeError):
+            except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
                 pass  # not a valid safetensors file
     named: list[TensorRange] = []
     # PyTorch's format is an archive, whose directory has a checksum of each tensor.

@@ -79,7 +79,7 @@ class EstimatesFile:
             kept = msgspec.json.decode(data, type=_File)
         except FileNotFoundError:
             return 0
-        except (OSError, msgspec.DecodeError) as error:
+        except (OSError, RecursionError, msgspec.DecodeError) as error:
             log.warning("cannot read the saved throughput estimates, so peers will be measured again: %s", error)
             return 0
         file_age_s = self._moment().since(kept.saved_at or Moment(kept.written_at))

@@ -206,7 +206,7 @@ def _next_identity(directory: Path) -> tuple[NodeId, int]:
         saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
     except FileNotFoundError:
         return _new_node(), 1
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         log.warning("identity file %s is corrupt; generating a new node id", path)
         return _new_node(), 1
     return NodeId(int(saved.node, 16)), saved.epoch + 1

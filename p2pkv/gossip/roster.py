@@ -134,7 +134,7 @@ def _read(path: Path) -> _File | None:
             raise ValueError(f"format {found.format} is unknown")
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
         log.warning("cannot read the list of known agents in %s: %s", path, error)
         return None
     return found

@@ -66,7 +66,10 @@ def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | N
         for line in response:
             if not line.startswith(b"data: ") or line.strip() == b"data: [DONE]":
                 continue
-            event = json.loads(line[6:])
+            try:
+                event = json.loads(line[6:])
+            except (ValueError, RecursionError) as error:
+                raise ProcessFailed(f"the replica sent a malformed event: {error}") from None
             for choice in event.get("choices", []):
                 new = choice.get("token_ids") or []
                 if new and first is None:

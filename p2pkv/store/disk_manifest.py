@@ -53,7 +53,7 @@ def read_manifest(directory: Path, capacity_bytes: int) -> tuple[DiskManifest, s
         manifest = msgspec.json.decode(data, type=DiskManifest)
     except FileNotFoundError:
         return new, f"{MANIFEST} is missing"
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         return new, f"{MANIFEST} is damaged ({error})"
     fits = PAGE_BYTES <= manifest.extent_bytes <= capacity_bytes // 2 and manifest.extent_bytes % PAGE_BYTES == 0
     return (manifest, "") if fits else (new, f"the extent size in {MANIFEST} does not suit disk.capacity")

@@ -52,7 +52,7 @@ class MountGuard:
         self._lock = threading.Lock()
         self._known: Mount | None = None
         if self._file is not None:
-            with contextlib.suppress(OSError, msgspec.DecodeError):
+            with contextlib.suppress(OSError, RecursionError, msgspec.DecodeError):
                 self._known = msgspec.json.decode(self._file.read_bytes(), type=Mount)
 
     @property

@@ -67,7 +67,9 @@ class Engine:
 
             def do_GET(self) -> None:
                 engine.answers_probes.wait(30)
-                if self.path == "/v1/models":
+                if self.path in engine.raw_responses:
+                    self.answer(engine.raw_responses[self.path])
+                elif self.path == "/v1/models":
                     common = {"owned_by": engine.kind, "max_model_len": engine.context_tokens}
                     base, *adapters = engine.models
                     listed = [
@@ -259,6 +261,8 @@ class Engine:
         self.step_s = TOKEN_S
         self.recorded: tuple[int, str] | None = None
         """The status and body of a real engine's response, which answers every inference request."""
+        self.raw_responses: dict[str, bytes] = {}
+        """Bodies that replace the usual responses to GET requests, by path."""
         self.drops = 0
         """The number of upcoming requests whose connection the engine closes."""
         self.answers_probes.set()

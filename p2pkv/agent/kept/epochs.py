@@ -34,7 +34,7 @@ def kept_since(identity: Identity, keeper: str) -> int:
     if identity.directory is None:
         return identity.epoch
     path = identity.directory / FILE
-    with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), open(path, "rb") as file:
+    with contextlib.suppress(OSError, ValueError, RecursionError, msgspec.MsgspecError), open(path, "rb") as file:
         saved = msgspec.json.decode(file.read(BYTES_MAX), type=_File)
         is_own = saved.format == FORMAT and saved.node == str(identity.node)
         same_keeper = os.path.realpath(saved.keeper) == os.path.realpath(keeper)  # /var/run is a link to /run

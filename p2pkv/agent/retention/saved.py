@@ -77,7 +77,7 @@ def take(directory: Path, ttl_max_s: float, on_lost: Callable[[str], None] = log
             raise ValueError(f"format {found.format} is unknown")
     except FileNotFoundError:
         return []
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
         on_lost(f"cannot read the retention leases in {path}, so their blocks can be evicted: {error}")
         return []
     moment, now, entries = Moment.now(), time.monotonic(), []

@@ -47,7 +47,7 @@ class WriteBudgetFile:
             saved = await asyncio.to_thread(self._read)
         except FileNotFoundError:
             return
-        except (OSError, ValueError, msgspec.DecodeError) as error:
+        except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
             log.warning("cannot read %s, so disk.write_max_per_day begins a new day: %s", self._path, error)
             return
         file_age_s = max(0.0, Moment.now().since(saved.saved_at))

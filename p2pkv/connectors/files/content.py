@@ -119,7 +119,8 @@ def _weight_files(listing: Listing) -> tuple[set[str], set[str]]:
     top = {name for name in listing.files if "/" not in name and name.endswith(WEIGHT_SUFFIXES)}
     indexed: set[str] = set()
     if index := listing.files.get("model.safetensors" + INDEX_SUFFIX):
-        with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):  # the engine cannot use it either
+        # The engine cannot use a malformed index either.
+        with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
             indexed = set(json.loads(_small_text(index))["weight_map"].values()) & set(listing.files)
     weights = indexed | {name for name in top if name.endswith(".safetensors")} or top
     return weights, weights - indexed if indexed else set()
@@ -175,7 +176,7 @@ def _not_downloaded(location: Location) -> dict[str, str]:
 def _only_samples(generation_config: Path) -> bool:
     try:
         return all(map(SAMPLING_DEFAULTS.fullmatch, json.loads(_small_text(generation_config))))
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, RecursionError):
         return False
 
 

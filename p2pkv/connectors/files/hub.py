@@ -73,5 +73,5 @@ def listed_files(snapshot: Path) -> dict[str, tuple[int, str]]:
             for name, entry in tree["files"].items()
             if name.startswith(inner)
         }
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return {}

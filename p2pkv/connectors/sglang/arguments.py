@@ -158,8 +158,8 @@ def _comparable(name: str, value: object) -> tuple[object, list[str]]:
         return part
 
     if isinstance(value, str) and value.lstrip().startswith("{"):
-        with contextlib.suppress(ValueError):
-            value = json.loads(value)
+        with contextlib.suppress(ValueError, RecursionError):
+            return convert(json.loads(value)), paths
     return convert(value), paths
 
 

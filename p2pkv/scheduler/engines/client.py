@@ -9,13 +9,13 @@ import asyncio
 import io
 import socket
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 import aiohttp
 import msgspec
 from yarl import URL
 
-from p2pkv.config.files import encoding_of
+from p2pkv.config.files import TOO_DEEP, encoding_of
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.auth.watched import Watched
 from p2pkv.scheduler.engines.raw_headers import raw_headers
@@ -41,6 +41,16 @@ NOT_CONNECTED: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutE
 """The exceptions that mean no connection was established, so the engine cannot have received the request."""
 HEADER_BYTES_MAX: Final = 64 << 10
 """Maximum size in bytes of a header line in an engine's response."""
+
+_Response = TypeVar("_Response")
+
+
+def decode_response(body: bytes, kind: type[_Response]) -> _Response:
+    """Decode an engine's JSON response. Raise ``msgspec.DecodeError`` if it is malformed or nested too deeply."""
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except RecursionError:
+        raise msgspec.DecodeError(TOO_DEEP) from None
 
 
 def status_of(error: Exception) -> int:

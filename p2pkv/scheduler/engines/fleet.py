@@ -22,7 +22,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engines.aborts import STOPPING_S
-from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason, status_of
+from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, decode_response, reason, status_of
 from p2pkv.scheduler.engines.endpoint import PAUSE_S, SLOW_PROBE_S, Endpoint, ServedModel, parse_endpoint
 from p2pkv.scheduler.engines.load import EngineLoad, read_load
 from p2pkv.scheduler.engines.pauses import probe_paused, probe_stopping
@@ -488,7 +488,7 @@ class Fleet:
 
     async def _fetch_models(self, endpoint: Endpoint, timeout_s: float, authorization: str = "") -> None:
         data = await self._client.get(f"{endpoint.url}/v1/models", authorization, within_s=timeout_s)
-        listed = msgspec.json.decode(data, type=_Models).data
+        listed = decode_response(data, _Models).data
         endpoint.kind = (listed[0].owned_by or "") if listed else ""
         endpoint.set_models(
             {model.id: ServedModel(model.root or model.id, model.parent or "", model.max_model_len) for model in listed}

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.scheduler.engines.client import FAILURES, EngineClient, status_of
+from p2pkv.scheduler.engines.client import FAILURES, EngineClient, decode_response, status_of
 from p2pkv.scheduler.engines.endpoint import Endpoint
 
 IS_PAUSED: Final = "/is_paused"
@@ -43,7 +43,7 @@ async def probe_paused(client: EngineClient, engine: Endpoint) -> bool | None:
         if route == READY:
             return False
         engine.pausable = True
-        return msgspec.json.decode(answer, type=_PauseState).is_paused
+        return decode_response(answer, _PauseState).is_paused
     except FAILURES as error:
         status = status_of(error)
         if route == READY and status == 503:

@@ -63,7 +63,7 @@ def read_note(objects: StorageBackend, name: str) -> CapacityNote | None:
         if objects.read(name, memoryview(bytearray()), memoryview(text)) is None:
             return None
         return msgspec.json.decode(text, type=CapacityNote)
-    except (WrongLength, msgspec.DecodeError):
+    except (WrongLength, RecursionError, msgspec.DecodeError):
         return None
 
 

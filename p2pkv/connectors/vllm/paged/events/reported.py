@@ -119,7 +119,7 @@ def _decode(change: BlockChange) -> Description | None:
         return None
     try:
         return decode_description(change.description)
-    except (msgspec.DecodeError, UnicodeError):
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
         logger.warning_once("p2pkv: KV events omit blocks that another client has described in an unknown format")
         return None
 

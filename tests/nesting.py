@@ -1,0 +1,11 @@
+"""Deeply nested values, which are valid as both JSON and YAML."""
+
+DEPTHS = (150, 300, 900, 5_000)
+"""The parsers accept the smaller depths, at which a later copy, comparison or encoding can still overflow the stack."""
+
+
+def nested_values(depths: tuple[int, ...] = DEPTHS) -> list[str]:
+    """Return an array and an object of each depth."""
+    arrays = ["[" * depth + "]" * depth for depth in depths]
+    objects = ['{"a": ' * depth + "1" + "}" * depth for depth in depths]
+    return arrays + objects
