@@ -18,7 +18,7 @@ class Moment(msgspec.Struct, frozen=True):
     @classmethod
     def now(cls) -> Moment:
         """Return the current time."""
-        return cls(time.time(), _boot_id(), boot_s())
+        return cls(time.time(), boot_id(), boot_s())
 
     def since(self, earlier: Moment) -> float:
         """Return the seconds since ``earlier``. Across a reboot, this uses the wall clock and can be negative."""
@@ -32,7 +32,8 @@ def boot_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def _boot_id() -> str:
+def boot_id() -> str:
+    """Return the kernel's identifier of the current boot, or "" if it is unreadable."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from p2pkv.agent.pool.bundle import takes_part
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
+from p2pkv.clock import boot_id
 from p2pkv.config import Config
 from p2pkv.gossip.addresses import own_name
 from p2pkv.gossip.identity import Identity
@@ -95,8 +97,7 @@ def _host_id() -> str:
     """Return a host id built from the kernel's boot id and the inode of the network namespace. Agents get the same id
     if they share both the kernel and the network namespace.
     """
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot}/{Path('/proc/self/ns/net').stat().st_ino}"
-    except OSError:
-        return socket.gethostname()
+    if boot := boot_id():
+        with contextlib.suppress(OSError):
+            return f"{boot}/{Path('/proc/self/ns/net').stat().st_ino}"
+    return socket.gethostname()

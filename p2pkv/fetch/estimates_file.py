@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.atomic_files import replace_file
 from p2pkv.clock import Moment
 from p2pkv.fetch.estimates import SavedEstimate
 from p2pkv.fetch.health import PeerHealth
@@ -130,9 +130,7 @@ class EstimatesFile:
 
 def _write(path: Path, file: _File) -> None:
     """Replace the estimates file atomically. Runs in a daemon thread, so it cannot delay the process's exit."""
-    temporary = path.with_suffix(".new")
     try:
-        temporary.write_bytes(msgspec.json.encode(file))
-        os.replace(temporary, path)
+        replace_file(path, msgspec.json.encode(file), sync=None)
     except OSError as error:
         log.warning("cannot save the throughput estimates: %s", error)

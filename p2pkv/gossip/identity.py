@@ -24,6 +24,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from p2pkv.atomic_files import replace_file
 from p2pkv.errors import ConfigError
 from p2pkv.paths import default_state_dir
 from p2pkv.types import NodeId
@@ -90,7 +91,7 @@ class Identity:
             identity._write()
             # Written last: a crash before this point costs one more new id, but never duplicates one.
             if machine and machine != saved_machine:
-                _replace(directory / MACHINE, machine)
+                replace_file(directory / MACHINE, machine, sync=os.fsync)
             undo.pop_all()
         return identity
 
@@ -141,7 +142,8 @@ class Identity:
 
     def _write(self) -> None:
         assert self.directory is not None
-        _replace(self.directory / FILE, msgspec.json.encode(_Saved(str(self.node), self.epoch)) + KEPT_MARK * self.kept)
+        content = msgspec.json.encode(_Saved(str(self.node), self.epoch)) + KEPT_MARK * self.kept
+        replace_file(self.directory / FILE, content, sync=os.fsync)
 
     def close(self) -> None:
         """Release the lock on the state directory."""
@@ -186,15 +188,6 @@ def _read(path: Path) -> bytes:
         return path.read_bytes().strip()
     except OSError:
         return b""
-
-
-def _replace(path: Path, content: bytes) -> None:
-    temporary = path.with_suffix(".new")
-    with open(temporary, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(temporary, path)
 
 
 def _next_identity(directory: Path) -> tuple[NodeId, int]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import time
 from collections.abc import Iterable
 from functools import partial
@@ -16,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.atomic_files import replace_file
 from p2pkv.file_threads import FileWriter
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState, PeerView
@@ -141,5 +141,4 @@ def _read(path: Path) -> _File | None:
 
 
 def _write(path: Path, file: _File | None) -> None:
-    (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(file))
-    os.replace(new, path)
+    replace_file(path, msgspec.json.encode(file), sync=None)

@@ -34,6 +34,7 @@ import msgspec
 import xxhash
 
 from p2pkv import _native
+from p2pkv.atomic_files import replace_file
 from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import PAGE_BYTES, BlockRange, LeaseLimits, StoreStats
 from p2pkv.store.disk_files import (
@@ -49,7 +50,6 @@ from p2pkv.store.disk_files import (
     lock_directory,
     open_blocks,
     replace_fd,
-    replace_file,
 )
 from p2pkv.store.disk_manifest import DiskLayouts, DiskManifest, read_manifest
 from p2pkv.store.disk_recovery import (
@@ -478,7 +478,7 @@ class DiskStore:
         self._journal_deletions()
         with self._compaction_lock:
             self._journal.sync()
-            replace_file(self.directory / POSITION, position)
+            replace_file(self.directory / POSITION, position, sync=os.fdatasync, mode=0o600)
             self.position = position
 
     def _journal_deletions(self) -> None:

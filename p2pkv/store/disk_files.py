@@ -145,12 +145,6 @@ def open_blocks(path: Path, size: int) -> int:
     return fd
 
 
-def replace_file(path: Path, content: bytes) -> None:
-    """Replace a file atomically."""
-    write_synced(new := path.with_name(f"{path.name}.new"), os.O_CREAT | os.O_TRUNC, content)
-    os.replace(new, path)
-
-
 def write_synced(path: Path, flags: int, content: bytes) -> None:
     """Open a file with additional flags, write to it, and wait for the device."""
     with open(os.open(path, os.O_WRONLY | flags, 0o600), "wb") as file:

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from p2pkv import _native
+from p2pkv.atomic_files import replace_file
 from p2pkv.errors import ConfigError
 from p2pkv.store.base import PAGE_BYTES, extent_bytes_for, slot_bytes_for
 from p2pkv.store.discards import Discards, describe_blocks
@@ -124,12 +125,8 @@ class DiskLayouts:
         """Replace the manifest atomically. ``blocks`` is the number of blocks at a clean shutdown."""
         with self._lock:
             manifest = msgspec.structs.replace(self._manifest, layouts=self.all(), blocks=blocks)
-            new = self._directory / f"{MANIFEST}.new"
-            with open(new, "wb") as file:
-                file.write(msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
-                file.flush()
-                os.fsync(file.fileno())
-            os.replace(new, self._directory / MANIFEST)
+            content = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
+            replace_file(self._directory / MANIFEST, content, sync=os.fsync)
 
     def _open(self, layout: Layout) -> bool:
         if opened := self._core.open(layout.namespace, layout.block_bytes, disk_slot_bytes(layout)):

@@ -204,7 +204,7 @@ def test_deletes_on_a_hung_tier_leave_threads_for_other_work(host):
     assert host.https("/v1/retain", PROMPT)[0] == 200
 
 
-@pytest.mark.parametrize("name", ["config", "state/identity.new"])
+@pytest.mark.parametrize("name", ["config", "state/identity.json.new"])
 def test_sigterm_ends_a_startup_that_hangs(host, name):
     host.hang(name)
     agent = host.launch()

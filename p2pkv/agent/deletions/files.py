@@ -14,8 +14,9 @@ import msgspec
 import xxhash
 
 from p2pkv.agent.deletions.log import DeletionLog
+from p2pkv.atomic_files import replace_file
 from p2pkv.file_threads import FileWriter
-from p2pkv.store.disk_files import replace_file, write_synced
+from p2pkv.store.disk_files import write_synced
 from p2pkv.wire.deletions import Batch, Position, Start, SummaryRow
 
 log = logging.getLogger(__name__)
@@ -132,7 +133,7 @@ class RecordFile:
             return partial(write_synced, self.path, os.O_APPEND, content)
         content = frame(self._header) + frame(self._snapshot())
         self._room_bytes = len(content) + SLACK_BYTES
-        return partial(replace_file, self.path, content)
+        return partial(replace_file, self.path, content, sync=os.fdatasync, mode=0o600)
 
 
 class LogFile:

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.atomic_files import replace_file
 from p2pkv.gossip.identity import Identity
 
 log = logging.getLogger(__name__)
@@ -43,9 +44,7 @@ def kept_since(identity: Identity, keeper: str) -> int:
     content = msgspec.json.encode(_File(FORMAT, str(identity.node), keeper, identity.epoch))
     try:  # no fsync: the memory does not survive a power failure either
         identity.mark_kept(False)
-        new = path.with_suffix(".new")
-        new.write_bytes(content)
-        os.replace(new, path)
+        replace_file(path, content, sync=None)
         identity.mark_kept(True)
     except OSError as error:
         log.warning("cannot write %s, so the next start will be a cold start: %s", path, error)

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.retention.table import Entry
+from p2pkv.atomic_files import replace_file
 from p2pkv.clock import Moment
 from p2pkv.types import Layout
 from p2pkv.wire.fields import U64, Hashes
@@ -54,12 +55,7 @@ async def write(directory: Path, entries: Sequence[Entry]) -> None:
 
 
 def _replace(path: Path, content: _File) -> None:
-    new = path.with_suffix(".new")
-    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(msgspec.msgpack.encode(content))
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(new, path)
+    replace_file(path, msgspec.msgpack.encode(content), sync=os.fsync, mode=0o600)
 
 
 def take(directory: Path, ttl_max_s: float, on_lost: Callable[[str], None] = log.warning) -> list[Entry]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -12,9 +13,9 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from p2pkv.agent.tiers.write_budget import DayUse, WriteBudget
+from p2pkv.atomic_files import replace_file
 from p2pkv.clock import Moment
 from p2pkv.file_threads import FileWriter
-from p2pkv.store.disk_files import replace_file
 
 log = logging.getLogger(__name__)
 
@@ -70,4 +71,5 @@ class WriteBudgetFile:
     def _prepare(self) -> Callable[[], None]:
         use = self._budget.snapshot()
         self._saved_bytes = use.spent_bytes
-        return partial(replace_file, self._path, msgspec.json.encode(_File(1, Moment.now(), *use)))
+        content = msgspec.json.encode(_File(1, Moment.now(), *use))
+        return partial(replace_file, self._path, content, sync=os.fdatasync, mode=0o600)

@@ -90,7 +90,7 @@ async def test_wall_clock_step_does_not_delay_saving(tmp_path: Path) -> None:
 async def test_hung_disk_blocks_nothing_and_uses_one_thread(tmp_path: Path) -> None:
     agent = Agent(tmp_path)
     agent.learn(2e8)
-    hanging = (tmp_path / FILE).with_suffix(".new")
+    hanging = tmp_path / f"{FILE}.new"
     os.mkfifo(hanging)  # opening it for writing blocks until there is a reader
     try:
         for _ in range(3):

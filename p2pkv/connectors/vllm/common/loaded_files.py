@@ -6,6 +6,7 @@ valid only where the same paths lead to the same files, so a process on another 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from p2pkv.clock import boot_id
 from p2pkv.connectors.files.content import code_repositories
 from p2pkv.connectors.files.model import ModelFiles
 from p2pkv.connectors.files.record import Record
@@ -26,11 +28,10 @@ _RECORDS: Final = "p2pkv_records"
 
 def file_view() -> str:
     """Return a name that is equal for processes in which every path means the same file."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/mnt')} {Path.cwd()}"
-    except OSError:
-        return f"{socket.gethostname()} {os.getpid()}"
+    if boot := boot_id():
+        with contextlib.suppress(OSError):
+            return f"{boot} {os.readlink('/proc/self/ns/mnt')} {Path.cwd()}"
+    return f"{socket.gethostname()} {os.getpid()}"
 
 
 def keep_record(config: Any, record: Record) -> None:
