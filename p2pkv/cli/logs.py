@@ -135,6 +135,12 @@ def _is_file(fd: int) -> bool:
         return False
 
 
+def _relabel_http_record(record: logging.LogRecord) -> bool:
+    """Drop uvicorn's startup and shutdown lines, and rename its logger, which is ``uvicorn.error`` at every level."""
+    record.name = "p2pkv.http"
+    return record.levelno >= logging.WARNING
+
+
 def set_up_logging(settings: Log) -> None:
     """Configure the root logger with the given level and format, replacing any existing handlers."""
     handler = (FileHandler if _is_file(STANDARD_ERROR) else DroppingHandler)(STANDARD_ERROR)
@@ -145,3 +151,4 @@ def set_up_logging(settings: Log) -> None:
         formatter.converter = time.gmtime
         handler.setFormatter(formatter)
     logging.basicConfig(level=settings.level.upper(), handlers=[handler], force=True)
+    logging.getLogger("uvicorn.error").addFilter(_relabel_http_record)
