@@ -159,7 +159,7 @@ class Assembly:
             state=state,
             service=service,
             order=tiers.prompts,
-            listeners=PromptListeners(self._record_lookup, self._record_store),
+            listeners=PromptListeners(self._record_lookup, self._record_store, self._record_prompt),
             hbm=hbm,
             deletes=Deletes(blocks, deletions, network, absent_keys),
             misses=misses,
@@ -270,10 +270,13 @@ class Assembly:
         self.plane.curve.on_store(batch)
         self.plane.tiers.blocks.on_store(batch.blocks)
 
+    def _record_prompt(self, prompt: Chain) -> None:
+        """Count a prompt's prefixes, also those in the engine's own cache, which are the hottest."""
+        self.prefixes.on_lookup(prompt.namespace, prompt.hashes, prompt.first)
+
     def _record_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
         """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
         self.plane.curve.on_lookup(prompt, start, counts=counts)
-        self.prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
         self.plane.pool.on_lookup(prompt)
         asyncio.get_running_loop().call_soon(self.plane.tiers.blocks.on_lookup, prompt)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown

@@ -51,8 +51,8 @@ class PrefixCounter:
     def on_lookup(self, namespace: int, keys: Sequence[bytes], first: int = 0) -> None:
         """Record a prefix lookup by an engine.
 
-        ``keys`` holds the prompt's block hashes, starting at block index ``first``. The earlier blocks are omitted
-        because the engine already has them.
+        ``keys`` holds the prompt's block hashes, starting at block index ``first``. The engine has not named the
+        earlier blocks.
         """
         blocks, before = 1 << first.bit_length(), b""
         while blocks <= first + len(keys):

@@ -26,10 +26,12 @@ class PromptListeners(NamedTuple):
         on_lookup: invoked once per use, with all known blocks of the prompt, the first position that was looked up,
             and whether its tokens count. They do not if it repeats another lookup of the same request.
         on_store: invoked before a store that continues a prompt.
+        on_prompt: invoked with the first ``on_lookup`` of a prompt. Another follows if the engine goes on after a miss.
     """
 
     on_lookup: Callable[[Chain, int, bool], None]
     on_store: Callable[[StoreBatch], None]
+    on_prompt: Callable[[Chain], None] = lambda prompt: None
 
 
 @dataclass(slots=True)
@@ -41,6 +43,7 @@ class _Lookup:
     missed: bool = False
     counts: bool = False
     complete: bool = False
+    was_reported: bool = False
 
 
 def is_use(message: MatchKeys) -> bool:
@@ -104,8 +107,13 @@ class EnginePrompts:
 
     def _report(self, lookup: _Lookup) -> None:
         ranges, start, lookup.start = lookup.ranges, lookup.start, None
-        if start is not None:
-            self._listeners.on_lookup(Chain.join(ranges) if len(ranges) > 1 else ranges[0], start, lookup.counts)
+        if start is None:
+            return
+        prompt = Chain.join(ranges) if len(ranges) > 1 else ranges[0]
+        self._listeners.on_lookup(prompt, start, lookup.counts)
+        if not lookup.was_reported:
+            lookup.was_reported = True
+            self._listeners.on_prompt(prompt)
 
     def _continued_by(self, message: MatchKeys) -> _Lookup | None:
         if self._lookup is None or self._lookup.complete:
