@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
+from p2pkv.monitor.hit_summary import HitSummary, summarize_hits
 from p2pkv.monitor.miss_advice import describe, duration, older_agents, worth_advice
 from p2pkv.monitor.saved_summary import SavedSummary, summarize_saved
 from p2pkv.wire.causes import EVICTION_AGES_S, Cause
@@ -50,8 +51,9 @@ class MissSummary(msgspec.Struct, kw_only=True):
     reporting_nodes: Annotated[int, Meta(description="Those of nodes whose recent statistics have arrived.")]
     excluded_nodes: Annotated[int, Meta(description="Live agents of 1.1.0 and earlier, which no total includes.")]
     window_s: int
-    prompt_tokens: int
-    hit_rate: Annotated[float | None, Meta(description="Includes the engines' own caches. Null without prompts.")]
+    prompts: Annotated[HitSummary, Meta(description="The hit rate that p2pkv status and the dashboard show.")]
+    prompt_tokens: Annotated[int, Meta(description="Includes other clients' lookups, and prefills after preemptions.")]
+    hit_rate: Annotated[float | None, Meta(description="The cached share of prompt_tokens. Null without prompts.")]
     hits: Annotated[list[HitRow], Meta(description="The parts of hit_rate.")]
     saved: SavedSummary
     causes: Annotated[list[CauseRow], Meta(description="Those that occurred, largest first.")]
@@ -88,6 +90,7 @@ def summarize_misses(
         reporting_nodes=len(reports),
         excluded_nodes=len(agents) - len(nodes),
         window_s=max((each.window_s for each in reports), default=0),
+        prompts=summarize_hits(reports, len(agents), absent),
         prompt_tokens=total,
         hit_rate=1 - computed.total() / total if total else None,
         hits=list(_hits(reports, total - computed.total(), total)) if total else [],

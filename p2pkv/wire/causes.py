@@ -38,6 +38,8 @@ class MissTotals(msgspec.Struct, frozen=True):
         evicted_token_seconds: the sum of the evicted tokens' ages.
         history_s: how far back the agent remembers blocks. One that left the cell earlier counts as new.
         stride: the agent remembers one block in this many.
+        sources: the prompt tokens that engines have reported by source, each once.
+        unreported_tokens: those of ``prompt_tokens`` whose clients report no sources.
     """
 
     prompt_tokens: int
@@ -46,3 +48,5 @@ class MissTotals(msgspec.Struct, frozen=True):
     evicted_token_seconds: float
     history_s: float
     stride: float
+    sources: dict[str, int] = {}
+    unreported_tokens: int = 0

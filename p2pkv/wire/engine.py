@@ -22,6 +22,7 @@ from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX, NODES_MAX, REGION_FILES_MAX, REPLICAS_MAX
 from p2pkv.wire.saved import SavedPrefill
+from p2pkv.wire.token_sources import TokensBySource
 from p2pkv.wire.trace import ReportRead, TraceContext
 
 Slots = Annotated[list[U32], Meta(max_length=KEYS_MAX)]
@@ -303,6 +304,8 @@ class Matched(msgspec.Struct, frozen=True, array_like=True):
 
     ``statuses`` has OK, MISS or RECOMPUTE for each key. RECOMPUTE means that the block is cached remotely but is faster
     to recompute. ``statuses`` is empty if no key has that status.
+
+    ``sources`` has the fastest tier that holds each key (see ``SOURCE_BY_CODE``), if the lookup was ``reported``.
     """
 
     present: PerKey
@@ -310,6 +313,7 @@ class Matched(msgspec.Struct, frozen=True, array_like=True):
     anywhere: U32
     nodes: Annotated[list[NodeMatch], Meta(max_length=NODES_MAX)]
     statuses: PerKey = b""
+    sources: PerKey = b""
 
 
 PREFILL_REPORTS: Final = "prefill-reports"
@@ -334,12 +338,16 @@ class ReportPrefill(msgspec.Struct, frozen=True, array_like=True):
 
     ``saved`` has the hits that p2pkv supplied. A connection's loads count as unconfirmed until it has sent this field,
     so an engine sends an empty report before its first load.
+
+    ``sources`` counts whole prompts, each once, independently of the other fields. A connection's tokens count as
+    unreported until it has sent this field.
     """
 
     cached_tokens: U64
     computed: Annotated[dict[Name, U64], Meta(max_length=CAUSES_MAX)]
     missed: Annotated[list[MissedBlocks], Meta(max_length=MISSED_RUNS_MAX)]
     saved: SavedPrefill | None = None
+    sources: TokensBySource | None = None
 
 
 class Prefetch(msgspec.Struct, frozen=True, array_like=True):

@@ -26,6 +26,7 @@ from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
 from p2pkv.wire.saved import SavedPrefill
+from p2pkv.wire.token_sources import TokensBySource
 
 LAYOUTS_MAX: Final = 1_024
 
@@ -440,6 +441,8 @@ class RecentMisses(msgspec.Struct, frozen=True, array_like=True):
     evicted_by_age: Annotated[list[U64], Meta(max_length=64)]
     history_s: U32
     saved: SavedPrefill | None = None  # in the same window; None from agents of 1.2.0
+    sources: TokensBySource | None = None  # None from agents of 1.3.0
+    unreported_tokens: U64 = 0
 
 
 class NodeStats(msgspec.Struct, frozen=True, array_like=True):

@@ -176,3 +176,17 @@ def test_report_replaces_the_inference(engine: Engine) -> None:
         engine.cache.delete(keys[:10], deadline_ms=FOREVER_MS)
         engine.get(keys)
         engine.request(ReportPrefill(6 * 16, {"no_checkpoint": 4 * 16}, missed), Ok)
+
+
+def test_hit_rate_omits_a_client_until_it_reports_sources(engine: Engine) -> None:
+    def totals() -> dict:
+        return json.loads(engine.agent.http("/v1/misses")[1])
+
+    before = totals()
+    engine.match(new_keys(2))
+    engine.request(ReportPrefill(10, {"uncacheable": 5}, []), Ok)  # as a connector of 1.3.0 does
+    engine.request(ReportPrefill(20, {}, [], sources={"peer": 7, "a newer source": 3}), Ok)
+    engine.match(new_keys(2))
+    after = totals()
+    assert after["unreported_tokens"] - before["unreported_tokens"] == 2 * LAYOUT.block_tokens + 15
+    assert [after["sources"][name] - before["sources"][name] for name in ("peer", "other")] == [7, 3]

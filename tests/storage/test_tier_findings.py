@@ -114,7 +114,7 @@ async def test_corrupt_blocks_are_not_blamed_on_credentials(start: Start) -> Non
 def test_status_does_not_credit_peers_with_reads_from_shared_storage() -> None:
     report: dict[str, Any] = dict.fromkeys(("node", "address", "cell", "version", "state", "transports", "engines"), "")
     report |= {"uptime_s": 1, "tiers": [], "peers": {}, "got": {"local": 1, "peer": 1}, "shared_storage": True}
-    expected = "Hit rate: 100 % of 2 requested blocks (50 % local, 50 % from peers or shared storage)"
+    expected = "1 local, 1 from peers or shared storage, 0 not served"
     assert expected in "".join(_screen(report, {"state": "no"}))
 
 

@@ -1,5 +1,6 @@
 """``P2PKVConnector`` gives a cause to every computed prompt token. Runs vLLM's scheduler with real agents."""
 
+import itertools
 import json
 import random
 from collections import Counter
@@ -39,6 +40,7 @@ class CountingFleet(Fleet):
         super().__init__(agents, folder)
         self._before = self._counts()
         self._saved_before = self._saved()
+        self._sources_before = self._sources()
 
     def _saved(self):
         names = ("saved_prompt_tokens", "saved_prompt_untimed_tokens", "saved_prompt_seconds", "unconfirmed_tokens")
@@ -50,6 +52,17 @@ class CountingFleet(Fleet):
         *saved, unconfirmed = (now - then for now, then in zip(self._saved(), self._saved_before, strict=True))
         assert not unconfirmed
         return saved
+
+    def _sources(self):
+        sources = Counter()
+        for agent in self.agents:
+            totals = json.loads(agent.http("/v1/misses")[1])
+            sources.update(totals["sources"], unreported=totals["unreported_tokens"])
+        return sources
+
+    def sources(self):
+        """Return this test's prompt tokens by source."""
+        return self._sources() - self._sources_before
 
     def _counts(self):
         counts = Counter()
@@ -106,6 +119,7 @@ def test_tokens_count_once_for_all_groups_ranks_and_shards(fleet, hosts, kinds):
     assert b.computes(fleet.computed_by(a) + prompt_of(32)) == 37
     fleet.expect(cached=160, new=32, uncacheable=5)
     assert fleet.saved() == [160, 160, 0]
+    assert fleet.sources() == {"peer": 160, "computed": 165 + 37}
 
 
 def test_savings_exclude_the_engines_own_hit_and_a_load_after_a_preemption(fleet, monkeypatch):
@@ -119,6 +133,7 @@ def test_savings_exclude_the_engines_own_hit_and_a_load_after_a_preemption(fleet
     b.computes()
     fleet.expect(cached=160, uncacheable=70, preempted=5)
     assert fleet.saved() == pytest.approx([96, 0, 406])
+    assert fleet.sources() == {"engine": 64, "peer": 96, "computed": 165 + 65 + 5}
 
 
 @pytest.mark.parametrize("hosts", [(0,), (0, 1)])
@@ -168,6 +183,7 @@ def test_failed_load_counts_the_tokens_that_its_retry_does_not_load(fleet, monke
     assert b.computes(fleet.computed_by(a) + prompt_of(32)) == 197 - cached
     fleet.expect(cached=cached, fetch_failed=160 - cached, new=32, uncacheable=5)
     assert fleet.saved()[0] == cached
+    assert fleet.sources() == Counter(memory=cached, computed=165 + 197 - cached)
 
 
 def test_failed_load_does_not_change_the_causes_behind_it(fleet, monkeypatch):
@@ -213,6 +229,7 @@ def test_decode_engine_does_not_count_the_prompt_again(fleet):
     a = fleet.start([0])
     assert with_params(a, fleet.computed_by(a), do_remote_prefill=True) == 5
     fleet.expect(uncacheable=5)
+    assert fleet.sources() == {"computed": 165}
 
 
 def test_aborted_request_counts_only_its_scheduled_chunks(fleet):
@@ -222,6 +239,7 @@ def test_aborted_request_counts_only_its_scheduled_chunks(fleet):
     abort(a, running), abort(a, waiting)
     assert a.computes() == 0
     fleet.expect(new=48, uncacheable=8)
+    assert not fleet.sources()
 
 
 @pytest.mark.parametrize(("steps", "preempted"), [(2, 112), (5, 165)])
@@ -233,6 +251,7 @@ def test_prompt_tokens_that_are_computed_again_are_preempted(fleet, steps, preem
     assert a.scheduler.reset_prefix_cache(reset_running_requests=True)
     a.computes()
     fleet.expect(new=160, uncacheable=5, preempted=preempted)
+    assert fleet.sources() == {"computed": 165}
 
 
 def test_tokens_are_reported_once_a_hung_agent_responds(fleet):
@@ -289,6 +308,33 @@ def test_causes_add_up_under_memory_pressure(fleet, kinds):
         Fleet.computed_by(fleet, engine)  # its pages are published after all reports
     counts = fleet.take(0)
     assert counts.total() - counts["cached"] == computed + 2 * 165
+
+
+@pytest.mark.parametrize("kinds", [DENSE, HYBRID])
+def test_sources_equal_vllms_count_despite_preemptions_and_failed_loads(fleet, monkeypatch, kinds):
+    engines = [fleet.start([node], {"save": not node}, kinds=kinds, blocks=24, **CHUNKED) for node in (0, 1)]
+    rng = random.Random(2)
+    prompts = [prompt_of() for _ in range(4)]
+    loads = itertools.count()
+    load = PageWorker.load
+    monkeypatch.setattr(PageWorker, "load", lambda *arguments: next(loads) % 5 > 0 and load(*arguments))
+    added = []
+    for _ in range(12):
+        engine = rng.choice(engines)
+        for _ in range(4):
+            request = engine.add(rng.choice(prompts)[: rng.choice((50, 110))] + prompt_of(rng.randrange(1, 60)), 60)
+            added.append((request, request.prefill_stats))
+        engine.computes()
+    assert any(request.num_preemptions for request, _ in added)
+    of_vllm = [
+        sum(stats.num_local_cached_tokens for _, stats in added),
+        sum(stats.num_external_cached_tokens for _, stats in added),
+        sum(stats.num_computed_tokens for _, stats in added),
+    ]
+    eventually(lambda: fleet.sources().total() >= sum(of_vllm), 60)
+    sources = fleet.sources()
+    assert [sources["engine"], sources["memory"] + sources["peer"], sources["computed"]] == of_vllm
+    assert all(of_vllm)
 
 
 def test_lookup_after_a_preemption_does_not_count_in_the_curve(fleet, monkeypatch):

@@ -4,8 +4,6 @@ import contextlib
 import itertools
 import json
 import random
-import subprocess
-import sys
 import threading
 import warnings
 from types import SimpleNamespace
@@ -206,9 +204,6 @@ def test_hit_rate_counts_the_tokens_that_the_engine_could_use(fleet):
     assert b.computes(fleet.computed_by(a)) == 5
     assert b.computes(fleet.computed_by(a)[:100]) == 100  # the attention blocks exist, but no checkpoint
     eventually(lambda: counted() == (hits + 160, lookups + 160 + 96))
-    command = [sys.executable, "-m", "p2pkv.cli", "status", "--agent", f"127.0.0.1:{fleet.agents[2].http_port}"]
-    status = subprocess.run(command, capture_output=True, text=True)
-    assert f"Hit rate: {100 * (hits + 160) / (lookups + 256):.0f} % of {lookups + 256} tokens" in status.stdout
 
 
 def test_state_is_not_shared_in_the_step_that_computes_it(fleet):

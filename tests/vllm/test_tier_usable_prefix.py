@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import gc
+import json
 import warnings
 import weakref
 from functools import partial
@@ -139,6 +141,23 @@ def test_misses_count_once_for_all_groups(cell, kinds):
     prompt, computed = counted()
     assert engine.cached_tokens(PROMPT) == 64
     eventually(lambda: counted() == [prompt + 160, computed + 96])
+
+
+@both_connectors
+def test_prompt_tokens_count_by_source(cell, plain):
+    def counted():
+        totals = json.loads(cell.reader.http("/v1/misses")[1])
+        return collections.Counter(totals["sources"], unreported=totals["unreported_tokens"])
+
+    cell.hold(engine := cell.start(("full",), plain=plain), chunks(64))
+    before = counted()
+    assert [engine.cached_tokens(PROMPT), engine.cached_tokens(PROMPT)] == [64, 160]
+    eventually(lambda: (counted() - before).total() >= 2 * len(PROMPT))
+    assert counted() - before == {"any_tier": 64, "engine": 160, "computed": 101 + 5}
+    assert engine.scheduler.reset_prefix_cache()
+    before = counted()
+    assert engine.cached_tokens(PROMPT) == 160
+    eventually(lambda: counted() - before == {"other": 160, "computed": 5}, why="the CPU pool has the prompt")
 
 
 def test_requests_of_verify_count_in_no_hit_rate(cell, monkeypatch):

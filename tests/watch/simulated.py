@@ -43,6 +43,7 @@ RECENT = RecentMisses(
     evicted_by_age=[0, 0, 100_000, 300_000, 800_000, 200_000, 0, 0, 0],
     history_s=14_400,
     saved=SavedPrefill.of(4_200_000, 140.0),
+    sources={"engine": 3_430_000, "memory": 2_300_000, "peer": 1_600_000, "disk": 300_000, "computed": 2_370_000},
 )
 
 

@@ -18,7 +18,7 @@ SIZE = 65_536
 TENANT = "blue"
 HOSTILE = "<img src=x onerror=console.log(1)><b>model"
 NODES = "document.querySelectorAll('#ring .node').length"
-FIRST_FIGURES = "[...document.querySelectorAll('.figures strong')].slice(0, 2).map((each) => each.textContent)"
+FIRST_FIGURES = "[...document.querySelectorAll('.figures strong')].slice(0, 3).map((each) => each.textContent)"
 OVERLAPS = """(() => {
   const texts = [...document.querySelectorAll("#ring text, #history text, #curve text, .legend li:not([hidden])")];
   const boxes = texts.map((each) => [each.textContent, each.getBoundingClientRect()]);
@@ -75,28 +75,44 @@ def test_dashboard_and_status_explain_the_misses_of_another_node(browser: Browse
     idle, busy = cluster.start(2)
     cluster.connected()
     browser.open(f"http://127.0.0.1:{idle.http_port}/")
-    browser.until("document.getElementById('causes').textContent.startsWith('No prompts')")
+    browser.until("document.getElementById('causes').textContent.startsWith('No computed tokens')")
     assert browser.ask("document.getElementById('curve').clientHeight") == 0
     cache, keys = busy.open(), new_keys(4)
     assert all(cache.put(keys[:3], blocks_of(keys[:3], SIZE), deadline_ms=30_000))
     cache.match(keys, deadline_ms=30_000)
     assert all(cache.get_into(keys[:3], [bytearray(SIZE) for _ in range(3)], deadline_ms=30_000))
-    bars = "cached, source unknown75.0 %never seen25.0 %"
+    bars = "never seen100.0 %"
     browser.until(f"document.querySelector('#causes .bars')?.textContent === '{bars}'")
-    assert browser.ask(FIRST_FIGURES) == ["unknown", "unknown"]
-    assert browser.ask("document.getElementById('found').textContent") == "75 %"
+    assert browser.ask(FIRST_FIGURES) == ["unknown"] * 3
+    assert "75.0 % were cached" in browser.ask("document.getElementById('hit-notes').textContent")
     browser.until("document.querySelectorAll('#curve circle').length === 5")
     assert browser.ask("document.getElementById('curve-advice').textContent").startswith("Warming up")
     browser.open("about:blank")
     assert browser.complaints == []
     command = [sys.executable, "-m", "p2pkv.cli", "status", "--agent", f"127.0.0.1:{idle.http_port}"]
     screen = subprocess.run(command, capture_output=True, text=True, timeout=120).stdout
-    assert "[#####...............]  25.0 %  never seen" in screen
-    assert screen.startswith("saved      Prompt tokens: unknown;")
+    assert "[####################] 100.0 %  never seen" in screen
+    assert screen.startswith("hit rate   Unknown")
+    assert "saved      Prompt tokens: unknown;" in screen
     assert "Warming up" in screen
     tokens = make_layout().block_tokens
     assert json.loads(busy.http("/v1/misses")[1])["computed"]["new"] == tokens
     assert [each.metric('p2pkv_computed_tokens_total{cause="new"}') for each in (idle, busy)] == [0, tokens]
+
+
+@pytest.mark.cluster
+def test_system_prompt_in_the_engines_own_cache_is_a_hot_prefix(cluster: Cluster) -> None:
+    [agent] = cluster.start()
+    cache = agent.open()
+    system = new_keys(8)
+    cache.match(system, deadline_ms=30_000)
+    for _ in range(20):
+        cache.match(new_keys(10), before=system, deadline_ms=30_000)
+
+    def prefixes() -> list[tuple[str, int, float]]:
+        return [(row["hash"], row["blocks"], row["asked"]) for row in json.loads(agent.http("/v1/cell")[1])["prefixes"]]
+
+    eventually(lambda: prefixes() == [(system[-1].hex(), 8, 21)], 30)
 
 
 @pytest.mark.cluster
@@ -138,7 +154,7 @@ def test_dashboard_says_that_it_is_loading_until_all_nodes_have_reported(browser
         browser.until("document.body.innerText.includes('Loading: these figures cover the 2 of 3 nodes')")
         cell.nodes[2].vitals = vitals
         browser.until("!document.body.innerText.includes('Loading')")
-        assert browser.ask(FIRST_FIGURES) == ["12,600,000", "7 min"]
+        assert browser.ask(FIRST_FIGURES) == ["76.3 %", "12,600,000", "7 min"]
         browser.open("about:blank")
 
 

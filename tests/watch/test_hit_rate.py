@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2pkv.agent.dashboard.view import answer
 from p2pkv.agent.diagnostics.miss_window import WINDOW_S, MissWindow
-from p2pkv.cli.ops.status_hit_rate import curve_lines, miss_lines, saved_lines
+from p2pkv.cli.ops.status_hit_rate import curve_lines, hit_lines, miss_lines, saved_lines
 from p2pkv.monitor.miss_advice import ADVICE, curve_advice
 from p2pkv.monitor.miss_summary import FEATURE, summarize_misses
 from p2pkv.wire.causes import Cause, MissTotals
@@ -46,7 +46,7 @@ def test_evictions_are_blamed_on_the_pool_while_it_is_throttled():
 def test_the_window_forgets_old_misses():
     now, evicted = 0.0, 0
     window = MissWindow(
-        lambda: MissTotals(2 * evicted, {"evicted": evicted}, [evicted], 0.0, now, 1),
+        lambda: MissTotals(2 * evicted, {"evicted": evicted}, [evicted], 0.0, now, 1, {"peer": evicted}, evicted),
         lambda: SavedPrefill(evicted),
         lambda: now,
     )
@@ -58,6 +58,7 @@ def test_the_window_forgets_old_misses():
     window.tick()
     assert msgspec.structs.astuple(window.recent())[:4] == (WINDOW_S, 14, {"evicted": 7}, [7])
     assert window.recent().saved == SavedPrefill(7)
+    assert (window.recent().sources, window.recent().unreported_tokens) == ({"peer": 7}, 7)
 
 
 def test_the_sum_says_which_nodes_it_leaves_out():
@@ -93,7 +94,7 @@ def test_a_flat_curve_advises_against_memory_only_after_warming_up():
 def test_status_draws_causes_and_curve_within_the_width():
     report = msgspec.to_builtins(asyncio.run(answer(gathered(2))))
     lines = [*miss_lines(report, 69), *curve_lines(report, 69)]
-    assert "[###.................]  14.0 %  evicted, mostly under 5 min earlier" in lines
+    assert "[############........]  59.1 %  evicted, mostly under 5 min earlier" in lines
     assert "[################....]  78.0 %  1x, 1.0 TiB (now)" in lines
     assert "Twice the memory would add 10.0 points, and unlimited memory 15.0." in lines
     remedies = [line.partition(":")[0] for line in lines if line.startswith("->")]
@@ -102,9 +103,47 @@ def test_status_draws_causes_and_curve_within_the_width():
 
 
 def test_status_of_an_idle_cell_or_an_older_agent_has_no_bars():
-    idle = msgspec.to_builtins(summary(replace(RECENT, prompt_tokens=0, computed={})))
-    assert list(miss_lines({"misses": idle}, 80)) == ["No prompts in the cell in the last 15 min"]
-    assert [*miss_lines({}, 80), *curve_lines({}, 80)] == []
+    idle = msgspec.to_builtins(summary(replace(RECENT, prompt_tokens=0, computed={}, sources={})))
+    assert list(hit_lines({"misses": idle}, 80)) == ["No prompts in the cell in the last 15 min"]
+    assert list(hit_lines({}, 80)) == ["Unknown: the agent is of version 1.3.0 or earlier"]
+    assert [*miss_lines({"misses": idle}, 80), *miss_lines({}, 80), *curve_lines({}, 80)] == []
+
+
+def shown_hit_rate(*reports):
+    return list(hit_lines({"misses": msgspec.to_builtins(summary(*reports))}, 200))
+
+
+def test_hit_rate_is_split_by_tier_nearest_first():
+    near = replace(RECENT, sources={"computed": 30, "peer": 20, "engine": 25})
+    newer = replace(RECENT, sources={"tape": 10, "engine": 15})
+    assert shown_hit_rate(near, newer) == [
+        "70.0 % of 100 prompt tokens were not computed, in the cell in the last 15 min",
+        "[########............]  40.0 %  from the engine's own cache",
+        "[####................]  20.0 %  from a peer",
+        "[##..................]  10.0 %  from tape",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "note"),
+    [
+        ({"sources": None}, "Omits 1 of 2 agents"),
+        ({"unreported_tokens": 5}, "Omits at least 5 tokens"),
+        ({"saved": SavedPrefill(unconfirmed_tokens=7)}, "Omits at least 7 tokens"),
+    ],
+)
+def test_hit_rate_says_what_it_omits(changes, note):
+    reports = RECENT, replace(RECENT, **changes)
+    assert not summary(*reports).prompts.complete
+    first, *_, last = shown_hit_rate(*reports)
+    assert first.startswith("76.3 % of")
+    assert last.startswith(note)
+
+
+def test_lookups_of_other_clients_are_not_shown_as_the_hit_rate():
+    first, _, last = shown_hit_rate(replace(RECENT, sources={}, unreported_tokens=RECENT.prompt_tokens))
+    assert first.startswith("Unknown")
+    assert last == "Of the 10,000,000 tokens that these looked up, 76.3 % were cached."
 
 
 def test_status_advises_in_host_memory_and_shows_what_gpu_pages_add():

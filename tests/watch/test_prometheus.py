@@ -18,8 +18,13 @@ from tests.watch.pages import PAGE, documented
 from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program
 
 DASHBOARDS = sorted((FILES / "dashboards").glob("*.json"))
-RARE = ("p2pkv_evictions_total", "p2pkv_saved_prompt_", "p2pkv_capacity_curve_warming_up")
-"""Metrics whose queries are empty without evictions, until an engine reports its savings, or during warm-up."""
+RARE = (
+    "p2pkv_evictions_total",
+    "p2pkv_prompt_tokens_by_source_total",
+    "p2pkv_saved_prompt_",
+    "p2pkv_capacity_curve_warming_up",
+)
+"""Metrics whose queries are empty without evictions, until vLLM reports its prompts, or during warm-up."""
 
 
 def queries(dashboard: Path) -> Iterator[str]:
@@ -44,11 +49,24 @@ def test_each_alert_fires_when_it_should() -> None:
     assert untested == []
 
 
-def test_grafana_starts_with_the_savings_and_marks_incomplete_ones(tmp_path: Path) -> None:
-    panels = json.loads((FILES / "dashboards/p2pkv.json").read_text())["panels"][1:3]
-    assert [each["fieldConfig"]["defaults"]["noValue"] for each in panels] == ["unknown"] * 2
-    targets = [target["expr"] for panel in panels for target in panel["targets"]]
-    expressions = [re.sub(r'"\$\w+"', '".*"', each).replace("$__range", "10m") for each in targets]
+def test_grafana_starts_with_the_hit_rate_and_marks_an_incomplete_one(tmp_path: Path) -> None:
+    engine, peer, computed = (
+        f'prompt_tokens_by_source_total{{source="{name}"}}' for name in ("engine", "peer", "computed")
+    )
+    unreported = "unreported_prompt_tokens_total"
+    idle = dict.fromkeys(("ready", engine, peer, computed, unreported), 0)
+    busy = {engine: 4, peer: 3, computed: 3}
+    cases = [  # increases per minute; the percentage if it is complete, and if it is not
+        ({}, [None, None]),
+        (busy, [70, None]),
+        (busy | {unreported: 1}, [None, 70]),
+        (busy | {'ready{instance="older"}': 0}, [None, 70]),
+        ({unreported: 1}, [None, None]),
+    ]
+    check_panels(tmp_path, slice(1, 2), idle, cases, scale=100)
+
+
+def test_grafana_marks_incomplete_savings(tmp_path: Path) -> None:
     tokens, seconds, untimed = (f"saved_prompt_{name}_total" for name in ("tokens", "seconds", "untimed_tokens"))
     unconfirmed, older = "unconfirmed_tokens_total", 'ready{instance="older"}'
     idle = dict.fromkeys(("ready", tokens, seconds, untimed, unconfirmed), 0)
@@ -60,13 +78,22 @@ def test_grafana_starts_with_the_savings_and_marks_incomplete_ones(tmp_path: Pat
         ({tokens: 9, seconds: 2, older: 0}, [None, 90, None, 20]),
         ({unconfirmed: 9}, [None] * 4),
     ]
+    check_panels(tmp_path, slice(2, 4), idle, cases)
+
+
+def check_panels(tmp_path: Path, which: slice, idle: dict[str, int], cases: list, scale: int = 1) -> None:
+    """Check what some panels of the agents' dashboard show for each case's counters."""
+    panels = json.loads((FILES / "dashboards/p2pkv.json").read_text())["panels"][which]
+    assert {panel["fieldConfig"]["defaults"]["noValue"] for panel in panels} == {"unknown"}
+    targets = [target["expr"] for panel in panels for target in panel["targets"]]
+    expressions = [re.sub(r'"\$\w+"', '".*"', each).replace("$__range", "10m") for each in targets]
     tests = [
         {
             "interval": "1m",
             "input_series": [{"series": f"p2pkv_{name}", "values": f"0+{n}x20"} for name, n in (idle | rates).items()],
             "promql_expr_test": [
                 {
-                    "expr": f"round({each})",
+                    "expr": f"round({scale} * ({each}))",
                     "eval_time": "20m",
                     "exp_samples": [{"labels": "{}", "value": n}] * (n is not None),
                 }

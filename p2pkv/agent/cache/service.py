@@ -17,11 +17,11 @@ from p2pkv.agent.cache.stats import CacheStats
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.state import NodeState
-from p2pkv.agent.tiers.holders import KnownHolders
+from p2pkv.agent.tiers.holders import KnownHolders, Runs, Sources
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.fetch.cost_model import CostModel
 from p2pkv.fetch.fetcher import Fetcher
-from p2pkv.fetch.plan import Plan, Prefill
+from p2pkv.fetch.plan import Plan, Prefill, Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.ranges import Ranges
@@ -29,10 +29,11 @@ from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.store.verifier import Verifier
 from p2pkv.tracing.tracer import Tracer
 from p2pkv.transport.io_workers import IoWorkers
-from p2pkv.types import Status
+from p2pkv.types import Status, Tier
 from p2pkv.wire.engine import Matched, NodeMatch
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.saved import SavedPrefill
+from p2pkv.wire.token_sources import SOURCE_BY_CODE, TokenSource
 
 log = logging.getLogger(__name__)
 
@@ -103,12 +104,21 @@ class CacheService:
             deadline_s=deadline_s,
         )
 
-    def match(self, chain: Chain, *, detail: bool, prefill: Prefill | None = None, counted: bool = True) -> Matched:
+    def match(
+        self,
+        chain: Chain,
+        *,
+        detail: bool,
+        prefill: Prefill | None = None,
+        counted: bool = True,
+        with_sources: bool = False,
+    ) -> Matched:
         """Look up which of a prompt's KV blocks are cached locally or on peers, using only this node's copy of the
         block index.
 
         If the engine's prefill rate is given, remote blocks that are faster to recompute than to fetch are reported as
-        absent. If ``counted`` is false, the cost model does not record the lookup.
+        absent. If ``counted`` is false, the cost model does not record the lookup. ``with_sources`` adds each block's
+        fastest tier.
         """
         namespace = chain.namespace
         local = self.store.present(namespace, chain.hashes)
@@ -119,8 +129,10 @@ class CacheService:
             if len(self.prefill_rates) > NAMESPACES_MAX:
                 del self.prefill_rates[next(iter(self.prefill_rates))]
         statuses = bytearray()
-        if prefill is not None and (remote := Ranges.where(present, BlockOrigin.PEER)):
-            recomputed = remote - Ranges.span(0, self._worth_loading(chain, local, prefill, counted=counted))
+        remote = Ranges.where(present, BlockOrigin.PEER)
+        nearest = self.holders.nearest(chain, local) if remote and (with_sources or prefill is not None) else []
+        if prefill is not None and remote:
+            recomputed = remote - Ranges.span(0, self._worth_loading(chain, nearest, prefill, counted=counted))
             if recomputed:
                 recomputed.fill(statuses := present.translate(_STATUS_OF_ORIGIN), Status.RECOMPUTE)
                 recomputed.fill(present, BlockOrigin.NONE)
@@ -131,7 +143,8 @@ class CacheService:
                 node = self.node if row.node == SELF_SLOT else self.holders.slot_node(row.node)
                 if node is not None:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
-        return Matched(bytes(present), _prefix_length(local), _prefix_length(present), nodes, bytes(statuses))
+        sources = _source_codes(local, nearest) if with_sources else b""
+        return Matched(bytes(present), _prefix_length(local), _prefix_length(present), nodes, bytes(statuses), sources)
 
     def saved_prefill(self) -> SavedPrefill:
         """Count the engines' latest reads from the arena, and return this node's savings since the agent started."""
@@ -145,14 +158,37 @@ class CacheService:
             return 0
         return block.uses if block.uses < _USES_MAX else block.used_at
 
-    def _worth_loading(self, chain: Chain, local: bytes, prefill: Prefill, *, counted: bool) -> int:
+    def _worth_loading(self, chain: Chain, sources: Runs, prefill: Prefill, *, counted: bool) -> int:
         """Return how many leading blocks are faster to load than to recompute, and connect to their holders."""
-        sources, block_bytes = self.holders.nearest(chain, local), self.store.block_bytes(chain.namespace)
+        block_bytes = self.store.block_bytes(chain.namespace)
         planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         self.cost_model.preconnect(planned)
         if counted:
             self.cost_model.record_recompute(planned, chain, sources, block_bytes=block_bytes)
         return planned.stop
+
+
+def _source_codes(local: bytes, nearest: Runs) -> bytes:
+    """Return ``sources`` of MATCHED. ``nearest`` may be empty if only the arena has any of the blocks."""
+    if not nearest:
+        return bytes(local).replace(b"\1", bytes([SOURCE_BY_CODE.index(TokenSource.MEMORY)]))
+    return b"".join([bytes([SOURCE_BY_CODE.index(_fastest(sources))]) * len(blocks) for blocks, sources in nearest])
+
+
+def _fastest(sources: Sources) -> TokenSource:
+    """Return the fastest tier among a block's sources. A peer's memory comes before this node's disk."""
+
+    def slowness(source: Source) -> tuple[Tier, bool]:
+        return max(source.tier, Tier.DRAM), source.is_peer
+
+    fastest = min(sources, key=slowness, default=None)
+    if fastest is None:
+        return TokenSource.ANY_TIER
+    if fastest.is_peer:
+        return TokenSource.PEER
+    if fastest.tier == Tier.SHARED:
+        return TokenSource.SHARED
+    return TokenSource.DISK if fastest.tier == Tier.SSD else TokenSource.MEMORY
 
 
 def _prefix_length(flags: bytes | bytearray) -> int:

@@ -41,6 +41,8 @@ class NodeStatsRow(msgspec.Struct):
     failing_tiers: Annotated[list[str], Meta(description="ssd, shared")]
     lookup_tokens: Annotated[int, Meta(description="Prompt tokens that engines looked up.")] = 0
     hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
+    hit_rate: Annotated[float | None, Meta(description="As in misses.prompts, for this node's engines.")] = None
+    hit_rate_complete: Annotated[bool, Meta(description="If false, hit_rate omits some or all clients.")] = False
 
 
 class PeerEstimateRow(msgspec.Struct):

@@ -35,6 +35,7 @@ from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
+from p2pkv.monitor.hit_summary import summarize_hits
 from p2pkv.monitor.miss_advice import curve_advice
 from p2pkv.monitor.miss_summary import summarize_misses
 from p2pkv.monitor.pool_summary import summarize_pool
@@ -199,6 +200,7 @@ def _stats_row(known: StatsSample | None, now: float) -> NodeStatsRow | None:
     if known is None:
         return None
     stats = known.vitals
+    hits = summarize_hits([] if stats.misses is None else [stats.misses], agents=1)
     return NodeStatsRow(
         said_ms=max(0.0, now - known.at) * 1e3,
         uptime_s=stats.uptime_ms / 1e3,
@@ -215,6 +217,8 @@ def _stats_row(known: StatsSample | None, now: float) -> NodeStatsRow | None:
         failing_tiers=stats.failing_tiers,
         lookup_tokens=stats.lookup_tokens,
         hit_tokens=stats.hit_tokens,
+        hit_rate=hits.hit_rate,
+        hit_rate_complete=hits.complete,
     )
 
 

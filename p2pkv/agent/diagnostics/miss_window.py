@@ -45,4 +45,10 @@ class MissWindow:
             evicted_by_age=[now - then for now, then in zip(last.evicted_by_age, first.evicted_by_age, strict=True)],
             history_s=int(last.history_s),
             saved=self._saved() - saved_before,
+            sources={
+                source: tokens - first.sources[source]
+                for source, tokens in last.sources.items()
+                if tokens > first.sources[source]
+            },
+            unreported_tokens=last.unreported_tokens - first.unreported_tokens,
         )

@@ -134,6 +134,7 @@ class EngineSession:
         self._prompts = EnginePrompts(context.order, context.listeners)
         self._deadlines = EngineDeadlines()
         self._confirms = False  # whether the engine reports which of its loads it uses
+        self._reports_sources = False
         self.loads: set[RegionLoad] = set()
         self.pages = PagesSession(context.hbm, holder, self.check_namespace, is_connected)
 
@@ -194,7 +195,9 @@ class EngineSession:
         began = time.monotonic()
         layout = self.check_namespace(message.namespace)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
-        found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
+        found = self._service.match(
+            chain, detail=message.detail, prefill=_prefill(message), counted=counted, with_sources=message.reported
+        )
         counts, kind = is_use(message) and not message.covered, None
         if counts and message.keys and not message.reported:
             if self._stands_for_engine(message.namespace, layout):
@@ -213,13 +216,20 @@ class EngineSession:
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:
         own_blocks = 0 if message.unplaced else len(message.before)
         stamp = self._service.read_stamp(message.namespace, message.keys[-1]) if found.anywhere == len(chain) else 0
-        return self._context.unreported.on_lookup(
+        counted_tokens = self._context.misses.prompt_tokens
+        kind = self._context.unreported.on_lookup(
             self._holder, chain, found, layout.block_tokens, own_blocks, read_stamp=stamp, more=message.more
         )
+        self._mark_if_unreported(counted_tokens)
+        return kind
 
     def _count_prefill(self, report: ReportPrefill) -> Ok:
         misses = self._context.misses
+        counted_tokens = misses.prompt_tokens
         misses.add_reported(report.cached_tokens, report.computed)
+        if report.sources is not None:
+            misses.add_sources(report.sources)
+            self._reports_sources = True
         if report.saved is not None:
             self._service.stats.savings.confirm(report.saved)
             self._confirms = True
@@ -228,7 +238,14 @@ class EngineSession:
             if (layout := self._layouts.get(missed.namespace)) is not None:
                 misses.add_prompt(len(missed.keys) * layout.block_tokens)
                 misses.add_missing(index_keys(missed.namespace, missed.keys), layout.block_tokens)
+        self._mark_if_unreported(counted_tokens)
         return Ok()
+
+    def _mark_if_unreported(self, counted_tokens: int) -> None:
+        """Record that the hit rate omits the prompt tokens after the first ``counted_tokens``, if it does."""
+        misses = self._context.misses
+        if not self._reports_sources:
+            misses.mark_unreported(misses.prompt_tokens - counted_tokens)
 
     def _stands_for_engine(self, namespace: int, layout: Layout) -> bool:
         """Return whether a cache is the one rank and KV-cache group in which its engine's tokens are counted."""

@@ -1,4 +1,4 @@
-"""Counts a node's computed tokens by cause."""
+"""Counts a node's prompt tokens by source, and the computed ones by cause."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.wire.causes import EVICTION_AGES_S, Cause, MissTotals
+from p2pkv.wire.token_sources import TokenSource
 
 HISTORY_RECORDS: Final = 1 << 19
 """Number of blocks that the history remembers, in 4 MiB."""
@@ -34,10 +35,32 @@ class MissCounter:
         self._clock = clock
         self._began_at = clock()
         self._prompt_tokens = 0
+        self._unreported_tokens = 0
+        self._sources = {source.value: 0 for source in TokenSource}
         self._computed = {cause.value: 0 for cause in Cause}
         self._by_fate = [0] * (len(_FATES) + len(EVICTION_AGES_S) + 1)
         self._evicted_token_seconds = 0.0
         self._last_samples: dict[int, tuple[list[int], float]] = {}  # by the logarithm of the miss's length
+
+    @property
+    def prompt_tokens(self) -> int:
+        """The tokens counted so far, whether cached or computed."""
+        return self._prompt_tokens
+
+    def add_sources(self, sources: Mapping[str, int]) -> None:
+        """Count an engine's prompts by source. A source that this version does not know counts as ``other``.
+
+        Raises:
+            InvalidArgument: the report has too many tokens.
+        """
+        if sum(sources.values()) > REPORT_TOKENS_MAX:
+            raise InvalidArgument("the engine's prefill report has too many tokens", limit=REPORT_TOKENS_MAX)
+        for name, tokens in sources.items():
+            self._sources[name if name in self._sources else TokenSource.OTHER] += tokens
+
+    def mark_unreported(self, tokens: int) -> None:
+        """Record that the client of these counted tokens reports no sources, so that the hit rate omits them."""
+        self._unreported_tokens += tokens
 
     def add_prompt(self, tokens: int) -> None:
         """Count prompt tokens, whether cached or computed."""
@@ -91,4 +114,13 @@ class MissCounter:
         for cause, tokens in zip(_FATES, self._by_fate, strict=False):
             computed[cause] += tokens
         computed[Cause.EVICTED] += sum(by_age)
-        return MissTotals(self._prompt_tokens, computed, by_age, self._evicted_token_seconds, history_s, stride)
+        return MissTotals(
+            self._prompt_tokens,
+            computed,
+            by_age,
+            self._evicted_token_seconds,
+            history_s,
+            stride,
+            sources=dict(self._sources),
+            unreported_tokens=self._unreported_tokens,
+        )

@@ -13,7 +13,7 @@ import typer
 
 from p2pkv.cli.checks.base import size
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, node_text, plain
-from p2pkv.cli.ops.status_hit_rate import bar, curve_lines, miss_lines, saved_lines
+from p2pkv.cli.ops.status_hit_rate import bar, curve_lines, hit_lines, miss_lines, saved_lines
 from p2pkv.cli.ops.top import pool_lines
 
 COLOURS: Final = {"error": "red", "warning": "yellow", "note": "blue"}
@@ -27,8 +27,8 @@ LEFT_BEHIND: Final = {
 
 
 def status(agent: AgentOption = "", config: ConfigOption = None, json_: JsonOption = False) -> None:
-    """Show a node's tier usage, hit rate, engines, peers and problems, and the cell's misses by cause and capacity
-    curve. Exits with 1 if any problem is an error.
+    """Show the cell's hit rate, misses by cause and capacity curve, and a node's tier usage, engines, peers and
+    problems. Exits with 1 if any problem is an error.
     """
     endpoint = Endpoint(agent, config)
     report, drain = endpoint.get("/v1/status"), endpoint.get("/v1/drain")
@@ -50,6 +50,7 @@ def show(lines: Iterable[str]) -> None:
 def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
     uptime = format_duration(report["uptime_s"])
     rows = [
+        *_titled("hit rate", hit_lines(report, _width() - MARGIN)),
         *_titled("saved", saved_lines(report, _width() - MARGIN)),
         ("node", f"{node_text(report)} at {report['address']}, cell {report['cell']}, p2pkv {report['version']}"),
         (
@@ -73,11 +74,11 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
     rows += _titled("disks", disk_lines(report))
     if memory := report.get("memory"):
         rows.append(("memory", _kept_text(memory)))
-    rows += _hit_rows(report)
+    rows.append(("reads", _reads_text(report)))
     rows += _titled("pool", pool_lines(report.get("pool")))
     rows.append(("engines", _engines_text(report)))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
-    rows += _titled("prompts", miss_lines(report, _width() - MARGIN))
+    rows += _titled("computed", miss_lines(report, _width() - MARGIN))
     rows += _titled("capacity", curve_lines(report, _width() - MARGIN))
     return [f"{name:<{MARGIN}}{plain(text)}" for name, text in rows]
 
@@ -168,15 +169,12 @@ def findings(found: list[dict[str, Any]]) -> list[str]:
     return [*lines, "", "The names in brackets are sections of docs/runbook.md."]
 
 
-def _hit_rows(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the rows about hits. vLLM reads only what its lookups found, so its reads do not show its hit rate."""
-    got, rows = report["got"], []
-    if tokens := report.get("lookup_tokens"):
-        rows.append(("cache", f"Hit rate: {100 * report['hit_tokens'] / tokens:.0f} % of {tokens} tokens looked up"))
-    if requested := sum(got.values()):
-        local, remote = (100 * got[name] / requested for name in ("local", "peer"))
-        sources = "peers or shared storage" if report.get("shared_storage") else "peers"
-        detail = f"{local:.0f} % local, {remote:.0f} % from {sources}"
-        text = f"{local + remote:.0f} % of {requested} requested blocks ({detail})"
-        rows.append(("reads", f"Served: {text}") if tokens else ("cache", f"Hit rate: {text}"))
-    return rows or [("cache", "Hit rate: no blocks requested yet")]
+def _reads_text(report: dict[str, Any]) -> str:
+    """Return this node's reads in blocks. Engines read only what their lookups found, so a share would mislead."""
+    got = report["got"]
+    requested = sum(got.values())
+    if not requested:
+        return "no blocks requested on this node yet"
+    remote = "peers or shared storage" if report.get("shared_storage") else "peers"
+    unserved = requested - got["local"] - got["peer"]
+    return f"blocks since startup: {got['local']:,} local, {got['peer']:,} from {remote}, {unserved:,} not served"

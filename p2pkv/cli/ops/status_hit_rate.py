@@ -1,4 +1,4 @@
-"""The cell's figures in ``p2pkv status``: its savings, its computed tokens by cause, and its capacity curve."""
+"""The cell's figures in ``p2pkv status``: its hit rate, savings, computed tokens by cause, and capacity curve."""
 
 from __future__ import annotations
 
@@ -17,6 +17,25 @@ BAR: Final = 20
 def bar(share: float) -> str:
     """Draw a share between 0 and 1."""
     return f"[{'#' * round(BAR * min(1.0, share)):.<{BAR}}]"
+
+
+def hit_lines(report: dict[str, Any], width: int) -> Iterator[str]:
+    """Yield the cell's hit rate, a bar for each tier, and what these figures leave out."""
+    misses = report.get("misses") or {}
+    prompts = misses.get("prompts")
+    if prompts is None:
+        yield "Unknown: the agent is of version 1.3.0 or earlier"
+        return
+    window = f"in the cell in the last {duration(misses['window_s'])}"
+    if prompts["hit_rate"] is None:
+        yield f"No prompts {window}" if prompts["complete"] else f"Unknown {window}"
+    else:
+        hits = f"{100 * prompts['hit_rate']:.1f} % of {prompts['tokens']:,} prompt tokens were not computed"
+        yield from _wrap(f"{hits}, {window}", width)
+    for row in prompts["sources"]:
+        yield _row(row["share"], f"from {row['title']}")
+    for note in prompts["notes"]:
+        yield from _wrap(note, width)
 
 
 def saved_lines(report: dict[str, Any], width: int) -> Iterator[str]:
@@ -38,19 +57,15 @@ def saved_lines(report: dict[str, Any], width: int) -> Iterator[str]:
 
 
 def miss_lines(report: dict[str, Any], width: int) -> Iterator[str]:
-    """Yield a bar for each cause, followed by the remedies. Agents of 1.1.0 and earlier report no causes."""
-    if not (misses := report.get("misses")):
+    """Yield each cause's share of the computed tokens, and the remedies. Agents up to 1.1.0 report no causes."""
+    misses = report.get("misses")
+    if not misses or not misses["causes"]:
         return
-    window = f"in the cell in the last {duration(misses['window_s'])}"
-    if misses["hit_rate"] is None:
-        yield f"No prompts {window}"
-    else:
-        yield f"{misses['prompt_tokens']:,} tokens {window}"
-        for each in misses.get("hits", [{"share": misses["hit_rate"], "title": "cached, source unknown"}]):
-            yield _row(each["share"], each["title"])
-    for each in misses["causes"]:
-        age = _median_age(misses["evicted_by_age"]) if each["cause"] == Cause.EVICTED else ""
-        yield _row(each["share"], each["title"] + age)
+    computed_tokens = sum(row["tokens"] for row in misses["causes"])
+    yield f"{computed_tokens:,} tokens in the cell in the last {duration(misses['window_s'])}, by cause"
+    for row in misses["causes"]:
+        age = _median_age(misses["evicted_by_age"]) if row["cause"] == Cause.EVICTED else ""
+        yield _row(row["tokens"] / computed_tokens, row["title"] + age)
     for each in misses["causes"]:
         if each["todo"]:
             yield from _wrap(f"-> {each['title']}: {each['todo']}", width)
@@ -62,7 +77,8 @@ def curve_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     """Yield a bar for each simulated memory size, followed by the conclusion."""
     curve = report.get("curve")
     if curve:
-        yield f"Simulated hit rate by the cell's memory, over the last {duration(curve['window_s'])}"
+        period = duration(curve["window_s"])
+        yield from _wrap(f"Simulated: cached share of the whole blocks looked up in the last {period}", width)
         for point in curve["points"]:
             scale = point["scale"]
             name = "unlimited" if scale is None else f"{scale:g}x, {size(point['capacity_bytes'])}"

@@ -12,6 +12,7 @@ import typer
 from p2pkv.cli.checks.base import size
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, plain
+from p2pkv.cli.ops.status_hit_rate import hit_lines
 from p2pkv.errors import Unavailable
 
 HOME: Final = "\x1b[H"
@@ -24,6 +25,8 @@ has been sampled twice.
 FLOWS_SHARE: Final = 3
 """The list of transfers between nodes may take up at most ``1 / FLOWS_SHARE`` of the screen height."""
 PIPED_LINES: Final = 60
+TEXT_CHARS: Final = 89
+"""Width of the text beside a title, with which a line is as wide as the node table."""
 NAME_CHARS: Final = 20
 """Maximum number of characters of a node's name or address shown in the node table."""
 
@@ -69,6 +72,7 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
     lines = [
         f"{time.strftime('%H:%M:%S')}  cell {plain(cell['cell'])}: {alive} of {len(cell['nodes'])} nodes, "
         f"throughput {rate(cell['flowing_bytes_per_s'])}",
+        *(f"{'' if i else 'hit rate':<10}{plain(line)}" for i, line in enumerate(hit_lines(cell, TEXT_CHARS))),
         *(f"{'' if i else 'pool':<10}{line}" for i, line in enumerate(pool_lines(cell.get("pool")))),
         "",
         f"{'node':<28}{'state':<15}{'memory':>8}{'disk':>7}{'engines':>9}{'hit rate':>10}{'fetched':>11}{'served':>11}",
@@ -81,14 +85,9 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
         stats = row["vitals"]
         usage = f"{'?':>8}{'?':>7}{'?':>9}{'?':>10}"
         if stats is not None:
-            got = stats["got"]
-            found, requested = got["local"] + got["peer"], sum(got.values())
-            if stats.get("lookup_tokens"):  # vLLM reads only what its lookups found
-                found, requested = stats["hit_tokens"], stats["lookup_tokens"]
-            hits = f"{100 * found / requested:.0f} %" if requested else "-"
             full = f"{100 * stats['live_bytes'] / max(1, stats['arena_bytes']):.0f} %"
             disk = f"{100 * stats['disk_live_bytes'] / stats['disk_bytes']:.0f} %" if stats.get("disk_bytes") else "-"
-            usage = f"{full:>8}{disk:>7}{stats['engines']:>9}{hits:>10}"
+            usage = f"{full:>8}{disk:>7}{stats['engines']:>9}{_node_hit_rate(stats):>10}"
         state = _problem(row) or ("this node" if row["self"] else row["state"])
         if state == "alive" and row.get("router"):  # agents of 1.0.0 do not report this
             state = "router"
@@ -119,6 +118,14 @@ def pool_lines(pool: dict[str, Any] | None) -> list[str]:
     if older := pool["excluded_nodes"]:
         lines.append(f"without {older} agent{'s' * (older != 1)} of 1.0.0 or earlier")
     return lines
+
+
+def _node_hit_rate(stats: dict[str, Any]) -> str:
+    """Return a node's recent hit rate, a dash if it had no prompts, or a question mark if the rate is unknown."""
+    hit_rate = stats.get("hit_rate")  # agents up to 1.3.0 do not report it
+    if hit_rate is None:
+        return "-" if stats.get("hit_rate_complete") else "?"
+    return f"{100 * hit_rate:.1f} %"
 
 
 def _problem(row: dict[str, Any]) -> str:

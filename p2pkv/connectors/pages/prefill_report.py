@@ -11,6 +11,7 @@ from p2pkv.wire.causes import Cause
 from p2pkv.wire.engine import MISSED_RUNS_MAX, MissedBlocks, ReportPrefill
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.saved import SavedPrefill
+from p2pkv.wire.token_sources import TokenSource
 
 REPORT_KEYS_MAX: Final = 3 * KEYS_MAX
 """Maximum number of keys in one report, so that it fits in a frame."""
@@ -23,11 +24,12 @@ class PrefillReport:
     cached_tokens: int = 0
     computed: Counter[Cause] = field(default_factory=Counter)
     saved: SavedPrefill = field(default_factory=SavedPrefill)  # a part of cached_tokens
+    sources: Counter[TokenSource] = field(default_factory=Counter)  # of whole prompts
     _missed: list[tuple[Layout, list[bytes]]] = field(default_factory=list)
     _keys: int = 0
 
     def __bool__(self) -> bool:
-        return bool(self.cached_tokens or self.computed or self._missed)
+        return bool(self.cached_tokens or self.computed or self.sources or self._missed)
 
     def add_missed(self, layout: Layout, keys: list[bytes]) -> None:
         """Add blocks whose cause the agent determines. If it has fallen too far behind, only their tokens are kept."""
@@ -44,6 +46,7 @@ class PrefillReport:
         self.cached_tokens += other.cached_tokens
         self.saved += other.saved
         self.computed.update(other.computed)
+        self.sources.update(other.sources)
         for layout, keys in other._missed:
             self.add_missed(layout, keys)
 
@@ -54,4 +57,5 @@ class PrefillReport:
             {cause.value: tokens for cause, tokens in self.computed.items() if tokens},
             [MissedBlocks(layout.namespace, keys) for layout, keys in self._missed],
             self.saved,
+            {source.value: tokens for source, tokens in self.sources.items()},
         )

@@ -8,8 +8,7 @@ from p2pkv.cli.ops.top import render
 
 
 def node(number: int, **changes: Any) -> dict[str, Any]:
-    got = {"local": 3, "peer": 1, "miss": 4, "recompute": 0}
-    vitals = {"live_bytes": 1, "arena_bytes": 2, "engines": 1, "got": got}
+    vitals = {"live_bytes": 1, "arena_bytes": 2, "engines": 1, "hit_rate": 0.7, "hit_rate_complete": True}
     row = {"node": f"{number:016x}", "self": number == 0, "address": f"10.0.0.{number}:7841", "state": "alive"}
     return row | {"vitals": vitals} | changes
 
@@ -28,7 +27,8 @@ def test_snapshot_fits_screen_and_lists_busiest_first() -> None:
     lines = render(cell([node(n) for n in range(200)], [(150, 151, 2e9), (7, 8, 1e6)]), 24)
     assert len(lines) <= 24
     assert "200 of 200 nodes, throughput 2.0 GB/s" in lines[0]
-    assert lines[3].startswith("10.0.0.15") and "50 %" in lines[3] and "2.0 GB/s" in lines[3]
+    assert lines[1].startswith("hit rate")
+    assert lines[4].startswith("10.0.0.15") and "70.0 %" in lines[4] and "2.0 GB/s" in lines[4]
     assert "10.0.0.151:7841 000000 <- 10.0.0.150:7841 000000  2.0 GB/s" in lines
     assert any("more nodes" in line for line in lines)
 
@@ -37,6 +37,13 @@ def test_node_names_cannot_inject_escape_codes() -> None:
     lines = render(cell([node(0), node(1, address="\x1b[2J\n", vitals=None, state="unreachable")], []), 24)
     assert all(line.isprintable() for line in lines)
     assert "1 of 2 nodes" in lines[0]
+
+
+def test_unknown_hit_rate_differs_from_an_idle_node() -> None:
+    older = {"live_bytes": 1, "arena_bytes": 2, "engines": 1, "lookup_tokens": 4, "hit_tokens": 3}
+    idle = older | {"hit_rate": None, "hit_rate_complete": True}
+    lines = render(cell([node(0, vitals=older), node(1, vitals=idle)], []), 24)
+    assert [line.split()[-3] for line in lines if line.startswith("10.0.0.")] == ["?", "-"]
 
 
 def test_routers_are_marked() -> None:

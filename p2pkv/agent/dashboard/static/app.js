@@ -3,7 +3,7 @@
 import { initLookupForm, setModelOptions } from "./lookup.js";
 import { byId, bytes, count, html, nodeLabel, percent, rate, setNodeLabels, table, time } from "./dom.js";
 import { drawHistory } from "./history.js";
-import { showCurve, showMisses } from "./hit_rate.js";
+import { nodeHitRate, showCurve, showMisses } from "./hit_rate.js";
 import { drawRing } from "./ring.js";
 
 const EVERY_MS = 2000;
@@ -20,18 +20,9 @@ const setText = (id, text) => (byId(id).textContent = text);
 const sum = (rows, value) => rows.reduce((total, row) => total + value(row), 0);
 const warnings = ({ vitals }) => (vitals ? [...vitals.failing_tiers.map((tier) => `${tier} failing`), ...(vitals.draining ? ["draining"] : [])].join(", ") : "");
 
-// Engines read only what their lookups found, so the hit rate is counted in tokens looked up. Without lookups, it is in reads.
-function hitRate(stats) {
-  const lookedUp = sum(stats, (each) => each.lookup_tokens);
-  if (lookedUp) return percent(sum(stats, (each) => each.hit_tokens), lookedUp);
-  const found = sum(stats, ({ got }) => got.local + got.peer);
-  return percent(found, found + sum(stats, ({ got }) => got.miss + got.recompute));
-}
-
 function showSummary() {
   const known = cell.nodes.filter((node) => node.vitals).map((node) => node.vitals);
   const size = sum(known, (each) => each.arena_bytes);
-  setText("found", hitRate(known));
   setText("pulling", rate(cell.flowing_bytes_per_s));
   setText("memory", percent(sum(known, (each) => each.live_bytes), size));
   setText("memory-of", `Memory used, of ${bytes(size)}`);
@@ -122,7 +113,7 @@ function showAll() {
     ["Memory", (node) => (node.vitals ? percent(node.vitals.live_bytes, node.vitals.arena_bytes) : "–"), "number"],
     ["Disk", ({ vitals }) => (vitals ? percent(vitals.disk_live_bytes, vitals.disk_bytes) : "–"), "number"],
     ["Blocks", (node) => count(node.entries), "number"],
-    ["Hit rate", ({ vitals }) => (vitals ? hitRate([vitals]) : "–"), "number"],
+    ["Hit rate", ({ vitals }) => (vitals ? nodeHitRate(vitals) : "–"), "number"],
     ["Version", ({ vitals }) => (!vitals ? "–" : vitals.version === version ? version : html("b", { class: "bad" }, vitals.version))],
   ], cell.nodes, ""));
 }

@@ -1,4 +1,4 @@
-// Plots that explain the cell's hit rate: the savings, computed tokens by cause, the age of evictions, and the capacity curve.
+// The cell's hit rate by tier, and what explains it: the savings, computed tokens by cause, the age of evictions, and the capacity curve.
 
 import { byId, bytes, count, html, svg, time } from "./dom.js";
 
@@ -20,6 +20,18 @@ function bars(rows) {
   ]));
 }
 
+export const nodeHitRate = (vitals) => (vitals.hit_rate !== null ? share(vitals.hit_rate) : vitals.hit_rate_complete ? "–" : "unknown");
+
+function showHitRate(prompts, period) {
+  const isKnown = prompts.hit_rate !== null;
+  const isIdle = !isKnown && prompts.complete;
+  const scope = isKnown ? `Share of the cell's ${count(prompts.tokens)} prompt tokens ${period} that were not computed.` : "";
+  byId("hit-rate").textContent = isKnown ? share(prompts.hit_rate) : isIdle ? "–" : "unknown";
+  byId("hit-notes").textContent = [isIdle ? `No prompts ${period}.` : scope, ...prompts.notes].join(" ");
+  const tiers = prompts.sources.map((row) => [`From ${row.title}`, row.share, "live"]);
+  byId("tiers").replaceChildren(...(isKnown ? [bars([...tiers, ["Computed", 1 - prompts.hit_rate, "flow"]])] : []));
+}
+
 function showSaved(saved, period) {
   const figure = (value, complete, format) => (value === null ? "unknown" : `${complete ? "" : "at least "}${format(value)}`);
   byId("saved-tokens").textContent = figure(saved.tokens, saved.tokens_complete, count);
@@ -29,10 +41,12 @@ function showSaved(saved, period) {
 
 export function showMisses(misses) {
   const period = `in the last ${time(Math.max(1, misses.window_s) * 1000)}`;
+  showHitRate(misses.prompts, period);
   showSaved(misses.saved, period);
-  const plot = misses.hit_rate === null ? [hint(`No prompts ${period}.`)] : [
-    hint(`The cell's ${count(misses.prompt_tokens)} prompt tokens ${period}.`),
-    bars([...misses.hits.map((each) => [each.title, each.share, "live"]), ...misses.causes.map((each) => [each.title, each.share, "flow"])]),
+  const computed = misses.causes.reduce((sum, row) => sum + row.tokens, 0);
+  const plot = !computed ? [hint(`No computed tokens ${period}.`)] : [
+    hint(`Shares of the ${count(computed)} tokens that the cell computed ${period}.`),
+    bars(misses.causes.map((row) => [row.title, row.tokens / computed, "flow"])),
   ];
   const remedies = misses.causes.filter((each) => each.todo).map((each) => html("p", {}, html("b", {}, `${each.title}: `), ...withCode(each.todo)));
   byId("causes").replaceChildren(...plot, ...remedies, ...misses.notes.map(hint));
@@ -49,7 +63,7 @@ function showAges(ages) {
 
 export function showCurve(curve, [conclusion, ...notes]) {
   const chart = byId("curve");
-  const about = curve ? [`Simulated from the lookups of the last ${time(curve.window_s * 1000)}, without disks.`] : [];
+  const about = curve ? [`Simulated from the lookups of the last ${time(curve.window_s * 1000)}, without disks. Unlike the hit rate, it omits partial blocks and the simulation's warm-up.`] : [];
   if (curve?.added_hbm_bytes) about.push(`Sizes are sums of store.capacity. GPU pages add ${bytes(curve.added_hbm_bytes)} to each.`);
   if (curve?.points.some((each) => !each.warm)) about.push("Hollow points may still rise.");
   byId("curve-advice").replaceChildren(curve ? html("p", {}, html("b", {}, conclusion)) : hint(conclusion), hint([...notes, ...about].join(" ")));

@@ -206,6 +206,12 @@ TABLE: Final = (
         upstream="Hash media by content even if it has a uuid.",
     ),
     Reliance(
+        "tell the engine's own hits from other connectors' in the hit rate",
+        [Names(_REQUEST, "prefill_stats")],
+        check=NO_GUARD,
+        upstream="Declare a request's prefill statistics stable.",
+    ),
+    Reliance(
         "read the hints that prefetch or retain a request's blocks",
         [
             Names("v1.kv_hints.protocol:KvHintsEnvelope", "actions message_id"),

@@ -7,17 +7,20 @@ constant number of Python operations, and a decoding request takes none.
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any
 
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.verify_reports import is_from_verify
+from p2pkv.connectors.vllm.common.prompt_sources import prompt_sources
 from p2pkv.connectors.vllm.paged.findings import Absent, Span
 from p2pkv.connectors.vllm.paged.lookup import keys_of
 from p2pkv.wire.causes import Cause
 from p2pkv.wire.saved import SavedPrefill
+from p2pkv.wire.token_sources import TokenSource
 
 
 @dataclass(slots=True)
@@ -28,6 +31,8 @@ class _Outcome:
     prefilled_remotely: bool  # then the prefill engine has counted the prompt
     spans: Sequence[Span] = ()
     hit: range = range(0)  # the loaded tokens with which vLLM admitted the request
+    hit_sources: Mapping[TokenSource, int] = field(default_factory=dict)
+    unsent_sources: Counter[TokenSource] | None = None  # of the whole prompt; None until it is first scheduled
     failed_end: int = 0  # of the longest load that failed
     loaded_end: int = 0  # of the longest load that succeeded
     preempted_end: int = 0  # the furthest that the request got before it had to start again
@@ -61,10 +66,11 @@ class Outcomes:
             self._prefilling[name] = outcome
             outcome.spans = spans or outcome.spans
 
-    def on_hit(self, name: str, hit: range) -> None:
+    def on_hit(self, name: str, hit: range, sources: Mapping[TokenSource, int]) -> None:
         """Record that a request is about to run on the tokens that it has loaded."""
         if outcome := self._unfinished.get(name):
             outcome.hit = hit
+            outcome.hit_sources = sources
 
     def on_load_ended(self, name: str, end: int, *, failed: bool) -> None:
         """Record the result of a request's load of the tokens before position ``end``."""
@@ -81,12 +87,17 @@ class Outcomes:
             outcome = self._prefilling[name]
             prompt_end = outcome.request.num_prompt_tokens
             start = min(outcome.request.num_computed_tokens, prompt_end)
+            if outcome.unsent_sources is None:
+                outcome.unsent_sources = prompt_sources(outcome.request, outcome.hit_sources)
             if start != outcome.scheduled_end:
                 self._start_at(outcome, start)
             outcome.scheduled_end = min(start + tokens_by_request[name], prompt_end)
             self._count(outcome)
             if outcome.scheduled_end == prompt_end:
                 self._count_partial_block(self._prefilling.pop(name))
+                # Like vLLM, count a prompt once, and not if its request is aborted during the prefill.
+                self._report.sources.update(outcome.unsent_sources)
+                outcome.unsent_sources.clear()
         if self._report:
             self._send(self._report)
             self._report = PrefillReport()

@@ -24,6 +24,7 @@ from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load
 from p2pkv.connectors.vllm.paged.outcomes import Outcomes
+from p2pkv.wire.token_sources import TokenSource
 
 LOAD_S_MIN: Final = PROBE_S + 1.0
 """Minimum timeout for a KV load, in seconds. It leaves time to detect an unresponsive NIXL peer and fall back to
@@ -56,6 +57,7 @@ class _Loading(NamedTuple):
     tokens: int
     end: int
     prefill_s: float
+    sources: Counter[TokenSource]
 
 
 class Requests:
@@ -122,7 +124,7 @@ class Requests:
         is_retry = self._attempts[name].failures > 0  # whose lookup ignores peers, so the first one explains more
         self._outcomes.on_admitted(name, [] if is_retry else self._lookups.explain(name))
         if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
-            self._outcomes.on_hit(name, range(loaded.end - loaded.tokens, loaded.end))
+            self._outcomes.on_hit(name, range(loaded.end - loaded.tokens, loaded.end), loaded.sources)
             if not is_from_verify(request):
                 self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
             self.loaded_blocks.update(local=loaded.blocks - loaded.peer_blocks, peer=loaded.peer_blocks)
@@ -210,7 +212,8 @@ class Requests:
         count = sum(len(group.keys) for group in groups)
         peer_blocks = count * self._lookups.tokens_at_peers(name, tokens) // tokens
         first_hash, prefill_s = self._first_hash(request, have), self._lookups.prefill_s(have, end)
-        self._loading[name] = _Loading(request, first_hash, count, peer_blocks, tokens, end, prefill_s)
+        sources = lookup.findings.sources(range(have, end))
+        self._loading[name] = _Loading(request, first_hash, count, peer_blocks, tokens, end, prefill_s, sources)
         # vLLM would count the tokens of a partial block as loaded, but only whole blocks are.
         if unaligned := any(end % layout.block_tokens for layout in lookup.layouts):
             log.warning("p2pkv: vLLM shortened a hit to the middle of a block, so the prompt is recomputed")

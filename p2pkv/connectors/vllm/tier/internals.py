@@ -377,6 +377,11 @@ class SchedulerHooks:
         """vLLM's tracker of KV events."""
         return self._scheduler._events_tracker
 
+    def request(self, request_id: str) -> Any:
+        """Return vLLM's ``Request``, or None if the scheduler no longer tracks it."""
+        status = self._scheduler._req_status.get(request_id)
+        return None if status is None else status.req
+
     @property
     def loads_suspended(self) -> bool:
         """Whether loads are refused until the workers have confirmed a cache reset."""

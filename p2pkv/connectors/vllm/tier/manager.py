@@ -77,6 +77,7 @@ from p2pkv.types import PRIVATE_PREFIX, Layout, Status
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pages import PagesChanged
+from p2pkv.wire.token_sources import TokenSource
 from p2pkv.wire.trace import TraceContext
 
 logger = init_logger("vllm.p2pkv")
@@ -375,6 +376,10 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             chunks = -(-tokens // size)
             self._saved.add(tokens, self._prefill_rate.seconds(start // size, chunks) * tokens / (chunks * size))
 
+    def record_prompt(self, sources: Mapping[TokenSource, int]) -> None:
+        """Count a scheduled prompt's tokens by source."""
+        self._saved.add_prompt(sources)
+
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         """End a scheduler step, and drop the lookup results of requests that were scheduled or preempted."""
         now = time.monotonic()
@@ -455,6 +460,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                 raise AgentUnavailable("the offloading tier is not connected to the agent")
             if self._skips_lookups():
                 raise Busy("the agent has not responded to an earlier lookup")
+            if self._planner is not None:
+                self._saved.send()
             pace = self._rate_from(key, req_context) if is_chain else PrefillRate()
             before = _preceding_hashes(key, positions, first) if is_chain else []
             counted, synthetic = not self._lookups.repeats(request_id), request_id in self.synthetic_requests

@@ -24,9 +24,11 @@ from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext, get_of
 from vllm.v1.request import RequestStatus
 
 from p2pkv.connectors.vllm.common.hints import wants_prefetch
+from p2pkv.connectors.vllm.common.prompt_sources import prompt_sources
 from p2pkv.connectors.vllm.tier.internals import HAS_ACCESS_MODE, SchedulerHooks, context_of, register_tail
 from p2pkv.connectors.vllm.tier.pool_space import PoolSpace
 from p2pkv.connectors.vllm.tier.restore import PooledChunks
+from p2pkv.wire.token_sources import TokenSource
 
 HIT: Final = LookupResult.HIT
 HIT_PENDING: Final = LookupResult.HIT_PENDING
@@ -74,6 +76,9 @@ class PlannedTier:
 
     def record_saved(self, start: int, end: int, req_context: ReqContext) -> None:
         """Record that a request now runs on the tokens from ``start`` to ``end``, which the engine's caches lacked."""
+
+    def record_prompt(self, sources: Mapping[TokenSource, int]) -> None:
+        """Record the sources of a prompt that vLLM has scheduled for the first time."""
 
     def record_no_room(self, chunks: int) -> None:
         """Record that cached chunks are recomputed because the CPU pool had no room for them."""
@@ -222,8 +227,8 @@ class LoadPlanner:
     def end_step(self, scheduled: Iterable[str], preempted: Iterable[str]) -> None:
         """End a scheduler step, given the requests that it scheduled for the first time and those that it preempted."""
         for request_id in scheduled:
+            self._record_prompt(request_id)
             if (progress := self._requests.get(request_id)) is not None:
-                self._record_saved(progress)
                 self._restore(progress)
                 self._space.forget(request_id)
                 self._requests[request_id] = _Progress(progress.status, self._slots, False, hit_end=progress.hit_end)
@@ -376,13 +381,24 @@ class LoadPlanner:
         if (progress := self._requests.get(request_id)) is not None:
             progress.copied_end = progress.gpu_tokens + tokens
 
-    def _record_saved(self, progress: _Progress) -> None:
-        """Report a scheduled request's savings. Its hit, and that of the GPU cache, may have changed as it waited."""
-        if (
-            progress.saved_from is not None
-            and (start := max(progress.saved_from, progress.gpu_tokens)) < progress.copied_end
-        ):
-            self._own_tiers[0].record_saved(start, progress.copied_end, context_of(progress.status))
+    def _record_prompt(self, request_id: str) -> None:
+        """Report a scheduled request's savings and the sources of its prompt."""
+        progress = self._requests.get(request_id)
+        saved_tokens = 0 if progress is None else self._record_saved(progress)
+        request = self._vllm.request(request_id)
+        if request is None or request.num_preemptions:  # some model runners resume a request as a new one
+            return
+        self._own_tiers[0].record_prompt(prompt_sources(request, {TokenSource.ANY_TIER: saved_tokens}))
+
+    def _record_saved(self, progress: _Progress) -> int:
+        """Report and return a request's saved tokens. Its hit and the GPU cache's may have changed as it waited."""
+        if progress.saved_from is None:
+            return 0
+        start = max(progress.saved_from, progress.gpu_tokens)
+        if start >= progress.copied_end:
+            return 0
+        self._own_tiers[0].record_saved(start, progress.copied_end, context_of(progress.status))
+        return progress.copied_end - start
 
     def _search(self, status: Any, search: Callable[[], int | None], run: _DryRun) -> tuple[int | None, int]:
         """Run vLLM's search without side effects. Return the hit in tokens, or None if a lookup is pending, and the

@@ -1,36 +1,47 @@
-"""Reports the offloading tier's savings to the agent. Runs on the scheduler thread, and never blocks."""
+"""Reports the offloading tier's savings and prompts to the agent. Runs on the scheduler thread, and never blocks."""
 
 from __future__ import annotations
 
 import contextlib
 import weakref
+from collections import Counter
+from collections.abc import Mapping
 
 from p2pkv.client import AgentClient
 from p2pkv.client.connection import Connection
 from p2pkv.errors import P2PKVError
 from p2pkv.wire.engine import PREFILL_REPORTS, ReportPrefill
 from p2pkv.wire.saved import SavedPrefill
+from p2pkv.wire.token_sources import TokenSource
 
 
 class SavedReports:
-    """The savings that the agent has not received yet."""
+    """The savings and the prompt tokens that the agent has not received yet."""
 
     def __init__(self, client: AgentClient) -> None:
         self._client = client
         self._unsent = SavedPrefill()
+        self._sources: Counter[TokenSource] = Counter()
         self._reported_on: weakref.WeakSet[Connection] = weakref.WeakSet()  # a connection keeps its arena mapped
 
     def add(self, tokens: int, prefill_s: float) -> None:
         """Add a hit, whose ``prefill_s`` is infinite if it is unknown."""
         self._unsent += SavedPrefill.of(tokens, prefill_s)
 
+    def add_prompt(self, sources: Mapping[TokenSource, int]) -> None:
+        """Add a prompt's tokens by source."""
+        self._sources.update(sources)
+
     def send(self) -> None:
-        """Send the savings. Call this also before a load, which the agent otherwise may count as unconfirmed."""
+        """Send the report. Call this also before a lookup or a load, which otherwise may count as unreported."""
         connection = self._client.live
-        if connection is None or (connection in self._reported_on and not self._unsent.tokens):
+        has_news = self._unsent.tokens or self._sources
+        if connection is None or (connection in self._reported_on and not has_news):
             return
         with contextlib.suppress(P2PKVError):  # the next call tries again
             if PREFILL_REPORTS in connection.ready.features:
-                connection.submit(ReportPrefill(0, {}, [], self._unsent), lambda response: None)
+                sources = {source.value: tokens for source, tokens in self._sources.items()}
+                connection.submit(ReportPrefill(0, {}, [], self._unsent, sources), lambda response: None)
             self._unsent = SavedPrefill()
+            self._sources.clear()
             self._reported_on.add(connection)
