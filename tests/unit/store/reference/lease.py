@@ -174,10 +174,6 @@ class LeaseTable(Generic[T]):
         self.expired_total += len(ended)
         return ended
 
-    def next_expiry(self) -> float | None:
-        """Return a lower bound on the next expiry time, or None if there is none."""
-        return self._due[0][0] if self._due else None
-
     def pins(self) -> list[T]:
         """Return the pinned blocks, one entry per pin. For tests."""
         return [block for lease in self._leases.values() for block in lease.blocks]
