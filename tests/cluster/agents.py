@@ -13,6 +13,7 @@ To wait for a condition, use :func:`eventually`, which polls with a deadline, in
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import http.client
 import json
@@ -49,7 +50,7 @@ COMMAND = list(PROGRAM)
 T = TypeVar("T")
 
 
-def eventually(what: Callable[[], T], deadline_s: float = 10.0, *, why: str = "") -> T:
+def eventually(what: Callable[[], T], deadline_s: float = 10.0, *, why: str = "", poll_s_max: float = POLL_S_MAX) -> T:
     """Poll ``what`` until it returns a truthy value, and return that value. Fail after ``deadline_s`` seconds."""
     started = time.monotonic()
     while True:
@@ -57,7 +58,14 @@ def eventually(what: Callable[[], T], deadline_s: float = 10.0, *, why: str = ""
             return found
         if (waited_s := time.monotonic() - started) > deadline_s:
             raise AssertionError(f"timed out after {deadline_s} s waiting for: {why or what} (last result: {found!r})")
-        time.sleep(min(POLL_S + waited_s / 10, POLL_S_MAX))  # back off to leave CPU for the agents
+        time.sleep(min(POLL_S + waited_s / 10, poll_s_max))  # back off to leave CPU for the agents
+
+
+async def until(condition: Callable[[], object], deadline_s: float = 60.0) -> None:
+    """Poll ``condition`` on the event loop until it is truthy. Raise TimeoutError after ``deadline_s`` seconds."""
+    async with asyncio.timeout(deadline_s):
+        while not condition():
+            await asyncio.sleep(0.002)
 
 
 def make_layout(block_bytes: int = 65_536, **changes: Any) -> Layout:

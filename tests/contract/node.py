@@ -13,7 +13,7 @@ import time
 from array import array
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import xxhash
 
@@ -38,7 +38,7 @@ from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Layout, Status
 from p2pkv.wire.peer import Address, NodeMetadata
-from tests.cluster.agents import FOREVER_MS, make_layout
+from tests.cluster.agents import FOREVER_MS, make_layout, until
 from tests.unit.store.single_blocks import SingleBlockStore
 
 ARENA_BYTES = 96 << 20
@@ -312,10 +312,3 @@ async def meeting(owner: Node, reader: Node) -> AsyncIterator[tuple[Node, Node]]
     finally:
         await reader.stop()
         await owner.stop()
-
-
-async def until(what: Callable[[], Any], deadline_s: float = 10.0) -> None:
-    """Wait until ``what`` is true."""
-    async with asyncio.timeout(deadline_s):
-        while not what():
-            await asyncio.sleep(0.002)

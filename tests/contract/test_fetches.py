@@ -15,10 +15,10 @@ from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.index.chain import Chain
 from p2pkv.types import Status, Tier
-from tests.cluster.agents import make_layout
+from tests.cluster.agents import make_layout, until
 from tests.cluster.blocks import block_of, new_keys
 from tests.cluster.proxy import Proxy
-from tests.contract.node import Node, until
+from tests.contract.node import Node
 
 pytestmark = [pytest.mark.timeout(60)]
 

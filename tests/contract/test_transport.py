@@ -23,9 +23,9 @@ from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Status
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import CODEC, GOT_RECORD, Get, Release
-from tests.cluster.agents import FOREVER_MS, make_layout
+from tests.cluster.agents import FOREVER_MS, make_layout, until
 from tests.cluster.blocks import block_of, new_keys
-from tests.contract.node import Node, Pulled, meeting, until
+from tests.contract.node import Node, Pulled, meeting
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(90)]
 
@@ -138,7 +138,7 @@ async def test_a_block_of_another_length_is_not_taken(owner: Node, reader: Node,
 async def test_busy_owner_reports_busy_and_can_be_retried(owner: Node, reader: Node) -> None:
     """The owner is busy because this reader has exhausted its lease quota."""
     keys = put(owner, MIDDLE, 3)
-    await until(lambda: owner.source.leases == 0)  # otherwise the previous test's leases could end meanwhile
+    await until(lambda: owner.source.leases == 0, 10.0)  # otherwise the previous test's leases could end meanwhile
     reader.transport.peer_gone(owner.id)
     with owner.spent(reader.id, MIDDLE, keys[0]):
         refused = await reader.pull(owner.id, MIDDLE, keys, deadline_s=FOREVER_MS / 1000)
@@ -196,7 +196,7 @@ async def test_blocks_are_pinned_during_the_read_and_released_afterwards(owner: 
         assert seen == [1]
     else:
         assert owner.server.leases_given - given == 1
-    await until(lambda: owner.source.leases == 0)
+    await until(lambda: owner.source.leases == 0, 10.0)
     reader.forget(pulled)
     drop(owner, MIDDLE, keys)
 
@@ -222,7 +222,7 @@ async def test_blocks_are_held_for_as_long_as_a_slow_reader_takes(owner: Node, r
         assert got[-MIB.block_bytes :] == block_of(keys[-1], MIB.block_bytes)
         assert owner.store.stats().leases == 1, "what was sent may lie in the socket by reference"
         await loop.sock_sendall(here, CODEC.encode(Release(0)))
-        await until(lambda: owner.store.stats().leases == 0)
+        await until(lambda: owner.store.stats().leases == 0, 10.0)
     drop(owner, MIB, keys)
 
 
@@ -233,7 +233,7 @@ async def test_a_pull_without_time_ends_at_once(owner: Node, reader: Node) -> No
     for index in pulled.came:
         assert reader.bytes_at(pulled.slots[index]) == block_of(keys[index], MIB.block_bytes)
     if pulled.unsafe:
-        await until(lambda: pulled.result.token in reader.cleared)
+        await until(lambda: pulled.result.token in reader.cleared, 10.0)
     again = await reader.pull(owner.id, MIB, keys)
     assert all_right(reader, keys, again)
     reader.forget(pulled)
@@ -255,7 +255,7 @@ async def test_safe_slots_are_not_written_after_the_pull(owner: Node, reader: No
         for place in safe:
             assert reader.bytes_at(place) == b"\x77" * place.length, "written to after the pull had ended"
         if pulled.unsafe:
-            await until(lambda p=pulled: p.result.token in reader.cleared)  # type: ignore[misc]
+            await until(lambda p=pulled: p.result.token in reader.cleared, 10.0)  # type: ignore[misc]
         reader.forget(again)
         reader.forget(pulled)
     drop(owner, MIB, keys)
@@ -314,7 +314,7 @@ async def test_nothing_is_placed_after_the_deadline(owner: Node, reader: Node) -
         assert all_right(reader, keys, again)
         assert region == b"\x77" * len(region), "written to after the pull had ended"
         if pulled.unsafe:
-            await until(lambda p=pulled: p.result.token in reader.cleared)  # type: ignore[misc]
+            await until(lambda p=pulled: p.result.token in reader.cleared, 10.0)  # type: ignore[misc]
         reader.forget(again)
         reader.forget(pulled)
     drop(owner, MIB, keys)
@@ -327,7 +327,7 @@ async def test_many_pulls_at_once_do_not_mix(owner: Node, reader: Node) -> None:
         assert all_right(reader, keys, pulled)
         reader.forget(pulled)
         drop(owner, MIDDLE, keys)
-    await until(lambda: owner.source.leases == 0)
+    await until(lambda: owner.source.leases == 0, 10.0)
 
 
 async def test_the_same_block_can_be_asked_for_twice(owner: Node, reader: Node) -> None:

@@ -12,10 +12,10 @@ import xxhash
 
 from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.types import Status
-from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, make_layout
+from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, make_layout, until
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
-from tests.contract.node import Node, Pulled, until
+from tests.contract.node import Node, Pulled
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(120)]
 

@@ -6,12 +6,12 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from tests.cluster.agents import eventually
 from tests.helm.charts import ROOT, Object
 
 T = TypeVar("T")
@@ -20,12 +20,8 @@ MIB = 1 << 20
 
 
 def until(condition: Callable[[], T], why: str) -> T:
-    """Return the first truthy result. Poll once a second, because each attempt starts a process."""
-    deadline = time.monotonic() + WAIT_S
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting until {why}"
-        time.sleep(1)
-    return found
+    """Return the first truthy result. Back off to one attempt a second, because each attempt starts a process."""
+    return eventually(condition, WAIT_S, why=why, poll_s_max=1.0)
 
 
 def in_pod(name: str) -> list[str]:

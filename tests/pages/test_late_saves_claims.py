@@ -11,10 +11,11 @@ from p2pkv.config import Store
 from p2pkv.index.chain import Chain
 from p2pkv.wire.pool import CLAIMS_FEATURE, Claim, Claimed
 from p2pkv.wire.prefetch import BlocksPrefetched, PrefetchBlocks
+from tests.cluster.agents import until
 from tests.cluster.blocks import new_keys
 from tests.pages.engine import LAYOUT, PATIENCE_S
 from tests.pages.late_engine import LateEngine
-from tests.unit.agent.nodes import start, until  # noqa: F401
+from tests.unit.agent.nodes import start  # noqa: F401
 
 pytestmark = pytest.mark.cluster
 

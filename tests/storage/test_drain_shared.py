@@ -12,7 +12,7 @@ from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.tiers import shared
 from p2pkv.store.shared.directory import DirectoryBackend
 from p2pkv.types import Layout
-from tests.storage.test_shared_changes import until
+from tests.cluster.agents import until
 from tests.storage.test_tier_findings import Start, start  # noqa: F401
 from tests.unit.store.single_blocks import put_unwritten
 

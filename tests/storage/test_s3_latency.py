@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import mmap
 import threading
@@ -24,7 +23,7 @@ from p2pkv.store.shared.blocks import NOTE, SharedStore
 from p2pkv.store.shared.concurrency import READS, WRITES
 from p2pkv.store.shared.urls import open_backend
 from p2pkv.store.tier import RangeRead, ReadState, WriteOutcome, has_ended
-from tests.cluster.agents import Cluster, eventually, make_layout, visible
+from tests.cluster.agents import Cluster, eventually, make_layout, until, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.storage.servers import BUCKET
 
@@ -106,10 +105,6 @@ def proxy(s3: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy
 def write(store: SharedStore, key: bytes) -> bool:
     content = block_of(key, SIZE)
     return store.write(SPACE, key, memoryview(content), xxhash.xxh3_128_digest(content), lambda: True)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    await asyncio.to_thread(eventually, condition, PATIENCE_S)
 
 
 class Node:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +22,7 @@ from p2pkv.store.shared.changes import MARKER, ChangeSignals, ListingSchedule
 from p2pkv.store.shared.directory import DirectoryBackend
 from p2pkv.store.shared.objects import ObjectInfo
 from p2pkv.store.shared.urls import open_backend
-from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.agents import Cluster, eventually, until, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.storage.test_shared_store import SPACE, key, open_store, put
 from tests.storage.test_shared_tier import BLOCK, LAYOUT, read, start, written
@@ -53,12 +52,6 @@ def test_a_peer_s_listing_counts_once_its_log_has_been_received(received: int, l
         live_with=lambda feature: [SimpleNamespace(seq=received, card=card)],
     )
     assert shared.sharing(network).listed == listed
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 class Leader:

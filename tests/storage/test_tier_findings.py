@@ -19,7 +19,7 @@ from p2pkv.config import Config, Engine, Http, Peer, Shared, Store, Transport
 from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.shared import changes
 from p2pkv.store.shared.directory import DirectoryBackend
-from tests.storage.test_shared_changes import until
+from tests.cluster.agents import until
 from tests.storage.test_shared_store import MIB, open_store, put
 
 Start = Callable[..., Awaitable[tuple[Agent, SharedTier]]]

@@ -19,18 +19,13 @@ from p2pkv.config import Config, Engine, Http, Peer, Store, Transport
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout
+from tests.cluster.agents import until
 
 BLOCK = 4096
 ARENA_BLOCKS = 512
 BLUE = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=BLOCK, tenant="blue")
 RED = BLUE.replace(tenant="red")
 PATIENCE_S = 60
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 class Node(Agent):

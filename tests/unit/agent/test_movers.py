@@ -16,7 +16,8 @@ from p2pkv.wire.peer import Prepare, Prepared, Replicate, Replicated
 from p2pkv.wire.pool import Collect, Collected, Offer, Offered
 from p2pkv.wire.prefetch import BlocksPrefetched, PrefetchBlocks
 from p2pkv.wire.retention import Grant, Granted
-from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, RED, Node, Start, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, RED, Node, Start
 
 Mover = Callable[[Node, Node, list[bytes]], Awaitable[None]]
 QUOTA = [f"blue={64 * BLOCK}"]

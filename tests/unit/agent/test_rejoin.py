@@ -3,7 +3,8 @@
 import msgspec
 
 from p2pkv.launch.ports import free_ports
-from tests.unit.agent.nodes import Node, Start, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import Node, Start
 
 
 async def test_agent_at_a_new_address_rejoins_through_its_earlier_peer(start: Start, tmp_path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from p2pkv.fetch.estimates_file import AGE_MAX_S, BYTES_MAX, FILE, SAVE_S, Estim
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.types import Tier
+from tests.cluster.agents import until
 
 MIB = 1 << 20
 A = Source(1, Tier.DRAM)
@@ -39,12 +39,6 @@ class Agent:
         for _ in range(20):
             self.peers.on_pull_started(A, 8 * MIB)
             self.peers.on_pull_ended(A, 8 * MIB, RateSample(0.002, 0.002 + 8 * MIB / bytes_per_s, 8 * MIB))
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not holds():
-            await asyncio.sleep(0.001)
 
 
 async def test_estimates_are_restored_after_a_restart(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from p2pkv.gossip.own_address import own_host
 from p2pkv.launch.ports import free_ports
 from p2pkv.types import Tier
 from p2pkv.wire.peer import LAYOUTS_MAX, OBSERVER, Address
-from tests.unit.agent.nodes import until
+from tests.cluster.agents import until
 from tests.unit.gossip.network import Node
 
 

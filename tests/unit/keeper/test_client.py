@@ -7,7 +7,6 @@ import errno
 import logging
 import os
 import threading
-from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 from unittest.mock import Mock
@@ -24,7 +23,7 @@ from p2pkv.keeper.client import KeptMemory
 from p2pkv.keeper.protocol import KeeperUnavailable
 from p2pkv.store import prefault
 from p2pkv.store.memory import AvailableMemory
-from tests.cluster.agents import eventually
+from tests.cluster.agents import eventually, until
 from tests.cluster.keepers import WAIT_S, keeper_thread
 
 MIB = 1 << 20
@@ -53,10 +52,6 @@ def gate(monkeypatch: Patch) -> threading.Event:
 
 def start(path: str, capacity: str = "2MiB", huge_pages: Any = "none") -> asyncio.Task[KeptMemory]:
     return asyncio.create_task(KeptMemory.open(Store(keeper=path, capacity=capacity, huge_pages=huge_pages)))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    await asyncio.to_thread(eventually, condition, WAIT_S)
 
 
 async def engine_of_dead_agent(path: str) -> Any:
@@ -191,7 +186,7 @@ async def test_keepers_that_keep_dying_end_the_wait(path: str) -> None:
     starting = start(path)
     for _ in range(startup.CREATES_MAX):
         with keeper_thread(path):
-            await until(lambda: status(path).creating)
+            await asyncio.to_thread(eventually, lambda: status(path).creating, WAIT_S)
     with keeper_thread(path), pytest.raises(KeeperUnavailable, match="exited 3 times"):
         await starting
 
@@ -215,11 +210,11 @@ async def test_cold_start_waits_for_the_old_arena_across_keepers(path: str) -> N
     with keeper_thread(path):
         engine = await engine_of_dead_agent(path)
         starting = start(path, "4MiB")
-        await until(lambda: status(path).discarded_bytes)
+        await asyncio.to_thread(eventually, lambda: status(path).discarded_bytes, WAIT_S)
         assert not fence.is_kept(engine.fileno())
     with keeper_thread(path):
         with engine:
-            await until(lambda: status(path).discarded_bytes == 2 * MIB)
+            await asyncio.to_thread(eventually, lambda: status(path).discarded_bytes == 2 * MIB, WAIT_S)
             assert status(path).arena_bytes == 0 and engine.read(4) == b"held"
         (await starting).close()
         assert (status(path).arena_bytes, status(path).discarded_bytes) == (4 * MIB, 0)
@@ -251,7 +246,7 @@ async def test_hold_that_outlasts_the_wait_needs_room_for_both(keeper: str, monk
         assert status(keeper).arena_bytes == 0
         (await start(keeper, "3MiB")).close()
         assert "creating a second one" in caplog.text and engine.read(4) == b"held"
-    await until(lambda: not status(keeper).discarded_bytes)
+    await asyncio.to_thread(eventually, lambda: not status(keeper).discarded_bytes, WAIT_S)
 
 
 async def test_start_waits_for_free_memory(keeper: str, monkeypatch: Patch, caplog: Log) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import xxhash
@@ -27,14 +27,6 @@ LEASE_TTL_MS = 600_000
 
 def layout_of(block_bytes: int = BLOCK) -> Layout:
     return Layout(model="m", revision=str(block_bytes), kv_dtype="bf16", block_tokens=16, block_bytes=block_bytes)
-
-
-def until(what: Callable[[], object], deadline_s: float = PATIENCE_S) -> None:
-    """Poll until ``what`` is true, for changes by another thread that send no notification."""
-    deadline = time.monotonic() + deadline_s
-    while not what():
-        assert time.monotonic() < deadline, "it does not come true"
-        time.sleep(0.001)
 
 
 class Record(NamedTuple):

@@ -14,7 +14,8 @@ import xxhash
 from p2pkv.store.base import LeaseLimits
 from p2pkv.types import Status
 from p2pkv.wire.peer import CODEC, Get, Release
-from tests.unit.native.serving import BLOCK, NODE, Owner, layout_of, until
+from tests.cluster.agents import eventually
+from tests.unit.native.serving import BLOCK, NODE, Owner, layout_of
 
 LAYOUT = layout_of()
 SPACE = LAYOUT.namespace
@@ -25,7 +26,7 @@ MIB = layout_of(1 << 20)
 def owner() -> Iterator[Owner]:
     with Owner() as made:
         yield made
-        until(made.idle)
+        eventually(made.idle)
         made.store.check_integrity()
 
 
@@ -38,7 +39,7 @@ def test_every_byte_of_every_block_is_sent(owner: Owner, block_bytes: int) -> No
     assert answer.payloads == list(blocks.values())
     assert [r.checksum for r in answer.records] == [xxhash.xxh3_128_digest(content) for content in blocks.values()]
     assert all(r.status == Status.OK and r.length == block_bytes and r.generation for r in answer.records)
-    until(lambda: owner.server.blocks_served == 3)  # counted when all is in the socket
+    eventually(lambda: owner.server.blocks_served == 3)  # counted when all is in the socket
     assert (owner.server.gets, owner.server.bytes_served) == (1, 3 * block_bytes)
 
 
@@ -114,7 +115,7 @@ def test_blocks_are_held_from_get_until_release(owner: Owner) -> None:
         reader.get(SPACE, list(blocks))
         assert owner.leases == owner.server.leases_held == 1
         reader.release()
-        until(lambda: owner.leases == 0)
+        eventually(lambda: owner.leases == 0)
         assert reader.get(SPACE, list(blocks)).payloads == list(blocks.values())
 
 
@@ -133,7 +134,7 @@ def test_disconnect_releases_lease(owner: Owner) -> None:
     blocks = owner.put(LAYOUT, 2)
     with owner.connect() as reader:
         reader.get(SPACE, list(blocks))
-    until(owner.idle)
+    eventually(owner.idle)
 
 
 def test_disconnect_during_response_releases_lease(owner: Owner) -> None:
@@ -142,7 +143,7 @@ def test_disconnect_during_response_releases_lease(owner: Owner) -> None:
         reader.ask(MIB.namespace, list(blocks))
         reader.exactly(1000)
         assert owner.leases == 1
-    until(owner.idle)
+    eventually(owner.idle)
     assert 0 < owner.server.bytes_served < 8 << 20 and owner.server.blocks_served == 0
 
 
@@ -151,7 +152,7 @@ def test_lease_expiry_after_response_keeps_connection(owner: Owner) -> None:
     with owner.connect() as reader:
         started = time.monotonic()
         reader.get(SPACE, list(blocks), ttl_ms=100)
-        until(lambda: owner.leases == 0)
+        eventually(lambda: owner.leases == 0)
         assert time.monotonic() - started >= 0.1
         assert reader.get(SPACE, list(blocks)).payloads == list(blocks.values())
     assert owner.server.cut_off == 0
@@ -164,9 +165,9 @@ def test_a_reader_that_stops_reading_is_cut_off_when_its_lease_runs_out(owner: O
         stuck.ask(MIB.namespace, list(blocks), ttl_ms=300)
         assert other.get(MIB.namespace, list(blocks)).payloads == list(blocks.values())
         other.release()
-        until(lambda: owner.server.cut_off == 1)
+        eventually(lambda: owner.server.cut_off == 1)
         assert time.monotonic() - started >= 0.3
-        until(lambda: owner.leases == 0)
+        eventually(lambda: owner.leases == 0)
         assert len(stuck.rest()) < 8 << 20
         assert other.get(MIB.namespace, list(blocks)).payloads == list(blocks.values())
 
@@ -175,16 +176,16 @@ def test_stalled_reader_of_misses_is_disconnected() -> None:
     """No lease is involved, but the server would otherwise keep the response forever."""
     with Owner(lease_ttl_s=0.3) as owner, owner.connect(narrow=True) as stuck:
         stuck.ask(SPACE, [os.urandom(16)] * 16_384)
-        until(lambda: owner.server.active == 1)
-        until(lambda: owner.server.cut_off == 1)
-        until(owner.idle)
+        eventually(lambda: owner.server.active == 1)
+        eventually(lambda: owner.server.cut_off == 1)
+        eventually(owner.idle)
 
 
 def test_server_caps_requested_lease_ttl() -> None:
     with Owner(lease_ttl_s=0.2) as owner, owner.connect() as reader:
         blocks = owner.put(LAYOUT)
         reader.get(SPACE, list(blocks), ttl_ms=0xFFFF_FFFF)
-        until(lambda: owner.leases == 0)
+        eventually(lambda: owner.leases == 0)
 
 
 def test_slow_reader_keeps_lease_and_gets_all_blocks(owner: Owner) -> None:
@@ -193,14 +194,14 @@ def test_slow_reader_keeps_lease_and_gets_all_blocks(owner: Owner) -> None:
         reader.ask(MIB.namespace, list(blocks))
         got = bytearray()
         want = 12 + 4 * 32 + (4 << 20)
-        until(lambda: owner.leases == 1)
+        eventually(lambda: owner.leases == 1)
         while len(got) < want:
             assert owner.leases == 1
             got += reader.exactly(min(256 << 10, want - len(got)))
         assert bytes(got[12 + 4 * 32 :]) == b"".join(blocks.values())
         assert owner.leases == 1
         reader.release()
-        until(lambda: owner.leases == 0)
+        eventually(lambda: owner.leases == 0)
 
 
 def test_reader_at_lease_limit_gets_busy() -> None:
@@ -214,10 +215,10 @@ def test_reader_at_lease_limit_gets_busy() -> None:
             assert owner.server.refused == 1
             assert other.get(SPACE, keys[2:]).payloads == [blocks[keys[2]]]
             one.release()
-            until(lambda: owner.leases == 1)
+            eventually(lambda: owner.leases == 1)
             assert two.get(SPACE, keys[2:]).payloads == [blocks[keys[2]]]
             two.release()
-            until(lambda: owner.leases == 1)
+            eventually(lambda: owner.leases == 1)
             some = one.get(SPACE, [b"not here", *keys])
             assert [r.status for r in some.records] == [Status.MISS, Status.OK, Status.OK, Status.BUSY]
 
@@ -249,7 +250,7 @@ def test_connection_over_limit_gets_busy() -> None:
             assert owner.server.connections_refused == 1
             for reader in (one, two):
                 assert reader.get(SPACE, [key]).payloads == [content]
-        until(owner.idle)
+        eventually(owner.idle)
         with owner.connect() as four:
             assert four.get(SPACE, [key]).payloads == [content]
 
@@ -262,7 +263,7 @@ def test_connection_over_limit_replaces_idle_connection() -> None:
                 reader.get(SPACE, [key])
             for reader in (newer, older):
                 reader.release()
-            until(lambda: owner.store.stats().leases == 1)
+            eventually(lambda: owner.store.stats().leases == 1)
             with owner.connect() as four:
                 assert older.rest() == b""
                 for reader in (four, holding, newer):

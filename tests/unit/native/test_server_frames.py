@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.wire.frame import HEADER, FrameDecoder
 from p2pkv.wire.peer import CODEC, Get, PeerType, Release
-from tests.unit.native.serving import NODE, Owner, Reader, layout_of, until
+from tests.cluster.agents import eventually
+from tests.unit.native.serving import NODE, Owner, Reader, layout_of
 
 pytestmark = pytest.mark.deep
 
@@ -45,7 +46,7 @@ class Scene:
     def check(self) -> None:
         """Check that the witness is served and holds the only lease, and that the invalid request was logged."""
         assert self.witness.get(SPACE, list(self.blocks)).payloads == list(self.blocks.values())
-        until(lambda: (self.owner.server.active, self.owner.leases) == (1, 1))
+        eventually(lambda: (self.owner.server.active, self.owner.leases) == (1, 1))
 
 
 @pytest.fixture(scope="module")

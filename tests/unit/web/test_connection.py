@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -14,6 +14,7 @@ import uvicorn
 from p2pkv.web import connection
 from p2pkv.web.connection import HEAD_BYTES_MAX, HEADERS_MAX, SLICE_BYTES, BodyWriter, LimitedHttpProtocol
 from p2pkv.web.server import EmbeddedServer
+from tests.cluster.agents import until
 
 GET = b"GET / HTTP/1.1\r\nhost: a\r\n"
 WAIT = b"GET /wait HTTP/1.1\r\n\r\n"
@@ -67,12 +68,6 @@ class EchoServer:
 
 async def statuses(reader: asyncio.StreamReader) -> list[int]:
     return [int(status) for status in re.findall(rb"HTTP/1.1 (\d+)", await asyncio.wait_for(reader.read(), 20))]
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture

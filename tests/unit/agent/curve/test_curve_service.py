@@ -14,7 +14,8 @@ from p2pkv.client import AgentClient
 from p2pkv.index.chain import Chain
 from p2pkv.wire.curve import CapacityCurve, CurvePoint, Simulate, Simulated
 from p2pkv.wire.peer import OBSERVER, PeerError
-from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, Node, Start, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, Node, Start
 
 ARENA = ARENA_BLOCKS * BLOCK
 

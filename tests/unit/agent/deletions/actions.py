@@ -10,7 +10,8 @@ from p2pkv.clock import boot_s
 from p2pkv.config import Disk, Shared
 from p2pkv.gossip.views import PeerState
 from p2pkv.wire.eviction import Selection
-from tests.unit.agent.nodes import BLOCK, BLUE, PATIENCE_S, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import BLOCK, BLUE, PATIENCE_S
 
 
 async def call(node, method, keys):

@@ -10,8 +10,9 @@ from p2pkv.agent.deletions import log
 from p2pkv.connectors import priskv
 from p2pkv.errors import Busy
 from p2pkv.wire.deletions import HeldKeys
+from tests.cluster.agents import until
 from tests.unit.agent.deletions.actions import apart, disk_in, join, stop
-from tests.unit.agent.nodes import PATIENCE_S, until
+from tests.unit.agent.nodes import PATIENCE_S
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
 

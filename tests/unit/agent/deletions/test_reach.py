@@ -6,6 +6,7 @@ import pytest
 from p2pkv.agent.deletions import log
 from p2pkv.agent.diagnostics.deletions import catch_up_findings, deletion_findings
 from p2pkv.wire.deletions import Stream
+from tests.cluster.agents import until
 from tests.unit.agent.deletions.actions import (
     age_entries,
     apart,
@@ -20,7 +21,7 @@ from tests.unit.agent.deletions.actions import (
     start_alone,
     stop,
 )
-from tests.unit.agent.nodes import BLUE, RED, until
+from tests.unit.agent.nodes import BLUE, RED
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
 

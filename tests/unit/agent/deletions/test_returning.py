@@ -13,10 +13,11 @@ from p2pkv.errors import Busy
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.wire.deletions import Append
+from tests.cluster.agents import until
 from tests.cluster.keepers import keeper_thread
 from tests.cluster.test_tier_commands import objects
 from tests.unit.agent.deletions.actions import age_entries, call, disk_in, evict, findings, held, start_alone, stop
-from tests.unit.agent.nodes import BLUE, PATIENCE_S, RED, until
+from tests.unit.agent.nodes import BLUE, PATIENCE_S, RED
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
 

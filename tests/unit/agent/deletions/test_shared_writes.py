@@ -13,6 +13,7 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.store.shared.blocks import SharedStore
 from p2pkv.wire.deletions import Append, SyncLog
 from p2pkv.wire.eviction import Evict
+from tests.cluster.agents import until
 from tests.unit.agent.deletions.actions import (
     apart,
     call,
@@ -24,7 +25,7 @@ from tests.unit.agent.deletions.actions import (
     start_alone,
     stop,
 )
-from tests.unit.agent.nodes import BLUE, RED, until
+from tests.unit.agent.nodes import BLUE, RED
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
 

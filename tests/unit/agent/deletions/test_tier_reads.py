@@ -8,8 +8,9 @@ from p2pkv.fetch.fetcher import wait_for_fetch
 from p2pkv.fetch.plan import IN_SHARED
 from p2pkv.index.chain import Chain
 from p2pkv.wire.deletions import DeleteBlocks
+from tests.cluster.agents import until
 from tests.unit.agent.deletions.actions import call, disk_in, held, join, shared_blocks, shared_in
-from tests.unit.agent.nodes import BLUE, PATIENCE_S, until
+from tests.unit.agent.nodes import BLUE, PATIENCE_S
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
 

@@ -18,8 +18,9 @@ from p2pkv.config.settings import Disk, Peer, Retention
 from p2pkv.errors import ConfigError, TransportUnavailable
 from p2pkv.gossip.identity import Identity
 from p2pkv.index.chain import Chain
+from tests.cluster.agents import until
 from tests.cluster.keepers import keeper_thread
-from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, RED, until
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, RED
 
 HOUR_MS = 3_600_000
 

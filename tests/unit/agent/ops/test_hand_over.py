@@ -20,7 +20,8 @@ from p2pkv.config import Disk
 from p2pkv.errors import DeadlineExceeded, LayoutMismatch, OutOfSpace
 from p2pkv.wire.hand_over import FEATURE, HandedOver, HandOver
 from p2pkv.wire.retention import Grant, Granted
-from tests.unit.agent.nodes import BLOCK, BLUE, RED, Node, Start, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import BLOCK, BLUE, RED, Node, Start
 
 
 async def leaving_with(start: Start, *peers: Node) -> tuple[Node, list[bytes]]:

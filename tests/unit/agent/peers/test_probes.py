@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +13,7 @@ from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.fetch.breaker import Fault
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.types import Status
+from tests.cluster.agents import until
 
 NODE = 10
 ANSWERS = {Status.MISS, Status.BUSY}
@@ -61,12 +62,6 @@ async def sources(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     monkeypatch.setattr(made.peers, "should_probe", lambda node: True)  # without the pauses
     yield made
     await made.stop()
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not holds():
-            await asyncio.sleep(0.001)
 
 
 def fails(sources: SourceMonitor) -> None:

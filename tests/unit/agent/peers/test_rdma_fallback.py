@@ -20,7 +20,7 @@ from p2pkv.monitor.findings import NOTE, WARNING
 from p2pkv.store.arena import ArenaPages
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl import supervisor
-from tests.unit.agent.nodes import until
+from tests.cluster.agents import until
 from tests.unit.transport.nixl.test_supervisor import Script
 
 READY = wire.Ready(b"metadata", 1 << 40, "0")

@@ -18,7 +18,7 @@ from p2pkv.client import AgentClient
 from p2pkv.errors import PeerUnavailable
 from p2pkv.gossip.addresses import format_address
 from p2pkv.transport.nixl import transport
-from tests.cluster.agents import FOREVER_MS, make_layout, state_of, visible
+from tests.cluster.agents import FOREVER_MS, make_layout, state_of, until, visible
 from tests.cluster.blocks import new_keys
 from tests.unit.transport.nixl.test_process import needs_nixl
 
@@ -27,12 +27,6 @@ SETTINGS = [
     *("state_dir=:memory:", "store.capacity=64MiB", "store.prefault=0", "peer.port=0", "http.enabled=false"),
     *("transport.nixl_tls=tcp", "transport.quarantine_s=600", f"peer.silence_ms={FOREVER_MS}"),
 ]
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 class Pair:

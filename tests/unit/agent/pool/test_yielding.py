@@ -12,7 +12,8 @@ from p2pkv.agent.pool import link_share, read_backlog
 from p2pkv.index.chain import Chain
 from p2pkv.wire.pages import RunLease
 from p2pkv.wire.pool import Offer, Offered
-from tests.unit.agent.nodes import BLOCK, BLUE, PATIENCE_S, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import BLOCK, BLUE, PATIENCE_S
 
 
 async def fetch(node, other, *, background=False):

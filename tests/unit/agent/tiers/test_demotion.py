@@ -24,7 +24,7 @@ from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
 from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
-from tests.unit.agent.tiers.test_promotion_and_demotion import until
+from tests.cluster.agents import until
 
 SIZE = 1 << 20
 MEMORY = 16

@@ -9,8 +9,9 @@ from p2pkv.config import Disk
 from p2pkv.errors import Busy
 from p2pkv.index.chain import Chain
 from p2pkv.wire.pool import AskPrice, Price
+from tests.cluster.agents import until
 from tests.unit.agent.deletions.actions import call
-from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, until
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S
 
 
 def disk_in(directory, write="all"):

@@ -27,7 +27,8 @@ from p2pkv.store.tier import WriteOutcome
 from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
-from tests.unit.agent.tiers.test_promotion_and_demotion import LAYOUT, MIB, SIZE, until
+from tests.cluster.agents import until
+from tests.unit.agent.tiers.test_promotion_and_demotion import LAYOUT, MIB, SIZE
 from tests.unit.store.test_disk import content, memory, put, reserve
 
 KEYS = [bytes([i]) * 16 for i in range(64)]

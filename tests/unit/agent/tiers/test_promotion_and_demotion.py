@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Layout, Status
+from tests.cluster.agents import until
 from tests.unit.store.kept_memory import Kept
 from tests.unit.store.test_disk import put
 
@@ -75,12 +75,6 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     await scene.transport.stop()
     scene.io.stop()
     scene.disk.close()
-
-
-async def until(done: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not done():
-            await asyncio.sleep(0.001)
 
 
 async def test_corrupt_block_misses_and_is_deleted_once(scene: Scene) -> None:

@@ -10,7 +10,8 @@ from p2pkv.config.settings import Disk, Pool
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
 from p2pkv.types import Status, Tier
-from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S
 
 PROMPT_BLOCKS = ARENA_BLOCKS // 16
 

@@ -7,7 +7,8 @@ import pytest
 
 from p2pkv.client import AgentClient
 from p2pkv.config.settings import Disk
-from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, until
+from tests.cluster.agents import until
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S
 
 
 def new_keys(count):
