@@ -12,7 +12,6 @@ import json
 import re
 import shutil
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
 from pathlib import Path
@@ -77,9 +76,9 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
 
 def faults_table(report: Report) -> str:
     """Return the time of a fetch from several holders, with and without a faulty one."""
-    columns = ("case", "seconds_p50", "seconds_max", "gb_s", "missing_blocks")
+    columns = ("case", "seconds_p50", "seconds_max", "gb_s")
     rows = [[row[name] for name in columns] for row in report["rows"] if "holders" in row]
-    return table(["Case", "p50, s", "Maximum, s", "Throughput, GB/s", "Missing blocks"], rows)
+    return table(["Case", "p50, s", "Maximum, s", "Throughput, GB/s"], rows)
 
 
 def index_table(report: Report) -> str:
@@ -92,7 +91,12 @@ def index_table(report: Report) -> str:
         for row in core
         if row.get("event_blocks") == 512
     ]  # fmt: skip
-    return table(["Prefixes", "Lookup p50, µs", "Lookup p99, µs", "Insert, ns per key", "Bytes per entry"], rows)
+    head = ["Prefixes", "Lookup p50, µs", "Lookup p99, µs", "Insert, ns per key", "Bytes per entry"]
+    p99_us = {row["case"]: row["p99_us"] for row in report["rows"] if "case" in row}
+    slowdown = p99_us["writer"] / p99_us["idle"]
+    http_us = next(row["p50_us"] for row in report["rows"] if "path" in row)
+    notes = f"A concurrent writer multiplies the p99 by {slowdown:.1f}. A lookup over HTTP takes {figure(http_us)} µs."
+    return f"{table(head, rows)}\n\n{notes}"
 
 
 def gossip_table(report: Report) -> str:
@@ -104,24 +108,20 @@ def gossip_table(report: Report) -> str:
 
 
 def node_table(report: Report) -> str:
-    """Return each path's figure beside its simulated device's limit and its target. Misses are bold."""
-    claims = {claim["id"]: claim for claim in report["claims"]}
+    """Return each path's figure beside its simulated device's limit."""
     rows = []
     for row in report["rows"]:
-        claim = claims.get(f"node.{row['case']}")
-        measured = "failed" if row["value"] is None else f"{figure(row['value'])} {row['unit']}"
-        if claim and not claim["ok"]:
-            measured = f"**{measured}**"
+        measured = "**failed**" if row["value"] is None else f"{figure(row['value'])} {row['unit']}"
         limit = f"{figure(row['simulated_limit'])} ({row['device']})" if row["unit"] == "GB/s" else None
-        target = claim and claim["relation"].replace(">=", "≥").replace("<=", "≤") + figure(claim["limit"])
-        rows.append([row["path"], row["ranks"], measured, limit, target, row["loop_ms_per_gb"]])
-    return table(["Path", "GPUs", "p2pkv", "Simulated limit", "Target", "Event loop, ms/GB"], rows)
+        rows.append([row["path"], row["ranks"], measured, limit, row["loop_ms_per_gb"]])
+    return table(["Path", "GPUs", "p2pkv", "Simulated limit", "Event loop, ms/GB"], rows)
 
 
 def pool_table(report: Report) -> str:
     """Return the hit rate, traffic and load latency of a half idle cell with and without the pool."""
     rows = {(row.get("case"), row.get("load")): row for row in report["rows"]}
-    return table(
+    forwarded = rows["all busy", None]["forwarded_per_stored"]
+    half_idle = table(
         ["Pool", "Hit rate, %", "Blocks sent per block requested", "p99 of a 1 MiB load from a peer, ms"],
         (
             [name, 100 * rows[case, None]["hit_rate"], rows[case, None]["sent_per_requested"],
@@ -129,6 +129,7 @@ def pool_table(report: Report) -> str:
             for name, case in (("on", "half idle"), ("off", "half idle, pool off"))
         ),
     )  # fmt: skip
+    return f"{half_idle}\n\nWith four engines, the pool forwards {figure(forwarded)} blocks per stored block."
 
 
 def hit_rate_table(by_trace: dict[str, Report]) -> str:
@@ -164,8 +165,10 @@ def baselines_table(report: Report) -> str:
     for row in (row for row in report["rows"] if row["over"]):
         ratios = ((name, row["over"][way]) for way, name in BASELINES.items() if way in row["over"])
         cells = (f"{name} {ratio:.2f}" if ratio <= 1 else f"{name} **{ratio:.2f}**" for name, ratio in ratios)
-        rows.append([row["transport"].upper(), row["case"], row["p50_us"] / 1e3, "; ".join(cells)])
-    return table(["Transport", "Blocks", "p50, ms", "p2pkv's time divided by that of"], rows)
+        cpu_s_gb = list(row["cpu_s_gb"].values())
+        cpu_ms = sum(cpu_s_gb) * row["blocks"] * row["block_bytes"] / 1e6 if cpu_s_gb and all(cpu_s_gb) else None
+        rows.append([row["transport"].upper(), row["case"], row["p50_us"] / 1e3, cpu_ms, "; ".join(cells)])
+    return table(["Transport", "Blocks", "p50, ms", "CPU, ms", "p2pkv's time divided by that of"], rows)
 
 
 def hit_table(report: Report) -> str:
@@ -195,12 +198,36 @@ def hit_table(report: Report) -> str:
     return requests + "\n\n" + table([f"Decode step of {step['requests']} requests", *head], decode)
 
 
-def targets_summary(reports: dict[str, Report]) -> str:
-    """Return how many targets the runs meet, and which runs miss the others."""
-    missed = Counter(name.partition(".")[0] for name, run in reports.items() for c in run["claims"] if not c["ok"])
-    total = sum(len(report["claims"]) for report in reports.values())
-    summary = f"These runs meet {total - missed.total()} of their {total} targets."
-    return f"{summary} Missed: {', '.join(f'{n} in `{name}`' for name, n in missed.items())}." if missed else summary
+def verdict(target: Report) -> str:
+    """Return whether a performance target reaches its goal, only its limit, or neither."""
+    if not target["ok"]:
+        return "**missed**"
+    beyond_goal = target["value"] - target["goal"]
+    reaches_goal = beyond_goal >= 0 if target["relation"] == ">=" else beyond_goal <= 0
+    return "met" if reaches_goal else "within tolerance"
+
+
+def targets_table(reports: dict[str, Report]) -> str:
+    """Return each performance target with its verdict, and the outcome of the other checks."""
+    rows = []
+    checks = []
+    for claim in (claim for report in reports.values() for claim in report["claims"]):
+        if claim.get("goal") is None:
+            checks.append(claim)
+            continue
+        value = figure(claim["value"])
+        if claim["value"] is not None and claim["unit"] != "x":
+            value += " " + claim["unit"].split()[0]
+        sign = "≥" if claim["relation"] == ">=" else "≤"
+        limit = f"{sign}{claim['limit']:g}"
+        if claim["goal"] != claim["limit"]:
+            limit += f" ({claim['goal']:g})"
+        rows.append([f"`{claim['id']}`", value, limit, verdict(claim)])
+    failed = [f"`{check['id']}`" for check in checks if not check["ok"]]
+    summary = f"{len(checks) - len(failed)} of {len(checks)} checks of correctness and validity pass."
+    if failed:
+        summary += f" **Failed:** {', '.join(failed)}."
+    return f"{table(['Target', 'Value', 'Limit (goal)', 'Verdict'], rows)}\n\n{summary}"
 
 
 def _by_scenario(report: Report) -> dict[str, list[Report | None]]:
@@ -260,7 +287,9 @@ def capacity_tables(report: Report) -> str:
         "longest_wait_s": "Longest wait, s",
         "recomputed_percent": "Recomputed, %",
     }
-    columns = common | {"overload_tokens_per_s_gpu": "Tokens/s per GPU at twice the sessions"}
+    columns = dict(common)
+    if any(row.get("overload_tokens_per_s_gpu") for row in capacities):
+        columns["overload_tokens_per_s_gpu"] = "Tokens/s per GPU at twice the sessions"
     rows = []
     for row in capacities:
         bound = "" if row["relation"] == "=" else row["relation"]
@@ -304,7 +333,7 @@ FLEET_RUNS = {"fleet": "workload", "capacity": "capacity_in"}
 def section(name: str, reports: dict[str, Report]) -> str:
     """Return the text of a generated section, with the date, machine and settings of its run."""
     if name == "targets":
-        return targets_summary(reports)
+        return targets_table(reports)
     if name in OF_FLEET:
         return OF_FLEET[name](reports["fleet"])
     runs = {file.partition(".")[2]: report for file, report in reports.items() if file.partition(".")[0] == name}

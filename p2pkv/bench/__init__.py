@@ -1,8 +1,8 @@
 """Benchmarks that implement ``p2pkv bench``, ``p2pkv sim`` and ``p2pkv sim-cache``.
 
-Each benchmark checks its measurements against pass/fail thresholds, called targets. The data-path benchmarks run real
-agents in separate processes. They alternate between measuring p2pkv and measuring raw TCP or raw NIXL, so that both
-measurements see the same machine load.
+A benchmark's pass/fail checks are called targets; ``harness.goals`` has those for performance. The data-path benchmarks
+run real agents in separate processes. They alternate between measuring p2pkv and measuring raw TCP or raw NIXL, so that
+both measurements see the same machine load.
 
 * ``harness``: cells of agents, network namespaces, raw transports, traces and reports.
 * ``baselines``: other KV cache systems, for comparison.

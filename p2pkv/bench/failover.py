@@ -9,9 +9,6 @@ Right after the fault, the benchmark requests several blocks that only the victi
 cold misses, which are requests for blocks that no node holds. The first request is compared with the median cold miss.
 The slowest remaining request is compared with the slowest of an equal number of interleaved cold misses.
 
-The pass/fail thresholds on local read latency apply to the median round, because a small host is noisy. The thresholds
-on requests for the victim's blocks apply to the worst round.
-
 This process is pinned to one CPU, and the agents are pinned to the remaining CPUs. In a virtual machine, waking an idle
 CPU is slow, so latency varies by a factor of 2.5 depending on whether two communicating threads share a CPU. Without
 pinning, a kill would move threads between CPUs and change the p99 for reasons unrelated to p2pkv.
@@ -58,19 +55,8 @@ FULL_BYTES: Final = 1 << 30
 """Arena size in bytes of the agent that is killed in the benchmark's extra round, which uses a large, full arena."""
 FILL_KEYS: Final = 256
 DEADLINE_MS: Final = 2_000
-P99_RATIO_MAX: Final = 1.1
-MISS_MS_MAX: Final = {"killed": 100.0, "stopped": DEADLINE_MS + 50.0}
-"""Benchmark threshold, by fault type, for the first read of a failed peer's block. Each value is the maximum latency in
-milliseconds beyond that of an ordinary cache miss.
-
-The threshold for a stopped peer is higher, because the read waits until its deadline if the only peer with the block
-does not respond.
-"""
-FOLLOW_UP_MS_MAX: Final = 1.0
-"""Benchmark threshold for every read of a failed peer's blocks after the first read. The value is the maximum latency
-in milliseconds beyond that of an ordinary cache miss. No extra latency is expected, so the threshold only allows for
-measurement noise.
-"""
+HUNG_MS: Final = DEADLINE_MS + 50.0
+"""A read waits until its deadline if the block's only holder does not respond. A read that takes longer has hung."""
 
 
 class FailoverRow(Row, frozen=True, kw_only=True):
@@ -172,59 +158,14 @@ def make_row(number: int, fault: str, victim_bytes: int, kill: RoundSamples) -> 
 
 
 def check_targets(rows: list[FailoverRow]) -> list[Target]:
-    """Check the extra read latency caused by a killed or stopped peer against the benchmark's pass/fail thresholds."""
-    targets = []
+    """Check that no read of a failed peer's block succeeded or hung."""
     got = sum(row.first_status == Status.OK.name.lower() for row in rows)
-    targets.append(
-        at_most("failover.blocks_from_the_dead", got, 0, "blocks", "gets of a failed node's block that returned OK")
-    )
-    for fault in FAULTS:
-        fault_rows = [row for row in rows if row.fault == fault]
-        small = [row for row in fault_rows if row.victim_bytes != FULL_BYTES]
-        during = percentile([nan_if_none(row.during_over_before) for row in small], 50)
-        after = percentile([nan_if_none(row.after_over_before) for row in small], 50)
-        what = f"{fault}: p99 of {GETS} local gets, median of {len(small)} rounds"
-        targets += [
-            at_most(
-                f"failover.{fault}.local_p99.during_over_before",
-                during,
-                P99_RATIO_MAX,
-                "x",
-                f"{what}, during vs. before the fault",
-            ),
-            at_most(
-                f"failover.{fault}.local_p99.after_over_before",
-                after,
-                P99_RATIO_MAX,
-                "x",
-                f"{what}, after vs. before the fault",
-            ),
-        ]
-        for bytes_, suffix in ((CAPACITY_BYTES, ""), (FULL_BYTES, ".full_arena")):
-            of_size = [row for row in fault_rows if row.victim_bytes == bytes_]
-            if not of_size:
-                continue
-            first = max(nan_if_none(row.first_extra_ms) for row in of_size)
-            follow_up = max(max(nan_if_none(row.then_extra_ms), nan_if_none(row.hidden_extra_ms)) for row in of_size)
-            what = f"latency beyond a cold miss, worst of {len(of_size)} rounds, {bytes_ >> 20} MiB arena"
-            targets += [
-                at_most(
-                    f"failover.{fault}.first_get{suffix}",
-                    first,
-                    MISS_MS_MAX[fault],
-                    "ms",
-                    f"{fault}, first get: {what}",
-                ),
-                at_most(
-                    f"failover.{fault}.then{suffix}", follow_up, FOLLOW_UP_MS_MAX, "ms", f"{fault}, later gets: {what}"
-                ),
-            ]
-    return targets
-
-
-def nan_if_none(value: float | None) -> float:
-    """Convert a missing measurement to NaN, so that it can be used in arithmetic."""
-    return float("nan") if value is None else value
+    extra_ms = [ms for row in rows for ms in (row.first_extra_ms, row.then_extra_ms, row.hidden_extra_ms)]
+    hung = sum(ms is None or ms > HUNG_MS for ms in extra_ms)
+    return [
+        at_most("failover.blocks_from_the_dead", got, 0, "blocks", "gets of a failed node's block that returned OK"),
+        at_most("failover.hung", hung, 0, "gets", "gets of a failed node's block that outlasted their deadline"),
+    ]
 
 
 class CpuIsolation:

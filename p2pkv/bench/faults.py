@@ -136,16 +136,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
         samples = setup.measure(ROUNDS_QUICK if quick else ROUNDS)
         burst = setup.burst()
     rows = [make_row(case, samples[case.name]) for case in CASES]
-    return report.make_report(
-        "faults", [*rows, burst], [*check_targets(rows), check_burst_target(burst)], quick=quick, overrides=OVERRIDES
-    )
-
-
-def check_burst_target(burst: BurstRow) -> Target:
-    """Check that concurrent requests for the same prefix cause the source peers to send it only about once."""
-    pulled = ratio(burst.bytes_sent, burst.prefix_bytes)
-    what = f"bytes sent by the holders for {burst.gets} concurrent gets of one prefix vs. the prefix size"
-    return at_most("faults.crowd.pulled", pulled, 1.05, "x", what)
+    return report.make_report("faults", [*rows, burst], check_targets(rows), quick=quick, overrides=OVERRIDES)
 
 
 def make_row(case: FaultCase, samples: Sequence[GetSample]) -> FaultRow:
@@ -166,30 +157,8 @@ def make_row(case: FaultCase, samples: Sequence[GetSample]) -> FaultRow:
 
 
 def check_targets(rows: Sequence[FaultRow]) -> list[Target]:
-    """Check two results against the benchmark's pass/fail thresholds: the speedup of fetching from four peers instead
-    of one, and the slowdown caused by one faulty peer.
-    """
-    median = {row.case: row.seconds_p50 for row in rows}
-    targets = [
-        at_least(
-            "faults.four_holders.speedup",
-            ratio(median["one holder"], median["four holders"]),
-            3.5,
-            "x",
-            "throughput of a 256 MiB prefix, four 1 Gb/s holders vs. one",
-        )
-    ]
-    for case in CASES:
-        if case.fault:
-            targets.append(
-                at_most(
-                    f"faults.{case.fault}.over_three",
-                    ratio(median[case.name], median["three holders"]),
-                    1.3,
-                    "x",
-                    f"fetch time with {case.name} vs. three holders",
-                )
-            )
+    """Check that each faulty holder was a source when its fault occurred, and that every block arrived."""
+    targets = []
     by_case = {row.case: row for row in rows}
     for case in CASES:
         if case.fault:

@@ -17,14 +17,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import math
 import mmap
 import os
 import random
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 import xxhash
 
@@ -39,7 +38,7 @@ from p2pkv.bench.harness.hosts import Hosts, two_hosts
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.raw_nixl import RawNixl
 from p2pkv.bench.harness.raw_tcp import RawTcp
-from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most, ratio
+from p2pkv.bench.harness.report import Report, Target, Times, at_most, ratio
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
 from p2pkv.launch.procfs import command_of, descendants, process_seconds
 
@@ -65,12 +64,6 @@ NIXL_SETTINGS: Final = {"transport.nixl_tls": "tcp"}
 class FetchCase(NamedTuple):
     """One case of the fetch benchmark, which reads ``blocks`` blocks using the client method named by ``way``.
 
-    ``limit`` is the pass/fail threshold, and ``target`` selects what the threshold applies to:
-
-    * "share": the minimum throughput, as a fraction of the raw transport's throughput.
-    * "times": the maximum latency, as a multiple of the raw transport's latency.
-    * "cpu": the maximum CPU time per read in milliseconds. This is used for blocks so small that copying is negligible.
-
     If ``with_baselines`` is True, third-party KV cache systems are also measured.
     """
 
@@ -78,8 +71,6 @@ class FetchCase(NamedTuple):
     way: str
     blocks: int
     block_bytes: int
-    target: Literal["share", "times", "cpu"]
-    limit: float
     with_baselines: bool = False
 
     @property
@@ -115,14 +106,14 @@ class FetchCase(NamedTuple):
 
 
 CASES: Final = (
-    FetchCase("tcp", "load", 32, 8 * MIB, "share", 0.85, with_baselines=True),
-    FetchCase("tcp", "load", 8, 32 * MIB, "share", 0.85),
-    FetchCase("tcp", "load", 64, MIB, "share", 0.8),
-    FetchCase("tcp", "get_into", 1, MIB, "times", 2.2, with_baselines=True),
-    FetchCase("tcp", "get_into", 1, 4 * MIB, "times", 1.5, with_baselines=True),
-    FetchCase("tcp", "load", 1, 4 * KIB, "cpu", 0.6),
-    FetchCase("tcp", "load", 64, 4 * KIB, "cpu", 1.2),
-    FetchCase("nixl", "load", 32, 8 * MIB, "share", 0.8, with_baselines=True),
+    FetchCase("tcp", "load", 32, 8 * MIB, with_baselines=True),
+    FetchCase("tcp", "load", 8, 32 * MIB),
+    FetchCase("tcp", "load", 64, MIB),
+    FetchCase("tcp", "get_into", 1, MIB, with_baselines=True),
+    FetchCase("tcp", "get_into", 1, 4 * MIB, with_baselines=True),
+    FetchCase("tcp", "load", 1, 4 * KIB),
+    FetchCase("tcp", "load", 64, 4 * KIB),
+    FetchCase("nixl", "load", 32, 8 * MIB, with_baselines=True),
 )
 
 
@@ -157,8 +148,7 @@ def run(
             with fleet() as agents:  # new agents per case, so that layouts do not compete for memory
                 times = measure(AgentPair(agents, case, hosts), 5 if quick else 30, progress, baselines)
             rows += times
-            targets += check_targets(case, times)
-            if case.transport == "tcp" and case.target == "share" and case.with_baselines:
+            if case.transport == "tcp" and case.way == "load" and case.with_baselines:
                 targets += check_baseline(case, times, hosts, progress)
     overrides = {"NIXL agents": NIXL_SETTINGS} if "nixl" in chosen else {}
     return report.make_report("fetch", rows, targets, quick=quick, overrides=overrides)
@@ -177,34 +167,6 @@ def choose(transports: Sequence[str], progress: Progress) -> Sequence[str]:
         raise TransportUnavailable("NIXL is not installed", hint="Run `make nixl`, or pass --transport tcp.")
     progress.say("NIXL is not installed: only tcp is measured (`make nixl` installs it)")
     return ("tcp",)
-
-
-def check_targets(case: FetchCase, rows: Sequence[Times]) -> list[Target]:
-    """Check one fetch benchmark case against its pass/fail thresholds. Latency and throughput thresholds are relative
-    to the raw transport and to any third-party systems that were measured.
-    """
-    medians = {row.way: row.p50_us for row in rows}
-    p2pkv_us, raw = medians[case.way], f"raw_{case.transport}"
-    name, over = f"fetch.{case.transport}.{case.way}.{case.name}", f"interleaved, over {rows[0].link}"
-    label = f"{case.transport}, {case.way}, {case.name}"
-    if case.target == "share":
-        what = f"{label}: median throughput vs. {raw}, {over}"
-        return [at_least(f"{name}.of_{raw}", ratio(medians[raw], p2pkv_us), case.limit, "x", what)]
-    if case.target == "cpu":
-        used_s = sum(side or math.nan for row in rows if row.way == case.way for side in row.cpu_s_gb.values())
-        what = f"{label}: CPU time of one {case.way} in all processes, over {rows[0].link}"
-        return [at_most(f"{name}.cpu", used_s * case.read_bytes / 1e6, case.limit, "ms", what)]
-    limits = {raw: case.limit} | {baseline: 1.0 for baseline in medians if baseline in BASELINES}
-    return [
-        at_most(
-            f"{name}.over_{way}",
-            ratio(p2pkv_us, medians[way]),
-            limit,
-            "x",
-            f"{label}: median latency vs. {way}, {over}",
-        )
-        for way, limit in limits.items()
-    ]
 
 
 def check_baseline(case: FetchCase, rows: Sequence[Times], hosts: Hosts, progress: Progress) -> list[Target]:

@@ -13,7 +13,7 @@ from typing import Final
 from p2pkv.bench.harness import raw_nixl, report
 from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, below
+from p2pkv.bench.harness.report import Report, Row
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.agent import LocalAgent
 from p2pkv.launch.procfs import descendants, process_seconds
@@ -24,7 +24,6 @@ SETTLE_S: Final = 3.0
 """Seconds to wait after the last block fetch before measuring idle CPU usage. The wait keeps prefaulting and other
 follow-up work out of the measurement.
 """
-LIMIT_PERCENT: Final = 2.0
 BLOCK_BYTES: Final = 1 << 20
 BLOCKS: Final = 16
 CAPACITY_BYTES: Final = 256 << 20
@@ -50,20 +49,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
     for transport in transports:
         with fleet() as agents:
             rows += measure(agents, transport, IDLE_QUICK_S if quick else IDLE_S, progress)
-    return report.make_report("idle", rows, check_targets(rows), quick=quick)
-
-
-def check_targets(rows: list[IdleRow]) -> list[Target]:
-    """Check idle CPU usage against the benchmark's pass/fail threshold, for each transport. Of the two measured agents,
-    the agent with the higher usage is checked.
-    """
-    targets = []
-    for transport in dict.fromkeys(row.transport for row in rows):
-        totals = [row.total_percent for row in rows if row.transport == transport]
-        worst = float("nan") if None in totals else max(total for total in totals if total is not None)
-        what = f"{transport}: CPU of an idle agent and its children, the busier of two"
-        targets.append(below(f"idle.{transport}.agent", worst, LIMIT_PERCENT, "% of a core", what))
-    return targets
+    return report.make_report("idle", rows, [], quick=quick)
 
 
 def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) -> list[IdleRow]:

@@ -7,6 +7,7 @@ background verification reaches last. Afterwards, the client reads every block.
 
 from __future__ import annotations
 
+import math
 import random
 import signal
 import tempfile
@@ -14,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from p2pkv.bench.harness import report
+from p2pkv.bench.harness import goals, report
 from p2pkv.bench.harness.agents import OVER_TCP, Fleet, fleet, layout_of, put_all
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most
@@ -30,7 +31,6 @@ BLOCK_BYTES: Final = 4096
 KEY_BYTES: Final = 32
 SPARE_BYTES: Final = 16 << 20
 DEADLINE_MS: Final = 30_000
-LIMIT_S: Final = 5.0
 PEER_SETTINGS: Final = {"pool.enabled": "false"}
 """The peer holds no blocks. It exists because an agent in a cell also prepares its announcements during startup."""
 LAYOUT: Final = layout_of(BLOCK_BYTES)
@@ -75,18 +75,13 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
 
 
 def check_targets(rows: list[RestartRow]) -> list[Target]:
-    """Check each restart's time to the first hit, and that it kept every block unchanged."""
-    targets = []
+    """Check the slowest restart's time to the first hit, and that each restart kept every block unchanged."""
+    slowest_s = max(row.first_hit_s or math.inf for row in rows)
+    what = "time from the agent's start to its first hit, in the slowest restart"
+    targets = [goals.RESTART_FIRST_HIT.check("restart.first_hit", slowest_s, what)]
     for row in rows:
-        name, seconds = f"restart.{row.signal.lower()}", row.first_hit_s or float("nan")
+        name = f"restart.{row.signal.lower()}"
         targets += [
-            at_most(
-                f"{name}.first_hit",
-                seconds,
-                LIMIT_S,
-                "s",
-                f"{row.signal}: time from the agent's start to its first hit",
-            ),
             at_least(
                 f"{name}.kept",
                 100 * row.kept_blocks / row.blocks,

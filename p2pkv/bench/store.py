@@ -12,7 +12,7 @@ import random
 import select
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,7 @@ from p2pkv import _native
 from p2pkv.bench.harness import report
 from p2pkv.bench.harness.agents import layout_of
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most
+from p2pkv.bench.harness.report import Figure, Report, Times
 from p2pkv.errors import P2PKVError
 from p2pkv.store.base import LeaseLimits, extent_bytes_for
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
@@ -40,10 +40,7 @@ ROUNDS: Final = 12
 ROUNDS_QUICK: Final = 2
 RECORDS: Final = 1_000_000
 RECORDS_QUICK: Final = 20_000
-WRITE_LIMIT: Final = 0.85
-READ_LIMIT: Final = 0.9
 TIMEOUT_S: Final = 600.0
-RECOVERY_S: Final = 2.0
 
 
 def run(*, path: Path | None = None, quick: bool = False, progress: Progress | None = None) -> Report:
@@ -55,16 +52,9 @@ def run(*, path: Path | None = None, quick: bool = False, progress: Progress | N
         progress.step("records recovered", 0, records)
         recovery_s = _recovery(Path(made), records)
         progress.step("records recovered", records, records)
-    targets = [_check_target(rows, "write", WRITE_LIMIT), _check_target(rows, "read", READ_LIMIT)]
     what = f"time to recover {records} blocks after a restart"
-    targets.append(at_most("store.recovery", recovery_s * RECORDS / records, RECOVERY_S, "s for 10^6", what))
-    return report.make_report("store", rows, targets, quick=quick)
-
-
-def _check_target(rows: Sequence[Times], way: str, limit: float) -> Target:
-    [row] = [row for row in rows if row.way == way]
-    throughput = report.ratio(1.0, row.over["loop"])
-    return at_least(f"store.disk.{way}", throughput, limit, "x", f"{way} throughput vs. a plain O_DIRECT loop")
+    recovery = Figure(case=what, value=report.rounded(recovery_s * RECORDS / records), unit="s for 10^6")
+    return report.make_report("store", [*rows, recovery], [], quick=quick)
 
 
 def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:

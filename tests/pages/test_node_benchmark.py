@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from p2pkv.bench.harness import goals
 from p2pkv.bench.node import run
 from p2pkv.bench.node.cases import CASES, SOURCES, Measured
 from p2pkv.bench.node.simulated import preload
@@ -76,10 +77,11 @@ def test_a_slow_or_invalid_result_misses_a_target(measured, missed):
     assert {claim.id for claim in run.report({PEER: measured}).claims if not claim.ok} == missed
 
 
-def test_every_row_can_miss_a_target():
+def test_registration_and_every_goal_can_miss_a_target():
     poor = Measured(gb_s=[0.5], from_source=1, percent=6, handles=run.DRIVER_HANDLES)
     report = run.report(dict.fromkeys(CASES, poor))
-    assert {claim.id for claim in report.claims if not claim.ok} == {f"node.{row.case}" for row in report.rows}
+    missed = {claim.id for claim in report.claims if not claim.ok}
+    assert missed == {"node.registration.share", "node.registration.handles", *goals.NODE}
 
 
 def test_released_sources_stay_and_an_unknown_one_is_named():

@@ -11,14 +11,14 @@ from typing import Final
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import Record, Sample
 from p2pkv.bench.fleet.systems import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
-from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
+from p2pkv.bench.harness import goals
+from p2pkv.bench.harness.report import Row, Target, at_most, percentile, ratio, rounded
 from p2pkv.bench.paced import pace
 
 CPU_BUSY_MAX: Final = 0.75
 """Busy share of the CPUs above which a sample shows this machine's speed rather than the system's."""
 STUDENT_T: Final = (6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833)
 """Half the width of a 90 % confidence interval in standard errors, for 2 to 10 runs. More runs use the last."""
-TTFT_GOALS: Final = {"steady": 0.6, "busy": 0.6, "fan-out": 0.6, "restarts": 0.6}
 THROUGHPUT: Final = "requests_per_s"
 
 Runs = Sequence[Sample]
@@ -213,15 +213,6 @@ def baseline_rows(table: Table) -> Iterator[RatioRow]:
                 yield from (compare(systems[current], baseline, figure) for figure in FIGURES)
 
 
-def baseline_target(row: RatioRow) -> Target:
-    """Return the target that a figure is level with the baseline's or better, which needs several runs."""
-    name = f"fleet.{row.scenario}.{row.system}.{row.figure}.over_baseline"
-    what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over}, better end of the interval ({row.verdict})"
-    if row.figure == THROUGHPUT:
-        return at_least(name, row.high or math.nan, 1.0, "x", what)
-    return at_most(name, row.low or math.nan, 1.0, "x", what)
-
-
 def compare(own: Runs, other: Runs, figure: str) -> RatioRow:
     """Return the geometric mean of a figure's ratios in the runs in which two systems had the same requests."""
     pairs = _pairs(own, other)
@@ -251,11 +242,11 @@ def targets(rows: Sequence[FleetRow], ratios: Sequence[RatioRow]) -> Iterator[Ta
     yield at_most("fleet.failed", failed, 0, "requests", "failed requests of all systems, unless a node dies")
     if busy := [row.cpu_busy for row in rows if row.cpu_busy is not None]:
         yield at_most("fleet.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs in the busiest run")
-    for row in (row for row in ratios if row.system in (P2PKV, ROUTED)):
+    for row in ratios:
         name = f"fleet.{row.scenario}.{row.system}.{row.figure}"
-        value = math.nan if row.ratio is None or row.verdict == "invalid" else row.ratio
-        what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over} ({row.verdict})"
-        if row.figure == THROUGHPUT:
-            yield at_least(name, value, 1.0, "x", what)
-        else:
-            yield at_most(name, value, TTFT_GOALS.get(row.scenario, 1.0) if row.system == ROUTED else 1.0, "x", what)
+        # Behind another router, the goal is relative to offloading, which a run may lack.
+        has_its_rival = row.system == ROUTED or row.over.startswith("offload")
+        if name in goals.FLEET and has_its_rival:
+            value = math.nan if row.ratio is None or row.verdict == "invalid" else row.ratio
+            what = f"{row.scenario}: {row.figure} of {row.system} vs. {row.over} ({row.verdict})"
+            yield goals.FLEET[name].check(name, value, what)

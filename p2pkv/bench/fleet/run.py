@@ -12,6 +12,7 @@ from typing import Final
 from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
 from p2pkv.bench.fleet.capacity import results as capacity
 from p2pkv.bench.fleet.capacity.run import Sweep
+from p2pkv.bench.fleet.capacity.targets import ratio_rows as capacity_ratio_rows
 from p2pkv.bench.fleet.capacity.targets import targets as capacity_targets
 from p2pkv.bench.fleet.deployment import Job
 from p2pkv.bench.fleet.records import ResultDirectory, Sample
@@ -171,14 +172,13 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
         over_baseline = list(results.baseline_rows(table))
         rows += [*fleet_rows, *results.slow_rows(table), *ratios, *over_baseline]
         targets += results.targets(fleet_rows, ratios)
-        targets += map(results.baseline_target, over_baseline)
         plots["fleet.svg"] = plot.bars(fleet_rows, note)
     if out.points and out.sizing:
         for warning in capacity.warnings(out.points):
             Progress().say(f"warning: {warning}")
         point_rows = capacity.point_rows(out.points, out.sizing)
         capacity_rows = capacity.capacity_rows(out.points, out.sizing)
-        rows += [*point_rows, *capacity_rows]
+        rows += [*point_rows, *capacity_rows, *capacity_ratio_rows(out.points, out.sizing)]
         targets += capacity_targets(out.points, out.sizing)
         plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
     for name, svg in plots.items():

@@ -2,7 +2,7 @@
 
 A report contains result rows and targets. A target is a pass/fail check of a measured value against a threshold. The
 check uses the rounded value that the report prints, so anyone can verify the verdict from the report alone. In the JSON
-output, targets are listed under ``claims``.
+output, targets are listed under ``claims``. Most check correctness or a run's validity; ``goals`` has the others.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ Overrides = Mapping[str, Mapping[str, str]]
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """A measured value checked against a limit. Created by :func:`at_most`, :func:`below` or :func:`at_least`.
+    """A measured value checked against a limit. Created by :func:`at_most` or :func:`at_least`.
 
     If the measurement failed, ``value`` is None and ``ok`` is False. Only JSON has the ``id``, so ``what`` must
-    tell the target from the others in its report.
+    tell the target from the others in its report. Only a performance target has a ``goal``, which is its limit without
+    the tolerance.
     """
 
     id: str
@@ -39,8 +40,9 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     limit: float
     unit: str
     ok: bool
-    relation: Literal["<=", "<", ">="]
+    relation: Literal["<=", ">="]
     what: str
+    goal: float | None = None
 
 
 def at_most(id_: str, value: float, limit: float, unit: str, what: str) -> Target:
@@ -48,14 +50,6 @@ def at_most(id_: str, value: float, limit: float, unit: str, what: str) -> Targe
     shown = rounded(value)
     return Target(
         id=id_, value=shown, limit=limit, unit=unit, ok=shown is not None and shown <= limit, relation="<=", what=what
-    )
-
-
-def below(id_: str, value: float, limit: float, unit: str, what: str) -> Target:
-    """Create a benchmark pass/fail check that passes if ``value < limit``."""
-    shown = rounded(value)
-    return Target(
-        id=id_, value=shown, limit=limit, unit=unit, ok=shown is not None and shown < limit, relation="<", what=what
     )
 
 
@@ -69,6 +63,14 @@ def at_least(id_: str, value: float, limit: float, unit: str, what: str) -> Targ
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
     """Base class for the result rows that each benchmark defines. Field names end with their unit."""
+
+
+class Figure(Row, frozen=True, kw_only=True):
+    """Result row with one named measurement."""
+
+    case: str
+    value: float | None
+    unit: str
 
 
 class Times(Row, frozen=True, kw_only=True):
@@ -245,7 +247,8 @@ def write_tables(report: Report, out: TextIO) -> None:
         table = [["result", "value", "", "limit", "unit", "target"]]
         for each in report.claims:
             verdict = "ok" if each.ok else "NOT OK"
-            table.append([verdict, _format(each.value), each.relation, _format(each.limit), each.unit, each.what])
+            what = each.what if each.goal in (None, each.limit) else f"{each.what}; the goal is {each.goal:g}"
+            table.append([verdict, _format(each.value), each.relation, _format(each.limit), each.unit, what])
         _write_table(table, out)
 
 

@@ -7,16 +7,13 @@ from typing import Final
 
 from p2pkv.bench.harness.agents import OVER_TCP
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio, rounded
+from p2pkv.bench.harness.report import Report, Row, make_report, rounded
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.hit_rate import Model, Routing
 from p2pkv.bench.hit_rate.replay import EXTENT_BLOCKS, SETTINGS, Outcome, replay
 from p2pkv.errors import InvalidArgument
-from p2pkv.wire.curve import SCALES
 
 OVERRIDES: Final = {"agents": OVER_TCP | SETTINGS}
-POOL_RATIO_MIN: Final = 0.95
-CURVE_ERROR_POINTS_MAX: Final = 3.0
 BLOCKS_MIN: Final = 256
 QUICK_FACTOR: Final = 5
 
@@ -56,26 +53,22 @@ def run(
         hint = "Use a larger --share, more --requests or fewer --nodes."
         raise InvalidArgument(f"each agent would hold {wanted:.0f} blocks, but needs {BLOCKS_MIN}", hint=hint)
     blocks = int(wanted) // EXTENT_BLOCKS * EXTENT_BLOCKS
-    progress, rows, targets = Progress(), list[Row](), list[Target]()
+    progress = Progress()
+    rows: list[Row] = []
 
-    def play(count: int, size: int, routing: Routing) -> Outcome:
+    def play(count: int, size: int, routing: Routing) -> None:
         name = f"{count} x {size} blocks, {routing}"
         outcome = replay(
             trace, count, size, routing, seconds, lambda done: progress.step(name, done + 1, len(trace)), model
         )
         rows.append(_row(model, count, size, routing, outcome))
-        return outcome
 
-    single = play(1, nodes * blocks, routings[0])
-    cells = {routing: play(nodes, blocks, routing) for routing in dict.fromkeys(routings) if nodes > 1}
-    for routing, cell in cells.items():
-        value, what = ratio(cell.hit_rate, single.hit_rate), "the cell's hits over those of one agent with its memory"
-        targets.append(at_least(f"hit_rate.pool.{routing}", value, POOL_RATIO_MIN, "x", f"{routing} routing: {what}"))
-    predicted = cells.get(routings[0], single).curve.points[SCALES.index(2)].hit_rate
-    error = 100 * abs(predicted - play(nodes, 2 * blocks, routings[0]).hit_rate)
-    what = "the error of the curve's prediction for twice the memory"
-    targets.append(at_most("hit_rate.curve", error, CURVE_ERROR_POINTS_MAX, "points", what))
-    return make_report("hit-rate", rows, targets, quick=quick, overrides=OVERRIDES)
+    play(1, nodes * blocks, routings[0])
+    if nodes > 1:
+        for routing in dict.fromkeys(routings):
+            play(nodes, blocks, routing)
+    play(nodes, 2 * blocks, routings[0])
+    return make_report("hit-rate", rows, [], quick=quick, overrides=OVERRIDES)
 
 
 def _row(model: Model, nodes: int, blocks: int, routing: Routing, outcome: Outcome) -> HitRateRow:

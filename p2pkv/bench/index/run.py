@@ -17,10 +17,10 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.bench.harness import http_client, report
+from p2pkv.bench.harness import goals, http_client, report
 from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile, ratio, rounded
+from p2pkv.bench.harness.report import Report, Row, Target, at_most, percentile, rounded
 from p2pkv.bench.index.concurrent_writes import ENTRIES_PER_S, ConcurrentRow
 from p2pkv.bench.index.http_server import ServerInfo
 from p2pkv.bench.index.large import LargeIndexResult
@@ -38,14 +38,9 @@ EVENTS: Final = (512, 16, 1)
 """The batch sizes, in KV blocks per call, at which index insertion is benchmarked. The smallest size is measured with
 only one workload, because it takes 3.1 million calls.
 """
-CONCURRENT_P99_OVER_IDLE: Final = 2.0
 SAMPLES_CONCURRENT: Final = 3_000_000
 SAMPLES_CONCURRENT_QUICK: Final = 100_000
 CHILD_S: Final = 300.0
-MEMORY_KEYS_MIN: Final = 1_000_000
-"""Minimum number of keys that a workload needs for the benchmark's memory-per-entry threshold to be checked. With fewer
-keys, the index's fixed overhead dominates.
-"""
 
 HTTP_OWNERS: Final = 100
 HTTP_CHAINS: Final = 64
@@ -54,21 +49,10 @@ HTTP_SAMPLES_QUICK: Final = 500
 HTTP_CONNECTIONS: Final = 8
 HTTP_S: Final = 5.0
 HTTP_QUICK_S: Final = 1.0
-HTTP_US: Final = 300.0
-HTTP_PER_S: Final = 2_000.0
 LARGE_ENTRIES: Final = 100_000_000
 LARGE_ENTRIES_QUICK: Final = 2_000_000
-LARGE_BYTES: Final = 24.0
-"""Pass/fail threshold for the memory use of the large benchmark index, in bytes per entry. With 100 million entries,
-the threshold amounts to 2.4 GB.
-"""
 LOG_BLOCKS: Final = 262_144
 LOG_BLOCKS_QUICK: Final = 32_768
-
-LOOKUP_US: Final = {"disjoint": 5.0, "shared": 8.0, "replicated": 8.0}
-LOOKUP_P99_US: Final = 20.0
-STORE_NS: Final = {512: 100.0, 16: 200.0, 1: 1_000.0}
-MEMORY_BYTES: Final = {"disjoint": 24.0, "replicated": 4.0}
 
 
 class LookupRow(Row, frozen=True, kw_only=True):
@@ -294,53 +278,15 @@ def measure_log(event: int, blocks: int, progress: Progress) -> LogRow:
 
 
 def check_targets(rows: list[Row]) -> list[Target]:
-    """Check the prefix index's latency, CPU time and memory use against the benchmark's pass/fail thresholds."""
-    targets = []
-    for row in rows:
-        if isinstance(row, LookupRow) and row.way == "core":
-            id_ = f"index.match.{row.workload}.{row.query}"
-            what = f"{row.workload}, {row.query}: lookup of 512 keys from Python"
-            targets.append(at_most(id_, nan_if_none(row.p50_us), LOOKUP_US[row.workload], "us", f"{what}, p50"))
-            targets.append(at_most(f"{id_}.p99", nan_if_none(row.p99_us), LOOKUP_P99_US, "us", f"{what}, p99"))
-        if isinstance(row, StoreRow) and row.way == "core":
-            id_, limit = f"index.store.{row.workload}.{row.event_blocks}", STORE_NS[row.event_blocks]
-            targets.append(
-                at_most(
-                    id_,
-                    nan_if_none(row.ns_per_key),
-                    limit,
-                    "ns",
-                    f"{row.workload}, events of {row.event_blocks}: CPU time per inserted key",
-                )
-            )
-            if row.event_blocks == EVENTS[0] and row.workload in MEMORY_BYTES and row.keys >= MEMORY_KEYS_MIN:
-                what = f"{row.workload}: resident bytes per (node, key) entry"
-                id_, limit = f"index.memory.{row.workload}", MEMORY_BYTES[row.workload]
-                targets.append(at_most(id_, nan_if_none(row.rss_bytes_per_entry), limit, "B", what))
-        if isinstance(row, HttpRow):
-            id_, what = "index.http.query_by_hash", f"HTTP query, {row.hashes} hashes, {row.owners} owners"
-            targets.append(at_most(f"{id_}.p50", nan_if_none(row.p50_us), HTTP_US, "us", f"{what}, round trip"))
-            targets.append(at_least(f"{id_}.rate", nan_if_none(row.per_s), HTTP_PER_S, "1/s", f"{what}, one core"))
-            targets.append(at_most(f"{id_}.differing", float(row.differing), 0, "answers", f"{what}, wrong answers"))
-        if isinstance(row, LargeIndexRow) and row.entries >= MEMORY_KEYS_MIN:
-            what = f"resident bytes per entry with {row.entries} distinct keys"
-            value = nan_if_none(row.rss_bytes_per_entry) if row.wrong == 0 else math.nan
-            targets.append(at_most("index.memory.large", value, LARGE_BYTES, "B", what))
-    concurrent = {row.case: row for row in rows if isinstance(row, ConcurrentRow)}
-    if concurrent:
-        times = ratio(concurrent["writer"].p99_us, concurrent["idle"].p99_us)
-        targets.append(
-            at_most(
-                "index.beside_writer.p99_over_idle", times, CONCURRENT_P99_OVER_IDLE, "x", "lookup p99, writer vs. idle"
-            )
-        )
-        wrong = sum(row.wrong for row in concurrent.values())
-        targets.append(
-            at_most("index.beside_writer.wrong", float(wrong), 0, "answers", "wrong during or after concurrent writes")
-        )
-    return targets
-
-
-def nan_if_none(value: float | None) -> float:
-    """Convert a missing measurement (None) to NaN, so that any pass/fail check that uses the value fails."""
-    return float("nan") if value is None else value
+    """Check the lookup time of the slowest workload, and that no lookup had a wrong answer."""
+    lookups_us = [row.p50_us or math.inf for row in rows if isinstance(row, LookupRow) and row.way == "core"]
+    what = "lookup of 512 keys from Python, p50 of the slowest workload"
+    wrong_over_http = sum(row.differing for row in rows if isinstance(row, HttpRow))
+    wrong_in_large = sum(row.wrong for row in rows if isinstance(row, LargeIndexRow))
+    wrong_beside_writer = sum(row.wrong for row in rows if isinstance(row, ConcurrentRow))
+    return [
+        goals.INDEX_LOOKUP.check("index.lookup", max(lookups_us), what),
+        at_most("index.http.query_by_hash.differing", wrong_over_http, 0, "answers", "wrong over HTTP"),
+        at_most("index.large.wrong", wrong_in_large, 0, "answers", "wrong in the large index"),
+        at_most("index.beside_writer.wrong", wrong_beside_writer, 0, "answers", "wrong beside concurrent writes"),
+    ]

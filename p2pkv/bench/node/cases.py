@@ -1,4 +1,4 @@
-"""The rows of ``p2pkv bench node``: their hardware, limits and targets."""
+"""The rows of ``p2pkv bench node``: their hardware and limits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,6 @@ class Case(NamedTuple):
     Attributes:
         source: the name by which ``--source`` selects the case.
         slowdown: the factor by which the clock is slowed. It is as high as the run's duration allows.
-        target_gb_s: the throughput that the median sample must reach.
     """
 
     source: str
@@ -53,7 +52,6 @@ class Case(NamedTuple):
     ranks: int = 1
     slowdown: int = 1
     samples: int = 3
-    target_gb_s: float | None = None
 
     @property
     def name(self) -> str:
@@ -103,25 +101,17 @@ SLOW_S3: Final = msgspec.structs.replace(S3, slow_get=100)
 CASES: Final = (
     Case("registration", "Registration of the arena", Workload.REGISTER, NODE, ranks=8),
     Case("pool", "Overflow that the pool keeps, in a pod", Workload.OVERFLOW, POD, slowdown=2),
-    Case("memory", "Local memory", Workload.LOCAL_HIT, NODE, slowdown=5, target_gb_s=45),
-    Case("memory", "Local memory", Workload.LOCAL_HIT, NODE, ranks=8, slowdown=40, target_gb_s=300),
-    Case("peer", "A peer's memory, one NIC", Workload.PEER_HIT, ONE_NIC, slowdown=15, target_gb_s=41),
-    Case(
-        "full-arena",
-        "A peer's memory, into a full arena",
-        Workload.FULL_ARENA_HIT,
-        NODE,
-        ranks=8,
-        slowdown=40,
-        target_gb_s=180,
-    ),
-    Case("pages", "A peer's GPU pages, one NIC", Workload.PAGES_HIT, ONE_NIC, slowdown=5, target_gb_s=41),
-    Case("disk", "Eight local drives", Workload.LOCAL_HIT, EIGHT_DRIVES, slowdown=10, target_gb_s=42),
-    Case("peer-disk", "A peer's two drives, 100 Gb/s", Workload.PEER_HIT, TWO_DRIVES, slowdown=4, target_gb_s=9),
-    Case("s3", "S3", Workload.LOCAL_HIT, S3, slowdown=2, target_gb_s=3),
-    Case("s3-slow-get", "S3, with one GET of 4 s", Workload.LOCAL_HIT, SLOW_S3, slowdown=2, samples=1, target_gb_s=3),
-    Case("prefill", "Saving to memory", Workload.SAVE, NODE, ranks=8, slowdown=20, target_gb_s=100),
-    Case("prefill-to-disk", "Saving to eight drives", Workload.SAVE, EIGHT_DRIVES, ranks=8, slowdown=4, target_gb_s=16),
-    Case("prefill-to-s3", "Saving to S3", Workload.SAVE, S3, samples=1, target_gb_s=1),
+    Case("memory", "Local memory", Workload.LOCAL_HIT, NODE, slowdown=5),
+    Case("memory", "Local memory", Workload.LOCAL_HIT, NODE, ranks=8, slowdown=40),
+    Case("peer", "A peer's memory, one NIC", Workload.PEER_HIT, ONE_NIC, slowdown=15),
+    Case("full-arena", "A peer's memory, into a full arena", Workload.FULL_ARENA_HIT, NODE, ranks=8, slowdown=40),
+    Case("pages", "A peer's GPU pages, one NIC", Workload.PAGES_HIT, ONE_NIC, slowdown=5),
+    Case("disk", "Eight local drives", Workload.LOCAL_HIT, EIGHT_DRIVES, slowdown=10),
+    Case("peer-disk", "A peer's two drives, 100 Gb/s", Workload.PEER_HIT, TWO_DRIVES, slowdown=4),
+    Case("s3", "S3", Workload.LOCAL_HIT, S3, slowdown=2),
+    Case("s3-slow-get", "S3, with one GET of 4 s", Workload.LOCAL_HIT, SLOW_S3, slowdown=2, samples=1),
+    Case("prefill", "Saving to memory", Workload.SAVE, NODE, ranks=8, slowdown=20),
+    Case("prefill-to-disk", "Saving to eight drives", Workload.SAVE, EIGHT_DRIVES, ranks=8, slowdown=4),
+    Case("prefill-to-s3", "Saving to S3", Workload.SAVE, S3, samples=1),
 )
 SOURCES: Final = tuple(dict.fromkeys(case.source for case in CASES))

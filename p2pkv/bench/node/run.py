@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.bench.harness import goals
 from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, percentile, ratio, rounded
@@ -29,7 +30,6 @@ OVERRIDES: Final = {
 CASE_TIMEOUT_S: Final = 900.0
 DRIVER_HANDLES: Final = 1 << 19
 """The handles that NVIDIA's driver has for all mappings and allocations of a node."""
-OVERFLOW_PERCENT_MIN: Final = 80
 
 
 class NodeRow(Row, frozen=True, kw_only=True):
@@ -128,21 +128,22 @@ def _figures(case: Case, measured: Measured) -> Iterator[tuple[NodeRow, Target |
             slowdown=case.slowdown,
         )
 
-    def with_minimum(row: NodeRow, minimum: float) -> tuple[NodeRow, Target]:
-        return row, at_least(f"node.{row.case}", ratio(row.value, 1), minimum, row.unit, f"{row.path}, TP{row.ranks}")
-
     percent = ratio(measured.percent, 1)
     if case.workload is Workload.REGISTER:
-        yield with_minimum(new_row("registration.share", "Arena registered for DMA", percent, "%", 100, "arena"), 100)
+        row = new_row("registration.share", "Arena registered for DMA", percent, "%", 100, "arena")
+        yield row, at_least(f"node.{row.case}", percent, 100, row.unit, f"{row.path}, TP{row.ranks}")
         used = 100 * ratio(measured.handles, DRIVER_HANDLES)
         row = new_row("registration.handles", "Driver handles that a whole arena takes", used, "%", 100, "driver")
         yield row, at_most(f"node.{row.case}", used, 25, row.unit, row.path)
     elif case.workload is Workload.OVERFLOW:
-        yield with_minimum(new_row(case.name, case.title, percent, "%", 100, "peer's arena"), OVERFLOW_PERCENT_MIN)
+        yield new_row(case.name, case.title, percent, "%", 100, "peer's arena"), None
     else:
         device, bytes_per_s = case.bottleneck()
-        row = new_row(case.name, case.title, percentile(measured.gb_s, 50), "GB/s", bytes_per_s / 1e9, device)
-        yield (row, None) if case.target_gb_s is None else with_minimum(row, case.target_gb_s)
+        gb_s = percentile(measured.gb_s, 50)
+        row = new_row(case.name, case.title, gb_s, "GB/s", bytes_per_s / 1e9, device)
+        target_id = f"node.{row.case}"
+        goal = goals.NODE.get(target_id)
+        yield row, goal.check(target_id, gb_s, f"{row.path}, TP{row.ranks}") if goal else None
 
 
 def _validity(results: Mapping[Case, Measured]) -> Iterator[Target]:

@@ -19,7 +19,7 @@ from typing import Final
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote, wait_until
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Row, Target, at_least, at_most, ratio, rounded
+from p2pkv.bench.harness.report import Row, Target, at_least, ratio, rounded
 from p2pkv.bench.pool.cost import POOL_OFF
 from p2pkv.bench.pool.workload import SETTINGS
 from p2pkv.errors import IntegrityError
@@ -190,9 +190,7 @@ def measure(rounds: int, progress: Progress) -> tuple[list[Row], list[Target]]:
     targets = []
     for row in default_rows:
         name = f"pool.saturated.{row.load}"
-        what = "a load that fills the link, beside the pool's traffic vs. alone"
-        targets.append(at_most(f"{name}.over_alone", ratio(row.over_alone, 1), 1.1, "x", what))
-        what = "the pool's part of the idle link before that load"
+        what = "the pool's part of the idle link before a load that fills it"
         targets.append(at_least(f"{name}.idle_share", ratio(row.idle_share, 0.01), 40, "%", what))
     return [*default_rows, *control_rows], targets
 

@@ -38,9 +38,5 @@ class Experiment(NamedTuple):
             for seed in range(1, self.runs + 1)
         ]
 
-    def target_id(self, what: str) -> str:
-        """Return the ID of one of the experiment's targets."""
-        return f"route.{self.trace}.{self.speed:g}x.{what}"
-
     def _report(self, name: str, done: int) -> None:
         self.progress.step(name, done, len(self.requests))

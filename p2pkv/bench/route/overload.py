@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Final
 
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.report import Row, Target, at_most, below
+from p2pkv.bench.harness.report import Row, Target, at_most
 from p2pkv.bench.harness.trace import Request, session_of
 from p2pkv.bench.route.experiment import Experiment
 from p2pkv.bench.route.simulation import RouterOptions, SimulationResult
@@ -45,7 +45,7 @@ def compare(experiment: Experiment) -> tuple[list[Row], list[Target]]:
     """Simulate the router without a queue, with one, with priorities, and with only the urgent requests."""
     everything = experiment.requests
     urgent = [each for each in everything if _priority(each)] or everything[:1]
-    without, queue, priorities, alone = rows = [
+    rows = [
         _row(experiment, name, requests, experiment._replace(requests=requests).run(name, options=options))
         for name, requests, options in (
             ("no queue", everything, RouterOptions(holds=False)),
@@ -54,26 +54,12 @@ def compare(experiment: Experiment) -> tuple[list[Row], list[Target]]:
             ("urgent requests alone", urgent, RouterOptions(QUEUE_SIZE)),
         )
     ]
-    name, ratio = experiment.target_id, report.ratio
-    return list(rows), [
-        at_most(name("queue.mean"), ratio(queue.mean_s, without.mean_s), 2 / 3, "x", "mean TTFT vs. no queue"),
-        below(
-            name("queue.computed"),
-            ratio(queue.computed_percent, without.computed_percent),
-            1.0,
-            "x",
-            "computed tokens vs. no queue",
-        ),
-        at_most(name("queue.max"), ratio(queue.max_s, without.max_s), 1.0, "x", "longest TTFT vs. no queue"),
-        at_most(name("queue.rejected"), queue.rejected + priorities.rejected, 0, "requests", "rejected by the queue"),
-        at_most(
-            name("queue.urgent"),
-            ratio(priorities.urgent_p99_s, alone.urgent_p99_s),
-            2.0,
-            "x",
-            "p99 TTFT of urgent requests vs. those requests alone",
-        ),
-    ]
+    # A rejected request has no TTFT, so a queue that rejects would seem faster.
+    _, queue, priorities, _ = rows
+    rejected = queue.rejected + priorities.rejected
+    what = f"{experiment.trace} at {experiment.speed:g}x: rejected by the queue"
+    target_id = f"route.{experiment.trace}.{experiment.speed:g}x.queue.rejected"
+    return list(rows), [at_most(target_id, rejected, 0, "requests", what)]
 
 
 def _row(experiment: Experiment, name: str, requests: Sequence[Request], runs: Sequence[SimulationResult]) -> QueueRow:

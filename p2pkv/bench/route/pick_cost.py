@@ -15,7 +15,7 @@ from typing import Final, cast
 import msgspec
 
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.report import Target, at_most
+from p2pkv.bench.harness.report import Figure
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
@@ -38,7 +38,6 @@ BLOCKS: Final = 512
 BLOCK_TOKENS: Final = 16
 ENGINES: Final = 100
 VOCABULARY: Final = 128_000
-LIMIT_US: Final = 300.0
 ROUNDS: Final = 20
 PICKS: Final = 50
 """Number of routing decisions timed in each benchmark round."""
@@ -81,10 +80,8 @@ class _Tokenizer(EngineClient):
         return self._answer
 
 
-def measure() -> Target:
-    """Measure the CPU time per routing decision, and check the time against the benchmark's pass/fail threshold. The
-    fastest round is used, because it had the least CPU contention.
-    """
+def measure() -> Figure:
+    """Measure the CPU time per routing decision in the fastest round, which had the least CPU contention."""
     rng = random.Random(2)
     tokens = [rng.randrange(VOCABULARY) for _ in range(BLOCKS * BLOCK_TOKENS)]
     client = _Tokenizer(tokens)
@@ -104,7 +101,7 @@ def measure() -> Target:
 
     best = min(asyncio.run(picks()) for _ in range(ROUNDS))
     what = f"CPU time of one routing decision for {BLOCKS} blocks and {ENGINES} engines"
-    return at_most("route.pick", report.rounded(best * 1e6) or 0.0, LIMIT_US, "us", what)
+    return Figure(case=what, value=report.rounded(best * 1e6), unit="us")
 
 
 def _serve(endpoint: Endpoint) -> None:

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Final
 
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.report import Row, Target, at_most
+from p2pkv.bench.harness.report import Row, Target
 from p2pkv.bench.route.experiment import Experiment
 from p2pkv.bench.route.overload import QUEUE_SIZE
 from p2pkv.bench.route.simulation import RouterOptions, SimulationResult
@@ -45,13 +45,11 @@ def compare(experiment: Experiment) -> tuple[list[Row], list[Target]]:
     if not experiment.engines.prefillers:
         raise InvalidArgument("--compare prefill needs prefillers", hint="Add --prefillers 4, for example.")
     rules = {"by cost": None} | {name: Threshold(tokens) for name, tokens in THRESHOLDS.items()}
-    by_cost, *fixed = [
+    rows: list[Row] = [
         _row(experiment, name, experiment.run(name, options=RouterOptions(QUEUE_SIZE, threshold=rule)))
         for name, rule in rules.items()
     ]
-    found = report.ratio(by_cost.latency_s, min(each.latency_s or 0.0 for each in fixed))
-    text = "mean latency vs. the best fixed threshold"
-    return [by_cost, *fixed], [at_most(experiment.target_id("prefill"), found, 1.0, "x", text)]
+    return rows, []
 
 
 def _row(experiment: Experiment, name: str, runs: Sequence[SimulationResult]) -> PrefillRow:

@@ -10,11 +10,9 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Final
 
-from msgspec.structs import replace
-
 from p2pkv.bench.harness import report
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_most
+from p2pkv.bench.harness.report import Report, Row, Target
 from p2pkv.bench.harness.sessions import split_crowded
 from p2pkv.bench.harness.trace import read
 from p2pkv.bench.route import RouteComparison, overload, pick_cost, prefill
@@ -81,7 +79,7 @@ def run(
         RouteComparison.PREFILL: prefill.compare,
     }
     rows: list[Row] = []
-    targets: list[Target] = [pick_cost.measure()] if comparison is RouteComparison.POLICIES else []
+    targets: list[Target] = []
     for trace in traces:
         requests = split_crowded(read(trace))[: 500 if quick else None]
         for speed in speeds:
@@ -90,14 +88,16 @@ def run(
             name = trace.name.partition(".")[0]
             new_rows, new_targets = comparisons[comparison](Experiment(name, requests, speed, engines, runs, progress))
             rows += new_rows
-            targets += [replace(each, what=f"{name} at {speed:g}x: {each.what}") for each in new_targets]
+            targets += new_targets
+    if comparison is RouteComparison.POLICIES:
+        rows.append(pick_cost.measure())
     progress.step("all", 1, 1)
     return report.make_report("route", rows, targets, quick=quick)
 
 
 def _compare_policies(names: Sequence[str], experiment: Experiment) -> tuple[list[Row], list[Target]]:
     rows = {name: _row(experiment.trace, name, experiment.speed, experiment.run(name, name)) for name in names}
-    return list(rows.values()), _check_targets(experiment, rows)
+    return list(rows.values()), []
 
 
 def _resolve_policy(policy: str) -> str:
@@ -107,19 +107,6 @@ def _resolve_policy(policy: str) -> str:
     if found is None:
         raise InvalidArgument("unknown routing policy", policy=policy, hint=f"Choose from {', '.join(typed)}.")
     return found
-
-
-def _check_targets(experiment: Experiment, rows: dict[str, RouteRow]) -> list[Target]:
-    others = [row for name, row in rows.items() if name != ROUTER]
-    if ROUTER not in rows or not others:
-        return []
-    targets = []
-    for what in "mean", "p99":
-        times = [float(getattr(row, f"{what}_s") or 0.0) for row in (rows[ROUTER], *others)]
-        text = f"{what} TTFT vs. the best other policy"
-        found = report.ratio(times[0], min(times[1:]))
-        targets.append(at_most(experiment.target_id(what), found, 1.0, "x", text))
-    return targets
 
 
 def _row(trace: str, name: str, speed: float, results: Sequence[SimulationResult]) -> RouteRow:

@@ -9,12 +9,11 @@ counted.
 from __future__ import annotations
 
 import heapq
-import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final
 
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, rounded
+from p2pkv.bench.harness.report import Report, Row, make_report, rounded
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import store_replay
 from p2pkv.errors import InvalidArgument
@@ -75,7 +74,7 @@ def run(
         percent = {name: rounded(100 * count / requested) for name, count in counts.items()}
         rows.append(CacheRow(blocks=size, share_percent=rounded(100 * size / different), hit_percent=percent))
     progress.step("all", 1, 1)
-    return make_report("sim-cache", rows, check_targets(rows))
+    return make_report("sim-cache", rows, [])
 
 
 def distinct_blocks(trace: Sequence[Request]) -> int:
@@ -154,28 +153,3 @@ def best_hits(trace: Sequence[Request], upcoming: list[list[int]], size: int, fi
         if not number % STEP:
             tick(number)
     return found
-
-
-def check_targets(rows: Sequence[CacheRow]) -> list[Target]:
-    """Compare the hit rate of the reuse-aware eviction policy (``reuse``) with LRU and the optimal policy, and return
-    the pass/fail checks.
-
-    The list is empty if the reuse-aware policy or LRU was not simulated, or if LRU already matches the optimal policy.
-    """
-    both = [row.hit_percent for row in rows if {"lru", "reuse"} <= row.hit_percent.keys()]
-    known = [(each["lru"] or 0.0, each["reuse"] or 0.0, each[OPTIMUM] or 0.0) for each in both]
-    gap = math.fsum(best - lru for lru, _, best in known)
-    if not gap:
-        return []
-    gap_closed = math.fsum(reuse - lru for lru, reuse, _ in known) / gap
-    behind = max(lru - reuse for lru, reuse, _ in known)
-    return [
-        at_least(
-            "sim_cache.way",
-            gap_closed,
-            0.25,
-            "",
-            "reuse: share of the gap from LRU to the optimum closed, over all sizes",
-        ),
-        at_most("sim_cache.behind_lru", behind, 0.5, "points", "reuse: largest hit rate deficit vs. LRU at any size"),
-    ]

@@ -16,9 +16,9 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.bench.harness import report
+from p2pkv.bench.harness import goals, report
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile
+from p2pkv.bench.harness.report import Figure, Report, Target, at_least, at_most, percentile
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip._gossip import Simulation, chaos
 
@@ -51,14 +51,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     stall_s: float = 16.0
     partition_s: float = 0.0  # duration of a partition into two halves
     restarts: int = 0  # simultaneous restarts of all nodes
-
-
-class SimRow(Row, frozen=True, kw_only=True):
-    """Result row with one named measurement from a simulation."""
-
-    case: str
-    value: float | None
-    unit: str
 
 
 class SimOutcome(msgspec.Struct):
@@ -114,7 +106,7 @@ class ScenarioRunner:
 
     def __init__(self, scenario: Scenario, progress: Progress) -> None:
         self.scenario = scenario
-        self.rows: list[SimRow] = []
+        self.rows: list[Figure] = []
         self.targets: list[Target] = []
         self.detection: list[tuple[float, float]] = []
         self.visible_ms: list[float] = []
@@ -127,7 +119,7 @@ class ScenarioRunner:
     def row(self, case: str, value: float | None, unit: str) -> None:
         """Add one measurement to the report."""
         self.rows.append(
-            SimRow(case=case, value=report.rounded(value if value is not None else float("nan")), unit=unit)
+            Figure(case=case, value=report.rounded(value if value is not None else float("nan")), unit=unit)
         )
 
     def say(self, what: str) -> None:
@@ -192,12 +184,9 @@ class ScenarioRunner:
         self.row("a change is visible at all nodes, slowest", max(self.visible_ms, default=float("nan")), "ms")
         self.row("frames received by a node", received["frames"], "1/s")
         self.row("bytes received by a node", received["frame_bytes"] + received["message_bytes"], "B/s")
-        self.targets += [
-            at_most("sim.visible_p99", p99, 500, "ms", "a change is visible at all nodes, p99"),
-            at_most(
-                "sim.bytes_over_payload", over, 1.2, "x", "bytes received, including seals and repairs, vs. key bytes"
-            ),
-        ]
+        self.row("bytes received, including seals and repairs, vs. key bytes", over, "x")
+        what = "a change is visible at all nodes, p99"
+        self.targets.append(goals.CHANGE_VISIBLE_P99.check("sim.visible_p99", p99, what))
 
     def crash(self) -> None:
         """Crash two nodes one after the other, and measure how long the cell takes to detect each crash."""
@@ -216,7 +205,7 @@ class ScenarioRunner:
             self._cell.run(1.0)
             self._cell.start(victim)
             self.wait_converged(20.0, "rejoining")
-        self.targets.append(at_most("sim.crash_known", worst, 3.2, "s", "time until all nodes detect a crash"))
+        self.targets.append(goals.CRASH_DETECTED.check("sim.crash_known", worst, "time until all nodes detect a crash"))
 
     def watch(self) -> None:
         """Crash and stall some nodes while watching for healthy nodes being falsely marked unreachable."""
@@ -292,7 +281,7 @@ class ScenarioRunner:
         data."""
         results = self._cell.results
         for violation in results["violations"]:
-            self.rows.append(SimRow(case=violation, value=None, unit=""))
+            self.rows.append(Figure(case=violation, value=None, unit=""))
         self.row("healthy pairs watched", results["pair_seconds"], "pair-seconds")
         self.row("marks of nodes that were not well", results["marks"] - results["false_marks"], "")
         self.row("looks at a view", results["checks"], "")
@@ -327,8 +316,8 @@ def run(scenario: Scenario, *, progress: Progress | None = None) -> SimOutcome:
     runner.watch()
     runner.partition()
     runner.restart()
-    runner.rows.append(SimRow(case=f"scenario {msgspec.json.encode(scenario).decode()}", value=None, unit=""))
-    runner.rows.append(SimRow(case=f"trace {runner.trace:016x}", value=None, unit=""))
+    runner.rows.append(Figure(case=f"scenario {msgspec.json.encode(scenario).decode()}", value=None, unit=""))
+    runner.rows.append(Figure(case=f"trace {runner.trace:016x}", value=None, unit=""))
     return runner.finish()
 
 
@@ -337,7 +326,7 @@ def run_chaos(seeds: int, *, first: int = 1, progress: Progress | None = None) -
     an invariant.
     """
     progress = progress or Progress()
-    broken: list[SimRow] = []
+    broken: list[Figure] = []
     checks = 0
     for seed in range(first, first + seeds):
         _check_seed(seed)
@@ -345,14 +334,14 @@ def run_chaos(seeds: int, *, first: int = 1, progress: Progress | None = None) -
         checks += seed_checks
         if what:
             broken.append(
-                SimRow(case=f"seed {seed}: {what} (reproduce: p2pkv sim --chaos 1 --seed {seed})", value=None, unit="")
+                Figure(case=f"seed {seed}: {what} (reproduce: p2pkv sim --chaos 1 --seed {seed})", value=None, unit="")
             )
         if seed % 100 == 0:
             progress.say(f"chaos: {seed - first + 1} seeds, {len(broken)} violated an invariant")
     rows = [
         *broken,
-        SimRow(case="seeds", value=float(seeds), unit=""),
-        SimRow(case="looks at a view", value=float(checks), unit=""),
+        Figure(case="seeds", value=float(seeds), unit=""),
+        Figure(case="looks at a view", value=float(checks), unit=""),
     ]
     return report.make_report(
         "sim", rows, [at_most("sim.chaos", len(broken), 0, "", "seeds that violated an invariant")]

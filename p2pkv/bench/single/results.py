@@ -9,11 +9,11 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.results import CPU_BUSY_MAX
-from p2pkv.bench.harness.report import Overrides, Report, Row, Target, at_most, make_report, ratio, rounded
-from p2pkv.bench.single.plans import BASELINE, FAST_MBIT_S, LONG_TOKENS, MOONCAKE, P2PKV, RAW_TCP, Plan, Source, State
+from p2pkv.bench.harness import goals
+from p2pkv.bench.harness.report import Overrides, Report, Row, Target, at_most, make_report, rounded
+from p2pkv.bench.single.plans import BASELINE, P2PKV, RAW_TCP, Plan, Source, State
 
 DECODE_REQUESTS: Final = 128
-ADDED_PERCENT_MAX: Final = 1.5
 
 
 class Case(NamedTuple):
@@ -105,7 +105,7 @@ class DecodeRow(Row, frozen=True, kw_only=True):
 
 def report(plan: Plan, measured: Measurements, *, quick: bool) -> Report:
     """Return the rows and targets of a run."""
-    targets = list({"hit": _hit_targets, "ttft": _ttft_targets, "busy": _busy_targets}[plan.name](measured))
+    targets = list(_hit_targets(measured)) if plan.name == "hit" else []
     if plan.name != "ttft":  # where p2pkv may choose to recompute
         strays = sum(each.from_source < 1 for samples in measured.requests.values() for each in samples)
         targets.append(at_most(f"{plan.name}.other_source", strays, 0, "requests", "KV not all from the named source"))
@@ -157,41 +157,17 @@ def _decode_rows(measured: Measurements) -> Iterator[DecodeRow]:
         )
 
 
-def _own_cases(measured: Measurements) -> list[Case]:
-    return sorted(case for case in measured.requests if case.system.startswith(P2PKV.name))
-
-
 def _hit_targets(measured: Measurements) -> Iterator[Target]:
     for row in (row for row in _decode_rows(measured) if row.system.startswith(P2PKV.name)):
-        for clock, added_ms in ("wall", row.added_wall_ms), ("CPU", row.added_cpu_ms):
-            name, percent = f"hit.{row.system}.decode.{clock.lower()}", 100 * added_ms / row.alone_wall_ms
+        clocks = [("wall", row.added_wall_ms, goals.DECODE_WALL_COST), ("CPU", row.added_cpu_ms, goals.DECODE_CPU_COST)]
+        for clock, added_ms, goal in clocks:
+            percent = 100 * added_ms / row.alone_wall_ms
             what = f"{row.system}: {clock} time added to a decode step"
-            yield at_most(name, percent, ADDED_PERCENT_MAX, "% of the step", what)
-    for case in _own_cases(measured):
-        name, what = f"hit.{case.system}.{case.tokens}", f"{case.system}, {case.tokens:,} tokens: added"
-        if case.source is Source.MISS:
-            percent = 100 * (measured.over_miss(case) - 1)
-            yield at_most(f"{name}.miss", percent, ADDED_PERCENT_MAX, "%", f"{what} to a miss")
-        elif case.source is Source.PEER_HOST and (rival := case._replace(system=MOONCAKE.name)) in measured.requests:
-            fast = case.mbit_s == FAST_MBIT_S
-            cost, how = (measured.added_ms, "fast link") if fast else (measured.beyond_raw_ms, "beyond raw")
-            share, limit = ratio(cost(case), max(0.0, cost(rival))), 0.5 if case.tokens < LONG_TOKENS else 0.1429
-            name, what = f"{name}.peer.{how.replace(' ', '_')}", f"{what} by a hit from a peer ({how})"
-            yield at_most(name, share, limit, "of Mooncake's", what)
-
-
-def _ttft_targets(measured: Measurements) -> Iterator[Target]:
-    cases = _own_cases(measured)
-    hits = [measured.over_miss(case) for case in cases if case.mbit_s]
-    misses = [measured.over_miss(case) for case in cases if not case.mbit_s]
-    yield at_most("ttft.never_slower", max(hits), 1.05, "x", "median TTFT with vs. without p2pkv, at the worst point")
-    yield at_most("ttft.fast_end", hits[-1], 0.3, "x", "TTFT ratio, longest prompt on the fastest link")
-    yield at_most("ttft.cold_miss", misses[-1], 1.02, "x", "TTFT ratio, miss of the longest prompt")
-
-
-def _busy_targets(measured: Measurements) -> Iterator[Target]:
-    for case in _own_cases(measured):
-        if case.state not in (State.IDLE, State.READER_BUSY):
-            slowdown = measured.ms(case) / measured.ms(case._replace(state=State.IDLE))
-            name = f"busy.{case.source.name}.{case.state.name}".lower()
-            yield at_most(name, slowdown, 1.5, "x", f"TTFT from a {case.source}: {case.state} vs. idle")
+            yield goal.check(f"hit.{row.system}.decode.{clock.lower()}", percent, what)
+    own_misses = [
+        case for case in measured.requests if case.system.startswith(P2PKV.name) and case.source is Source.MISS
+    ]
+    for case in sorted(own_misses):
+        percent = 100 * (measured.over_miss(case) - 1)
+        what = f"{case.system}, {case.tokens:,} tokens: added to a miss"
+        yield goals.MISS_COST.check(f"hit.{case.system}.{case.tokens}.miss", percent, what)

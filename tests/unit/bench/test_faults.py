@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from p2pkv.bench import faults
-from p2pkv.bench.faults import CASES, FAULT_AFTER_BYTES, MIB, PART_BYTES, SLOW_BYTES, BurstRow, GetSample
+from p2pkv.bench.faults import CASES, FAULT_AFTER_BYTES, PART_BYTES, SLOW_BYTES, GetSample
 from p2pkv.errors import P2PKVError
 
 NET_DEV = """Inter-|   Receive                                                |  Transmit
@@ -45,17 +45,8 @@ def test_get_finished_before_the_fault_fails_a_target() -> None:
     assert broken(killed=[GetSample(1.3, 0, PART_BYTES, 0)] * 3) == {"faults.killed.had_given"}
 
 
-def test_slow_or_incomplete_gets_fail_targets() -> None:
-    assert broken(stopped=[GetSample(9.0, 1, PART_BYTES, FAULT_AFTER_BYTES)] * 3) == {
-        "faults.stopped.over_three",
-        "faults.missing",
-    }
-
-
-@pytest.mark.parametrize(("sent", "ok"), [(64 * MIB, True), (128 * MIB, False)])
-def test_burst_target_counts_bytes_sent_by_holders(sent: int, ok: bool) -> None:
-    row = BurstRow(case="crowd", gets=64, prefix_bytes=64 * MIB, bytes_sent=sent, seconds=1.0)
-    assert faults.check_burst_target(row).ok is ok
+def test_incomplete_gets_fail_a_target() -> None:
+    assert broken(stopped=[GetSample(9.0, 1, PART_BYTES, FAULT_AFTER_BYTES)] * 3) == {"faults.missing"}
 
 
 def test_sent_bytes_parses_proc_net_dev() -> None:

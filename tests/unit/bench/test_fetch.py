@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
+from unittest.mock import Mock
 
 import pytest
-from msgspec.structs import replace
 
 from p2pkv.bench import fetch
 from p2pkv.bench.fetch import CASES, KIB, MIB, AgentPair, FetchCase, ReadCost
@@ -16,8 +16,7 @@ from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Target, Times, times
 from p2pkv.errors import InvalidArgument, P2PKVError
 
-LOAD = FetchCase("tcp", "load", 32, 8 * MIB, "share", 0.85)
-GET = FetchCase("tcp", "get_into", 1, MIB, "times", 2.2)
+LOAD = FetchCase("tcp", "load", 32, 8 * MIB)
 
 
 def _rows(case: FetchCase, **seconds: float) -> list[Times]:
@@ -31,28 +30,11 @@ def _said(claims: list[Target]) -> dict[str, tuple[float | None, bool]]:
     return {target.id: (target.value, target.ok) for target in claims}
 
 
-def test_load_target_is_a_share_of_raw_throughput() -> None:
-    assert _said(fetch.check_targets(LOAD, _rows(LOAD, load=1.0, raw_tcp=0.8))) == {
-        "fetch.tcp.load.32x8MiB.of_raw_tcp": (0.8, False)
-    }
-
-
-def test_get_target_is_relative_to_raw_and_baselines() -> None:
-    claims = fetch.check_targets(GET, _rows(GET, get_into=2.0, raw_tcp=1.0, mooncake=2.0))
-    assert _said(claims) == {
-        "fetch.tcp.get_into.1MiB.over_raw_tcp": (2.0, True),
-        "fetch.tcp.get_into.1MiB.over_mooncake": (1.0, True),
-    }
-
-
-def test_small_read_target_is_cpu_time() -> None:
-    case = FetchCase("tcp", "load", 64, 4 * KIB, "cpu", 1.2)
-    [row] = _rows(case, load=0.001)
-    gigabytes = 64 * 4096 / 1e9
-    [target] = fetch.check_targets(
-        case, [replace(row, cpu_s_gb={"owner": 2e-4 / gigabytes, "reader": 9e-4 / gigabytes})]
-    )
-    assert (target.value, target.unit, target.ok) == (1.1, "ms", True)
+@pytest.mark.parametrize(("raw_s", "expected"), [(0.5, (0.5, True)), (1.2, (1.2, False))])
+def test_raw_tcp_must_be_a_limit(monkeypatch: pytest.MonkeyPatch, raw_s: float, expected: tuple[float, bool]) -> None:
+    monkeypatch.setattr(fetch.iperf, "installed", lambda: False)
+    claims = fetch.check_baseline(LOAD, _rows(LOAD, load=1.0, raw_tcp=raw_s), Mock(), Progress())
+    assert _said(claims) == {"fetch.tcp.baseline.load": (pytest.approx(expected[0], rel=0.01), expected[1])}
 
 
 def test_unknown_transport_is_rejected() -> None:
@@ -95,9 +77,9 @@ def test_reader_arena_fits_two_reads_but_not_the_ring(case: FetchCase) -> None:
 @pytest.mark.parametrize(
     "case",
     [
-        FetchCase("tcp", "load", 32, 256 * KIB, "share", 0.5),
-        FetchCase("tcp", "get_into", 1, 256 * KIB, "times", 2.0),
-        FetchCase("nixl", "load", 32, 256 * KIB, "share", 0.5),
+        FetchCase("tcp", "load", 32, 256 * KIB),
+        FetchCase("tcp", "get_into", 1, 256 * KIB),
+        FetchCase("nixl", "load", 32, 256 * KIB),
     ],
     ids=lambda case: f"{case.transport}-{case.way}",
 )
@@ -116,5 +98,5 @@ def test_small_reads_over_loopback(case: FetchCase, monkeypatch: pytest.MonkeyPa
 @pytest.mark.long
 def test_reads_stay_remote_when_the_reader_keeps_every_block() -> None:
     with fleet() as agents:
-        ring = fetch.BlockRing(AgentPair(agents, FetchCase("tcp", "load", 4, 4 * KIB, "cpu", 1.0), Hosts()), 2)
+        ring = fetch.BlockRing(AgentPair(agents, FetchCase("tcp", "load", 4, 4 * KIB), Hosts()), 2)
         assert all(ring.read() for _ in range(5))

@@ -35,6 +35,10 @@ def sweep(system, ttfts, **fields):
     return [point([replace(FAST, wait_s=ttft_s)], system, sessions, **fields) for sessions, ttft_s in ttfts.items()]
 
 
+def ratios(points):
+    return [row.value for row in targets.ratio_rows(points, SIZING)]
+
+
 def claims(points):
     return {target.id.split(".", 2)[2]: target for target in targets.targets(points, SIZING)}
 
@@ -124,12 +128,16 @@ def test_only_a_close_bracket_is_a_capacity(strains, expected):
 
 def test_a_claim_needs_valid_bounds_on_the_right_side():
     own = sweep("p2pkv", {100: 1, 120: 4})
-    assert claims(own + sweep("offload", {50: 1, 60: 4}))["p2pkv.sessions"].value == pytest.approx(2, rel=0.01)
-    assert not claims(own + sweep("offload", {50: 1}))["p2pkv.sessions"].ok
-    assert not claims(own + sweep("offload", {50: 1, 60: 4}, cpu_busy=0.9))["p2pkv.sessions"].ok
+    assert ratios(own + sweep("offload", {50: 1, 60: 4})) == [pytest.approx(2, rel=0.01)]
+    assert ratios(own + sweep("offload", {50: 1})) == [None]
+    assert ratios(own + sweep("offload", {50: 1, 60: 4}, cpu_busy=0.9)) == [None]
     assert claims(own + sweep("p2pkv.again", {100: 1.5, 120: 4}))["p2pkv.repeat"].ok
     assert not claims(own + sweep("p2pkv.again", {120: 1, 144: 4}))["p2pkv.repeat"].ok
-    assert claims([point([replace(FAST, cached_tokens=6_272)], is_first=True)])["p2pkv.recomputed"].value == 2
+
+
+def test_a_failed_request_with_ssds_fails_the_check():
+    assert claims([point([FAST], is_first=True)])["p2pkv.failed"].ok
+    assert not claims([point([FAST, replace(FAST, decode_s=None)], is_first=True)])["p2pkv.failed"].ok
 
 
 @pytest.mark.parametrize(("resume", "cpu_busy", "expected"), [(True, 0.5, 60), (True, 0.9, 50), (False, 0.5, 50)])
@@ -227,11 +235,11 @@ def host_sweep(system, capacity, *, run=1, overload_tokens=60):
 def test_systems_are_compared_seed_by_seed():
     own = host_sweep("p2pkv-router", 50) + host_sweep("p2pkv-router", 78, run=2)
     rivals = host_sweep("mooncake", 40) + host_sweep("mooncake", 60, run=2) + host_sweep("offload", 55, run=2)
-    found = claims(own + rivals + host_sweep("p2pkv-router@1.3.0", 100))
-    sessions = found["p2pkv-router.sessions"]
-    assert (sessions.value, sessions.limit, sessions.ok) == (1.275, 1.3, False)
+    points = own + rivals + host_sweep("p2pkv-router@1.3.0", 100)
+    sessions = claims(points)["p2pkv-router.sessions"]
+    assert (sessions.value, sessions.goal, sessions.limit, sessions.ok) == (1.275, 1.3, 1.2, True)
     assert sessions.what.endswith("vs. mooncake (by run: 1.25, 1.30)")
-    assert found["p2pkv-router.over_baseline"].value == 0.5
+    assert ratios(points)[:2] == [1.275, 0.5]
 
 
 def test_an_overload_is_compared_with_the_peak_and_with_every_rival():

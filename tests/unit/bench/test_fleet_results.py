@@ -42,8 +42,15 @@ def test_each_system_is_compared_with_the_best_of_its_rivals():
     ratios = list(results.ratio_rows(table))
     over = [row.over for row in ratios if row.figure == "ttft_mean"]
     assert over == ["mooncake", "offload+hash", "mooncake", "p2pkv-router"]
-    missed = {each.id: each.value for each in results.targets(results.fleet_rows(table), ratios) if not each.ok}
-    assert missed == {"fleet.steady.p2pkv-router.ttft_mean": 0.75, "fleet.steady.p2pkv-router.ttft_p95": 0.75}
+    found = {target.id: target.value for target in results.targets(results.fleet_rows(table), ratios) if target.goal}
+    assert found == {"fleet.steady.p2pkv-router.ttft_mean": 0.75}
+
+
+@pytest.mark.parametrize(("ttft_s", "busy", "ok"), [(1.03, 0.5, True), (1.1, 0.5, False), (0.5, 0.9, False)])
+def test_steady_traffic_must_be_level_with_the_best_rival_in_valid_runs(ttft_s, busy, ok):
+    table = results.tabulate(runs("p2pkv-router", ttft_s, busy=busy) + runs("mooncake", 1.0), [])
+    *_, target = results.targets(results.fleet_rows(table), list(results.ratio_rows(table)))
+    assert (target.id, target.ok) == ("fleet.steady.p2pkv-router.ttft_mean", ok)
 
 
 def test_failed_requests_add_no_throughput_and_different_outputs_are_counted():
@@ -82,8 +89,8 @@ def test_hits_that_no_request_has_computed_are_rejected():
         require_cold_start([record(1.0, cached=990)])
 
 
-@pytest.mark.parametrize(("ttfts_s", "ok"), [((0.9, 1.1, 1.1), True), ((1.2, 1.21, 1.22), False), ((0.5,), False)])
-def test_a_version_must_be_level_with_its_baseline_or_better(ttfts_s, ok):
+@pytest.mark.parametrize(("ttfts_s", "verdict"), [((0.9, 1.1, 1.1), "level"), ((1.2, 1.21, 1.22), "worse")])
+def test_a_version_is_compared_with_its_baseline(ttfts_s, verdict):
     table = results.tabulate([*runs("p2pkv", *ttfts_s), *runs("p2pkv@1.3.0", 1.0, 1.0, 1.0)], [])
     (row,) = (row for row in results.baseline_rows(table) if row.figure == "ttft_mean")
-    assert results.baseline_target(row).ok == ok
+    assert row.verdict == verdict

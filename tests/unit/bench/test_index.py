@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -73,22 +75,21 @@ def test_unknown_baseline_is_rejected() -> None:
         bench.run(rival="nobody")
 
 
-def test_targets_cover_only_the_core_and_fail_without_a_value() -> None:
-    lookup = bench.LookupRow(
-        workload="disjoint", query="full", way="core", nodes=1, blocks_per_node=1, samples=1, answer_rows=1,
-        p50_us=5.5, p99_us=None,
-    )  # fmt: skip
-    store = bench.StoreRow(
-        workload="replicated", way="core", nodes=1, keys=9**7, entries=1, event_blocks=512, ns_per_key=99.0,
-        us_per_event=1.0, rss_bytes_per_entry=3.9, memory_bytes_per_entry=None,
-    )  # fmt: skip
-    slow = bench.StoreRow(
-        workload="disjoint", way="dict", nodes=1, keys=1, entries=1, event_blocks=512, ns_per_key=600.0,
-        us_per_event=1.0, rss_bytes_per_entry=90.0, memory_bytes_per_entry=None,
-    )  # fmt: skip
-    assert [(target.id, target.value, target.ok) for target in bench.check_targets([lookup, store, slow])] == [
-        ("index.match.disjoint.full", 5.5, False),
-        ("index.match.disjoint.full.p99", None, False),
-        ("index.store.replicated.512", 99.0, True),
-        ("index.memory.replicated", 3.9, True),
-    ]
+@pytest.mark.parametrize(("p50_us", "ok"), [(5.2, True), (5.5, False), (None, False)])
+def test_lookup_target_covers_the_slowest_workload_of_the_core(p50_us: float | None, ok: bool) -> None:
+    rows = [
+        bench.LookupRow(
+            workload="disjoint", query="full", way=way, nodes=1, blocks_per_node=1, samples=1, answer_rows=1,
+            p50_us=us, p99_us=None,
+        )
+        for way, us in (("core", 1.0), ("core", p50_us), ("dict", 90.0))
+    ]  # fmt: skip
+    lookup, *checks = bench.check_targets(rows)
+    assert (lookup.value, lookup.ok) == (p50_us, ok)
+    assert all(check.ok for check in checks)
+
+
+def test_wrong_answer_of_the_large_index_fails_a_check() -> None:
+    lookup = Mock(bench.LookupRow, way="core", p50_us=1.0)
+    targets = bench.check_targets([lookup, Mock(bench.LargeIndexRow, wrong=1)])
+    assert [target.id for target in targets if not target.ok] == ["index.large.wrong"]

@@ -12,6 +12,8 @@ from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.bench.harness import goals
+from p2pkv.bench.harness.goals import Goal
 from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
 from p2pkv.bench.node.cases import Measured
@@ -50,7 +52,7 @@ def publish(script, section, **reports):
 
 
 def report_with_target(name, value, quick=False):
-    return make_report(name, [], [at_most(f"{name}.target", value, 2.0, "x", "")], quick=quick)
+    return make_report(name, [], [Goal("<=", 2, "x", tolerance=0.5).check(f"{name}.target", value, "")], quick=quick)
 
 
 def test_docs_match_published_results():
@@ -65,8 +67,26 @@ def test_results_without_a_new_file_stay_published(script):
     publish(script, "targets", hit=report_with_target("hit", 4.0), index=report_with_target("index", 3.0))
     (script.RESULTS / "index.json").unlink()
     page = publish(script, "targets", hit=report_with_target("hit", 1.5))
-    assert "meet 1 of their 2 targets" in page and "1 in `index`" in page
-    assert "hit" not in page and "stale" not in page
+    assert "| `hit.target` | 1.5 | ≤2.5 (2) | met |" in page
+    assert "| `index.target` | 3 | ≤2.5 (2) | **missed** |" in page
+    assert "stale" not in page
+
+
+def test_targets_section_shows_a_goal_missed_within_its_tolerance_and_a_failed_check(script):
+    target = Goal(">=", 1.1, "x", tolerance=0.02).check("sim.close", 1.09, "")
+    checks = [at_most("sim.wrong", 1, 0, "blocks", ""), at_most("sim.hung", 0, 0, "calls", "")]
+    page = publish(script, "targets", sim=make_report("sim", [], [target, *checks]))
+    assert "| `sim.close` | 1.09 | ≥1.08 (1.1) | within tolerance |" in page
+    assert "1 of 2 checks of correctness and validity pass. **Failed:** `sim.wrong`." in page
+
+
+def test_published_targets_are_exactly_the_current_goals():
+    script = load_script()
+    claims = [claim for report in script.load(script.PUBLISHED).values() for claim in report["claims"]]
+    published = {(claim["relation"], claim["goal"], claim["limit"]) for claim in claims if claim["goal"] is not None}
+    single = [value for value in vars(goals).values() if isinstance(value, Goal)]
+    current = [goal.check("", 0, "") for goal in (*goals.FLEET.values(), *goals.NODE.values(), *single)]
+    assert published == {(target.relation, target.goal, target.limit) for target in current}
 
 
 def test_losses_to_baselines_are_bold(script):
@@ -76,7 +96,7 @@ def test_losses_to_baselines_are_bold(script):
         times(taken, way=way, limits=seconds if way == "get_into" else {}, **case) for way, taken in seconds.items()
     ]
     page = publish(script, "rivals", rivals=make_report("fetch", rows, []))
-    assert "| TCP | 1MiB | 2 | raw TCP **4.00**; Mooncake Store **2.00**; PeerCache 0.50 |" in page
+    assert "| TCP | 1MiB | 2 | - | raw TCP **4.00**; Mooncake Store **2.00**; PeerCache 0.50 |" in page
 
 
 def test_node_section_survives_a_failed_case(script, monkeypatch):
@@ -87,9 +107,9 @@ def test_node_section_survives_a_failed_case(script, monkeypatch):
 
     monkeypatch.setattr(node, "_measure", measure)
     page = publish(script, "node", node=node.run(["peer", "disk", "peer-disk"]))
-    assert "| 1 | **10 GB/s** | 48 (network) | ≥41 | 4 |" in page
+    assert "| 1 | 10 GB/s | 48 (network) | 4 |" in page
     assert "| Eight local drives | 1 | **failed** |" in page
-    assert "| 1 | 10 GB/s | 11.5 (network) | ≥9 | 4 |" in page
+    assert "| 1 | 10 GB/s | 11.5 (network) | 4 |" in page
     claims = script.load(script.PUBLISHED)["node"]["claims"]
     assert [each["value"] for each in claims if each["id"] == "node.failed_cases"] == [1]
 

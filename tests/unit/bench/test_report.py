@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv.bench.harness import report
+from p2pkv.bench.harness.goals import Goal
 from p2pkv.bench.harness.report import (
     Target,
     at_least,
     at_most,
-    below,
     make_report,
     percentile,
     ratio,
@@ -28,14 +28,13 @@ from p2pkv.bench.harness.report import (
 
 @given(st.floats(0, 1e9), st.floats(0, 1e9))
 def test_target_verdict_follows_from_printed_value_and_limit(value: float, limit: float) -> None:
-    upper, strict, lower = (make("x", value, limit, "ms", "") for make in (at_most, below, at_least))
+    upper, lower = (make("x", value, limit, "ms", "") for make in (at_most, at_least))
     assert upper.value is not None
     assert upper.ok is (upper.value <= limit)
-    assert strict.ok is (upper.value < limit)
     assert lower.ok is (upper.value >= limit)
 
 
-@pytest.mark.parametrize("make", [at_most, below, at_least])
+@pytest.mark.parametrize("make", [at_most, at_least])
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_unmeasured_target_fails(make: object, value: float) -> None:
     assert callable(make)
@@ -127,3 +126,15 @@ def test_host_is_described_by_cpu_model(tmp_path: Path) -> None:
     cpuinfo.write_text("processor\t: 0\nmodel name\t: A Processor @ 2 GHz\nmodel name\t: another\n")
     assert report.describe_host(cpuinfo).startswith("A Processor @ 2 GHz, ")
     assert report.describe_host(tmp_path / "none").endswith(" cores")
+
+
+@pytest.mark.parametrize(
+    ("relation", "value", "ok"),
+    [(">=", 1.08, True), (">=", 1.079, False), ("<=", 1.12, True), ("<=", 1.121, False), ("<=", math.nan, False)],
+)
+def test_goal_may_be_missed_by_its_tolerance_and_is_still_shown(relation, value: float, ok: bool) -> None:
+    target = Goal(relation, 1.1, "x", tolerance=0.02).check("a.b", value, "a ratio")
+    out = io.StringIO()
+    write_tables(_report(target), out)
+    assert target.ok is ok
+    assert "a ratio; the goal is 1.1" in out.getvalue()

@@ -47,7 +47,7 @@ def test_router_is_fast_with_shared_prefixes(trace: Path) -> None:
     assert (rows[ROUTER].mean_s or 9.0) < 1.2 * best, "such talks suit a fixed engine each best"
     assert (rows[ROUTER].mean_s or 9.0) < (rows["least loaded"].mean_s or 0.0)
     assert (rows[ROUTER].computed_percent or 99) < 30 and (rows["round robin"].computed_percent or 99) < 30, "it pulls"
-    assert [target.id for target in made.claims] == ["route.pick", "route.talks.1x.mean", "route.talks.1x.p99"]
+    assert made.rows[-1].case.startswith("CPU time of one routing decision")
 
 
 @pytest.mark.long
@@ -61,7 +61,7 @@ def test_a_seed_determines_the_run_and_runs_are_averaged(trace: Path) -> None:
     engines, state = SimulatedEngines(replicas=4, cache_blocks=150), random.getstate()
     first, again, second = (simulate(read(trace), 2.0, ROUTER, engines, seed=seed).ttfts for seed in (1, 1, 2))
     assert first == again != second and random.getstate() == state
-    [row] = route.run(traces=[trace], speeds=[2.0], policies=[ROUTER], engines=engines, runs=2).rows
+    row, _ = route.run(traces=[trace], speeds=[2.0], policies=[ROUTER], engines=engines, runs=2).rows
     assert isinstance(row, RouteRow) and (row.runs, row.requests) == (2, 400) and row.mean_stdev_s
     assert row.mean_s == pytest.approx(sum(first + second) / 800, rel=1e-3)
 
@@ -149,7 +149,7 @@ def test_policies_are_selected_by_name_and_plotted(trace: Path, tmp_path: Path) 
     plot = tmp_path / "times.svg"
     command = ["route", "--trace", str(trace), "--speed", "1", "--json", "--plot", str(plot), "--policy"]
     done = CliRunner().invoke(app, [*command, "round-robin, Ours_no_pulls"])
-    assert [row["policy"] for row in json.loads(done.stdout)["rows"]] == ["round robin", "ours, no pulls"]
+    assert [row["policy"] for row in json.loads(done.stdout)["rows"][:-1]] == ["round robin", "ours, no pulls"]
     assert len(ElementTree.parse(plot).findall("{*}circle")) == 2
     command.remove("--json")
     table = CliRunner().invoke(app, [*command, "p2pkv-no-pulls"]).output

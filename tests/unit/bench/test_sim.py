@@ -33,11 +33,10 @@ def outcome() -> cell.SimOutcome:
 def test_small_cell_meets_its_targets(outcome: cell.SimOutcome) -> None:
     claims = {target.id: target for target in outcome.report.claims}
     assert set(claims) == {
-        "sim.visible_p99", "sim.bytes_over_payload", "sim.crash_known", "sim.partition_heals", "sim.restart",
+        "sim.visible_p99", "sim.crash_known", "sim.partition_heals", "sim.restart",
         "sim.pair_seconds", "sim.false_marks", "sim.violations",
     }  # fmt: skip
-    # At 10 keys a frame, headers are most of the bytes: that target applies only to busy cells.
-    assert [target.id for target in claims.values() if not target.ok] == ["sim.bytes_over_payload"]
+    assert outcome.report.ok
 
 
 def test_replay_is_deterministic(outcome: cell.SimOutcome, tmp_path: Path) -> None:

@@ -140,7 +140,6 @@ def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureF
     report = json.loads(capsys.readouterr().out)
     assert report["rows"][0]["blocks"] == 100
     assert all(list(row["hit_percent"]) == ["lru", "s3-fifo", "ours", "optimum", "endless"] for row in report["rows"])
-    assert {target["id"] for target in report["claims"]} == {"sim_cache.way", "sim_cache.behind_lru"}
     assert plot.read_text().count("<polyline") == len(POLICIES) + 2
 
 

@@ -43,28 +43,31 @@ def verdicts(report):
     return {each.id: (each.value, each.ok) for each in report.claims}
 
 
-def test_hit_targets_compare_with_vllm_and_mooncake():
+def test_hit_targets_compare_with_vllm():
     assert verdicts(hit_report()) == {
         "hit.p2pkv.decode.wall": (0, True),
         "hit.p2pkv.decode.cpu": (3, False),
         "hit.p2pkv.4096.miss": (2, False),
-        "hit.p2pkv.4096.peer.beyond_raw": (0.25, True),
-        "hit.p2pkv.4096.peer.fast_link": (0.6, False),
         "hit.other_source": (0, True),
         "hit.cpu_busy": (0.5, True),
     }
 
 
-def test_ttft_targets_take_the_worst_and_the_fastest_link():
-    found = verdicts(results.report(plans.ttft((), (), quick=True), measurements(), quick=True))
-    assert [found[f"ttft.{name}"][0] for name in ("never_slower", "fast_end", "cold_miss")] == [0.11, 0.084, 1.02]
+def test_ttft_rows_compare_with_a_miss():
+    report = results.report(plans.ttft((), (), quick=True), measurements(), quick=True)
+    assert sorted(row.over_miss for row in report.rows if getattr(row, "tokens", 0) and row.system == "p2pkv") == [
+        0.084,
+        0.11,
+        1.02,
+    ]
+    assert list(verdicts(report)) == ["ttft.cpu_busy"]
 
 
-def test_slow_and_partial_hit_from_a_dead_holder_misses_its_targets():
+def test_partial_hit_from_a_dead_holder_fails_the_check():
     measured = measurements()
     measured.requests[Case("p2pkv", 4096, Source.PEER_HOST, State.HOLDER_DEAD, SCALED_MBIT_S)] = [Sample(0.11, 0.9)]
     found = verdicts(results.report(plans.busy("auto", quick=True), measured, quick=True))
-    assert (found["busy.peer_host.holder_dead"], found["busy.other_source"]) == ((2, False), (1, False))
+    assert found["busy.other_source"] == (1, False)
 
 
 @pytest.mark.parametrize(

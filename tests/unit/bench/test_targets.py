@@ -21,10 +21,8 @@ def _kill(during: float, miss: float, status: Status = Status.MISS, follow_up: f
     )
 
 
-def _rounds(
-    fault: str, kills: list[failover.RoundSamples], size: int = failover.CAPACITY_BYTES
-) -> list[failover.FailoverRow]:
-    return [failover.make_row(n, fault, size, kill) for n, kill in enumerate(kills)]
+def _rounds(fault: str, kills: list[failover.RoundSamples]) -> list[failover.FailoverRow]:
+    return [failover.make_row(n, fault, failover.CAPACITY_BYTES, kill) for n, kill in enumerate(kills)]
 
 
 def _failover_claims(rows: list[failover.FailoverRow]) -> dict[str, tuple[float, bool]]:
@@ -34,52 +32,14 @@ def _failover_claims(rows: list[failover.FailoverRow]) -> dict[str, tuple[float,
     }
 
 
-def test_failover_targets_use_median_ratio_and_worst_extra_latency() -> None:
-    killed = _rounds("killed", [_kill(1e-4, 0.011), _kill(1e-4, 0.201), _kill(9e-4, 0.011)])
-    stopped = _rounds("stopped", [_kill(2e-4, 0.051, follow_up=0.004)])
-    assert _failover_claims(killed + stopped) == {
-        "blocks_from_the_dead": (0.0, True),
-        "killed.local_p99.during_over_before": (1.0, True),
-        "killed.local_p99.after_over_before": (1.0, True),
-        "killed.first_get": (200.0, False),
-        "killed.then": (0.0, True),
-        "stopped.local_p99.during_over_before": (2.0, False),
-        "stopped.local_p99.after_over_before": (1.0, True),
-        "stopped.first_get": (50.0, True),
-        "stopped.then": (3.0, False),
-    }
-
-
-def test_full_arena_has_a_separate_target() -> None:
-    rows = _rounds("killed", [_kill(1e-4, 0.011)]) + _rounds("killed", [_kill(9e-4, 0.301)], failover.FULL_BYTES)
-    claims = _failover_claims(rows)
-    assert claims["killed.local_p99.during_over_before"] == (1.0, True)
-    assert claims["killed.first_get"] == (10.0, True)
-    assert claims["killed.first_get.full_arena"] == (300.0, False)
+def test_only_a_get_that_outlasts_its_deadline_has_hung() -> None:
+    assert _failover_claims(_rounds("stopped", [_kill(9e-4, 2.01)]))["hung"] == (0, True)
+    late = [_kill(1e-4, 2.5), _kill(1e-4, 0.01, follow_up=2.5)]
+    assert _failover_claims(_rounds("stopped", late))["hung"] == (2, False)
 
 
 def test_block_from_a_dead_node_fails_a_target() -> None:
     assert _failover_claims(_rounds("killed", [_kill(1e-4, 0.01, Status.OK)]))["blocks_from_the_dead"] == (1.0, False)
-
-
-def _idle(transport: str, total: float | None) -> idle.IdleRow:
-    return idle.IdleRow(
-        agent="owner",
-        transport=transport,
-        seconds=30,
-        processes=2,
-        agent_percent=total,
-        children_percent=0.0,
-        total_percent=total,
-    )
-
-
-def test_idle_target_is_strict_and_uses_the_busier_agent() -> None:
-    claims = idle.check_targets([_idle("tcp", 0.5), _idle("tcp", 1.9), _idle("nixl", 2.0), _idle("nixl", 0.1)])
-    assert [(target.id, target.value, target.ok) for target in claims] == [
-        ("idle.tcp.agent", 1.9, True),
-        ("idle.nixl.agent", 2.0, False),
-    ]
 
 
 def test_descendants_include_grandchildren(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
@@ -38,9 +38,6 @@ class Regime(NamedTuple):
         searches: whether more points follow the first.
         host_factor: the host memory, over ``Sizing.host_tokens``.
         overloads: whether a point at twice the capacity follows the search.
-        recomputed_percent_max: p2pkv's target at the first point.
-        over_rivals: the targets for p2pkv's sessions over the best rival's, by system. The default is 1.
-        over_offloading: the same over the best rival that uses vLLM's offloading.
     """
 
     name: str
@@ -52,9 +49,6 @@ class Regime(NamedTuple):
     link_gbit_s: float = pace.LINK_GBIT_S
     disruption: Disruption | None = None
     overloads: bool = False
-    recomputed_percent_max: float | None = None
-    over_rivals: Mapping[str, float] = {}
-    over_offloading: Mapping[str, float] = {}
 
     def settle_s(self, sizing: Sizing, *, is_new_fleet: bool) -> float:
         """Return the time under load before a point's window."""
@@ -79,31 +73,15 @@ class Regime(NamedTuple):
         )
 
 
-SSD: Final = Regime(
-    "capacity-ssd", 2.0, (*RIVALS, P2PKV, ROUTED, ROUTED + AGAIN), has_ssd=True, recomputed_percent_max=1.0
-)
+SSD: Final = Regime("capacity-ssd", 2.0, (*RIVALS, P2PKV, ROUTED, ROUTED + AGAIN), has_ssd=True)
 PACED: Final = (
-    Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12, overloads=True, over_offloading={ROUTED: 1.1}),
+    Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12, overloads=True),
     # Plain vLLM uses only the GPUs, so one sweep stands for all scenarios.
-    Regime(
-        "capacity-host",
-        1.15,
-        ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED),
-        overloads=True,
-        over_rivals={ROUTED: 1.3, P2PKV: 1.15},
-    ),
+    Regime("capacity-host", 1.15, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED), overloads=True),
     Regime("host-restarts", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_RESTARTS),
     Regime("host-crash", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_CRASH),
     SSD,
-    Regime(
-        "ssd-restarts",
-        2.0,
-        (P2PKV, ROUTED),
-        searches=False,
-        has_ssd=True,
-        disruption=Disruption.NODE_RESTARTS,
-        recomputed_percent_max=2.0,
-    ),
+    Regime("ssd-restarts", 2.0, (P2PKV, ROUTED), searches=False, has_ssd=True, disruption=Disruption.NODE_RESTARTS),
     Regime("slow-link", 1.15, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
 )
 ON_ENGINES: Final = Regime(ALL, 1.0)

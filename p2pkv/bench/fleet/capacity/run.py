@@ -92,8 +92,8 @@ class Sweep:
 
     def next_sessions(self) -> int | None:
         """Return the number of sessions of the next point, or None if the sweep is complete."""
-        # A target, or a table of single points, needs the same first point in every run.
-        has_fixed_start = not self._regime.searches or self._regime.recomputed_percent_max is not None
+        # The check for failed requests with SSDs, or a table of single points, needs the same first point in every run.
+        has_fixed_start = not self._regime.searches or self._regime.has_ssd
         fixed = [min(self._first_sessions, self._sizing.sessions_max)] if has_fixed_start else []
         for sessions in self._options.sessions or fixed:
             if sessions not in self._done:
