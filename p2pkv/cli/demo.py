@@ -17,7 +17,7 @@ from p2pkv.launch.engine import Connector
 
 def demo(
     replicas: Annotated[int, typer.Option(min=2, max=8, help="Number of vLLM replicas, each with an agent.")] = 2,
-    prompts: Annotated[int, typer.Option(min=1, max=64, help="Number of prompts, each with its own prefix.")] = 3,
+    prompts: Annotated[int, typer.Option(min=1, max=64, help="Number of prompts, each with its own prefix.")] = 1,
     prompt_tokens: Annotated[int, typer.Option(help="Length of each prefix in tokens.")] = 4096,
     transport: Annotated[str, typer.Option(help="Transport for block data: auto, tcp or nixl.")] = "auto",
     connector: Annotated[
@@ -39,6 +39,7 @@ def demo(
 
     Exits with 1 if a check fails, and with 2 if a process does not start.
     """
+    from p2pkv.demo.conclusion import conclusion
     from p2pkv.demo.report import DemoReport, table
     from p2pkv.demo.run import run_demo, wait_for_interrupt
 
@@ -54,7 +55,7 @@ def demo(
         if json_:
             print(msgspec.json.encode({**msgspec.to_builtins(outcome), "ok": outcome.ok}).decode(), flush=True)
         else:
-            print(table(outcome), flush=True)
+            print(f"\n{table(outcome)}\n\n{conclusion(outcome)}", flush=True)
 
     def show_and_wait(cluster: Cluster, outcome: DemoReport) -> None:
         show(outcome)

@@ -114,7 +114,7 @@ def _check_target(name: str, value: float, limit: float, unit: str, *, most: boo
 
 
 def table(outcome: DemoReport) -> str:
-    """Format the demo's measurements and pass/fail results as a human-readable table."""
+    """Format the demo's measurements as a table."""
     head = ("prompt", "run", "on", "TTFT", "cached", "local", "peer", "fetched", "GB/s", "via", "tokens")
     first = first_tokens(outcome.runs)
     rows = [
@@ -138,7 +138,4 @@ def table(outcome: DemoReport) -> str:
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in [head, *rows]
     ]
     lines.insert(1, "  ".join("-" * width for width in widths))
-    lines.append("")
-    for target in outcome.promises:
-        lines.append(f"{'ok  ' if target.ok else 'FAIL'}  {target.id} = {target.value:g} (limit {target.limit:g})")
     return "\n".join(lines)

@@ -1,5 +1,5 @@
-"""Runs the demo. Replica A computes a set of prompts, replica B recomputes them without p2pkv as a baseline, and then B
-and any further replicas serve them with KV blocks fetched through p2pkv.
+"""Runs the demo. Replica A computes a set of prompts, replica B recomputes them as a baseline, and then B and any
+further replicas serve them with KV blocks fetched through p2pkv.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from p2pkv.launch.queries import query_agent, wait_visible
 
 PROMPT_TOKENS_MAX: Final = MODEL_TOKENS_MAX - SUFFIX_TOKENS - ANSWER_TOKENS
 WARM_BYTES: Final = 1 << 30
+BASELINE_SALT: Final = "baseline"
+"""The cache salt of the baseline. It separates those requests from all others, in every cache."""
 
 
 def run_demo(
@@ -38,10 +40,7 @@ def run_demo(
     scale_out: bool = False,
     keep: Callable[[Cluster, DemoReport], None] | None = None,
 ) -> DemoReport:
-    """Start a local cluster, measure TTFT with and without p2pkv, and stop the cluster.
-
-    The second replica first runs without p2pkv to provide the baseline, and is then restarted with p2pkv. All replicas
-    therefore use p2pkv by the time ``keep`` is called.
+    """Start a local cluster, measure TTFT with fetched and with recomputed KV blocks, and stop the cluster.
 
     Args:
         replicas: number of vLLM engines, each with its own agent. The first engine computes the prompts, and the other
@@ -75,28 +74,19 @@ def run_demo(
         progress(f"starting {replicas} agents")
         cluster.start_agents(replicas)
         agents = cluster.agents
-        progress(f"starting {replicas} vLLM replicas (a minute or two on two cores); B without p2pkv at first")
-        with_p2pkv = {
-            i: cluster.start_replica(agents[i], name=f"replica {name_of(i)}") for i in range(replicas) if i != 1
-        }
-        plain = cluster.start_replica(None, name="replica B without p2pkv")
-        cluster.wait_for(*with_p2pkv.values(), plain)
-        warm(*with_p2pkv.values(), plain, progress=progress)
+        progress(f"starting {replicas} vLLM replicas (about a minute on two cores)")
+        engines = [cluster.start_replica(agent, name=f"replica {name_of(i)}") for i, agent in enumerate(agents)]
+        cluster.wait_for(*engines)
+        warm(*engines, progress=progress)
         for number, text in enumerate(texts):
             with working(progress, f"prompt {number}: cold on A"):
-                runs.append(measure_run(number, "cold", "A", with_p2pkv[0], agents[0], text))
-            with working(progress, f"prompt {number}: recomputed on B without p2pkv"):
-                runs.append(measure_run(number, "recomputed", "B", plain, None, text))
-        progress("restarting B with p2pkv")
-        cluster.stop_replica(plain)
-        with_p2pkv[1] = cluster.start_replica(agents[1], name="replica B")
-        cluster.wait_for(with_p2pkv[1])
-        warm(with_p2pkv[1], progress=progress)
-        for number, text in enumerate(texts):
+                runs.append(measure_run(number, "cold", "A", engines[0], agents[0], text))
+            with working(progress, f"prompt {number}: recomputed on B, with a cache salt"):
+                runs.append(measure_run(number, "recomputed", "B", engines[1], agents[1], text, salt=BASELINE_SALT))
             for i in range(1, replicas):
                 wait_visible(agents[i].http, model.resolve().name, text, full_tokens)
                 with working(progress, f"prompt {number}: pulled to {name_of(i)}"):
-                    runs.append(measure_run(number, "pulled", name_of(i), with_p2pkv[i], agents[i], text))
+                    runs.append(measure_run(number, "pulled", name_of(i), engines[i], agents[i], text))
         if scale_out:
             runs += join(cluster, texts, progress)
         if cluster.on_gpu:
