@@ -54,6 +54,8 @@ VLLM: Final = Engine(
     (TRANSFER_OPTION, "--kv-offloading-size"),
     (
         ("--enable-prompt-tokens-details",),
+        # Without it, a stop loses the blocks that only the GPU holds. A pod's default grace period is 30 s.
+        ("--shutdown-timeout", "25"),
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
     "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",
