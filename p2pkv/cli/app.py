@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import sys
 from collections.abc import Iterator
 from typing import Annotated, Any
 
@@ -33,14 +34,19 @@ def _short_usage_errors() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _missing_extras() -> Iterator[None]:
-    """Turn the failed import of an optional package into an error that says how to install it."""
+def _missing_packages() -> Iterator[None]:
+    """Turn the failed import of another package into an error that says how to install it."""
     try:
         yield
     except ModuleNotFoundError as error:
-        if (package := (error.name or "").partition(".")[0]) not in EXTRA_OF:
+        package = (error.name or "").partition(".")[0]
+        if package in ("", "p2pkv"):
             raise
-        raise ConfigError(f"this command needs {package}", hint=install_hint(EXTRA_OF[package])) from error
+        if package in EXTRA_OF:
+            hint = install_hint(EXTRA_OF[package])
+        else:  # engines get p2pkv without its dependencies
+            hint = f"Install it for {sys.executable}, or run the command in the agent's environment."
+        raise ConfigError(f"this command needs {package}", hint=hint) from error
 
 
 @contextlib.contextmanager
@@ -68,7 +74,7 @@ class LazyGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Parse the subcommand's options, and run it."""
-        with _short_usage_errors(), _missing_extras(), _unencodable_text():
+        with _short_usage_errors(), _missing_packages(), _unencodable_text():
             return super().invoke(ctx)
 
     def list_commands(self, ctx: Any) -> list[str]:

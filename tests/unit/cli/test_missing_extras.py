@@ -29,3 +29,13 @@ def test_gpu_self_test_names_numpy(tmp_path: Path) -> None:
     variables = {"P2PKV_SOCKET": str(tmp_path / "none"), "P2PKV_VLLM_PYTHON": "", "PYTHONPATH": str(tmp_path)}
     report = subprocess.check_output(command, env=os.environ | variables, text=True, timeout=100)
     assert "cannot start: No module named 'numpy'" in report
+
+
+def test_missing_dependency_is_named_without_a_traceback(tmp_path: Path) -> None:
+    (tmp_path / "xxhash.py").write_text("raise ModuleNotFoundError(name=__name__)")
+    command = [sys.executable, "-m", "p2pkv.cli", "doctor", "--gpu"]
+    done = subprocess.run(
+        command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, timeout=100
+    )
+    assert done.returncode == 2
+    assert done.stderr.startswith("error: this command needs xxhash\nhint: Install it")
