@@ -60,13 +60,15 @@ def require_supported(config: VllmConfig, cache: KVCacheConfig, options: Connect
     if kinds:
         what = " and ".join(sorted(kinds))
         raise ConfigError(f"P2PKVConnector does not support models with {what}", hint=USE_OFFLOADING)
-    unsupported = {
-        "--no-enable-prefix-caching": not config.cache_config.enable_prefix_caching,
-        "PyTorch's expandable_segments:True": options.direct and _pages_may_move(config),
-    }
-    if flags := ", ".join(flag for flag, given in unsupported.items() if given):
+    if not config.cache_config.enable_prefix_caching:
         raise ConfigError(
-            f"P2PKVConnector does not work with {flags}", hint="Remove that, or use P2PKVOffloadingConnector."
+            "P2PKVConnector does not work with --no-enable-prefix-caching",
+            hint="Remove that, or use P2PKVOffloadingConnector.",
+        )
+    if options.direct and _pages_may_move(config):
+        raise ConfigError(
+            "P2PKVConnector does not work with PyTorch's expandable_segments:True",
+            hint='Remove that, add --enable-cumem-allocator, or set "direct": false in the connector\'s options.',
         )
     if unknown:
         raise CheckFailed("cache_managers", f"p2pkv does not know when {' and '.join(sorted(unknown))} rewrites a page")
