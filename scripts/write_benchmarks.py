@@ -17,9 +17,9 @@ from itertools import compress
 from pathlib import Path
 from typing import Any
 
-from p2pkv.bench.fleet.systems import is_rival
 from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.single.plans import BASELINE, RAW_TCP, Source
+from scripts.capacity_bars import SYSTEMS, capacity_bars, without_policy
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
@@ -34,18 +34,11 @@ FLEET_SYSTEMS = {
     "p2pkv": "p2pkv, vllm-router",
     "p2pkv-router": "p2pkv, its router",
 }
-SCENARIOS = {
-    "agentic_trace": "A trace of coding agents",
-    "no-hits": "No prompt repeats",
+HEADLINE_SCENARIOS = {
     "steady": "Steady traffic",
     "busy": "Busy replicas",
-    "fan-out": "Sub-agents share a context",
-    "two-routers": "Two routers",
-    "join": "A node joins",
     "death": "A node dies",
     "restarts": "Rolling restart",
-    "tight-memory": "Tight memory",
-    "large-blocks": "Large blocks",
 }
 BASELINES = {
     "raw_tcp": "raw TCP",
@@ -230,13 +223,13 @@ def targets_table(reports: dict[str, Report]) -> str:
     return f"{table(['Target', 'Value', 'Limit (goal)', 'Verdict'], rows)}\n\n{summary}"
 
 
-def _by_scenario(report: Report) -> dict[str, list[Report | None]]:
-    """Return the rows of ``FLEET_SYSTEMS``. Offloading has that of vllm-router's policy with the lowest mean TTFT."""
-    found: dict[str, dict[str, Report]] = {row["workload"]: {} for row in report["rows"] if "workload" in row}
-    for row in sorted((row for row in report["rows"] if "workload" in row), key=lambda row: row["ttft_mean_ms"]):
-        name = row["system"].partition("+")[0] if is_rival(row["system"]) else row["system"]
-        found[row["workload"]].setdefault(name, row)
-    return {scenario: list(map(rows.get, FLEET_SYSTEMS)) for scenario, rows in found.items()}
+def _by_scenario(report: Report, systems: Iterable[str] = FLEET_SYSTEMS) -> dict[str, list[Report | None]]:
+    """Return each scenario's rows of the systems. A rival has that of its routing policy with the lowest mean TTFT."""
+    measured = [row for row in report["rows"] if "workload" in row]
+    found: dict[str, dict[str, Report]] = {row["workload"]: {} for row in measured}
+    for row in sorted(measured, key=lambda row: row["ttft_mean_ms"]):
+        found[row["workload"]].setdefault(without_policy(row["system"]), row)
+    return {scenario: list(map(rows.get, systems)) for scenario, rows in found.items()}
 
 
 def fleet_table(report: Report) -> str:
@@ -251,14 +244,25 @@ def fleet_table(report: Report) -> str:
     return f"{table(head, rows)}\n\n{failed} of {requests:,} requests failed."
 
 
-def headline_table(report: Report) -> str:
-    """Return the mean TTFT of p2pkv and its rivals in every scenario."""
-    shown = [system != "offload+router" for system in FLEET_SYSTEMS]
-    rows = (
-        [SCENARIOS[scenario], *(row and f"{row['ttft_mean_ms'] / 1e3:.2f}" for row in compress(own, shown))]
-        for scenario, own in _by_scenario(report).items()
-    )
-    return table(["Mean TTFT, s", *compress(FLEET_SYSTEMS.values(), shown)], rows)
+def headline_table(reports: dict[str, Report]) -> str:
+    """Return the README's TTFTs. A system that none of its scenarios has measured gets no column."""
+    by_scenario = _by_scenario(reports["fleet"], SYSTEMS)
+    seconds = {
+        f"{label}, mean": [row and row["ttft_mean_ms"] / 1e3 for row in by_scenario[scenario]]
+        for scenario, label in HEADLINE_SCENARIOS.items()
+    }
+    points = [row for row in reports["capacity-other"]["rows"] if row.get("point_of") == "slow-link"]
+    slow_link = {row["system"]: row["ttft_p90_s"] for row in points}
+    seconds["25 Gb/s and short memory, p90"] = list(map(slow_link.get, SYSTEMS))
+    is_measured = [any(column) for column in zip(*seconds.values(), strict=True)]
+    rows = [[label, *(ttft and f"{ttft:.2f}" for ttft in compress(row, is_measured))] for label, row in seconds.items()]
+    return table(["TTFT, s", *compress(SYSTEMS.values(), is_measured)], rows)
+
+
+def sessions_plot(reports: dict[str, Report]) -> str:
+    """Return the README's plot of all published capacities, or "" if there are none."""
+    capacities = [row for report in reports.values() for row in report["rows"] if "capacity_in" in row]
+    return capacity_bars(capacities) if capacities else ""
 
 
 def ratios_table(report: Report) -> str:
@@ -325,7 +329,6 @@ TABLES: dict[str, Callable[[Report], str]] = {
 }
 """The sections that show one report, by its name."""
 BY_TRACE = {"hit-rate": hit_rate_table, "eviction": eviction_table}
-OF_FLEET = {"headline": headline_table, "ratios": ratios_table}
 FLEET_RUNS = {"fleet": "workload", "capacity": "capacity_in"}
 """The published runs of the fleet benchmark, and the field that marks the rows of each one's table."""
 
@@ -334,8 +337,10 @@ def section(name: str, reports: dict[str, Report]) -> str:
     """Return the text of a generated section, with the date, machine and settings of its run."""
     if name == "targets":
         return targets_table(reports)
-    if name in OF_FLEET:
-        return OF_FLEET[name](reports["fleet"])
+    if name == "headline":
+        return headline_table(reports)
+    if name == "ratios":
+        return ratios_table(reports["fleet"])
     runs = {file.partition(".")[2]: report for file, report in reports.items() if file.partition(".")[0] == name}
     if not runs:
         return "Not measured."
@@ -380,6 +385,9 @@ def main() -> int:
         (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
     for plot in plots.values():
         shutil.copy(plot, DOCS)
+    sessions = sessions_plot(reports)
+    if sessions:
+        (DOCS / "sessions.svg").write_text(sessions)
     print(f"published {len(new)} new result(s), and regenerated {', '.join(PAGES)}")
     return 0
 

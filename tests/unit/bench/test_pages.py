@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,15 @@ def test_docs_match_published_results():
     for name in script.PAGES:
         page = (script.DOCS / name).read_text()
         assert script.render(page, reports) == page, "run scripts/write_benchmarks.py"
+    assert script.sessions_plot(reports) == (script.DOCS / "sessions.svg").read_text()
+
+
+def test_readme_plot_shows_a_rival_with_its_best_policy(script):
+    common = {"capacity_in": "capacity-host", "runs": 1, "relation": "="}
+    measured = {"offload": 34, "offload+sticky": 38, "offload+admission": 31, "p2pkv": 48}
+    rows = [common | {"system": name, "sessions": n, "lowest": n, "highest": n} for name, n in measured.items()]
+    labels = re.findall(r">(\d+)</text>", script.sessions_plot({"capacity": {"rows": rows}}))
+    assert labels == ["38", "48"]
 
 
 def test_results_without_a_new_file_stay_published(script):

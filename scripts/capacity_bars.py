@@ -1,0 +1,73 @@
+"""Draws the README's plot: the sessions that each system serves, by the resource that limits the fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+from xml.sax.saxutils import escape
+
+from p2pkv.bench.fleet.plot import OWN_COLORS
+from p2pkv.bench.fleet.systems import is_rival
+
+Row = Mapping[str, Any]
+
+PANELS: Final = {"capacity-host": "Host memory is short", "capacity-gpu": "GPUs are full", "capacity-ssd": "With SSDs"}
+SYSTEMS: Final = {
+    "vllm": "Plain vLLM",
+    "offload": "vLLM's CPU offloading",
+    "mooncake": "Mooncake",
+    "p2pkv": "p2pkv",
+    "p2pkv-router": "p2pkv with its router",
+}
+NOTE: Final = (
+    "Sessions on three simulated GPUs at a p90 TTFT of 2 s. Whiskers span the seeds; a bar without them is one run."
+)
+RIVAL_COLOR: Final = "#9aa5b1"
+LEFT: Final = 175
+PANEL_WIDTH: Final = 240
+BAR_WIDTH_MAX: Final = 195
+LINE: Final = 24
+
+
+def without_policy(system: str) -> str:
+    """Return a rival's name without its routing policy. Other systems keep their names."""
+    return system.partition("+")[0] if is_rival(system) else system
+
+
+def capacity_bars(rows: Sequence[Row]) -> str:
+    """Return an SVG of capacity rows. A rival that ran with several routing policies is shown with its best."""
+    best: dict[tuple[str, str], Row] = {}
+    for row in sorted(rows, key=lambda row: row["sessions"]):
+        best[row["capacity_in"], without_policy(row["system"])] = row
+    pixels_per_session = BAR_WIDTH_MAX / max(row["highest"] for row in rows)
+    parts = [_text(10, LINE * (line + 2), label) for line, label in enumerate(SYSTEMS.values())]
+    for panel, (scenario, title) in enumerate(PANELS.items()):
+        x = LEFT + panel * PANEL_WIDTH
+        parts.append(f'<g font-weight="bold">{_text(x, LINE, title)}</g>')
+        for line, system in enumerate(SYSTEMS):
+            parts += _bar(x, LINE * (line + 2), best.get((scenario, system)), pixels_per_session)
+    bottom = LINE * (len(SYSTEMS) + 2) + 6
+    parts.append(f'<g font-size="12">{_text(10, bottom, NOTE)}</g>')
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {LEFT + len(PANELS) * PANEL_WIDTH} {bottom + 12}" '
+        f'font-family="Helvetica, Arial, sans-serif" font-size="14" fill="#1f2933">'
+        f'<rect width="100%" height="100%" fill="white"/>{"".join(parts)}</svg>\n'
+    )
+
+
+def _bar(x: float, y: float, row: Row | None, pixels_per_session: float) -> Iterator[str]:
+    if row is None:
+        yield f'<g fill="{RIVAL_COLOR}">{_text(x, y, "not measured")}</g>'
+        return
+    color = OWN_COLORS.get(row["system"], RIVAL_COLOR)
+    yield f'<rect x="{x}" y="{y - 14}" width="{row["sessions"] * pixels_per_session:.1f}" height="18" fill="{color}"/>'
+    low_x = x + row["lowest"] * pixels_per_session
+    high_x = x + row["highest"] * pixels_per_session
+    if row["runs"] > 1:
+        yield f'<path d="M{low_x:.1f} {y - 9}v8m0 -4H{high_x:.1f}m0 -4v8" fill="none" stroke="#1f2933"/>'
+    bound = "" if row["relation"] == "=" else row["relation"]
+    yield _text(high_x + 5, y, f"{bound}{row['sessions']:.0f}")
+
+
+def _text(x: float, y: float, text: str) -> str:
+    return f'<text x="{x:.1f}" y="{y:.1f}">{escape(text)}</text>'
