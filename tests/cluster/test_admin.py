@@ -7,45 +7,27 @@ import ssl
 import urllib.error
 import urllib.request
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
+from tests.cluster.admin_api import (
+    DRAINER,
+    LAYOUT,
+    OPERATOR,
+    SIZE,
+    ask,
+    drained,
+    settings,  # noqa: F401
+)
+from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.forked import run_command
 from tests.unit.gossip.certificates import Authority
 
 pytestmark = [pytest.mark.cluster]
 
-SIZE = 65_536
-LAYOUT = make_layout(SIZE)
-OPERATOR = "an-operator-s-token-of-tests"
-DRAINER = "a-drainer-s-token-of-tests"
 
-
-@pytest.fixture
-def settings(tmp_path: Path) -> dict[str, object]:
-    (tmp_path / "tokens").write_text(f"operator alice {OPERATOR}\ndrainer pod {DRAINER}\n")
-    return {"http.tokens": tmp_path / "tokens"}
-
-
-def ask(agent: AgentProcess, path: str, token: str = "", **body: Any) -> tuple[int, Any]:
-    status, answer = agent.http(path, body=json.dumps(body).encode(), token=token)
-    return status, json.loads(answer)
-
-
-def drained(agent: AgentProcess) -> Any:
-    """Wait until the agent's drain is complete, and return the drain status."""
-
-    def state() -> Any:
-        reply = json.loads(agent.http("/v1/drain")[1])
-        return reply if reply["can_go"] else None
-
-    return eventually(state, 30)
-
-
-def test_admin_requests_need_a_valid_token(cluster: Cluster, settings: dict[str, object]) -> None:
+def test_admin_requests_need_a_valid_token(cluster: Cluster, settings: dict[str, object]) -> None:  # noqa: F811
     [agent] = cluster.start(settings=settings)
     [closed] = cluster.start()
     keys = new_keys(4)
@@ -62,7 +44,7 @@ def test_admin_requests_need_a_valid_token(cluster: Cluster, settings: dict[str,
     assert OPERATOR not in agent.log() and "wrong-wrong" not in agent.log()
 
 
-def test_evict_dry_run_and_selectors(cluster: Cluster, settings: dict[str, object]) -> None:
+def test_evict_dry_run_and_selectors(cluster: Cluster, settings: dict[str, object]) -> None:  # noqa: F811
     [agent] = cluster.start(settings=settings)
     other = make_layout(4_096)
     keys, others = new_keys(600), new_keys(5)
@@ -91,7 +73,7 @@ def test_evict_dry_run_and_selectors(cluster: Cluster, settings: dict[str, objec
     assert agent.metric("p2pkv_blocks") == 0
 
 
-def test_evict_rejects_selectors_that_match_no_cache(cluster: Cluster, settings: dict[str, object]) -> None:
+def test_evict_rejects_selectors_that_match_no_cache(cluster: Cluster, settings: dict[str, object]) -> None:  # noqa: F811
     [agent] = cluster.start(settings=settings)
     keys, model = new_keys(3), LAYOUT.model
     assert all(agent.open(LAYOUT.replace(tenant="blue")).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
@@ -112,7 +94,7 @@ def test_evict_rejects_selectors_that_match_no_cache(cluster: Cluster, settings:
     assert ask(agent, "/v1/evict", OPERATOR, model=model, tenant_id="blue", hashes=hashes)[1]["blocks"] == 3
 
 
-def test_prompt_is_evicted_from_the_caches_of_all_ranks(cluster: Cluster, settings: dict[str, object]) -> None:
+def test_prompt_is_evicted_from_the_caches_of_all_ranks(cluster: Cluster, settings: dict[str, object]) -> None:  # noqa: F811
     [agent] = cluster.start(settings=settings)
     keys = new_keys(3)
     for rank in range(2):
@@ -123,7 +105,7 @@ def test_prompt_is_evicted_from_the_caches_of_all_ranks(cluster: Cluster, settin
     assert evicted["blocks"] == 6 and agent.metric("p2pkv_blocks") == 0
 
 
-def test_drain_hands_over_unique_blocks_hottest_first(cluster: Cluster, settings: dict[str, object]) -> None:
+def test_drain_hands_over_unique_blocks_hottest_first(cluster: Cluster, settings: dict[str, object]) -> None:  # noqa: F811
     leaving, first, second = cluster.start(3, settings=settings)
     cluster.connected()
     keys = new_keys(400)
@@ -153,7 +135,7 @@ def test_drain_hands_over_unique_blocks_hottest_first(cluster: Cluster, settings
     assert buffers == [block_of(key, SIZE) for key in hot]
 
 
-def test_drain_completes_without_peers_and_can_be_undone(cluster: Cluster, settings: dict[str, object]) -> None:
+def test_drain_completes_without_peers_and_can_be_undone(cluster: Cluster, settings: dict[str, object]) -> None:  # noqa: F811
     [agent] = cluster.start(settings=settings)
     keys = new_keys(2)
     cache = agent.open(LAYOUT)

@@ -9,38 +9,13 @@ import typer
 
 from p2pkv.agent.kept.runs import CRASHES_MAX
 from p2pkv.cli.ops.status import status
-from tests.cluster.agents import alive_peers, eventually, make_layout, visible
-from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR, ask, settings  # noqa: F401
+from tests.cluster.admin_api import OPERATOR, ask, settings  # noqa: F401
+from tests.cluster.agents import alive_peers, eventually, visible
+from tests.cluster.kept_blocks import BLOCKS, CAPACITY, LAYOUT, SIZE, WAIT, assert_served, restart, store
 from tests.cluster.test_evict_cell import wait_until_ready
 from tests.cluster.test_kv_events import endpoints, here, numbers
 
 pytestmark = [pytest.mark.cluster]
-
-SIZE = 16_384
-LAYOUT = make_layout(SIZE, hash_algo="sha256")
-CAPACITY, BLOCKS = "8MiB", 512
-WAIT = {"deadline_ms": 30_000}
-
-
-def restart(agent, how=signal.SIGKILL):
-    agent.signal(how)
-    agent.wait()
-    agent.end()
-    agent.launch()
-    return agent.ready().open(LAYOUT)
-
-
-def store(cache, count):
-    """Look up and store a new prompt, as an engine does."""
-    cache.match(keys := new_keys(count), **WAIT)
-    assert all(cache.put(keys, blocks_of(keys, SIZE), **WAIT))
-    return keys
-
-
-def assert_served(cache, keys):
-    buffers = [bytearray(SIZE) for _ in keys]
-    assert all(cache.get_into(keys, buffers, **WAIT)) and buffers == blocks_of(keys, SIZE)
 
 
 def status_text(agent, capsys):

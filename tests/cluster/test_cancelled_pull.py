@@ -8,8 +8,8 @@ import pytest
 
 from p2pkv import memfd
 from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.peer_reads import MIB, Read, put
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_peer_faults import MIB, Read, put
 from tests.cluster.transports import TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -14,9 +14,9 @@ from p2pkv.fetch.window import UNSURE_BYTES
 from p2pkv.wire import engine
 from tests.cluster.agents import COMMAND, FOREVER_MS, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
+from tests.cluster.peer_reads import Read
 from tests.cluster.proxy import Proxy
 from tests.cluster.raw import engine_connection
-from tests.cluster.test_peer_faults import Read
 from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]

@@ -7,11 +7,11 @@ import pytest
 
 from p2pkv.cli.ops.evict import evict
 from p2pkv.errors import ConfigError
+from tests.cluster.admin_api import DRAINER, LAYOUT, OPERATOR, SIZE, ask, settings  # noqa: F401
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import DRAINER, LAYOUT, OPERATOR, SIZE, ask, settings  # noqa: F401
-from tests.cluster.test_operator_commands import command
-from tests.cluster.test_tier_commands import objects
+from tests.cluster.commands import command
+from tests.cluster.tiers import objects
 
 pytestmark = [pytest.mark.cluster]
 

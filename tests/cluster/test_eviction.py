@@ -15,7 +15,7 @@ from p2pkv.bench.harness.trace import read
 from p2pkv.client.cache import Cache
 from tests.cluster.agents import Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_operator_commands import command, tokens  # noqa: F401
+from tests.cluster.commands import command, tokens  # noqa: F401
 
 pytestmark = [pytest.mark.cluster]
 

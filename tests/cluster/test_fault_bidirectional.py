@@ -10,7 +10,7 @@ import pytest
 from p2pkv.client.cache import Cache
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible
 from tests.cluster.blocks import block_of
-from tests.cluster.test_peer_faults import MIB, put
+from tests.cluster.peer_reads import MIB, put
 from tests.cluster.transports import NIXL, NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import AgentProcess, Cluster, alive_peers, eventually, visible
-from tests.cluster.test_peer_faults import MIB, SMALL, Read, put
+from tests.cluster.peer_reads import MIB, SMALL, Read, put
 from tests.cluster.transports import NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]

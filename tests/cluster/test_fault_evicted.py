@@ -9,7 +9,7 @@ import pytest
 
 from p2pkv.types import Status
 from tests.cluster.agents import FOREVER_MS, Cluster, in_arena, visible
-from tests.cluster.test_peer_faults import MIB, Read, put
+from tests.cluster.peer_reads import MIB, Read, put
 from tests.cluster.transports import TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.agents import FOREVER_MS, Cluster, alive_peers, eventually, visible
 from tests.cluster.blocks import block_of, new_keys
-from tests.cluster.test_peer_faults import SMALL, Read, owner_and_reader, put
+from tests.cluster.peer_reads import SMALL, Read, owner_and_reader, put
 from tests.cluster.transports import NIXL, NIXL_TCP, TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -10,8 +10,8 @@ import pytest
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible, wait_for_holders
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.peer_reads import SMALL, Read, put
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_peer_faults import SMALL, Read, put
 from tests.cluster.test_slot_reuse import MUTANT, WARM, blocked_transfer
 from tests.cluster.transports import NIXL, TCP, options
 

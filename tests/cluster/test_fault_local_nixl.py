@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.agents import Cluster, eventually, wait_for_holders
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_peer_faults import COUNT, MIB, Read
+from tests.cluster.peer_reads import COUNT, MIB, Read
 from tests.cluster.transports import NIXL, options
 
 pytestmark = [pytest.mark.cluster, *NIXL.marks]

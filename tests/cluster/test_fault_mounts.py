@@ -16,9 +16,9 @@ from p2pkv.errors import DeadlineExceeded
 from p2pkv.gossip.auth import keyfile
 from p2pkv.index.hashing import VllmHasher
 from tests.cluster import file_calls
+from tests.cluster.admin_api import OPERATOR
 from tests.cluster.agents import READY_S, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess, ask
 from tests.unit.gossip.auth.test_keyfile import BOTH, ONE

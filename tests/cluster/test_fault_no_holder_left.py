@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.agents import FOREVER_MS, Cluster, alive_peers, eventually, visible, wait_for_holders
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_peer_faults import MIB, SMALL, Read, put
+from tests.cluster.peer_reads import MIB, SMALL, Read, put
 from tests.cluster.transports import NIXL, NIXL_TCP, TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -13,7 +13,7 @@ from p2pkv.client import AgentClient
 from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
-from tests.cluster.test_peer_faults import SMALL, Read, owner_and_reader, put
+from tests.cluster.peer_reads import SMALL, Read, owner_and_reader, put
 from tests.cluster.transports import NIXL, TCP, long
 
 pytestmark = [pytest.mark.cluster]

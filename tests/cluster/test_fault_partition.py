@@ -11,8 +11,8 @@ from contextlib import contextmanager
 import pytest
 
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, alive_peers, eventually, visible
+from tests.cluster.peer_reads import MIB, SMALL, Read, put
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_peer_faults import MIB, SMALL, Read, put
 from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]

@@ -16,8 +16,8 @@ import pytest
 from p2pkv.client.cache import Cache
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, visible, wait_for_holders
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.peer_reads import MIB, Read
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_peer_faults import MIB, Read
 from tests.cluster.transports import NIXL_TCP, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]

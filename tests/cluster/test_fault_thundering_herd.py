@@ -13,7 +13,7 @@ from p2pkv.client.cache import Cache
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible, wait_for_holders
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_peer_faults import SMALL, put
+from tests.cluster.peer_reads import SMALL, put
 from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]

@@ -14,7 +14,7 @@ from p2pkv.errors import DeadlineExceeded
 from p2pkv.types import Status
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
-from tests.cluster.test_peer_faults import SMALL, Read, owner_and_reader, put
+from tests.cluster.peer_reads import SMALL, Read, owner_and_reader, put
 from tests.cluster.transports import NIXL, NIXL_TCP, TCP, long
 
 pytestmark = [pytest.mark.cluster]

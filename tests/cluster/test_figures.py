@@ -8,9 +8,9 @@ import pytest
 from p2pkv import memfd
 from p2pkv.errors import Busy
 from tests.cluster.agents import FOREVER_MS, eventually
-from tests.cluster.test_operator_commands import command
-from tests.cluster.test_pool import LAYOUT, SIZE
-from tests.cluster.test_retention import LIMIT, stored
+from tests.cluster.commands import command
+from tests.cluster.pools import LAYOUT, SIZE
+from tests.cluster.retained_prompts import LIMIT, stored
 
 pytestmark = [pytest.mark.cluster]
 

@@ -14,17 +14,12 @@ import pytest
 from p2pkv.index.vllm_hashes import VllmHasher
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.queries import ask
 
 pytestmark = [pytest.mark.cluster]
 
 BLOCK = 4_096
 TOKENS = 16
-
-
-def ask(agent: AgentProcess, path: str, **body: Any) -> Any:
-    status, answer = agent.http(path, body=json.dumps(body).encode())
-    assert status == 200, answer
-    return json.loads(answer)
 
 
 def nodes(pair: list[AgentProcess]) -> list[str]:

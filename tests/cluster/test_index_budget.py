@@ -18,10 +18,10 @@ from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.types import Layout, mix64
+from tests.cluster.admin_api import OPERATOR, drained
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR, drained
-from tests.cluster.test_http_queries import ask
+from tests.cluster.queries import ask
 from tests.cluster.test_warm import warmed
 
 pytestmark = [pytest.mark.cluster]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, visible
-from tests.cluster.test_peer_faults import SMALL, Read, put
+from tests.cluster.peer_reads import SMALL, Read, put
 
 pytestmark = [pytest.mark.cluster]
 

@@ -9,7 +9,7 @@ import pytest
 from p2pkv.types import NODE_NAME_CHARS_MAX
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_operator_commands import command, json_output
+from tests.cluster.commands import command, json_output
 
 pytestmark = [pytest.mark.cluster]
 

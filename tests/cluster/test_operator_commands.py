@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import secrets
-import subprocess
 import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,9 +15,13 @@ import pytest
 
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
+from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.forked import run_command
+from tests.cluster.commands import (
+    command,
+    json_output,
+    tokens,  # noqa: F401
+)
 from tests.unit.gossip.certificates import Authority
 
 pytestmark = [pytest.mark.cluster]
@@ -27,29 +29,7 @@ pytestmark = [pytest.mark.cluster]
 SIZE = 65_536
 
 
-@pytest.fixture
-def tokens(tmp_path: Path) -> Path:
-    made = command("token", "--file", str(tmp_path / "tokens"), "--name", "alice")
-    assert made.returncode == 0, made.stderr
-    assert (tmp_path / "tokens").stat().st_mode & 0o777 == 0o600
-    return tmp_path / "tokens"
-
-
-def command(*arguments: str, agent: AgentProcess | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run a CLI command as if on the agent's node, with the settings in environment variables."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
-    environment |= {"http_proxy": "http://127.0.0.1:9", "NO_COLOR": "1"} | variables
-    if agent is not None:
-        environment["P2PKV_HTTP_PORT"] = str(agent.http_port)
-    return run_command(arguments, environment)
-
-
-def json_output(ended: subprocess.CompletedProcess[str]) -> Any:
-    assert ended.stdout, ended.stderr
-    return json.loads(ended.stdout)
-
-
-def test_drain_and_evict_take_the_nodes_own_token(cluster: Cluster, tokens: Path) -> None:
+def test_drain_and_evict_take_the_nodes_own_token(cluster: Cluster, tokens: Path) -> None:  # noqa: F811
     first, second = cluster.start(2, settings={"http.tokens": tokens})
     cluster.connected()
     keys = new_keys(20)
@@ -69,7 +49,7 @@ def test_drain_and_evict_take_the_nodes_own_token(cluster: Cluster, tokens: Path
     assert json_output(remote)["blocks"] == 20
 
 
-def test_evict_without_matches_fails_and_lists_skipped_tenants(cluster: Cluster, tokens: Path) -> None:
+def test_evict_without_matches_fails_and_lists_skipped_tenants(cluster: Cluster, tokens: Path) -> None:  # noqa: F811
     [agent] = cluster.start(settings={"http.tokens": tokens})
     keys, layout = new_keys(2), make_layout(SIZE)
     agent.open(layout)
@@ -124,7 +104,7 @@ def test_doctor_reports_unreachable_node(cluster: Cluster) -> None:
     assert any(each["name"] == "peers-hidden" and second.node in each["text"] for each in examined["findings"])
 
 
-def test_support_bundle_has_the_log_and_no_secret(cluster: Cluster, tokens: Path, tmp_path: Path) -> None:
+def test_support_bundle_has_the_log_and_no_secret(cluster: Cluster, tokens: Path, tmp_path: Path) -> None:  # noqa: F811
     """Plant recognizable secrets in the agent's and the shell's settings, and check that none is in the archive."""
     keyfile.write(tmp_path / "keys", Keyring([Key(secrets.token_bytes(KEY_BYTES))]))
     certificate, key = Authority(tmp_path, "authority").issue("agent")

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from p2pkv.cli.app import command
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_pool import FORWARDED, LAYOUT, forward_some
+from tests.cluster.pools import FORWARDED, LAYOUT, forward_some
 
 pytestmark = [pytest.mark.cluster]
 

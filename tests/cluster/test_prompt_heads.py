@@ -8,7 +8,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from tests.cluster.agents import Cluster, make_layout, visible
 from tests.cluster.blocks import new_keys
-from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, put
+from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, put
 from tests.unit.store.single_blocks import SingleBlockStore
 
 SIZE = 65_536

@@ -8,11 +8,11 @@ from p2pkv.config import Config, Peer
 from p2pkv.index.hashing import index_keys
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.wire.protect import TTL_MS_MAX, Protect
+from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import make_layout
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR, ask, drained
-from tests.cluster.test_pool import LAYOUT, SIZE, serve
-from tests.cluster.test_retention import admin  # noqa: F401
+from tests.cluster.pools import LAYOUT, SIZE, serve
+from tests.cluster.retained_prompts import admin  # noqa: F401
 
 pytestmark = pytest.mark.cluster
 

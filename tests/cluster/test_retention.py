@@ -11,57 +11,15 @@ import pytest
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.index.hashing import VllmHasher
 from p2pkv.wire.retention import Retain, Retained
+from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR, ask, drained
-from tests.cluster.test_operator_commands import command, json_output
-from tests.cluster.test_pool import LAYOUT, SIZE, fill, serve
-from tests.cluster.test_tier_commands import findings, restart
+from tests.cluster.commands import command, json_output
+from tests.cluster.pools import LAYOUT, SIZE, fill, serve
+from tests.cluster.retained_prompts import LIMIT, RETAINER, admin, cached, disk, retained, stored, turn_over  # noqa: F401
+from tests.cluster.tiers import findings, restart
 
 pytestmark = [pytest.mark.cluster]
-
-LIMIT = 64
-"""A quarter of the 256 blocks that an arena holds."""
-RETAINER = "retainer-token-of-the-gateway"
-
-
-@pytest.fixture
-def admin(tmp_path):
-    (tmp_path / "tokens").write_text(f"operator alice {OPERATOR}\nretainer gateway {RETAINER}\n")
-    return {"http.tokens": tmp_path / "tokens"}
-
-
-@pytest.fixture
-def disk(tmp_path):
-    return {
-        "disk.path": tmp_path / "disk",
-        "disk.capacity": "64MiB",
-        "disk.write": "all",
-        "state_dir": tmp_path / "state",
-    }
-
-
-def stored(cache, count=20):
-    keys = new_keys(count)
-    assert all(cache.put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
-    return keys
-
-
-def turn_over(*caches):
-    """Fill the caches three times with prompts that are reused, so that every policy prefers them."""
-    for _ in range(40):
-        for cache in caches:
-            keys = new_keys(20)
-            serve(cache, keys)
-            serve(cache, keys)
-
-
-def retained(agent, place="memory"):
-    return agent.metric(f'p2pkv_retention_bytes{{place="{place}"}}') / SIZE
-
-
-def cached(cache, keys):
-    return sum(cache.get_into(keys, [bytearray(SIZE) for _ in keys], deadline_ms=30_000))
 
 
 @pytest.mark.parametrize("policy", ["reuse", "lru", "s3-fifo"])
@@ -212,7 +170,7 @@ def test_restarted_seed_is_not_ready_before_it_has_rejoined(cluster, tmp_path):
     eventually(lambda: seed.http("/readyz")[0] == 200, 30)
 
 
-def test_refused_prompt_with_two_groups_leaves_the_lease_as_it_was(cluster, admin):
+def test_refused_prompt_with_two_groups_leaves_the_lease_as_it_was(cluster, admin):  # noqa: F811
     [agent] = cluster.start(settings=admin)
     keys = new_keys(LIMIT - 4)
     for group in 0, 1:
@@ -229,7 +187,7 @@ def test_refused_prompt_with_two_groups_leaves_the_lease_as_it_was(cluster, admi
     assert retained(agent) == 8
 
 
-def test_node_that_answers_too_late_keeps_nothing_of_a_refused_lease(cluster, admin):
+def test_node_that_answers_too_late_keeps_nothing_of_a_refused_lease(cluster, admin):  # noqa: F811
     [holder] = cluster.start(settings=admin)
     asker = cluster.launch(
         seeds=[holder.address], settings={"retention.share": "0", "peer.silence_ms": 600_000}
@@ -245,7 +203,7 @@ def test_node_that_answers_too_late_keeps_nothing_of_a_refused_lease(cluster, ad
     assert retained(holder) == 0
 
 
-def test_deletion_wins_over_retention(cluster, admin):
+def test_deletion_wins_over_retention(cluster, admin):  # noqa: F811
     first, second = cluster.start(2, settings=admin)
     cluster.connected()
     cache, other = first.open(LAYOUT), second.open(LAYOUT)
@@ -257,7 +215,7 @@ def test_deletion_wins_over_retention(cluster, admin):
     assert (cache.match(keys).local, retained(first)) == (0, 0)
 
 
-def test_disk_keeps_more_than_the_arena_and_leases_survive_a_restart(cluster, disk):
+def test_disk_keeps_more_than_the_arena_and_leases_survive_a_restart(cluster, disk):  # noqa: F811
     [agent] = cluster.start(1, capacity="16MiB", settings=disk)
     cache, prompts = agent.open(LAYOUT), []
     for number in range(1, 5):
@@ -273,7 +231,7 @@ def test_disk_keeps_more_than_the_arena_and_leases_survive_a_restart(cluster, di
     assert cache.release("2").blocks == 15
 
 
-def test_damaged_lease_file_does_not_stop_the_agent(cluster, disk):
+def test_damaged_lease_file_does_not_stop_the_agent(cluster, disk):  # noqa: F811
     [agent] = cluster.start(1, capacity="16MiB", settings=disk)
     agent.open(LAYOUT).retain(new_keys(1))
     assert agent.terminate() == 0
@@ -294,7 +252,7 @@ def test_blocks_in_shared_storage_are_fetched_and_kept(cluster, tmp_path):
     eventually(lambda: retained(agent) == 20)
 
 
-def test_drain_hands_leases_over(cluster, admin):
+def test_drain_hands_leases_over(cluster, admin):  # noqa: F811
     leaving, staying = cluster.start(2, settings=admin)
     cluster.connected()
     cache, other = leaving.open(LAYOUT), staying.open(LAYOUT)
@@ -317,7 +275,7 @@ def test_frozen_holder_delays_but_does_not_fail_requests(cluster):
     holder.continue_tree()
 
 
-def test_http_and_cli(cluster, admin):
+def test_http_and_cli(cluster, admin):  # noqa: F811
     [agent] = cluster.start(1, settings=admin)
     layout = make_layout(SIZE, engine="vllm", hash_algo="sha256", hash_seed="00" * 32, model="m")
     cache, tokens = agent.open(layout), list(range(10 * layout.block_tokens + 1))
@@ -391,7 +349,7 @@ def test_tenant_above_its_part_cannot_renew(cluster):
     assert first.retain(prompts["b"], ttl_s=900, lease_id="b").blocks == second.retain(stored(second, 30)).blocks == 30
 
 
-def test_release_counts_a_holder_that_is_unreachable(cluster, disk):
+def test_release_counts_a_holder_that_is_unreachable(cluster, disk):  # noqa: F811
     [holder] = cluster.start(1, capacity="16MiB", settings=disk)
     [other] = cluster.start(1, seeds=(holder.address,))
     cluster.connected()
@@ -400,7 +358,7 @@ def test_release_counts_a_holder_that_is_unreachable(cluster, disk):
     assert other.open(LAYOUT).release("a") == (0, 1)
 
 
-def test_drain_reports_the_leases_that_stay_and_only_these_resume(cluster, admin, disk):
+def test_drain_reports_the_leases_that_stay_and_only_these_resume(cluster, admin, disk):  # noqa: F811
     [leaving] = cluster.start(1, capacity="16MiB", settings=admin | disk)
     [staying] = cluster.start(1, seeds=(leaving.address,))
     cluster.connected()

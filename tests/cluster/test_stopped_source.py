@@ -15,8 +15,8 @@ import pytest
 
 from tests.cluster.agents import AgentProcess, Cluster, alive_peers, eventually, make_layout, state_of, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
+from tests.cluster.peer_reads import Read, put
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_peer_faults import Read, put
 from tests.cluster.transports import NIXL_TCP, TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -6,7 +6,6 @@ import json
 import shutil
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,12 +14,13 @@ from p2pkv.index.key_recipe import LMCACHE, KeyRecipe
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.shared.blocks import object_name
 from p2pkv.store.shared.layouts import stored_layouts
+from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR, ask, drained
-from tests.cluster.test_operator_commands import command
+from tests.cluster.commands import command
+from tests.cluster.tiers import findings, objects, restart
 from tests.storage.servers import RedisServer
-from tests.storage.test_shared_store import open_store
+from tests.storage.stores import open_store
 
 pytestmark = [pytest.mark.cluster]
 
@@ -59,20 +59,6 @@ def store(agent: AgentProcess, count: int, tier: str = "") -> list[bytes]:
         if tier:
             agent.wait_for_counter(f"p2pkv_{tier}_written_blocks_total", first + len(some))
     return keys
-
-
-def restart(agent: AgentProcess) -> None:
-    assert agent.terminate() == 0
-    agent.launch()
-    agent.ready()
-
-
-def findings(agent: AgentProcess, name: str) -> list[Any]:
-    return [each for each in json.loads(agent.http("/v1/status")[1])["findings"] if each["name"] == name]
-
-
-def objects(storage: Path) -> int:
-    return len(list(storage.glob("v1/*/*/*")))
 
 
 def break_storage(storage: Path) -> Path:

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
+from tests.cluster.admin_api import ask as ask_as
 from tests.cluster.agents import AgentProcess, Cluster, eventually
+from tests.cluster.queries import ask
 from tests.cluster.shards import HASHER, Stages, stages, store
-from tests.cluster.test_admin import ask as ask_as
-from tests.cluster.test_http_queries import ask
 
 pytestmark = [pytest.mark.cluster]
 

@@ -13,7 +13,7 @@ from p2pkv.bench.harness.netns import unavailable_reason
 from p2pkv.client.cache import Cache
 from tests.cluster.agents import FOREVER_MS, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_peer_faults import Read
+from tests.cluster.peer_reads import Read
 from tests.cluster.transports import NIXL, TCP
 from tests.netns.hosts import Hosts
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import visible
 from tests.cluster.blocks import new_keys
-from tests.cluster.test_admin import OPERATOR, ask, drained
-from tests.cluster.test_operator_commands import command
+from tests.cluster.commands import command
 from tests.pages.engine import LAYOUT
 
 pytestmark = pytest.mark.cluster

@@ -29,7 +29,7 @@ from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import AttachPool, PagePart, WorkerPages
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
-from tests.cluster.test_peer_faults import Read, put
+from tests.cluster.peer_reads import Read, put
 from tests.pages.engine import LAYOUT, PATIENCE_S, block_of
 
 pytestmark = pytest.mark.cluster

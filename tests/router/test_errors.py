@@ -13,7 +13,7 @@ from p2pkv.config import Router
 from p2pkv.scheduler.server.proxy import application
 from p2pkv.scheduler.server.traffic import Traffic
 from tests.router.envoy import BODY_MODES
-from tests.router.test_queue import Overloaded
+from tests.router.overload import Overloaded
 
 
 def message_of(response, status):

@@ -9,11 +9,11 @@ import pytest
 
 from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
-from tests.cluster.test_pool import serve
+from tests.cluster.pools import serve
+from tests.router.cells import LAYOUT
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess
-from tests.router.test_sessions import LAYOUT
 
 CAPACITY_TOKENS = 3_000
 PROMPT_TOKENS = 2_000

@@ -10,11 +10,11 @@ from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
 from p2pkv.scheduler.server.stream_sample import STREAMS_MIN
 from tests.cluster.agents import eventually
+from tests.router.cells import Cell
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, always_hand_off, ask, by
 from tests.router.test_ranks import HEADER, metrics
-from tests.router.test_sessions import Cell
 
 LONG = {"model": "m", "prompt": list(range(30_000))}
 NIXL = "vllm:nixl_num_failed_transfers_total 0"

@@ -1,39 +1,22 @@
 """Prompt caching fields take retention leases on a real agent. The test stores the blocks in the engine's place."""
 
-import random
-
 import pytest
 
 from p2pkv.index.hashing import VllmHasher
 from p2pkv.launch.metrics import scrape, total
-from tests.cluster.agents import eventually, make_layout
-from tests.cluster.test_pool import SIZE, serve
-from tests.cluster.test_retention import LIMIT, cached, retained, turn_over
-from tests.cluster.test_tier_commands import findings
+from tests.cluster.agents import eventually
+from tests.cluster.pools import serve
+from tests.cluster.retained_prompts import LIMIT, cached, retained, turn_over
+from tests.cluster.tiers import findings
+from tests.router.cells import LAYOUT, Cell
 from tests.router.engines import Engine, tokens_of
 from tests.router.envoy import EnvoyProcess
-from tests.router.process import RouterProcess, ask
+from tests.router.process import ask
 
 pytestmark = [pytest.mark.cluster]
 
-LAYOUT = make_layout(SIZE, engine="vllm", hash_algo="sha256", hash_seed="00" * 32, model="m")
 ALICE = {"authorization": "Bearer alice", "x-claude-code-session-id": "s"}
 FINAL = {"x-dynamo-session-final": "true"}
-
-
-class Cell:
-    def __init__(self, cluster, engine):
-        [self.agent], self.engine = cluster.start(1), engine
-        self.cache = self.agent.open(LAYOUT)
-
-    def router(self, *settings):
-        return RouterProcess([self.engine.address], f"peer.seeds={self.agent.address}", *settings)
-
-    def prompt(self, seed, blocks=20):
-        """Return a request that asks for retention, and the keys of its blocks, which are now cached."""
-        tokens = random.Random(seed).choices(range(10_000, 30_000), k=blocks * LAYOUT.block_tokens + 1)
-        serve(self.cache, keys := VllmHasher("sha256", none_hash=bytes(32)).block_hashes(tokens, LAYOUT.block_tokens))
-        return {"model": "m", "prompt": tokens, "prompt_cache_retention": "24h"}, keys
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 from tests.cluster.collector import CALLER, new_trace
 from tests.router.engines import Engine
 from tests.router.envoy import BODY_MODES, EnvoyProcess
+from tests.router.overload import Overloaded
 from tests.router.process import RouterProcess, ask
 from tests.router.test_prefillers import as_sglang, as_vllm, complete
-from tests.router.test_queue import Overloaded
 
 SECRET = {"model": "m", "prompt": "s3cret"}
 

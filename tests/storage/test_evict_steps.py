@@ -17,9 +17,9 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
 from p2pkv.wire.eviction import Evict, MissingNode, Selection, Step
 from tests.cluster.agents import make_layout, until
-from tests.cluster.test_tier_commands import objects
+from tests.cluster.tiers import objects
 from tests.storage import test_shared_repair
-from tests.storage.test_shared_store import SIZE, SPACE, key
+from tests.storage.stores import SIZE, SPACE, key
 from tests.unit.agent import nodes
 from tests.unit.store.single_blocks import put_unwritten
 

@@ -17,7 +17,7 @@ from p2pkv.store.shared.redis import PREFIX
 from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import eventually
 from tests.storage.servers import redis_program
-from tests.storage.test_shared_store import SIZE, SPACE, get, key, put
+from tests.storage.stores import SIZE, SPACE, get, key, put
 
 Start = Callable[..., int]
 FEW_RIGHTS = "user kv on >secret ~p2pkv:* +@all -@dangerous -@admin"

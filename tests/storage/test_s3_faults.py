@@ -16,7 +16,7 @@ import pytest
 from p2pkv.store.shared import cloud
 from p2pkv.store.shared.blocks import object_name
 from tests.storage.servers import BUCKET
-from tests.storage.test_shared_store import SPACE, get, key, open_store, put
+from tests.storage.stores import SPACE, get, key, open_store, put
 from tests.unit.gossip.certificates import Authority
 
 

@@ -24,8 +24,8 @@ from p2pkv.store.shared.objects import ObjectInfo
 from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import Cluster, eventually, until, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.storage.test_shared_store import SPACE, key, open_store, put
-from tests.storage.test_shared_tier import BLOCK, LAYOUT, read, start, written
+from tests.storage.agents import BLOCK, LAYOUT, read, start, written
+from tests.storage.stores import SPACE, key, open_store, put
 
 
 def test_an_idle_storage_costs_one_list_request_a_minute_whatever_its_size() -> None:

@@ -19,9 +19,9 @@ from p2pkv.store.shared.urls import open_backend, without_password
 from p2pkv.types import Status
 from tests.cluster.agents import COMMAND, Cluster, eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.storage.agents import BLOCK, LAYOUT, read, start
 from tests.storage.servers import BUCKET, RedisServer, s3_server
-from tests.storage.test_shared_store import get, open_store, put
-from tests.storage.test_shared_tier import BLOCK, LAYOUT, read, start
+from tests.storage.stores import get, open_store, put
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from p2pkv.store.shared.room import CapacityNote
 from p2pkv.types import NodeId
 from p2pkv.wire.eviction import Selection
 from tests.cluster.agents import make_layout, until
-from tests.storage.test_shared_store import SIZE, SPACE, content, get, key, open_store, put
+from tests.storage.stores import SIZE, SPACE, content, get, key, open_store, put
 
 BLOCKS = range(20)
 KEYS = index_keys(SPACE, [key(i) for i in BLOCKS])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import http.client
-import mmap
 import os
 import random
 import shutil
@@ -21,35 +20,13 @@ import pytest
 import xxhash
 
 from p2pkv.index.hashing import index_keys, unpack_keys
-from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedBlock, SharedStore, object_name
 from p2pkv.store.shared.objects import WrongLength
 from p2pkv.store.shared.reader import SharedReader
 from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import eventually
-from tests.unit.store.test_disk import reserve
-
-SIZE = 100_000
-SPACE = 0x1122334455667788
-MIB = 1 << 20
-
-
-def key(i: int) -> bytes:
-    return random.Random(i).randbytes(32)
-
-
-def content(i: int, size: int = SIZE) -> bytes:
-    return random.Random(~i).randbytes(size)
-
-
-def memory(content: bytes) -> memoryview:
-    pages = memoryview(mmap.mmap(-1, slot_bytes_for(len(content))))
-    pages[: len(content)] = content
-    return pages
-
-
-def open_store(url: str, size: int = SIZE) -> SharedStore:
-    return SharedStore(open_backend(url), block_bytes=lambda namespace: size)
+from tests.storage.stores import MIB, SIZE, SPACE, content, get, key, memory, open_store, put
+from tests.unit.store.disk_blocks import reserve
 
 
 @pytest.fixture
@@ -57,20 +34,6 @@ def store(url: str) -> Iterator[SharedStore]:
     store = open_store(url)
     yield store
     store.objects.close()
-
-
-def put(store: SharedStore, i: int, space: int = SPACE) -> bool:
-    data = content(i)
-    return store.write(space, key(i), memory(data), xxhash.xxh3_128_digest(data), lambda: True)
-
-
-def get(store: SharedStore, i: int, space: int = SPACE) -> bytes | None:
-    """Read block ``i``. Return its bytes, or None on a miss or checksum mismatch."""
-    block = SharedBlock(space, key(i), store._block_bytes(space))
-    pages = memory(bytes(block.length))
-    checksum = store.read(block, pages)
-    data = bytes(pages[: block.length])
-    return data if checksum and xxhash.xxh3_128_digest(data) == checksum else None
 
 
 def test_block_is_readable_from_another_node(url: str, store: SharedStore) -> None:

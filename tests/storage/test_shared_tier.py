@@ -9,49 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.client import Cache
 from p2pkv.store.shared.blocks import NOTE
 from p2pkv.store.shared.room import read_note
 from p2pkv.store.shared.urls import open_backend
-from p2pkv.types import Status
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
-from tests.cluster.blocks import block_of, blocks_of, new_keys
-from tests.cluster.test_operator_commands import command
+from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.commands import command
+from tests.storage.agents import BLOCK, LAYOUT, read, start, written
 from tests.storage.test_shared_evictors import used
 
 pytestmark = [pytest.mark.cluster]
-
-BLOCK = 1 << 20
-LAYOUT = make_layout(BLOCK, model="shared")
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with Cluster() as made:
         yield made
-
-
-def start(cluster: Cluster, url: str, *seeds: str, **settings: object) -> AgentProcess:
-    """Start an agent and wait for the capacity note, which allows it to write."""
-    shared = {"shared.url": url, "shared.write": "all"}
-    agent = cluster.launch(capacity="32MiB", seeds=seeds, settings=shared | settings).ready()
-    eventually(lambda: open_backend(url).exists(NOTE))
-    return agent
-
-
-def read(cache: Cache, keys: list[bytes]) -> int:
-    """Read blocks, verify their bytes and return the number of hits."""
-    out = [bytearray(BLOCK) for _ in keys]
-    statuses = cache.get_statuses(keys, out, 10_000)
-    for key, block, status in zip(keys, out, statuses, strict=True):
-        assert status in (Status.OK, Status.MISS) and (status is Status.MISS or block == block_of(key, BLOCK))
-    return statuses.count(Status.OK)
-
-
-def written(agent: AgentProcess, blocks: int) -> None:
-    """Wait until the agent has written at least ``blocks`` blocks to shared storage and has none queued."""
-    eventually(lambda: agent.metric("p2pkv_shared_written_blocks_total") >= blocks, 20.0)
-    eventually(lambda: agent.metric("p2pkv_shared_waiting_blocks") == 0, 20.0)
 
 
 def test_a_fresh_cell_has_what_an_earlier_one_wrote(cluster: Cluster, url: str) -> None:

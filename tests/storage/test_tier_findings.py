@@ -20,7 +20,7 @@ from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.shared import changes
 from p2pkv.store.shared.directory import DirectoryBackend
 from tests.cluster.agents import until
-from tests.storage.test_shared_store import MIB, open_store, put
+from tests.storage.stores import MIB, open_store, put
 
 Start = Callable[..., Awaitable[tuple[Agent, SharedTier]]]
 

@@ -2,11 +2,12 @@
 
 import pytest
 
+from tests.cluster.admin_api import OPERATOR, settings  # noqa: F401
 from tests.cluster.agents import visible
-from tests.cluster.test_admin import OPERATOR, settings  # noqa: F401
+from tests.cluster.commands import command
+from tests.cluster.retained_prompts import stored
 from tests.cluster.test_evict_cell import wait_until_ready
-from tests.cluster.test_operator_commands import command
-from tests.cluster.test_retention import LAYOUT, stored
+from tests.cluster.test_retention import LAYOUT
 from tests.upgrade.conftest import before_1_2, since_1_1
 from tests.upgrade.test_released import agent_of
 

@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
+from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import eventually, visible
-from tests.cluster.test_admin import OPERATOR, ask, drained
-from tests.cluster.test_pool import LAYOUT
-from tests.cluster.test_retention import admin, cached, disk, retained, stored, turn_over  # noqa: F401
+from tests.cluster.pools import LAYOUT
+from tests.cluster.retained_prompts import admin, cached, disk, retained, stored, turn_over  # noqa: F401
 from tests.upgrade.conftest import since_1_1
 from tests.upgrade.releases import ROOT, agent_of, running_in
 

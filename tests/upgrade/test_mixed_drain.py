@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_admin import OPERATOR, ask, drained
 from tests.upgrade.conftest import since_1_0
 from tests.upgrade.test_released import agent_of
 

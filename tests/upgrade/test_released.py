@@ -10,7 +10,7 @@ import pytest
 
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.pages.attached import request_deadline
-from tests.cluster import test_pool
+from tests.cluster import pools
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP
@@ -141,7 +141,7 @@ def test_agents_of_both_versions_forward_blocks_to_each_other(released, cluster,
     [new] = cluster.start(seeds=(old.address,))
     cluster.connected()
     busy = old if sender == "release" else new
-    test_pool.forward_some(busy, busy.open(test_pool.LAYOUT))
+    pools.forward_some(busy, busy.open(pools.LAYOUT))
     assert not any("Traceback" in agent.log() for agent in (old, new))
 
 
@@ -151,13 +151,13 @@ def test_forwarding_and_retention_work_beside_an_agent_without_them(released):
         [old] = cluster.start(program=agent_of(released))
         busy, _ = cluster.start(2, seeds=(old.address,))
         cluster.connected()
-        theirs, cache = old.open(test_pool.LAYOUT), busy.open(test_pool.LAYOUT)
-        test_pool.serve(theirs, keys := new_keys(20))
+        theirs, cache = old.open(pools.LAYOUT), busy.open(pools.LAYOUT)
+        pools.serve(theirs, keys := new_keys(20))
         visible(cache, keys)
         cache.retain(keys, lease_id="a")
-        busy.wait_for_counter('p2pkv_retention_bytes{place="memory"}', 20 * test_pool.SIZE)
-        test_pool.forward_some(busy, cache)
-        assert old.metric('p2pkv_arena_used_bytes{use="live"}') == 20 * test_pool.SIZE
+        busy.wait_for_counter('p2pkv_retention_bytes{place="memory"}', 20 * pools.SIZE)
+        pools.forward_some(busy, cache)
+        assert old.metric('p2pkv_arena_used_bytes{use="live"}') == 20 * pools.SIZE
         assert cache.match(keys).local == 20
         assert cache.release("a") == (20, 0)
         assert not any("Traceback" in agent.log() for agent in (old, busy))

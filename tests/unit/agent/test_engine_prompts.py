@@ -15,7 +15,7 @@ from p2pkv.store.base import Reservation
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.wire.engine import MatchKeys, Store
 from tests.cluster.agents import Cluster
-from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of, put
+from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, keys_of, put
 from tests.unit.store.single_blocks import SingleBlockStore
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pkv.fetch.breaker import Fault
 from p2pkv.fetch.schedule import TRIES_MAX
 from p2pkv.types import Status
-from tests.unit.fetch.test_fetcher import KEYS, Bench, Peer, responds
+from tests.unit.fetch.fakes import KEYS, Bench, Peer, responds
 
 
 async def test_local_failure_ends_the_fetch_and_opens_no_breaker() -> None:

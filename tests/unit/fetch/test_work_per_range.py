@@ -18,7 +18,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.types import Status, Tier
-from tests.unit.fetch.test_fetcher import KEYS, LENGTH, NS, Bench, paused, record_into, responds, settle
+from tests.unit.fetch.fakes import KEYS, LENGTH, NS, Bench, paused, record_into, responds, settle
 
 NEVER_S = 600.0
 

@@ -17,7 +17,7 @@ import pytest
 
 from p2pkv.store.disk import BLOCKS, DiskStore
 from p2pkv.types import Layout
-from tests.unit.store.test_disk import get, put
+from tests.unit.store.disk_blocks import get, put
 
 CRASHES = int(os.environ.get("DISK_CRASHES", "20"))
 CAPACITY = 16 << 20

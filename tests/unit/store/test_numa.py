@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.store import numa
-from tests.unit.transport.test_rails import write
+from tests.unit.transport.sysfs import write
 
 
 @pytest.mark.parametrize(

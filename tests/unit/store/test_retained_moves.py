@@ -8,8 +8,8 @@ import pytest
 
 from p2pkv.store.disk import DiskStore
 from p2pkv.types import Status
+from tests.unit.store.disk_blocks import MIB, content, get, put
 from tests.unit.store.single_blocks import SingleBlockStore
-from tests.unit.store.test_disk import MIB, content, get, put
 
 PAGE = 4096
 PAGES = 256

@@ -15,7 +15,7 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.wire.deletions import Append
 from tests.cluster.agents import until
 from tests.cluster.keepers import keeper_thread
-from tests.cluster.test_tier_commands import objects
+from tests.cluster.tiers import objects
 from tests.unit.agent.deletions.actions import age_entries, call, disk_in, evict, findings, held, start_alone, stop
 from tests.unit.agent.nodes import BLUE, PATIENCE_S, RED
 

@@ -21,7 +21,7 @@ from p2pkv.store.arena import ArenaPages
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl import supervisor
 from tests.cluster.agents import until
-from tests.unit.transport.nixl.test_supervisor import Script
+from tests.unit.transport.nixl.scripted import Script
 
 READY = wire.Ready(b"metadata", 1 << 40, "0")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 import pytest
@@ -11,14 +10,10 @@ from p2pkv.agent.tiers import eviction
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import ConfigError
 from p2pkv.index.chain import Chain
-from p2pkv.store.base import Reservation
 from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import Key
-from p2pkv.types import Layout
+from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, keys_of, put, turns
 from tests.unit.store.single_blocks import SingleBlockStore
-
-PAGE = 4096
-LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
 
 
 class RecordingPolicy(Lru):
@@ -42,22 +37,6 @@ class Broken(Lru):
 
     def evict(self, count: int, now: float) -> list[Key]:
         raise ZeroDivisionError
-
-
-def keys_of(name: str, count: int) -> list[bytes]:
-    return [f"{name}-{i:08}".encode() for i in range(count)]
-
-
-def put(store: SingleBlockStore, namespace: int, keys: Sequence[bytes]) -> None:
-    for key in keys:
-        place = store.reserve(namespace, key, 0.0)
-        assert isinstance(place, Reservation)
-        store.commit(place, bytes(16), 0.0)
-
-
-async def turns() -> None:
-    for _ in range(200):
-        await asyncio.sleep(0)
 
 
 async def test_failing_policy_is_logged_once_and_lru_takes_over(caplog: pytest.LogCaptureFixture) -> None:

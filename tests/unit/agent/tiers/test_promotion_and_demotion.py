@@ -23,8 +23,8 @@ from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Layout, Status
 from tests.cluster.agents import until
+from tests.unit.store.disk_blocks import put
 from tests.unit.store.kept_memory import Kept
-from tests.unit.store.test_disk import put
 
 MIB = 1 << 20
 SIZE = 4096

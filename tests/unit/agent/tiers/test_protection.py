@@ -13,7 +13,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Status
 from p2pkv.wire.protect import Protect
-from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of, turns
+from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, keys_of, turns
 
 PAGES = 256
 EXTENT = 16

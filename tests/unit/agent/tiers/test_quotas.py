@@ -12,8 +12,8 @@ from p2pkv.errors import ConfigError
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
 from p2pkv.types import Layout, Status
+from tests.unit.store.disk_blocks import put
 from tests.unit.store.single_blocks import SingleBlockStore
-from tests.unit.store.test_disk import put
 
 SIZE = 4096
 MIB = 1 << 20

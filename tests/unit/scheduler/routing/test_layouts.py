@@ -11,7 +11,7 @@ from p2pkv.scheduler.engines.load import read_load
 from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.types import Tier
-from tests.unit.scheduler.routing.test_continuation import Cell, chat, render, tokens_of
+from tests.unit.scheduler.routing.conversations import Cell, chat, render, tokens_of
 
 AGENT = 'vllm:p2pkv_agent_node{node="2",cache="m",tenant=""} 1\n'
 

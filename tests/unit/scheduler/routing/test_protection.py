@@ -13,7 +13,7 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.scheduler.routing import protection
 from p2pkv.scheduler.routing.protection import RENEW_S, TTL_MS, Protections
 from p2pkv.wire.protect import Protect
-from tests.unit.scheduler.routing.test_queue import in_virtual_time
+from tests.unit.scheduler.routing.virtual_time import in_virtual_time
 
 BLOCKS = 400
 PROMPT = 20

@@ -1,12 +1,10 @@
 """The order and the bounds of the router's queue, in virtual time."""
 
 import asyncio
-import functools
 from collections import Counter
 
 import pytest
 
-from p2pkv.bench.sim import virtual_time
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.queue import (
     COLD_S,
@@ -18,14 +16,7 @@ from p2pkv.scheduler.routing.queue import (
     RequestQueue,
     Ticket,
 )
-
-
-def in_virtual_time(test):
-    @functools.wraps(test)
-    def run(*args, **kwargs):
-        virtual_time.run(test(*args, **kwargs))
-
-    return run
+from tests.unit.scheduler.routing.virtual_time import in_virtual_time
 
 
 class Fleet:

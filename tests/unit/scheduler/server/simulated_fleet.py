@@ -23,7 +23,7 @@ from p2pkv.scheduler.server import metrics
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Traffic
 from p2pkv.types import Tier
-from tests.unit.scheduler.routing.test_continuation import Cell
+from tests.unit.scheduler.routing.conversations import Cell
 
 CAPACITY_TOKENS = 10_000
 _first_tokens = itertools.count()

@@ -11,7 +11,7 @@ from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.queue import HOLD_S, PASSED_S
 from p2pkv.types import Tier
-from tests.unit.scheduler.routing.test_continuation import Cell, chat
+from tests.unit.scheduler.routing.conversations import Cell, chat
 from tests.unit.scheduler.server.simulated_fleet import Fleet, in_virtual_time, new_prompt
 
 

@@ -14,8 +14,8 @@ from p2pkv.scheduler.server import metrics
 from p2pkv.scheduler.server.ext_proc import EndpointPicker
 from p2pkv.scheduler.server.request import BODIES, RoutedRequest
 from p2pkv.scheduler.server.traffic import Traffic
-from tests.unit.scheduler.routing.test_continuation import Cell
-from tests.unit.scheduler.routing.test_queue import in_virtual_time
+from tests.unit.scheduler.routing.conversations import Cell
+from tests.unit.scheduler.routing.virtual_time import in_virtual_time
 
 GATEWAY_TIMEOUT_S = 30.0
 

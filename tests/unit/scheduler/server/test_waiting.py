@@ -17,14 +17,14 @@ from p2pkv.scheduler.routing.protection import RENEW_S
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Traffic
 from p2pkv.types import Tier
-from tests.unit.scheduler.routing import test_continuation
-from tests.unit.scheduler.routing.test_continuation import chat, tokens_of
-from tests.unit.scheduler.routing.test_queue import in_virtual_time
+from tests.unit.scheduler.routing import conversations
+from tests.unit.scheduler.routing.conversations import chat, tokens_of
+from tests.unit.scheduler.routing.virtual_time import in_virtual_time
 
 TEXT = 2_000 * "a"
 
 
-class Cell(test_continuation.Cell):
+class Cell(conversations.Cell):
     def __init__(self, engines=1):
         super().__init__()
         self.shared = Traffic(self.router, self, self.observer, Router(why_header=False))

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.transport.nixl.environment import DEVICES, configured, for_agent, for_worker
-from tests.unit.transport.test_rails import PORTS, make_host, place
+from tests.unit.transport.sysfs import PORTS, make_host, place
 
 GPU = "0000:1b:00.0"
 

@@ -24,7 +24,7 @@ from p2pkv.types import Status
 from p2pkv.wire.peer import NixlConnect, NixlEndpointReply, Pin, Pinned, Release, Released
 from tests.cluster.agents import make_layout
 from tests.cluster.blocks import new_keys
-from tests.unit.transport.nixl.test_supervisor import OWNER, Script
+from tests.unit.transport.nixl.scripted import OWNER, Script
 
 NODE = 10
 LENGTH = 4096
