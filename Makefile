@@ -378,6 +378,15 @@ docs: setup ## build the documentation into site/
 .PHONY: check
 check: lint types import-cost docs ## all static checks
 
+# Together, these take more CPU time than all other unit tests. Each pytest worker collects every test, so few are started.
+SLOW_UNITS := agent bench cli
+
+.PHONY: quick
+quick: export TEST_SHORT := 1
+quick: check ## for each commit, within three minutes: the static checks and the fast unit tests
+	@$(PYTEST) tests/unit $(addprefix --ignore=tests/unit/,$(SLOW_UNITS)) -n $$((2 * $(JOBS))) --maxprocesses 8 --dist worksteal \
+	  -m "$(UNIT)" --quiet -rfE --durations=5
+
 # ----------------------------------------------------------------------------------------------------------------- runs
 
 .PHONY: demo

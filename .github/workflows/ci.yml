@@ -1,0 +1,56 @@
+# Runs the default stages of .ci/run as parallel jobs. tests/unit/scripts/test_workflow.py compares the two lists.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event.pull_request.number || github.sha }}
+  cancel-in-progress: true
+
+jobs:
+  stages:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    container:
+      # .ci/run installs Debian's packages as root.
+      image: python:3.11-bookworm
+      # Tests stop and kill agents, whose orphans need a reaper. Engines exchange tensors through /dev/shm.
+      options: --init --shm-size=4g
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each job starts on a new machine, so it repeats the stages that install what it needs.
+        include:
+          - name: static
+            stages: tools setup lint types import-cost docs
+          - name: test
+            stages: tools setup servers nixl test optional
+          - name: helm-and-stress
+            stages: tools setup servers nixl helm stress
+          - name: connectors
+            stages: tools setup nixl vllm connectors
+          - name: engines
+            stages: tools setup nixl vllm engines
+          - name: e2e
+            stages: tools setup servers nixl vllm e2e
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the compatibility tests build releases from the history
+          persist-credentials: false
+      - name: Let git read a checkout that the runner's user owns
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Run the stages
+        shell: bash
+        env:
+          STAGES: ${{ matrix.stages }}
+        run: |
+          read -ra stages <<<"$STAGES"
+          .ci/run "${stages[@]}"

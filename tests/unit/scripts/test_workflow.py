@@ -1,0 +1,31 @@
+"""The GitHub workflow runs the same stages as ``.ci/run``."""
+
+import re
+from pathlib import Path
+
+import yaml
+
+ROOT = Path(__file__).parents[3]
+INSTALLATIONS = {"tools", "setup", "servers", "nixl", "vllm"}
+
+
+def script_stages():
+    return re.search(r"^STAGES=\((.*)\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)[1].split()
+
+
+def jobs():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    return [job["stages"].split() for job in workflow["jobs"]["stages"]["strategy"]["matrix"]["include"]]
+
+
+def test_workflow_runs_every_stage_and_repeats_only_installations():
+    stages = [stage for job in jobs() for stage in job]
+    assert set(stages) == set(script_stages())
+    assert {stage for stage in stages if stages.count(stage) > 1} <= INSTALLATIONS
+
+
+def test_each_job_sets_up_and_keeps_the_scripts_order():
+    for job in jobs():
+        assert job[:2] == ["tools", "setup"]
+        assert job == sorted(job, key=script_stages().index)
+        assert "optional" not in job or "test" in job  # it runs the tests that "test" skipped
