@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 
 import pytest
 
+from p2pkv.wire.engine import Matched, MatchKeys
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.watch.chromium import Browser
@@ -103,16 +105,21 @@ def test_dashboard_and_status_explain_the_misses_of_another_node(browser: Browse
 @pytest.mark.cluster
 def test_system_prompt_in_the_engines_own_cache_is_a_hot_prefix(cluster: Cluster) -> None:
     [agent] = cluster.start()
-    cache = agent.open()
+    client = agent.client()
+    layout = make_layout()
+    cache = client.open(layout)
     system = new_keys(8)
     cache.match(system, deadline_ms=30_000)
     for _ in range(20):
         cache.match(new_keys(10), before=system, deadline_ms=30_000)
+    whole_hit = MatchKeys(layout.namespace, [], False, before=system, for_peer=True)  # as P2PKVConnector reports it
+    deadline = time.monotonic() + 30
+    client.connection(deadline).request(whole_hit, Matched, deadline=deadline)
 
     def prefixes() -> list[tuple[str, int, float]]:
         return [(row["hash"], row["blocks"], row["asked"]) for row in json.loads(agent.http("/v1/cell")[1])["prefixes"]]
 
-    eventually(lambda: prefixes() == [(system[-1].hex(), 8, 21)], 30)
+    eventually(lambda: prefixes() == [(system[-1].hex(), 8, 22)], 30)
 
 
 @pytest.mark.cluster
