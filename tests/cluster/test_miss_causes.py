@@ -7,6 +7,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ from p2pkv import memfd
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, MatchKeys, MissedBlocks, Ok, ReportPrefill
 from p2pkv.wire.engine_types import PrefillRate
+from p2pkv.wire.token_sources import SOURCE_BY_CODE
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout
 from tests.cluster.blocks import new_keys
 
@@ -179,14 +181,32 @@ def test_report_replaces_the_inference(engine: Engine) -> None:
 
 
 def test_hit_rate_omits_a_client_until_it_reports_sources(engine: Engine) -> None:
-    def totals() -> dict:
-        return json.loads(engine.agent.http("/v1/misses")[1])
-
-    before = totals()
+    before = engine.totals()
     engine.match(new_keys(2))
     engine.request(ReportPrefill(10, {"uncacheable": 5}, []), Ok)  # as a connector of 1.3.0 does
     engine.request(ReportPrefill(20, {}, [], sources={"peer": 7, "a newer source": 3}), Ok)
     engine.match(new_keys(2))
-    after = totals()
+    after = engine.totals()
     assert after["unreported_tokens"] - before["unreported_tokens"] == 2 * LAYOUT.block_tokens + 15
     assert [after["sources"][name] - before["sources"][name] for name in ("peer", "other")] == [7, 3]
+
+
+@pytest.mark.parametrize("tier", ["disk", "shared"])
+def test_lookup_names_the_tier_of_each_block(cluster: Cluster, tmp_path: Path, tier: str) -> None:
+    lower = {"disk.path": tmp_path, "disk.capacity": "64MiB"} if tier == "disk" else {"shared.url": tmp_path}
+    settings = SETTINGS | lower | {f"{tier}.write": "through"}
+    [agent] = cluster.start(settings=settings)
+    keys = Engine(agent).put(new_keys(2))
+    eventually(lambda: agent.metric(f"p2pkv_{tier}_written_blocks_total") == 2, 60)
+    assert agent.terminate() == 0
+    [agent] = cluster.start(settings=settings)
+    [peer] = cluster.start(seeds=(agent.address,), settings=SETTINGS)
+    engine = Engine(agent)
+    keys += engine.put(new_keys(1)) + Engine(peer).put(new_keys(1))
+
+    def sources() -> list[str]:
+        found = engine.request(MatchKeys(LAYOUT.namespace, keys, False, reported=True, for_peer=True), Matched)
+        return [SOURCE_BY_CODE[code] for code in found.sources]
+
+    eventually(lambda: "any_tier" not in sources(), 60, why="the index has every block")
+    assert sources() == [tier, tier, "memory", "peer"]

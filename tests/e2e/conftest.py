@@ -32,6 +32,7 @@ ORDER = {
     "test_data_parallel.py": 0,
     "test_disaggregation.py": 0,
     "test_pages.py": 0,
+    "test_hit_rate.py": 0,
     "test_hybrid.py": 0,
     "test_layouts.py": 0,
     "test_memory_adds_up.py": 0,

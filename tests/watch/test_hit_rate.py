@@ -117,7 +117,7 @@ def test_hit_rate_is_split_by_tier_nearest_first():
     near = replace(RECENT, sources={"computed": 30, "peer": 20, "engine": 25})
     newer = replace(RECENT, sources={"tape": 10, "engine": 15})
     assert shown_hit_rate(near, newer) == [
-        "70.0 % of 100 prompt tokens were not computed, in the cell in the last 15 min",
+        "70.0 % of 100 prompt tokens in the cell in the last 15 min",
         "[########............]  40.0 %  from the engine's own cache",
         "[####................]  20.0 %  from a peer",
         "[##..................]  10.0 %  from tape",

@@ -30,8 +30,7 @@ def hit_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     if prompts["hit_rate"] is None:
         yield f"No prompts {window}" if prompts["complete"] else f"Unknown {window}"
     else:
-        hits = f"{100 * prompts['hit_rate']:.1f} % of {prompts['tokens']:,} prompt tokens were not computed"
-        yield from _wrap(f"{hits}, {window}", width)
+        yield from _wrap(f"{100 * prompts['hit_rate']:.1f} % of {prompts['tokens']:,} prompt tokens {window}", width)
     for row in prompts["sources"]:
         yield _row(row["share"], f"from {row['title']}")
     for note in prompts["notes"]:
