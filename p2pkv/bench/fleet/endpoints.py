@@ -174,5 +174,5 @@ def _ask(url: str, body: bytes | None, api_key: str, timeout_s: float, kind: typ
         hint = HINTS.get(error.code, "")
         failure = _Rejected if error.code in (400, 422) else Unavailable
         raise failure("the engine rejected a request", url=url, reason=reason, hint=hint) from error
-    except (OSError, HTTPException, ValueError) as error:
+    except (OSError, HTTPException, ValueError, RecursionError) as error:
         raise Unavailable("the engine did not complete a request", url=url, reason=error) from error
