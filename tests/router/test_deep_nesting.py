@@ -31,8 +31,11 @@ def test_nested_request_gets_the_engines_response(router, path, template):
 
 
 @pytest.mark.parametrize("path", ["/v1/models", "/is_paused"])
-def test_nested_probe_response_does_not_stop_routing(path):
+def test_nested_probe_response_does_not_stop_routing(path, capfd):
     with Engine("a") as engine:
         engine.raw_responses[path] = b'{"extra": %b}' % nested_values()[-1].encode()
         with RouterProcess([engine.address]) as router:
             assert by(ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x"})) == "a"
+    log = capfd.readouterr().err
+    assert "Traceback" not in log
+    assert path != "/v1/models" or "does not list its models (it is nested too deeply" in log
