@@ -84,9 +84,10 @@ def _omissions(reports: Sequence[RecentMisses], agents: int, absent: int) -> Ite
 
 def _lookup_estimate(reports: Sequence[RecentMisses]) -> Iterator[str]:
     """Yield what the agents saw of prompts whose hit rate is unknown."""
-    seen_tokens = sum(report.prompt_tokens for report in reports if report.unreported_tokens or report.sources is None)
+    estimated = [report for report in reports if report.unreported_tokens or report.sources is None]
+    seen_tokens = sum(report.prompt_tokens for report in estimated)
     if not seen_tokens:
         return
-    computed_tokens = sum(sum(report.computed.values()) for report in reports)
+    computed_tokens = sum(sum(report.computed.values()) for report in estimated)
     found_share = max(0.0, 1 - computed_tokens / seen_tokens)
     yield f"Of the {seen_tokens:,} tokens that these looked up, {100 * found_share:.1f} % were cached."

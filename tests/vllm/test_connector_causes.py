@@ -232,6 +232,15 @@ def test_decode_engine_does_not_count_the_prompt_again(fleet):
     assert fleet.sources() == {"computed": 165}
 
 
+def test_decode_engine_counts_no_hit_after_its_connector_has_cleared_the_flag(fleet):
+    a = fleet.start([0])
+    request = a.add(fleet.computed_by(a), extra_args={"kv_transfer_params": {"do_remote_prefill": True}})
+    request.kv_transfer_params["do_remote_prefill"] = False  # as NixlConnector does when it starts its fetch
+    assert a.computes() == 5
+    fleet.expect(uncacheable=5)
+    assert fleet.sources() == {"computed": 165}
+
+
 def test_aborted_request_counts_only_its_scheduled_chunks(fleet):
     a = fleet.start([0], **CHUNKED)
     running, waiting = a.add(prompt_of()), a.add(prompt_of())

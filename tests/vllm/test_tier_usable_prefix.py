@@ -32,6 +32,7 @@ from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.verify_reports import SALT_PREFIX
 from p2pkv.launch.metrics import parse, total
+from p2pkv.wire.token_sources import TokenSource
 from tests.cluster.agents import COMMAND, Cluster, eventually, visible
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -158,6 +159,25 @@ def test_prompt_tokens_count_by_source(cell, plain):
     before = counted()
     assert engine.cached_tokens(PROMPT) == 160
     eventually(lambda: counted() - before == {"other": 160, "computed": 5}, why="the CPU pool has the prompt")
+
+
+def test_prompt_counts_once_and_not_after_a_remote_prefill(cell):
+    def counted():
+        return collections.Counter(json.loads(cell.reader.http("/v1/misses")[1])["sources"])
+
+    engine = cell.start(("full",))
+    before = counted()
+    decoded = engine.request(PROMPT, do_remote_prefill=True)
+    engine.scheduler.add_request(decoded)
+    decoded.kv_transfer_params["do_remote_prefill"] = False  # as NixlConnector does when it starts its fetch
+    engine.run()
+    name = engine.add(PROMPT)
+    [tier] = engine.scheduler.connector.connector_scheduler.manager.secondary_tiers
+    for _ in range(2):  # as for each piece of streamed input
+        tier.record_prompt(name, {TokenSource.ENGINE: 7})
+    engine.run()
+    eventually(lambda: counted() != before)
+    assert counted() - before == {"engine": 7}
 
 
 def test_requests_of_verify_count_in_no_hit_rate(cell, monkeypatch):

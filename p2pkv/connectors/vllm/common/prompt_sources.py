@@ -6,8 +6,15 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.wire.token_sources import TokenSource
+
+
+def is_prefilled_remotely(transfer_params: Mapping[str, Any] | None) -> bool:
+    """Return whether another engine has prefilled a request, and has therefore counted its prompt.
+
+    Call this when the request arrives. The connector that fetches its KV clears the flag before it is scheduled.
+    """
+    return bool((transfer_params or {}).get("do_remote_prefill"))
 
 
 def prompt_sources(request: Any, loaded: Mapping[TokenSource, int]) -> Counter[TokenSource]:
@@ -15,16 +22,15 @@ def prompt_sources(request: Any, loaded: Mapping[TokenSource, int]) -> Counter[T
 
     Call this when vLLM first schedules the request, and before it advances the request.
     """
-    is_counted_by_prefiller = (request.kv_transfer_params or {}).get("do_remote_prefill")
-    if is_counted_by_prefiller or is_from_verify(request):
-        return Counter()
     cached_tokens = min(request.num_computed_tokens, request.num_prompt_tokens)
     stats = getattr(request, "prefill_stats", None)
-    own_tokens = max(0, cached_tokens - sum(loaded.values())) if stats is None else stats.num_local_cached_tokens
+    not_loaded_tokens = max(0, cached_tokens - sum(loaded.values()))
+    own_tokens = not_loaded_tokens if stats is None else stats.num_local_cached_tokens
+    hit_parts = {TokenSource.ENGINE: own_tokens, **loaded}
     sources = Counter({TokenSource.COMPUTED: request.num_prompt_tokens - cached_tokens})
     # Some models compute the end of a hit again, so the parts may add up to more than the request starts with.
     left_tokens = cached_tokens
-    for source, tokens in ({TokenSource.ENGINE: own_tokens} | dict(loaded)).items():
+    for source, tokens in hit_parts.items():
         sources[source] = min(tokens, left_tokens)
         left_tokens -= sources[source]
     sources[TokenSource.OTHER] = left_tokens

@@ -15,7 +15,7 @@ from typing import Any
 
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.verify_reports import is_from_verify
-from p2pkv.connectors.vllm.common.prompt_sources import prompt_sources
+from p2pkv.connectors.vllm.common.prompt_sources import is_prefilled_remotely, prompt_sources
 from p2pkv.connectors.vllm.paged.findings import Absent, Span
 from p2pkv.connectors.vllm.paged.lookup import keys_of
 from p2pkv.wire.causes import Cause
@@ -57,8 +57,10 @@ class Outcomes:
         """Start tracking a request, unless ``p2pkv verify`` has sent it."""
         if is_from_verify(request):
             return
-        prefilled_remotely = bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
-        self._unfinished[request.request_id] = _Outcome(request, prefilled_remotely)
+        outcome = _Outcome(request, is_prefilled_remotely(request.kv_transfer_params))
+        if outcome.prefilled_remotely:
+            outcome.unsent_sources = Counter()
+        self._unfinished[request.request_id] = outcome
 
     def on_admitted(self, name: str, spans: Sequence[Span]) -> None:
         """Record that vLLM has allocated a request's pages. ``spans`` explain its lookup, if it made a new one."""

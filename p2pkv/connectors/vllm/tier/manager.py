@@ -60,6 +60,7 @@ from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.common.prompt_sources import is_prefilled_remotely
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
@@ -155,6 +156,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._polled_at = time.monotonic()
         self._traces: dict[str, TraceContext] = {}  # of the unfinished requests that are sampled
         self.synthetic_requests: set[str] = set()  # the unfinished ones of p2pkv verify
+        self._counted_prompts: set[str] = set()  # the unfinished requests that this engine or a prefiller has counted
         self._postponed: set[tuple[str, int]] = set()  # (request, group) that send no more queries in this step
         self._positions: tuple[str, Mapping[OffloadKey, int]] = ("", {})  # of the request that sent the last query
         self._prefetches: set[int] = set()
@@ -262,6 +264,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._retention.on_new_request(req_context.req_id, req_context.kv_hints, lambda: self._chains(req_context))
         if trace := current_trace():
             self._traces[req_context.req_id] = trace
+        if is_prefilled_remotely(req_context.kv_transfer_params):
+            self._counted_prompts.add(req_context.req_id)
         return internals.RequestContext()
 
     def _chains(self, req_context: ReqContext) -> Chains:
@@ -376,9 +380,11 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             chunks = -(-tokens // size)
             self._saved.add(tokens, self._prefill_rate.seconds(start // size, chunks) * tokens / (chunks * size))
 
-    def record_prompt(self, sources: Mapping[TokenSource, int]) -> None:
-        """Count a scheduled prompt's tokens by source."""
-        self._saved.add_prompt(sources)
+    def record_prompt(self, request_id: str, sources: Mapping[TokenSource, int]) -> None:
+        """Count a prompt's tokens by source, once. A preemption or streamed input can schedule it as new again."""
+        if request_id not in self._counted_prompts and request_id not in self.synthetic_requests:
+            self._counted_prompts.add(request_id)
+            self._saved.add_prompt(sources)
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         """End a scheduler step, and drop the lookup results of requests that were scheduled or preempted."""
@@ -405,6 +411,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         """Drop the state of a finished request. The request's in-flight loads and stores run to completion."""
         self._retention.on_finished(req_context.req_id)
         self.synthetic_requests.discard(req_context.req_id)
+        self._counted_prompts.discard(req_context.req_id)
         self._traces.pop(req_context.req_id, None)
         if self._planner is not None:
             self._planner.forget(req_context.req_id)

@@ -77,7 +77,7 @@ class PlannedTier:
     def record_saved(self, start: int, end: int, req_context: ReqContext) -> None:
         """Record that a request now runs on the tokens from ``start`` to ``end``, which the engine's caches lacked."""
 
-    def record_prompt(self, sources: Mapping[TokenSource, int]) -> None:
+    def record_prompt(self, request_id: str, sources: Mapping[TokenSource, int]) -> None:
         """Record the sources of a prompt that vLLM has scheduled for the first time."""
 
     def record_no_room(self, chunks: int) -> None:
@@ -386,9 +386,8 @@ class LoadPlanner:
         progress = self._requests.get(request_id)
         saved_tokens = 0 if progress is None else self._record_saved(progress)
         request = self._vllm.request(request_id)
-        if request is None or request.num_preemptions:  # some model runners resume a request as a new one
-            return
-        self._own_tiers[0].record_prompt(prompt_sources(request, {TokenSource.ANY_TIER: saved_tokens}))
+        if request is not None:
+            self._own_tiers[0].record_prompt(request_id, prompt_sources(request, {TokenSource.ANY_TIER: saved_tokens}))
 
     def _record_saved(self, progress: _Progress) -> int:
         """Report and return a request's saved tokens. Its hit and the GPU cache's may have changed as it waited."""
