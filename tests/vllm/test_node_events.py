@@ -224,6 +224,19 @@ def test_an_agents_restart_withdraws_only_the_lost_blocks(node, keeper):
     eventually(lambda: engine.router.held() == sibling.router.held() == expected, 30)
 
 
+def test_a_short_outage_of_the_agent_withdraws_nothing(node, monkeypatch):
+    monkeypatch.setattr(service, "OUTAGE_S", 3600)
+    node.use_new_agent(keeper=True)
+    engine = node.start()
+    first = compute(engine)
+    engine.router.wait_for(first)
+    node.agent.kill()
+    node.agent.launch()
+    node.agent.ready()
+    engine.router.wait_for(first, compute(engine))
+    assert not [event for event in engine.router.events if isinstance(event, BlockRemoved) and event.medium == "CPU"]
+
+
 def test_blocks_are_withdrawn_while_the_agent_is_down_and_return_with_it(node, monkeypatch):
     monkeypatch.setattr(service, "OUTAGE_S", 0)
     node.use_new_agent(keeper=True)

@@ -76,7 +76,9 @@ class NodeEvents:
         self._dropped_blocks = 0  # those that the agent has counted
         self._is_started = False
         self._withdraw_at = math.inf  # unless the agent answers again before
-        self._thread = keep_attached(socket, "p2pkv KV event reporting", self._serve, before_attempt=self._on_detached)
+        self._thread = keep_attached(
+            socket, "p2pkv KV event reporting", self._serve, before_attempt=self._before_connecting
+        )
         core.before_workers_stop(self.close)  # vLLM closes its publisher before the connector
         core.observe_events(self._on_step)
 
@@ -111,10 +113,11 @@ class NodeEvents:
     def _layout_to_report(self) -> Layout | None:
         return None if self._has_failed else event_layout(self._layouts())
 
-    def _on_detached(self) -> None:
+    def _before_connecting(self) -> None:
         """Withdraw the node's blocks once the agent has been away for too long, because the engine cannot load them."""
         if time.monotonic() >= self._withdraw_at:
             self._withdraw_at = math.inf
+            log.warning("p2pkv: KV events withdraw the node's blocks until the agent returns")
             self._publish(self._reported.withdraw_all())
         self.outbox.add([], self._resets)  # the engine may have become idle
 
