@@ -252,4 +252,5 @@ def _missing_options(engine: Engine, settings: str, warn: Callable[[str], None])
         warn(f"this decode worker has no NixlConnector in {TRANSFER_OPTION}, so it prefills each prompt again")
     if "--config" in given:
         warn("the added options override any connector in its --config file")
+        given.add("--shutdown-timeout")  # the file may allow more time
     return [word for option in engine.options if option[0] not in given for word in option]

@@ -180,3 +180,9 @@ def test_pre_stop_hooks_outlast_cached_dns():
         text = example.read_text()
         grace = f"terminationGracePeriodSeconds: {PRE_STOP_S + DEFAULT_GRACE_S} "
         assert text.count("preStop:") == text.count(f'[sleep, "{PRE_STOP_S}"]') == text.count(grace), example.name
+
+
+def test_a_config_file_keeps_its_shutdown_timeout(connect):
+    engine, _ = pod_of(connect(deployment(args=["m", "--config", "/etc/vllm.yaml"])).out)["containers"]
+    assert "--kv-transfer-config" in engine["args"]
+    assert "--shutdown-timeout" not in engine["args"]
