@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -85,8 +85,7 @@ def find_socket_by_port(port: int) -> str:
     table = read_text(Path("/proc/net/unix"))
     for pid in map(int, re.findall(r"@p2pkv-agent-\S+-(\d+)$", table, re.MULTILINE)):
         files = _open_files(pid)
-        listening = [row for row in _tcp_sockets(files) if row[3] == TCP_LISTEN]
-        if port not in map(_local_port, listening):
+        if _TcpSocket(port, is_listening=True) not in _tcp_sockets(files):
             continue
         for inode, path in re.findall(r" (\d+) (/.*)$", table, re.MULTILINE):
             if f"socket:[{inode}]" in files and find_process(path) == pid:
@@ -181,7 +180,7 @@ def _room(arena: int) -> Room:
 def _ports() -> tuple[int, ...]:
     """Return the agent's local TCP ports, which a setting of 0 does not reveal."""
     sockets = _tcp_sockets(_open_files(os.getppid()))
-    return tuple({_local_port(row) for row in sockets})
+    return tuple({socket.port for socket in sockets})
 
 
 def _open_files(pid: int) -> set[str]:
@@ -194,14 +193,20 @@ def _open_files(pid: int) -> set[str]:
     return files
 
 
-def _tcp_sockets(files: set[str]) -> list[list[str]]:
-    """Return the rows of /proc/net/tcp and tcp6 that describe one of these open files."""
+class _TcpSocket(NamedTuple):
+    port: int
+    is_listening: bool
+
+
+def _tcp_sockets(files: set[str]) -> list[_TcpSocket]:
+    """Return the TCP sockets among these open files."""
     rows = [line.split() for kind in ("tcp", "tcp6") for line in read_text(Path("/proc/net", kind)).splitlines()[1:]]
-    return [row for row in rows if f"socket:[{row[9]}]" in files]
-
-
-def _local_port(row: list[str]) -> int:
-    return int(row[1].rpartition(":")[2], 16)
+    sockets = []
+    for _, local_address, _, state, _, _, _, _, _, inode, *_ in rows:
+        if f"socket:[{inode}]" in files:
+            port = int(local_address.rpartition(":")[2], 16)
+            sockets.append(_TcpSocket(port, is_listening=state == TCP_LISTEN))
+    return sockets
 
 
 def _main() -> None:
