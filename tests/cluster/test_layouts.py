@@ -16,6 +16,10 @@ pytestmark = [pytest.mark.cluster]
 OLD = make_layout(16_384, engine="vllm-pages", hash_algo="sha256", engine_format="vllm-0.36/backend=A/dtype=bf16")
 NEW = OLD.replace(block_bytes=32_768, engine_format="vllm-0.36/backend=B/dtype=bf16")
 WAIT = {"deadline_ms": 30_000}
+AGENT_WITHOUT_GRACE = """import runpy
+from p2pkv.agent.diagnostics import layouts
+layouts.UPDATE_S = 0
+runpy.run_module("p2pkv.cli", run_name="__main__")"""
 
 
 def put(cache, keys):
@@ -92,7 +96,7 @@ def test_weight_update_on_one_connection_is_no_difference(cluster):
 
 
 def test_engine_that_was_updated_in_place_gets_advice_that_fits(cluster):
-    [agent] = cluster.start()
+    [agent] = cluster.start(program=["-c", AGENT_WITHOUT_GRACE, "agent"])
     agent.open(OLD)
     agent.open(OLD.replace(revision="own-1-abc"))
     assert not differences(agent)  # sharing-disabled reports that engine

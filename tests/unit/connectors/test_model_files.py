@@ -164,9 +164,18 @@ def test_unknown_weights_fail_a_check_with_a_hint(tmp_path: Path, name: str, loa
     assert error.value.check == "weights_unknown"
 
 
-def test_a_malformed_file_fails_a_check(tmp_path: Path) -> None:
-    write(make(tmp_path / "model") / "generation_config.json", "[" * 1_000_000)
-    with pytest.raises(UnknownFiles, match="RecursionError"):
+def test_a_deeply_nested_file_counts_by_its_content(tmp_path: Path) -> None:
+    generation_config = make(tmp_path / "model") / "generation_config.json"
+    write(generation_config, "[" * 1_000_000)
+    first = start(tmp_path / "model")()
+    write(generation_config, "[" * 1_000_001)
+    assert start(tmp_path / "model")() != first
+
+
+def test_an_unexpected_error_fails_a_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(make(tmp_path / "model") / "generation_config.json", "{}")
+    monkeypatch.setattr(content, "_only_samples", lambda path: 1 / 0)
+    with pytest.raises(UnknownFiles, match="ZeroDivisionError"):
         start(tmp_path / "model")()
 
 
