@@ -180,11 +180,12 @@ def measure_run(
     """Run one completion, and record its TTFT and the change in the agent's and the engine's metrics.
 
     Args:
-        salt: a cache salt. A new salt makes the prompt miss every cache, so the engine recomputes it.
+        salt: a cache salt. A new salt makes the prompt miss every cache, so the engine recomputes it. The
+            result is not saved, so it neither takes room in the arena nor slows this baseline down.
     """
     agent_before = scrape(agent.http) if agent else {}
     engine_before = scrape(engine.url) if agent else {}
-    answer = complete(engine.url, prompt, max_tokens=ANSWER_TOKENS, salt=salt)
+    answer = complete(engine.url, prompt, max_tokens=ANSWER_TOKENS, salt=salt, share=salt is None)
     agent_after = scrape(agent.http) if agent else {}
     engine_after = scrape(engine.url) if agent else {}
 

@@ -38,8 +38,12 @@ def prompt_of(seed: int, tokens: int) -> list[int]:
     return [rng.randrange(3, 1000) for _ in range(tokens)]
 
 
-def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | None = None) -> Completion:
-    """Request a streamed completion from a replica at temperature 0, and measure its TTFT."""
+def complete(
+    url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | None = None, share: bool = True
+) -> Completion:
+    """Request a streamed completion from a replica at temperature 0, and measure its TTFT. Without ``share``, the
+    connector does not save the request's KV.
+    """
     body: dict[str, Any] = {
         "model": "demo",
         "prompt": prompt,
@@ -52,6 +56,8 @@ def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | N
     }
     if salt is not None:
         body["cache_salt"] = salt
+    if not share:
+        body["kv_transfer_params"] = {"max_offload_tokens": 0}
     address = urllib.parse.urlsplit(url)
     connection = http.client.HTTPConnection(address.hostname or "", address.port, timeout=REQUEST_S)
     started = time.perf_counter()
