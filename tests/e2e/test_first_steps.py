@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1200)]
 
 ROOT = Path(__file__).parents[2]
 ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-PRELUDE = "set -e\nip link set lo up\nmount -t tmpfs tmpfs /run\nmount -t tmpfs tmpfs /var/lib\n"
+PRELUDE = "set -e\nip link set lo up\nfor place in /run /var/lib /dev/shm; do mount -t tmpfs tmpfs $place; done\n"
 SHARED = "The engines share their KV cache."
 
 
