@@ -1,6 +1,6 @@
 # Image with the agent and the package that engines import. Build it from the root of a checkout:
 #
-#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.3.0 .
+#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.4.0 .
 #
 # /opt/p2pkv/engine is the unpacked wheel, with its metadata and without any other package. It works under Python 3.12 and
 # later, with glibc 2.34 or newer. A newer Debian as BASE would raise that glibc version. For engines with Python 3.11, use
