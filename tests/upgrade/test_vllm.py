@@ -1,5 +1,6 @@
 """Real vLLM replicas with the connectors of a released version and of this one, as during a rolling upgrade."""
 
+import contextlib
 import json
 import os
 import subprocess
@@ -10,7 +11,7 @@ from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.engine import Connector
 from p2pkv.launch.queries import wait_visible
-from tests.upgrade.conftest import before_1_3
+from tests.upgrade.conftest import before_1_3, since_1_3
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
@@ -39,10 +40,9 @@ def released_config(cluster, socket):
     return common | {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}
 
 
-@before_1_3
-@pytest.mark.parametrize("connector", Connector)
-def test_replicas_of_both_versions_cache_without_sharing(released, vllm_python, model, connector):
-    """Releases up to 1.2.0 identify a model by fewer of its inputs, so their blocks cannot be trusted."""
+@contextlib.contextmanager
+def replicas_of_both_versions(released, vllm_python, model, connector):
+    """Yield a cluster of two current agents, a replica with the released connector, and one with the current one."""
     variables = {"PYTHONPATH": str(released), "PYTHONSAFEPATH": "1"}
     imported = [vllm_python, "-c", "import p2pkv; print(p2pkv.__file__)"]
     assert subprocess.check_output(imported, env=os.environ | variables, text=True).startswith(str(released))
@@ -52,10 +52,33 @@ def test_replicas_of_both_versions_cache_without_sharing(released, vllm_python, 
         old = cluster.start_replica(None, name="released", flags=flags, variables=variables)
         new = cluster.start_replica(cluster.agents[1], name="current")
         cluster.wait_for(old, new)
-        for seed, (writer, reader) in enumerate([(old, new), (new, old)]):
-            computed = complete(writer.url, prompt := prompt_of(seed, TOKENS + 8))
-            for agent in cluster.agents:
-                wait_visible(agent.http, model.name, prompt, TOKENS)
-            recomputed = complete(reader.url, prompt)
-            assert (computed.cached_tokens, recomputed.cached_tokens) == (0, 0)
-            assert recomputed.tokens == computed.tokens
+        yield cluster, old, new
+
+
+def cached_tokens_of_reader(cluster, writer, reader, seed):
+    """Send a new prompt to both replicas in turn, check that their outputs are equal, and return the reader's hit."""
+    prompt = prompt_of(seed, TOKENS + 8)
+    computed = complete(writer.url, prompt)
+    for agent in cluster.agents:
+        wait_visible(agent.http, cluster.model.name, prompt, TOKENS)
+    repeated = complete(reader.url, prompt)
+    assert computed.cached_tokens == 0
+    assert repeated.tokens == computed.tokens
+    return repeated.cached_tokens
+
+
+@before_1_3
+@pytest.mark.parametrize("connector", Connector)
+def test_replicas_of_both_versions_cache_without_sharing(released, vllm_python, model, connector):
+    """Releases up to 1.2.0 identify a model by fewer of its inputs, so their blocks cannot be trusted."""
+    with replicas_of_both_versions(released, vllm_python, model, connector) as (cluster, old, new):
+        assert cached_tokens_of_reader(cluster, old, new, seed=0) == 0
+        assert cached_tokens_of_reader(cluster, new, old, seed=1) == 0
+
+
+@since_1_3
+@pytest.mark.parametrize("connector", Connector)
+def test_replicas_of_both_versions_share_in_both_directions(released, vllm_python, model, connector):
+    with replicas_of_both_versions(released, vllm_python, model, connector) as (cluster, old, new):
+        assert cached_tokens_of_reader(cluster, old, new, seed=0) == TOKENS
+        assert cached_tokens_of_reader(cluster, new, old, seed=1) == TOKENS
