@@ -136,7 +136,15 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
         samples = setup.measure(ROUNDS_QUICK if quick else ROUNDS)
         burst = setup.burst()
     rows = [make_row(case, samples[case.name]) for case in CASES]
-    return report.make_report("faults", [*rows, burst], check_targets(rows), quick=quick, overrides=OVERRIDES)
+    checks = [*check_targets(rows), check_burst(burst)]
+    return report.make_report("faults", [*rows, burst], checks, quick=quick, overrides=OVERRIDES)
+
+
+def check_burst(burst: BurstRow) -> Target:
+    """Check that concurrent reads of one prefix fetch it only once, apart from protocol overhead."""
+    sent_over_prefix = ratio(burst.bytes_sent, burst.prefix_bytes)
+    what = f"bytes sent by the holders for {burst.gets} concurrent gets of one prefix vs. the prefix size"
+    return at_most("faults.crowd.pulled", sent_over_prefix, 1.05, "x", what)
 
 
 def make_row(case: FaultCase, samples: Sequence[GetSample]) -> FaultRow:

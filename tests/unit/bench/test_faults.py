@@ -49,6 +49,12 @@ def test_incomplete_gets_fail_a_target() -> None:
     assert broken(stopped=[GetSample(9.0, 1, PART_BYTES, FAULT_AFTER_BYTES)] * 3) == {"faults.missing"}
 
 
+@pytest.mark.parametrize(("bytes_sent", "ok"), [(1_020, True), (2_000, False)])
+def test_concurrent_gets_must_fetch_a_prefix_once(bytes_sent: int, ok: bool) -> None:
+    burst = faults.BurstRow(case="burst", gets=16, prefix_bytes=1_000, bytes_sent=bytes_sent, seconds=1.0)
+    assert faults.check_burst(burst).ok is ok
+
+
 def test_sent_bytes_parses_proc_net_dev() -> None:
     assert faults.sent_bytes(NET_DEV, "eth0") == 90_000_000
     with pytest.raises(P2PKVError, match="network device not found"):
