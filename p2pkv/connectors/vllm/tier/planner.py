@@ -24,7 +24,7 @@ from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext, get_of
 from vllm.v1.request import RequestStatus
 
 from p2pkv.connectors.vllm.common.hints import wants_prefetch
-from p2pkv.connectors.vllm.common.prompt_sources import prompt_sources
+from p2pkv.connectors.vllm.common.prompt_sources import is_prefilled_remotely, prompt_sources
 from p2pkv.connectors.vllm.tier.internals import HAS_ACCESS_MODE, SchedulerHooks, context_of, register_tail
 from p2pkv.connectors.vllm.tier.pool_space import PoolSpace
 from p2pkv.connectors.vllm.tier.restore import PooledChunks
@@ -373,7 +373,9 @@ class LoadPlanner:
                 tier.record_hit(start + (without or 0), start + tokens, context)
                 progress.hit_recorded = True
                 # A request that resumes, or that another engine has prefilled, has already been counted.
-                if not (status.req.num_preemptions or (status.req.kv_transfer_params or {}).get("do_remote_prefill")):
+                # Lookups precede scheduling, so the flag of a remote prefill is still set.
+                is_counted = status.req.num_preemptions or is_prefilled_remotely(status.req.kv_transfer_params)
+                if not is_counted:
                     progress.saved_from = start + (without or 0)
                 return
 
