@@ -36,9 +36,7 @@ def without_policy(system: str) -> str:
 
 def capacity_bars(rows: Sequence[Row]) -> str:
     """Return an SVG of capacity rows. A rival that ran with several routing policies is shown with its best."""
-    best: dict[tuple[str, str], Row] = {}
-    for row in sorted(rows, key=lambda row: row["sessions"]):
-        best[row["capacity_in"], without_policy(row["system"])] = row
+    best = _best_rows(rows)
     pixels_per_session = BAR_WIDTH_MAX / max(row["highest"] for row in rows)
     parts = [_text(10, LINE * (line + 2), label) for line, label in enumerate(SYSTEMS.values())]
     for panel, (scenario, title) in enumerate(PANELS.items()):
@@ -53,6 +51,21 @@ def capacity_bars(rows: Sequence[Row]) -> str:
         f'font-family="Helvetica, Arial, sans-serif" font-size="14" fill="#1f2933">'
         f'<rect width="100%" height="100%" fill="white"/>{"".join(parts)}</svg>\n'
     )
+
+
+def _best_rows(rows: Sequence[Row]) -> dict[tuple[str, str], Row]:
+    """Return the row to draw, by scenario and system."""
+    most_seeds: dict[tuple[str, str], Row] = {}
+    for row in sorted(rows, key=lambda row: row["runs"]):
+        most_seeds[row["capacity_in"], row["system"]] = row
+    best: dict[tuple[str, str], Row] = {}
+    for row in sorted(most_seeds.values(), key=lambda row: row["sessions"]):
+        best[row["capacity_in"], without_policy(row["system"])] = row
+    plain_vllm = best.get(("capacity-host", "vllm"))
+    if plain_vllm:  # it uses only the GPUs, which are equal in all scenarios
+        for scenario in PANELS:
+            best.setdefault((scenario, "vllm"), plain_vllm)
+    return best
 
 
 def _bar(x: float, y: float, row: Row | None, pixels_per_session: float) -> Iterator[str]:

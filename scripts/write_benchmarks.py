@@ -13,7 +13,6 @@ import re
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +27,7 @@ DOCS = ROOT / "docs"
 PAGES = ("performance.md", "../README.md")
 GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
 FLEET_SYSTEMS = {
+    "vllm": "Plain vLLM, vllm-router",
     "offload": "Offloading, vllm-router",
     "mooncake": "Mooncake, vllm-router",
     "offload+router": "Offloading, p2pkv's router",
@@ -245,18 +245,16 @@ def fleet_table(report: Report) -> str:
 
 
 def headline_table(reports: dict[str, Report]) -> str:
-    """Return the README's TTFTs. A system that none of its scenarios has measured gets no column."""
+    """Return the README's TTFTs."""
     by_scenario = _by_scenario(reports["fleet"], SYSTEMS)
-    seconds = {
-        f"{label}, mean": [row and row["ttft_mean_ms"] / 1e3 for row in by_scenario[scenario]]
-        for scenario, label in HEADLINE_SCENARIOS.items()
-    }
+    rows = []
+    for scenario, label in HEADLINE_SCENARIOS.items():
+        means = [f"{row['ttft_mean_ms'] / 1e3:.2f}" if row else None for row in by_scenario[scenario]]
+        rows.append([f"{label}, mean", *means])
     points = [row for row in reports["capacity-other"]["rows"] if row.get("point_of") == "slow-link"]
-    slow_link = {row["system"]: row["ttft_p90_s"] for row in points}
-    seconds["25 Gb/s and short memory, p90"] = list(map(slow_link.get, SYSTEMS))
-    is_measured = [any(column) for column in zip(*seconds.values(), strict=True)]
-    rows = [[label, *(ttft and f"{ttft:.2f}" for ttft in compress(row, is_measured))] for label, row in seconds.items()]
-    return table(["TTFT, s", *compress(SYSTEMS.values(), is_measured)], rows)
+    slow_link = {row["system"]: f"{row['ttft_p90_s']:.2f}" for row in points}
+    rows.append(["25 Gb/s and short memory, p90", *map(slow_link.get, SYSTEMS)])
+    return table(["TTFT, s", *SYSTEMS.values()], rows)
 
 
 def sessions_plot(reports: dict[str, Report]) -> str:

@@ -72,6 +72,7 @@ AGAIN: Final = ".again"
 AT_VERSION: Final = "@"
 """Precedes the version in the name of a system that runs the baseline's p2pkv."""
 DEFAULT: Final[Mapping[str, Sequence[str]]] = {
+    "vllm": ("steady", "busy", "death", "restarts"),
     "offload": (),
     "offload+sticky": ("busy",),
     "offload+hash": ("two-routers",),

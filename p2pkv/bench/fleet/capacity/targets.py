@@ -85,7 +85,8 @@ def _comparisons(by_scenario: Mapping[str, Mapping[str, Runs]]) -> Iterator[Comp
 def _compare_sessions(regime: Regime, system: str, systems: Mapping[str, Runs]) -> Iterator[Comparison]:
     rivals = list(filter(is_rival, systems))
     baselines = [name for name in systems if name.startswith(system + AT_VERSION)]
-    for suffix, others in ("sessions", rivals), ("over_baseline", baselines):
+    compared_with = {"sessions": rivals, "over_baseline": baselines}
+    for suffix, others in compared_with.items():
         if others:
             ratios = {name: _paired(systems[system], systems[name], _sessions_ratio) for name in others}
             what = f"{regime.name}: sessions of {system}"
