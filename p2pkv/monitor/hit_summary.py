@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from p2pkv.monitor.saved_summary import restart_notes
 from p2pkv.wire.peer import RecentMisses
 from p2pkv.wire.token_sources import TokenSource
 
@@ -52,10 +53,13 @@ def summarize_hits(reports: Sequence[RecentMisses], agents: int, absent: int = 0
     notes = list(_omissions(reports, agents, absent))
     if not total:
         notes += _lookup_estimate(reports)
+    is_complete = not notes
+    if total:
+        notes += restart_notes(reports, agents)
     return HitSummary(
         tokens=total,
         hit_rate=hit_tokens / total if total else None,
-        complete=not notes,
+        complete=is_complete,
         sources=[
             SourceRow(str(source), TITLES.get(source, source), tokens, tokens / total)
             for source, tokens in by_source.items()

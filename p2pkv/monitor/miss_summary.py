@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Final
@@ -15,9 +16,12 @@ from p2pkv.monitor.miss_advice import describe, duration, older_agents, worth_ad
 from p2pkv.monitor.saved_summary import SavedSummary, summarize_saved
 from p2pkv.wire.causes import EVICTION_AGES_S, Cause
 from p2pkv.wire.peer import OBSERVER, NodeMetadata, RecentMisses
+from p2pkv.wire.token_sources import TokenSource
 
 FEATURE: Final = "misses"
 """The feature flag of a node whose statistics include its engines' computed tokens by cause."""
+TOTALS_TOLERANCE: Final = 0.05
+"""The two totals of computed tokens always differ a little, by the prefills in progress."""
 
 
 class CauseRow(msgspec.Struct):
@@ -121,5 +125,12 @@ def _notes(reports: Sequence[RecentMisses], nodes: int, agents: int, absent: int
         yield f"Covers the {len(reports)} of {nodes} nodes that have reported."
     if nodes < agents:
         yield older_agents(agents - nodes)
+    by_cause = sum(sum(report.computed.values()) for report in reports)
+    by_source = sum((report.sources or {}).get(TokenSource.COMPUTED, 0) for report in reports)
+    if by_source and not math.isclose(by_cause, by_source, rel_tol=TOTALS_TOLERANCE):
+        yield (
+            f"The hit rate counts {by_source:,} computed tokens. Causes also cover preempted and aborted prefills, "
+            "but without P2PKVConnector only the blocks that were looked up."
+        )
     if reaches := [each.history_s for each in reports if each.computed.get(Cause.NEW)]:
         yield f"Blocks that left the cell more than {duration(min(reaches))} ago may count as never seen."

@@ -25,6 +25,15 @@ class SavedSummary(msgspec.Struct, kw_only=True):
     notes: Annotated[list[str], Meta(description="What these figures leave out.")]
 
 
+def restart_notes(reports: Sequence[RecentMisses], agents: int) -> list[str]:
+    """Return a note if some agents' figures cover less time than the others'."""
+    longest_s = max((report.window_s for report in reports), default=0)
+    started_later = sum(report.window_s < longest_s - WINDOW_SPREAD_S for report in reports)
+    if not started_later:
+        return []
+    return [f"For {started_later} of {agents} agents, this covers only the time since the agent started."]
+
+
 def summarize_saved(reports: Sequence[RecentMisses], agents: int, absent: int = 0) -> SavedSummary:
     """Return the savings of a cell with ``agents`` live agents and ``absent`` others, given the reports so far."""
     known = [each.saved for each in reports if each.saved is not None]
@@ -37,9 +46,7 @@ def summarize_saved(reports: Sequence[RecentMisses], agents: int, absent: int = 
         notes.append(f"Clients that do not report savings loaded about {total.unconfirmed_tokens:,} tokens.")
     if total.untimed_tokens:
         notes.append(f"The time omits {total.untimed_tokens:,} tokens of engines without a measured prefill rate.")
-    longest_s = max((each.window_s for each in reports), default=0)
-    if recent := sum(each.window_s < longest_s - WINDOW_SPREAD_S for each in reports):
-        notes.append(f"For {recent} of {agents} agents, this covers only the time since the agent started.")
+    notes += restart_notes(reports, agents)
     complete = not silent and not absent and not total.unconfirmed_tokens
     timed = complete and not total.untimed_tokens
     return SavedSummary(

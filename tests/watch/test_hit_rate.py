@@ -181,6 +181,19 @@ def test_status_shows_only_the_savings_that_are_known(nodes, tokens, time):
     assert ("own caches" in cell.hits[-1].title) == tokens[0].isdigit()
 
 
+def test_hit_rate_names_restarted_agents():
+    report = replace(RECENT, sources={"engine": 30, "computed": 10})
+    assert summary(report, report).prompts.notes == []
+    assert "since the agent started" in summary(report, replace(report, window_s=5)).prompts.notes[0]
+
+
+@pytest.mark.parametrize(("preempted_tokens", "is_explained"), [(0, False), (500, True)])
+def test_causes_explain_a_total_that_differs_from_the_hit_rate(preempted_tokens, is_explained):
+    causes = {"gap": 1000, "preempted": preempted_tokens}
+    notes = summary(replace(RECENT, computed=causes, sources={"computed": 1000})).notes
+    assert any("The hit rate counts 1,000 computed tokens" in note for note in notes) is is_explained
+
+
 def test_savings_name_restarted_silent_and_older_agents():
     assert "since the agent started" in summary(RECENT, replace(RECENT, window_s=5)).saved.notes[0]
     assert summary(RECENT, others=[[FEATURE], [], [OBSERVER]]).saved.notes[0].startswith("Unknown for 2 of 3")
