@@ -159,7 +159,9 @@ class Assembly:
             state=state,
             service=service,
             order=tiers.prompts,
-            listeners=PromptListeners(self._record_lookup, self._record_store, self._record_prompt),
+            listeners=PromptListeners(
+                self._record_lookup, self._record_store, self._record_prompt, self._record_own_hit
+            ),
             hbm=hbm,
             deletes=Deletes(blocks, deletions, network, absent_keys),
             misses=misses,
@@ -273,6 +275,11 @@ class Assembly:
     def _record_prompt(self, prompt: Chain) -> None:
         """Count a prompt's prefixes, also those in the engine's own cache, which are the hottest."""
         self.prefixes.on_lookup(prompt.namespace, prompt.hashes, prompt.first)
+
+    def _record_own_hit(self, prompt: Chain) -> None:
+        """Count a prompt that the engine has whole in its own cache."""
+        self._record_prompt(prompt)
+        self.plane.curve.on_lookup(prompt, start=len(prompt))
 
     def _record_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
         """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""

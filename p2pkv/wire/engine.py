@@ -253,7 +253,8 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     trace recordings need both, and skip a lookup whose ``before`` is incomplete.
 
     ``for_peer`` is true if the engine would load the blocks on another of its nodes. Such a lookup does not affect
-    this node's statistics or eviction policy.
+    this node's statistics or eviction policy. With ``before`` and no ``keys``, it reports a hit in the engine's own
+    cache, which counts for the capacity curve and the hot prefixes unless it is ``covered``.
 
     ``more`` is true if the engine may look up the prompt's next blocks after a hit on all of these. The batches then
     count as one use. ``unplaced`` is true if blocks that the engine cannot name may precede ``before`` and ``keys``.

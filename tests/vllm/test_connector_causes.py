@@ -241,6 +241,17 @@ def test_decode_engine_counts_no_hit_after_its_connector_has_cleared_the_flag(fl
     assert fleet.sources() == {"computed": 165}
 
 
+def test_concurrent_requests_for_one_prompt_count_once_each_as_a_hot_prefix(fleet):
+    def counts():
+        return [row["asked"] for row in json.loads(fleet.agents[0].http("/v1/cell")[1])["prefixes"]]
+
+    engine, prompt = fleet.start([0], **CHUNKED), prompt_of()
+    for _ in range(29):
+        engine.add(prompt)
+    engine.computes()
+    eventually(lambda: 29 in counts())
+
+
 def test_aborted_request_counts_only_its_scheduled_chunks(fleet):
     a = fleet.start([0], **CHUNKED)
     running, waiting = a.add(prompt_of()), a.add(prompt_of())

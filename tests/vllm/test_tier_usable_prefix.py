@@ -180,6 +180,17 @@ def test_prompt_counts_once_and_not_after_a_remote_prefill(cell):
     assert counted() - before == {"engine": 7}
 
 
+def test_prompt_that_the_engine_has_whole_counts_once_per_request_as_a_hot_prefix(cell):
+    def counts():
+        return [row["asked"] for row in json.loads(cell.reader.http("/v1/cell")[1])["prefixes"]]
+
+    engine = cell.start(("full",))
+    for _ in range(30):
+        engine.add(PROMPT)
+        engine.run()
+    eventually(lambda: 30 in counts(), why="the 29 repeats need no lookup")
+
+
 def test_requests_of_verify_count_in_no_hit_rate(cell, monkeypatch):
     monkeypatch.setattr(offloading_engine, "Request", partial(offloading_engine.Request, cache_salt=SALT_PREFIX))
     cell.hold(engine := cell.start(), chunks(160), [160])

@@ -123,6 +123,26 @@ def test_system_prompt_in_the_engines_own_cache_is_a_hot_prefix(cluster: Cluster
 
 
 @pytest.mark.cluster
+def test_hits_without_a_lookup_count_in_the_curve_unless_they_are_covered(cluster: Cluster) -> None:
+    [agent] = cluster.start()
+    client = agent.client()
+    layout = make_layout()
+    cache = client.open(layout)
+    prompt = new_keys(8)
+    cache.match(new_keys(8), deadline_ms=30_000)
+    deadline = time.monotonic() + 30
+    for covered in (True, False, False, False):
+        own_hit = MatchKeys(layout.namespace, [], False, before=prompt, for_peer=True, covered=covered)
+        client.connection(deadline).request(own_hit, Matched, deadline=deadline)
+
+    def curve() -> dict:
+        return json.loads(agent.http("/v1/status")[1])["curve"] or {}
+
+    eventually(lambda: curve().get("lookups") == 4, 30)
+    assert curve()["points"][-1]["hit_rate"] >= 0.75
+
+
+@pytest.mark.cluster
 def test_cell_response_has_all_node_stats_and_transfers(cluster: Cluster) -> None:
     first, second, third = cluster.start(3)
     cluster.connected()

@@ -26,12 +26,15 @@ class PromptListeners(NamedTuple):
         on_lookup: invoked once per use, with all known blocks of the prompt, the first position that was looked up,
             and whether its tokens count. They do not if it repeats another lookup of the same request.
         on_store: invoked before a store that continues a prompt.
-        on_prompt: invoked with the first ``on_lookup`` of a prompt. Another follows if the engine goes on after a miss.
+        on_prompt: invoked with the first ``on_lookup`` of a prompt whose tokens count. Another ``on_lookup`` follows if
+            the engine goes on after a miss.
+        on_own_hit: invoked instead of these for a prompt that the engine has whole, and therefore does not look up.
     """
 
     on_lookup: Callable[[Chain, int, bool], None]
     on_store: Callable[[StoreBatch], None]
     on_prompt: Callable[[Chain], None] = lambda prompt: None
+    on_own_hit: Callable[[Chain], None] = lambda prompt: None
 
 
 @dataclass(slots=True)
@@ -111,7 +114,7 @@ class EnginePrompts:
             return
         prompt = Chain.join(ranges) if len(ranges) > 1 else ranges[0]
         self._listeners.on_lookup(prompt, start, lookup.counts)
-        if not lookup.was_reported:
+        if lookup.counts and not lookup.was_reported:
             lookup.was_reported = True
             self._listeners.on_prompt(prompt)
 

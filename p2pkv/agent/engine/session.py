@@ -211,9 +211,9 @@ class EngineSession:
         elif counted and (kind is not LookupKind.POLL or message.more):  # a repeated batch may start a new prompt
             self._service.stats.record_lookup(message.namespace, found)
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
-        is_own_hit = message.for_peer and message.before and not message.keys
-        if is_own_hit and not layout.window_tokens:  # the engine had every block, so it made no lookup
-            self._context.listeners.on_prompt(Chain.of(message.namespace, message.before))
+        is_own_hit = message.for_peer and message.before and not message.keys and not message.covered
+        if is_own_hit and not layout.window_tokens and self._stands_for_engine(message.namespace, layout):
+            self._context.listeners.on_own_hit(Chain.of(message.namespace, message.before))
         self.pages.on_prefix_hit(message.namespace, message.before)  # its save must follow the pool's decision
 
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:

@@ -70,6 +70,7 @@ class Lookup:
     complete: bool = False
     prefill_weight: int = 1  # the number of requests for which the time of its prefill counts
     reported: set[int] = field(default_factory=set)  # the groups whose hit in the engine's own cache the agent knows
+    queried: set[int] = field(default_factory=set)  # the groups of which a query has been sent
 
     @property
     def pending(self) -> bool:
@@ -271,7 +272,9 @@ class Lookups:
             lookup.reported.add(group)
             size = layout.block_tokens
             blocks = range(self._unneeded[layout.group](lookup.have) // size, lookup.have // size)[:KEYS_MAX]
-            report = MatchKeys(layout.namespace, [], False, before=keys_of(request, layout, blocks), for_peer=True)
+            keys = keys_of(request, layout, blocks)
+            is_covered = group in lookup.queried or request.num_preemptions > 0 or is_from_verify(request)
+            report = MatchKeys(layout.namespace, [], False, before=keys, for_peer=True, covered=is_covered)
             if layout.rank and self._agents is not None:
                 self._agents.lookups.append((layout.rank, report))
             else:
@@ -346,6 +349,7 @@ class Lookups:
                 return "" if isinstance(error, Busy) else "unavailable"
             if shard and self._agents is not None and not lookup.repeated:
                 self._agents.lookups.append((shard, msgspec.structs.replace(query, trace=None)))
+            lookup.queried.add(group)
             if query.before:
                 lookup.reported.add(group)
             del lookup.unsent[group]

@@ -158,6 +158,11 @@ class LookupTable:
             and not (k in request.answers or k in request.deadlines or k in request.failed)
         ]
 
+    def was_queried(self, request_id: str) -> bool:
+        """Return whether any block of a waiting request has been looked up."""
+        request = self._requests.get(request_id)
+        return request is not None and bool(request.answers or request.deadlines)
+
     def expects_response(self) -> bool:
         """Return whether a query to the agent is in flight."""
         return bool(self._queries)

@@ -75,6 +75,7 @@ from p2pkv.connectors.vllm.tier.session import SessionOpener, TierSession
 from p2pkv.connectors.vllm.tier.transfers import Transfers
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
 from p2pkv.types import PRIVATE_PREFIX, Layout, Status
+from p2pkv.wire.engine import MatchKeys
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pages import PagesChanged
@@ -385,6 +386,28 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         if request_id not in self._counted_prompts and request_id not in self.synthetic_requests:
             self._counted_prompts.add(request_id)
             self._saved.add_prompt(sources)
+
+    def record_own_hit(self, cached_tokens: int, req_context: ReqContext) -> None:
+        """Send the agent a new prompt that needed no lookup, for its capacity curve and its hot prefixes."""
+        request_id = req_context.req_id
+        is_excluded = request_id in self._counted_prompts or request_id in self.synthetic_requests
+        if is_excluded or self._lookups.was_queried(request_id):
+            return
+        session = self._current_session()
+        connection = self._client.live
+        if session is None or connection is None:
+            return
+        cache = session.caches[self._rate_group]
+        chunk_tokens = cache.layout.block_tokens
+        hashes = []
+        for key, end in internals.positions_in(req_context).items():
+            is_cached_chunk = end <= cached_tokens and end % chunk_tokens == 0
+            if is_cached_chunk and get_offload_group_idx(key) == self._rate_group:
+                hashes.append(get_offload_block_hash(key))
+        if hashes:
+            report = MatchKeys(cache.namespace, [], False, before=hashes[:KEYS_MAX], for_peer=True)
+            with contextlib.suppress(P2PKVError):  # it affects only statistics
+                connection.submit(report, lambda response: None)
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         """End a scheduler step, and drop the lookup results of requests that were scheduled or preempted."""

@@ -80,6 +80,9 @@ class PlannedTier:
     def record_prompt(self, request_id: str, sources: Mapping[TokenSource, int]) -> None:
         """Record the sources of a prompt that vLLM has scheduled for the first time."""
 
+    def record_own_hit(self, cached_tokens: int, req_context: ReqContext) -> None:
+        """Record the cached part of a prompt if it needed no lookup. Call this before :meth:`record_prompt`."""
+
     def record_no_room(self, chunks: int) -> None:
         """Record that cached chunks are recomputed because the CPU pool had no room for them."""
 
@@ -388,8 +391,14 @@ class LoadPlanner:
         progress = self._requests.get(request_id)
         saved_tokens = 0 if progress is None else self._record_saved(progress)
         request = self._vllm.request(request_id)
-        if request is not None:
-            self._own_tiers[0].record_prompt(request_id, prompt_sources(request, {TokenSource.ANY_TIER: saved_tokens}))
+        if request is None:
+            return
+        tier = self._own_tiers[0]
+        sources = prompt_sources(request, {TokenSource.ANY_TIER: saved_tokens})
+        if progress is not None:
+            cached_tokens = sources.total() - sources[TokenSource.COMPUTED]
+            tier.record_own_hit(cached_tokens, context_of(progress.status))
+        tier.record_prompt(request_id, sources)
 
     def _record_saved(self, progress: _Progress) -> int:
         """Report and return a request's saved tokens. Its hit and the GPU cache's may have changed as it waited."""
