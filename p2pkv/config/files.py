@@ -39,6 +39,14 @@ class SettingValue(NamedTuple):
     source: str = "--set"
 
 
+class YamlProblem(NamedTuple):
+    """A YAML error in the terms of the file's author. ``line`` starts at 1, and is 0 if it is unknown."""
+
+    line: int
+    reason: str
+    hint: str = ""
+
+
 def encoding_of(start: bytes) -> str:
     """Detect a file's text encoding from its first four bytes.
 
@@ -97,6 +105,24 @@ def yaml_mappings(roots: Iterable[Any]) -> Iterator[Any]:
             yield node
 
 
+def yaml_problem(error: yaml.YAMLError, text: str) -> YamlProblem:
+    """Describe an error that the YAML parser raised for ``text``."""
+    import yaml
+
+    if isinstance(error, yaml.reader.ReaderError):
+        number = text.count("\n", 0, error.position) + 1
+        return YamlProblem(number, f"the character U+{error.character:04X} is not allowed")
+    if not isinstance(error, yaml.MarkedYAMLError):
+        return YamlProblem(0, str(error))
+    mark = error.problem_mark or error.context_mark
+    number = mark.line + 1 if mark else 0
+    lines = text.splitlines()
+    line = lines[number - 1] if 0 < number <= len(lines) else ""
+    indent = line.removesuffix(line.lstrip())
+    hint = "Indent with spaces, not tabs." if "\t" in indent else ""
+    return YamlProblem(number, str(error.problem), hint)
+
+
 def read(path: str | os.PathLike[str]) -> list[SettingValue]:
     """Return the settings in a YAML or JSON file.
 
@@ -116,17 +142,11 @@ def read(path: str | os.PathLike[str]) -> list[SettingValue]:
     except (RecursionError, ValueError, OverflowError) as error:
         reason = TOO_DEEP if isinstance(error, RecursionError) else str(error)
         raise ConfigError("cannot read the configuration file", path=path, reason=reason) from None
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        number = mark.line + 1 if mark else 0
-        line = text.splitlines()[number - 1] if 0 < number <= len(text.splitlines()) else ""
-        hint = "Indent with spaces, not tabs." if line[: len(line) - len(line.lstrip())].count("\t") else ""
-        raise ConfigError(
-            "configuration file is not YAML", path=path, line=number, reason=error.problem, hint=hint
-        ) from error
     except yaml.YAMLError as error:
-        reason = str(error).replace("\n", " ")
-        raise ConfigError("configuration file is not YAML", path=path, reason=reason) from error
+        problem = yaml_problem(error, text)
+        raise ConfigError(
+            "configuration file is not YAML", path=path, line=problem.line, reason=problem.reason, hint=problem.hint
+        ) from error
 
 
 def _replace_tabs(text: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence
@@ -9,7 +10,16 @@ from copy import deepcopy
 from typing import Final
 
 from p2pkv.cli.manifests.documents import Object, entries, find
-from p2pkv.cli.manifests.engines import CONNECTOR, DYNAMO_VLLM, TRANSFER_OPTION, VLLM, Engine, engine_of
+from p2pkv.cli.manifests.engines import (
+    CONNECTOR,
+    DYNAMO_VLLM,
+    OLDEST_VLLM,
+    SHUTDOWN_OPTION,
+    TRANSFER_OPTION,
+    VLLM,
+    Engine,
+    engine_of,
+)
 from p2pkv.errors import InvalidArgument
 
 NIXL_HOST: Final[Object] = {
@@ -40,6 +50,13 @@ _OPTION_LISTS: Final = re.compile(
 )
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
 _VLLM_IMAGE: Final = re.compile(r"(^|/)vllm-(openai|cpu)[^/]*$")  # their entrypoint is the server
+_VLLM_RELEASE: Final = re.compile(r"(?:^|/)vllm-(?:openai|cpu)[\w-]*:v?(\d{1,4})\.(\d{1,4})\.\d[^/]*$")
+_SHUTDOWN_TIMEOUT: Final = re.compile(
+    r"--shutdown[-_]timeout[=\s\\]+(?:\$[({]?(?P<variable>\w+)(?::?[-=])?)?(?P<seconds>\d*)"
+)
+"""The option with a number, a variable, or a variable and its default, as in ``${NAME:-60}``."""
+_SLEEP: Final = re.compile(r"(?:exec )?(?:\S*/)?sleep (?P<count>\d{1,9}(?:\.\d+)?)(?P<unit>[smh]?) ?;?")
+_UNIT_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600}
 _SHELL_TOKEN: Final = re.compile(
     r"""
       [ \t]++ | \\\n | \#.*+
@@ -76,7 +93,43 @@ def enable_connector(container: Object, warn: Callable[[str], None], *, uses_ent
         engine = _enable_in_arguments(container, warn, uses_entrypoint=uses_entrypoint)
     if engine is DYNAMO_VLLM and "NixlConnector" in str(container) and not find(container, "env", NIXL_HOST["name"]):
         entries(container, "env").append(deepcopy(NIXL_HOST))
+    if engine is not None and _has_unsupported_vllm(container):
+        oldest = ".".join(map(str, OLDEST_VLLM))
+        warn(f"the vLLM of the image {container['image']} is unsupported; use vLLM {oldest} or later")
     return engine
+
+
+def shutdown_timeout_s(container: Object) -> int:
+    """Return the longest shutdown timeout that a container may pass to vLLM, or 0 if none can be read."""
+    words = _arguments(container)
+    position = _script_position(words)
+    script = ""
+    if position is not None:
+        script = words.pop(position)
+        words += [token[0] for tokens in _simple_commands(script) for token in tokens]
+    variables = _variables(container, script)
+    values: list[str] = []
+    for option in _SHUTDOWN_TIMEOUT.finditer(_settings(container, words, script)):
+        values.append(option["seconds"])
+        for assigned in variables.get(option["variable"], "").split():
+            values.append(_literal(assigned).rstrip("}'\""))
+    return max((int(value) for value in values if re.fullmatch("[0-9]{1,9}", value)), default=0)
+
+
+def sleep_duration_s(action: Object) -> int | None:
+    """Return the duration of a hook's ``exec`` action, or None unless its command only sleeps."""
+    words = _arguments(action)
+    position = _script_position(words)
+    command = " ".join(words) if position is None else words[position]
+    sleep = _SLEEP.fullmatch(" ".join(command.split()))
+    if sleep is None:
+        return None
+    return math.ceil(float(sleep["count"]) * _UNIT_S[sleep["unit"]])
+
+
+def _has_unsupported_vllm(container: Object) -> bool:
+    release = _VLLM_RELEASE.search(container.get("image") or "")
+    return release is not None and (int(release[1]), int(release[2])) < OLDEST_VLLM
 
 
 def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> Engine | None:
@@ -92,7 +145,7 @@ def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses
     if nixl_at is not None:
         _replace_argument(container, nixl_at, _combined(arguments[nixl_at], quote=""))
         return engine
-    options = _missing_options(engine, settings, warn)
+    options = _missing_options(engine, container, settings, warn)
     if options:
         entries(container, "args").extend(options)
     return engine
@@ -117,7 +170,7 @@ def _enable_in_script(container: Object, position: int, warn: Callable[[str], No
             replaced = tokens[nixl_at]
             replacement = _combined(replaced[0], quote="'")
         else:
-            options = _missing_options(engine, settings, warn)
+            options = _missing_options(engine, container, settings, warn)
             if is_evaluated:  # the shell parses them twice
                 options = list(map(shlex.quote, options))
             replaced = tokens[-1]
@@ -236,7 +289,7 @@ def _combined(word: str, quote: str) -> str:
     return f"{option}{quote}{_MULTI_START}{quote}{value}{quote}{_MULTI_END}{quote}"
 
 
-def _missing_options(engine: Engine, settings: str, warn: Callable[[str], None]) -> list[str]:
+def _missing_options(engine: Engine, container: Object, settings: str, warn: Callable[[str], None]) -> list[str]:
     given = set(_given_options(settings))
     conflicts = sorted(given.intersection(engine.conflicts))
     if conflicts and _CONNECTED.search(settings):
@@ -250,7 +303,11 @@ def _missing_options(engine: Engine, settings: str, warn: Callable[[str], None])
         )
     if engine is DYNAMO_VLLM and _DECODE.search(settings):
         warn(f"this decode worker has no NixlConnector in {TRANSFER_OPTION}, so it prefills each prompt again")
+    if _has_unsupported_vllm(container):
+        given.add(SHUTDOWN_OPTION)  # that vLLM may refuse it
     if "--config" in given:
         warn("the added options override any connector in its --config file")
-        given.add("--shutdown-timeout")  # the file may allow more time
+        if engine is VLLM and SHUTDOWN_OPTION not in given:
+            warn("set shutdown-timeout in its --config file, and allow for it in terminationGracePeriodSeconds")
+        given.add(SHUTDOWN_OPTION)  # the file may allow more time
     return [word for option in engine.options if option[0] not in given for word in option]

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import yaml
 
-from p2pkv.config.files import TOO_DEEP, decode, yaml_mappings
+from p2pkv.config.files import TOO_DEEP, decode, yaml_mappings, yaml_problem
 from p2pkv.errors import InvalidArgument
 
 Object = dict[str, Any]
@@ -19,18 +19,39 @@ DEPTH_MAX: Final = 100
 """The deepest nesting of a manifest. Writing YAML takes several stack frames per level."""
 SERVER_FIELDS: Final = ("creationTimestamp", "generation", "managedFields", "resourceVersion", "uid")
 SERVER_ANNOTATIONS: Final = ("kubectl.kubernetes.io/last-applied-configuration", "deployment.kubernetes.io/revision")
+DIGITS_MAX: Final = 100
+"""The longest integer. Those of Kubernetes have at most 64 bits, and Python refuses to convert very long ones."""
+_TOO_LONG: Final = f"an integer has more than {DIGITS_MAX} digits; quote it if it is text"
 _TAG: Final = "tag:yaml.org,2002:"
 
 
 class _Loader(yaml.SafeLoader):
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         """Read dates, ``=`` and ``1:30`` as text, and ``0o644`` as a number."""
-        if isinstance(node, yaml.ScalarNode):
-            if node.tag in (_TAG + "timestamp", _TAG + "value") or ":" in node.value:
-                return node.value
-            if not node.style and re.fullmatch("0o[0-7]+", node.value):
-                return int(node.value, 8)
-        return super().construct_object(node, deep)
+        tag = node.tag.replace(_TAG, "!!")
+        if not isinstance(node, yaml.ScalarNode):
+            return super().construct_object(node, deep)
+        if tag in ("!!timestamp", "!!value") or ":" in node.value:
+            return node.value
+        is_octal = not node.style and re.fullmatch("0o[0-7]+", node.value)
+        if (is_octal or tag == "!!int") and len(node.value) > DIGITS_MAX:
+            raise yaml.MarkedYAMLError(problem=_TOO_LONG, problem_mark=node.start_mark)
+        if is_octal:
+            return int(node.value, 8)
+        try:
+            return super().construct_object(node, deep)
+        except (ValueError, LookupError):
+            raise yaml.MarkedYAMLError(
+                problem=f"the value is not a valid {tag}", problem_mark=node.start_mark
+            ) from None
+
+    def scan_flow_scalar(self, style: str) -> Any:
+        """Read quoted text, and report an escape beyond Unicode as a YAML error."""
+        start = self.get_mark()
+        try:
+            return super().scan_flow_scalar(style)
+        except (ValueError, OverflowError):
+            raise yaml.MarkedYAMLError(problem="an escape is not a Unicode character", problem_mark=start) from None
 
 
 class _Dumper(yaml.SafeDumper):
@@ -48,12 +69,18 @@ def load(data: bytes, name: str) -> list[Object]:
     Raises:
         InvalidArgument, ConfigError: this is not a manifest.
     """
+    text = decode(data, name)
+    hint = "Render templates first, for example with helm template." if "{{" in text else ""
     try:
-        documents = _parse(decode(data, name))
+        documents = _parse(text)
         _check_depth(documents)
-    except (yaml.YAMLError, ValueError, TypeError, LookupError, RecursionError) as error:
+    except yaml.YAMLError as error:
+        problem = yaml_problem(error, text)
+        raise InvalidArgument(
+            "cannot read the manifest", path=name, line=problem.line, reason=problem.reason, hint=problem.hint or hint
+        ) from None
+    except (ValueError, TypeError, LookupError, RecursionError) as error:
         reason = TOO_DEEP if isinstance(error, RecursionError) else " ".join(str(error).split())
-        hint = "Render templates first, for example with helm template." if b"{{" in data else ""
         raise InvalidArgument("cannot read the manifest", path=name, reason=reason, hint=hint) from None
     objects: list[Any] = []
     for document in filter(None, documents):
@@ -73,13 +100,19 @@ def load(data: bytes, name: str) -> list[Object]:
 
 def _parse(text: str) -> list[Any]:
     try:
-        return [json.loads(text)]
+        return [json.loads(text, parse_int=_json_integer)]
     except json.JSONDecodeError:
         roots = list(yaml.compose_all(text, _Loader))
     scalars = (node for each in yaml_mappings(roots) for _, node in each.value if node.id == "scalar")
     if sum(len(node.value) for node in scalars) > BYTES_MAX:
         raise ValueError(f"it has more than {BYTES_MAX} bytes once its aliases are expanded")
     return [_unshared(_Loader("").construct_document(root)) for root in roots]
+
+
+def _json_integer(digits: str) -> int:
+    if len(digits) > DIGITS_MAX:
+        raise ValueError(_TOO_LONG)
+    return int(digits)
 
 
 def _check_depth(value: Any, depth: int = 0) -> None:
@@ -101,7 +134,10 @@ def _unshared(value: Any) -> Any:
 def dump(objects: list[Object], *, as_json: bool) -> str:
     """Return a manifest of YAML documents, or one JSON list."""
     if as_json:
-        return json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=2) + "\n"
+        try:
+            return json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=2) + "\n"
+        except TypeError:
+            raise InvalidArgument("cannot print a !!set or !!binary value as JSON", hint="Omit --json.") from None
     return yaml.dump_all(_unshared(objects), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 20)
 
 

@@ -8,6 +8,9 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 TRANSFER_OPTION: Final = "--kv-transfer-config"
+SHUTDOWN_OPTION: Final = "--shutdown-timeout"
+OLDEST_VLLM: Final = (0, 31)
+"""A copy of the connectors' ``versions.OLDEST``, whose module imports vLLM. A test keeps the two equal."""
 
 
 class Exclusion(NamedTuple):
@@ -55,7 +58,7 @@ VLLM: Final = Engine(
     (
         ("--enable-prompt-tokens-details",),
         # Without it, a stop loses the blocks that only the GPU holds. A pod's default grace period is 30 s.
-        ("--shutdown-timeout", "25"),
+        (SHUTDOWN_OPTION, "25"),
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
     "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",

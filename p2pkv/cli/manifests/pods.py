@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from p2pkv.cli.manifests.command_lines import shutdown_timeout_s, sleep_duration_s
 from p2pkv.cli.manifests.documents import Object, entries, find, section
 from p2pkv.errors import InvalidArgument
 
@@ -16,6 +17,9 @@ PRE_STOP_S: Final = 45
 Cluster DNS may cache the pod's address for 30 s, and routers resolve it every 5 s. The rest is for the last requests.
 """
 DEFAULT_GRACE_S: Final = 30
+EXIT_S: Final = 5
+"""Time in seconds for an engine's processes to exit after its shutdown timeout."""
+GRACE_FIELD: Final = "terminationGracePeriodSeconds"
 
 
 def connect_container(pod: Object, container: Object, *, image: str, socket_volume: Object, group: int) -> None:
@@ -35,10 +39,34 @@ def connect_container(pod: Object, container: Object, *, image: str, socket_volu
 
 
 def delay_stop(pod: Object, container: Object) -> None:
-    """Keep a terminating engine serving until routers stop choosing it, unless it has its own hook."""
-    if not section(container, "lifecycle").get("preStop"):
-        container["lifecycle"]["preStop"] = {"exec": {"command": ["sleep", str(PRE_STOP_S)]}}
-        pod["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", DEFAULT_GRACE_S) + PRE_STOP_S
+    """Keep a terminating engine serving until routers stop choosing it, unless it has its own hook.
+
+    Raise the grace period to cover the hook and the engine's shutdown, if the hook's duration can be read.
+    """
+    lifecycle = section(container, "lifecycle")
+    if not lifecycle.get("preStop"):
+        lifecycle["preStop"] = {"exec": {"command": ["sleep", str(PRE_STOP_S)]}}
+        pod[GRACE_FIELD] = _grace_s(pod) + PRE_STOP_S
+    hook_s = _hook_duration_s(lifecycle["preStop"])
+    if hook_s is None:
+        return
+    needed_s = hook_s + shutdown_timeout_s(container) + EXIT_S
+    if _grace_s(pod) < needed_s:
+        pod[GRACE_FIELD] = needed_s
+
+
+def _grace_s(pod: Object) -> int:
+    grace_s: int | None = pod.get(GRACE_FIELD)
+    return DEFAULT_GRACE_S if grace_s is None else grace_s
+
+
+def _hook_duration_s(hook: Object) -> int | None:
+    match hook:
+        case {"sleep": {"seconds": int(seconds)}}:
+            return seconds
+        case {"exec": {"command": list()} as action}:
+            return sleep_duration_s(action)
+    return None
 
 
 def set_default(container: Object, name: str, value: str) -> None:

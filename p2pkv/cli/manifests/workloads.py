@@ -11,6 +11,7 @@ from typing import Final
 from p2pkv.cli.manifests import dynamo, restricted
 from p2pkv.cli.manifests.command_lines import Excluded, enable_connector
 from p2pkv.cli.manifests.documents import Object, pod_specs
+from p2pkv.cli.manifests.field_types import type_errors
 from p2pkv.cli.manifests.pods import connect_container, delay_stop
 from p2pkv.errors import InvalidArgument
 
@@ -47,10 +48,7 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
         except InvalidArgument as error:
             raise InvalidArgument(f"cannot connect {workload.label}: {error.message}", hint=error.hint) from None
         except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
-            hint = "kubectl apply --dry-run=server names the field."
-            raise InvalidArgument(
-                f"{workload.label} has a missing or malformed field", reason=error, hint=hint
-            ) from None
+            raise _malformed(workload.label, each, error) from None
         excluded += workload.excluded
     if not connected and excluded:
         raise InvalidArgument(f"cannot connect {excluded[0]}")
@@ -62,6 +60,18 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
             hint="It needs a pod spec. If a script or the image starts the engine, name its --container.",
         )
     return [*added.values(), *(each for each in objects if _identity(each) not in added)]
+
+
+def _malformed(label: str, source: Object, error: Exception) -> InvalidArgument:
+    """Return the error for an object that could not be changed. It names the field if that is possible."""
+    message = f"{label} has a missing or malformed field"
+    hint = "kubectl apply --dry-run=server names the field."
+    if isinstance(error, KeyError):
+        return InvalidArgument(message, reason=f"{error.args[0]} is missing", hint=hint)
+    reason = next(type_errors(source), None)
+    if reason is None:
+        return InvalidArgument(message, hint=hint)
+    return InvalidArgument(message, reason=reason)
 
 
 class _Workload:

@@ -10,6 +10,7 @@ import yaml
 
 from p2pkv import __version__
 from p2pkv.cli import main
+from p2pkv.cli.manifests.engines import OLDEST_VLLM
 from p2pkv.cli.manifests.pods import DEFAULT_GRACE_S, PRE_STOP_S
 from p2pkv.scheduler.engines.fleet import DNS_INTERVAL_S
 
@@ -160,7 +161,19 @@ def test_a_named_container_gets_the_mounts_and_a_warning(connect):
         (deployment(args=["$(X)"], env=[{"name": "X", "value": "--kv-transfer-config={}"}]), [], "already has"),
         (deployment(command=["sh", "-c", "PYTHONPATH=/a vllm serve"]), [], "replaces PYTHONPATH"),
         (deployment(env=[{"name": "PYTHONPATH", "valueFrom": {"a": 1}}]), [], "valueFrom"),
-        (deployment(env={"A": "b"}), [], "malformed field"),
+        (deployment(env={"A": "b"}), [], "spec.template.spec.containers[0].env must be a list"),
+        (deployment(env=["A=b"]), [], "env[0] must be a mapping"),
+        (deployment(image=1), [], "image must be a string"),
+        (deployment(volumeMounts=[{"name": "a"}]), [], "mountPath is missing"),
+        (deployment({"terminationGracePeriodSeconds": "x"}), [], "terminationGracePeriodSeconds must be an integer"),
+        (deployment(workingDir=b"a"), ["--json"], "!!binary value as JSON"),
+        ("a: !!bool maybe", [], "not a valid !!bool"),
+        ("a: !!int ''", [], "not a valid !!int"),
+        ('a: "\\UFFFFFFFF"', [], "not a Unicode character"),
+        ("a: b\x01", [], "U+0001 is not allowed"),
+        ("a:\n\tb: c", [], "Indent with spaces"),
+        pytest.param('{"a": ' + "9" * 5000 + "}", [], "more than 100 digits", id="long JSON integer"),
+        pytest.param("a: 0x" + "f" * 5000, [], "more than 100 digits", id="long YAML integer"),
         (deployment(), ["--restricted"], "--namespace"),
         (deployment({"hostIPC": True}), ["--restricted", "-n", "a"], "forbids hostIPC"),
         ("name: {{ .Release.Name }}", [], "helm template"),
@@ -183,6 +196,60 @@ def test_pre_stop_hooks_outlast_cached_dns():
 
 
 def test_a_config_file_keeps_its_shutdown_timeout(connect):
-    engine, _ = pod_of(connect(deployment(args=["m", "--config", "/etc/vllm.yaml"])).out)["containers"]
+    printed = connect(deployment(args=["m", "--config", "/etc/vllm.yaml"]))
+    engine, _ = pod_of(printed.out)["containers"]
+    assert "set shutdown-timeout in its --config file" in printed.err
     assert "--kv-transfer-config" in engine["args"]
     assert "--shutdown-timeout" not in engine["args"]
+
+
+def pre_stop(*command):
+    return {"lifecycle": {"preStop": {"exec": {"command": list(command)}}}}
+
+
+@pytest.mark.parametrize(
+    ("container", "grace_s", "expected_s"),
+    [
+        ({}, None, 75),
+        ({}, 10, 75),
+        ({}, 600, 645),
+        ({"args": ["--shutdown-timeout", "300"]}, None, 350),
+        ({"args": ["--shutdown_timeout=300"]}, None, 350),
+        ({"args": ["--shutdown-timeout", "$(T)"], "env": [{"name": "T", "value": "300"}]}, None, 350),
+        ({"command": ["sh", "-c", 'vllm serve --shutdown-timeout \\\n "${T:-300}"']}, None, 350),
+        ({"command": ["sh", "-c", "T=300; vllm serve --shutdown-timeout $T"]}, None, 350),
+        ({"command": ["sh", "-c", "vllm serve # --shutdown-timeout 300"]}, None, 75),
+        (pre_stop("sleep", "120"), 125, 150),
+        (pre_stop("sleep", "120"), 600, 600),
+        (pre_stop("/bin/sh", "-c", "sleep 2m"), None, 150),
+        ({"lifecycle": {"preStop": {"sleep": {"seconds": 120}}}}, 125, 150),
+        (pre_stop("sh", "-c", "/drain.sh; sleep 120"), 10, 10),
+        ({"lifecycle": {"preStop": {"httpGet": {"path": "/drain"}}}}, 10, 10),
+    ],
+)
+def test_the_grace_period_covers_the_hook_and_the_shutdown(connect, container, grace_s, expected_s):
+    once = connect(deployment({"terminationGracePeriodSeconds": grace_s}, **container)).out
+    assert pod_of(once)["terminationGracePeriodSeconds"] == expected_s
+    assert connect(once).out == once
+
+
+@pytest.mark.parametrize("command", [["vllm", "serve"], ["sh", "-c", "vllm serve"]])
+@pytest.mark.parametrize(
+    ("image", "is_unsupported"),
+    [
+        ("vllm/vllm-openai:v0.10.0", True),
+        ("mirror:5000/vllm-cpu-release-repo:v0.9.2-x86@sha256:00", True),
+        ("vllm/vllm-openai:v0.31.0", False),
+        ("vllm/vllm-openai:v1.0.0", False),
+        ("team/server:v0.10.0", False),
+    ],
+)
+def test_an_unsupported_vllm_gets_a_warning_and_no_shutdown_timeout(connect, command, image, is_unsupported):
+    printed = connect(deployment(image=image, command=command))
+    assert ("is unsupported" in printed.err) == is_unsupported
+    assert ("--shutdown-timeout" in printed.out) != is_unsupported
+
+
+def test_the_oldest_vllm_is_that_of_the_connectors():
+    versions = Path(__file__).parents[3] / "p2pkv/connectors/vllm/common/versions.py"
+    assert f"OLDEST: Final = {OLDEST_VLLM}" in versions.read_text()
