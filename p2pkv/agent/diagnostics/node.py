@@ -194,7 +194,8 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
         peer = plane.config.peer
         has_discovery = peer.seeds or peer.dns or peer.zeroconf
         todo = CLUSTER if has_discovery else "List other agents in peer.seeds or peer.dns (docs/runbook.md)."
-        yield Finding("alone", WARNING if has_discovery else NOTE, "no other agent is known: nothing is shared", todo)
+        text = "no other agent is known: this node's engines share blocks with each other, but not with peers"
+        yield Finding("alone", WARNING if has_discovery else NOTE, text, todo)
     rdma_peers = sum(peer.alive and "rdma" in peer.card.transports for peer in peers)
     transports = plane.transfers.transports
     why = transports.why_no_nixl

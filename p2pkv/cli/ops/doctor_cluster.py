@@ -33,7 +33,6 @@ def _nodes(report: dict[str, Any]) -> list[str]:
             f"{prefix}{plain(row['version']):<10}{plain(row['state']):<10}{figures[0]:>9}{figures[1]:>10}{figures[2]:>7}"
         )
     unreachable = sum(bool(row["why"]) for row in report["nodes"])
-    return [
-        *lines,
-        f"{node_text(report)} queried {len(report['nodes'])} nodes; {len(report['nodes']) - unreachable} responded.",
-    ]
+    queried = len(report["nodes"])
+    noun = "node" if queried == 1 else "nodes"
+    return [*lines, f"{node_text(report)} queried {queried} {noun}; {queried - unreachable} responded."]

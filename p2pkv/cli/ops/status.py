@@ -174,7 +174,7 @@ def _reads_text(report: dict[str, Any]) -> str:
     got = report["got"]
     requested = sum(got.values())
     if not requested:
-        return "no blocks requested on this node yet"
+        return "no blocks requested on this node yet, not counting p2pkv verify"
     remote = "peers or shared storage" if report.get("shared_storage") else "peers"
     unserved = requested - got["local"] - got["peer"]
     return f"blocks since startup: {got['local']:,} local, {got['peer']:,} from {remote}, {unserved:,} not served"
