@@ -123,7 +123,7 @@ def words(text: str, limit: int = TOKENS_MAX) -> list[str]:
     input.
 
     Raises:
-        InvalidArgument: the list is empty, has more than ``limit`` items, or is too large.
+        InvalidArgument: the list has more than ``limit`` items, or is too large.
     """
     if text == "-":
         data = sys.stdin.buffer.read(STDIN_BYTES_MAX + 1) if sys.stdin else b""
@@ -131,8 +131,6 @@ def words(text: str, limit: int = TOKENS_MAX) -> list[str]:
             raise InvalidArgument("standard input is too large", limit=f"{STDIN_BYTES_MAX >> 20} MiB")
         text = decode(data, "standard input")
     items = [each[0] for each in itertools.islice(re.finditer(r"""[^\s,;\[\]"']+""", text), limit + 1)]
-    if not items:
-        raise InvalidArgument("the list of tokens or hashes is empty", hint="Give at least one token ID or block hash.")
     if len(items) > limit:
         raise InvalidArgument("the list has too many items", limit=limit)
     if max(map(len, items), default=0) > ITEM_CHARS_MAX:

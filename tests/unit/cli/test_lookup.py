@@ -14,12 +14,6 @@ def test_tokens_may_be_a_list(text: str) -> None:
     assert prompt_fields(text, None, hashes_as="hashes") == {"token_ids": [1, 2, 3]}
 
 
-@pytest.mark.parametrize(("tokens", "hashes"), [("[]", None), ("", None), (None, "[[ ]]\n")])
-def test_an_empty_list_is_rejected(tokens: str | None, hashes: str | None) -> None:
-    with pytest.raises(InvalidArgument, match="is empty"):
-        prompt_fields(tokens, hashes, hashes_as="hashes")
-
-
 def test_hashes_accept_hex_or_event_integers() -> None:
     texts = ["0123456789abcdef", "1234567890123456"]
     assert prompt_fields(None, str(texts), hashes_as="hashes") == {"hashes": texts}
