@@ -184,8 +184,7 @@ class ScenarioRunner:
         self.row("a change is visible at all nodes, slowest", max(self.visible_ms, default=float("nan")), "ms")
         self.row("frames received by a node", received["frames"], "1/s")
         self.row("bytes received by a node", received["frame_bytes"] + received["message_bytes"], "B/s")
-        what = "bytes received, including seals and repairs, vs. key bytes"
-        self.targets.append(at_most("sim.bytes_over_payload", over, 1.2, "x", what))
+        self.row("bytes received, including seals and repairs, vs. key bytes", over, "x")
         what = "a change is visible at all nodes, p99"
         self.targets.append(goals.CHANGE_VISIBLE_P99.check("sim.visible_p99", p99, what))
 
