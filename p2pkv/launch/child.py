@@ -261,7 +261,12 @@ class Child:
 
     def tail(self) -> str:
         """Return the end of the child's log."""
-        return log_tail(self.log) if self.log else "see its messages on standard error"
+        if self.log is None:
+            return "see its messages on standard error"
+        try:
+            return log_tail(self.log)
+        except FileNotFoundError:  # a closed cluster has removed its directory
+            return f"its log {self.log} no longer exists"
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float, tick: Callable[[], None] = lambda: None) -> None:
         """Poll ``ready`` until it returns True, as long as the child is running.

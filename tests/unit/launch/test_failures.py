@@ -12,6 +12,13 @@ def test_failed_start_shows_the_agents_error(tmp_path):
         agent.wait_started()
 
 
+def test_removed_log_does_not_hide_a_failure(tmp_path):
+    log = tmp_path / "cat.log"
+    with Child("cat", ["cat"], log) as child:
+        log.unlink()
+        assert child.tail() == f"its log {log} no longer exists"
+
+
 def test_silent_child_times_out():
     with Child("cat", ["cat"], None) as child:
         with pytest.raises(ProcessFailed, match="cat did not respond"):
