@@ -66,7 +66,7 @@ def test_vllm_pauses_sleeps_and_stops(vllm_python, model):
             eventually(lambda: total(scrape(replica.url), "vllm:num_requests_running") == 1, 30.0)
             answers = send_all(pool, router, requests)
             eventually(lambda: metric(router, "engine_waiting") >= other.waiting + len(requests), 30.0)
-            replica.child.process.terminate()
+            replica.child.terminate()
             eventually(lambda: not responds_ok(f"{replica.url}/version"), 60.0)
             replica.child.kill()  # as after a pod's grace period: vLLM sometimes leaves its requests unanswered
             assert [name for name, answer in answers.items() if b'"other"' not in answer.result()[1]] == []
