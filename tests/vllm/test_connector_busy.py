@@ -155,7 +155,11 @@ def test_pending_lookup_briefly_keeps_an_urgent_requests_place(fleet, monkeypatc
     b = fleet.start(B, {"lookup_wait_ms": 0}, scheduling_policy="priority")
     b.add(prompt_of(), priority=-5)
     unimportant = b.add(prompt_of(10), priority=5)  # too short for a lookup
-    b.step()
+    fleet.agents[B].stop_tree()  # or it could answer the lookup within the step
+    try:
+        b.step()
+    finally:
+        fleet.agents[B].continue_tree()
     assert unimportant.is_finished() == overtakes
     b.computes()
     assert unimportant.is_finished()
