@@ -66,7 +66,7 @@ def assert_hit(response, bytes_per_s):
 def test_a_prompt_that_left_the_gpu_hits_in_host_memory(launcher, tmp_path, monkeypatch, cache):
     monkeypatch.setattr(pace, "HOST_COPY_BYTES_PER_S", 10e9)  # so that no other delay could explain the TTFT
     with one_node(launcher, tmp_path, cache) as nodes:
-        for number in range(5):
+        for number in range(7):  # after fewer, lazy-offload still has part of the first prompt on the GPU
             ask(nodes, number)
         assert_hit(ask(nodes, 0), pace.HOST_COPY_BYTES_PER_S)
 
