@@ -40,7 +40,7 @@ FLEET: Final[Mapping[str, Goal]] = {
     "fleet.capacity-host.p2pkv-router.overload": Goal(">=", 1.3, "x", tolerance=0.09),  # 1.33, 1.65, 1.43
     # The overload throughput over the system's own peak.
     "fleet.capacity-host.p2pkv-router.overload_share": Goal(">=", 0.8, "x", tolerance=0.05),  # 1.00, 1.00, 0.85
-    # TTFT over the best rival's. The comments have the 90 % interval, which spans 5.84 standard errors.
+    # TTFT over the best rival's. The comments have 1.3.0's 90 % interval, which spans 5.84 standard errors.
     "fleet.steady.p2pkv-router.ttft_mean": Goal("<=", 1.0, "x", tolerance=0.04),  # 0.82 to 1.04
     "fleet.busy.p2pkv-router.ttft_mean": Goal("<=", 0.6, "x", tolerance=0.03),  # 0.72 to 0.88
     "fleet.busy.p2pkv-router.ttft_p95": Goal("<=", 0.6, "x", tolerance=0.11),  # 0.23 to 0.88
