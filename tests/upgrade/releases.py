@@ -10,7 +10,14 @@ import pytest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-RELEASED = {"0.1.0": "b46ba25", "1.0.0": "80344df", "1.1.0": "b0e1631", "1.2.0": "387f9c8f", "1.3.0": "009f2e1e"}
+RELEASED = {
+    "0.1.0": "b46ba25",
+    "1.0.0": "80344df",
+    "1.1.0": "b0e1631",
+    "1.2.0": "387f9c8f",
+    "1.3.0": "009f2e1e",
+    "1.4.0": "b0cfd414",
+}
 OLD = {"store.prefault": None}
 """Removes the test agents' settings that 0.1.0 lacks."""
 

@@ -7,13 +7,13 @@ import pytest
 
 from p2pkv.wire.engine import PREFILL_REPORTS, Ok, ReportPrefill
 from tests.cluster.agents import eventually
-from tests.upgrade.conftest import since_1_0
+from tests.upgrade.conftest import before_1_4
 from tests.upgrade.releases import agent_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
-@since_1_0
+@before_1_4
 def test_hit_rate_says_that_it_omits_a_released_agent(cluster, released):
     [old] = cluster.start(1, program=agent_of(released))
     [new] = cluster.start(1, seeds=(old.address,))
