@@ -51,6 +51,16 @@ def test_the_chart_refuses_what_the_agent_refuses(setting: str, value: object, r
         ({"config.disk.path": "/var/lib/p2pkv"}, "two volumes", {"config.disk.path": "/var/lib/p2pkv/disk"}),
         ({"config.events.publish": "ipc:///run/a/p2pkv/events"}, "read-only", {"engines.directory": "/run/a/p2pkv"}),
         ({"config.store.extent": "1TiB"}, "one extent", {"config.store.capacity": "1024GiB"}),
+        (
+            {"hostNetwork": True, "config.http.host": "127.0.0.1", "metrics.serviceMonitor.enabled": True},
+            "config.http.host",
+            {"metrics.serviceMonitor.enabled": False},
+        ),
+        (
+            {"config.peer.host": "localhost", "metrics.rules.enabled": True},
+            "P2pkvSeedsRefused",
+            {"config.peer.host": "0.0.0.0"},
+        ),
         ({"resources.limits.cpu": "1500m"}, "resources.requests.cpu", {"resources.requests.cpu": 1.5}),
         (
             {"config.router.tenant_header": "authorization"},

@@ -113,3 +113,16 @@
 {{- fail "minimal.yaml runs agents on every node, where the disk tier of vllm-nvme.yaml would fill the root disk. Use only one of these presets (in an upgrade, with --reset-values), or set nodeSelector" -}}
 {{- end -}}
 {{- end }}
+
+{{- /* Refuse settings with which an alert would fire forever. */}}
+{{- define "p2pkv.checkMonitoring" -}}
+{{- $config := .Values.config -}}
+{{- $metrics := default dict .Values.metrics -}}
+{{- $loopback := "^(127[.].*|localhost|::1)$" -}}
+{{- if and (dig "serviceMonitor" "enabled" false $metrics) (regexMatch $loopback $config.http.host) -}}
+{{- fail "metrics.serviceMonitor: Prometheus cannot scrape agents whose config.http.host is a loopback address. Use 0.0.0.0 behind a firewall, or disable the ServiceMonitor" -}}
+{{- end -}}
+{{- if and (dig "rules" "enabled" false $metrics) (regexMatch $loopback $config.peer.host) -}}
+{{- fail "metrics.rules: agents whose config.peer.host is a loopback address cannot join the cell, so P2pkvSeedsRefused would always fire. Use 0.0.0.0" -}}
+{{- end -}}
+{{- end }}

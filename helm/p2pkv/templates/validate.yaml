@@ -21,6 +21,9 @@ The other templates would treat it as 0: the root user, no memory, port 0. */}}
 {{- if not (regexMatch "P2PKV_(CONFIG|PEER_|HTTP_|ROUTER_|EVENTS_)" (toJson .Values.extraEnv)) }}
 {{- include "p2pkv.checkSettings" . }}
 {{- end }}
+{{- if not (regexMatch "P2PKV_(CONFIG|PEER_HOST|HTTP_HOST)" (toJson .Values.extraEnv)) }}
+{{- include "p2pkv.checkMonitoring" . }}
+{{- end }}
 {{- if not (regexMatch "P2PKV_(CONFIG|POOL_|STORE_)" (toJson .Values.extraEnv)) }}
 {{- include "p2pkv.checkSizes" . }}
 {{- end }}
