@@ -323,6 +323,11 @@ class PeerNetwork:
         """Whether the seeds from DNS have not arrived yet, or may be outdated."""
         return any(source.in_doubt for source in self._named_sources())
 
+    @property
+    def has_unresolved_seeds(self) -> bool:
+        """Whether a seed's name has no address."""
+        return any(source.has_unresolved_names for source in self._named_sources())
+
     def greet(self, addresses: Sequence[str]) -> None:
         """Try to join through addresses for ``peer.purge_s``. They are not seeds, so failures are not reported."""
         for listed in addresses, ():  # the core keeps trying an address that its source has withdrawn

@@ -98,6 +98,13 @@ async def test_missed_writes_are_reported_by_their_share(start: Start) -> None:
         assert found(agent, "too slow") == [("tier-not-written", level) for level in levels]
 
 
+async def test_missed_writes_are_a_note_while_only_new_prompts_arrive(start: Start) -> None:
+    agent, tier = await start()
+    tier.demotion.missed_blocks = MISSED_MIN + 1
+    agent.plane.misses.add_reported(0, {"new": 1_000})
+    assert found(agent, "too slow") == [("tier-not-written", "note")]
+
+
 async def test_writes_that_waited_for_an_allowance_are_not_blamed_on_speed(start: Start) -> None:
     agent, tier = await start()
     tier.demotion.missed_blocks = tier.demotion.missed_while_paused = 3

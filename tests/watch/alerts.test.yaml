@@ -82,6 +82,8 @@ tests:
       - { series: 'p2pkv_evictions_total{instance="a"}', values: "0+600x90" }
       - { series: 'p2pkv_evictions_total{instance="b"}', values: "0+6x90" }
       - { series: 'p2pkv_evictions_total{instance="c"}', values: "0x90" }
+      - { series: 'p2pkv_prompt_tokens_total{instance="c"}', values: "0+1000x90" }
+      - { series: 'p2pkv_computed_tokens_total{instance="c", cause="evicted"}', values: "0+20x90" }
     promql_expr_test:
       - expr: ALERTS{alertname="P2pkvBlocksRejected"}
         eval_time: 25m
@@ -142,3 +144,152 @@ tests:
           - { labels: '{alertname="P2pkvBlocksRejected", instance="a"}', value: 1 }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 70m
+
+  # In the following tests, each query returns the alerts that have fired at any time so far.
+  - name: a new node starts slowly, a replaced pod fails, and another target of a mixed job is down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="cell", instance="old", node="1"}', values: "1x9 stale" }
+      - { series: 'p2pkv_ready{job="cell", instance="old", node="1"}', values: "1x9 stale" }
+      - { series: 'up{job="cell", instance="replacement", node="1"}', values: "_x10 0x50" }
+      - { series: 'up{job="cell", instance="slow", node="2"}', values: "0x20 1x40" }
+      - { series: 'p2pkv_ready{job="cell", instance="slow", node="2"}', values: "_x21 1x40" }
+      - { series: 'up{job="cell", instance="never starts", node="3"}', values: "0x60" }
+      - { series: 'up{job="pods", instance="agent"}', values: "1x9 0x50" }
+      - { series: 'p2pkv_ready{job="pods", instance="agent"}', values: "1x9 stale" }
+      - { series: 'up{job="pods", instance="router"}', values: "1x9 0x50" }
+      - { series: 'up{job="pods", instance="engine"}', values: "1x60" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvAgentDown", alertstate="firing"}[1d]))
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{instance="replacement"}', value: 1 }
+          - { labels: '{instance="agent"}', value: 1 }
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvAgentDown", alertstate="firing"}[1d]))
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{instance="replacement"}', value: 1 }
+          - { labels: '{instance="agent"}', value: 1 }
+          - { labels: '{instance="never starts"}', value: 1 }
+
+  - name: a drain counts only if it is forgotten
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_ready{instance="planned"}', values: "1x9 0x20 1x60" }
+      - { series: 'p2pkv_draining{instance="planned"}', values: "0x9 1x20 0x60" }
+      - { series: 'p2pkv_ready{instance="forgotten"}', values: "1x9 0x80" }
+      - { series: 'p2pkv_draining{instance="forgotten"}', values: "0x9 1x80" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvAgentNotReady", alertstate="firing"}[1d]))
+        eval_time: 60m
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvAgentNotReady", alertstate="firing"}[1d]))
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{instance="forgotten"}', value: 1 }
+
+  - name: a rolling update counts only if it stalls
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_agent_info{job="rolling", instance="a", version="2"}', values: "1x150" }
+      - { series: 'p2pkv_agent_info{job="rolling", instance="b", version="1"}', values: "1x39 stale" }
+      - { series: 'p2pkv_agent_info{job="rolling", instance="b", version="2"}', values: "_x40 1x110" }
+      - { series: 'p2pkv_agent_info{job="rolling", instance="c", version="1"}', values: "1x79 stale" }
+      - { series: 'p2pkv_agent_info{job="rolling", instance="c", version="2"}', values: "_x80 1x70" }
+      - { series: 'p2pkv_agent_info{job="rolling", instance="d", version="1"}', values: "1x119 stale" }
+      - { series: 'p2pkv_agent_info{job="rolling", instance="d", version="2"}', values: "_x120 1x30" }
+      - { series: 'p2pkv_agent_info{job="stalled", instance="a", version="2"}', values: "1x150" }
+      - { series: 'p2pkv_agent_info{job="stalled", instance="b", version="1"}', values: "1x150" }
+    promql_expr_test:
+      - expr: group by (job) (max_over_time(ALERTS{alertname="P2pkvVersionSkew", alertstate="firing"}[1d]))
+        eval_time: 150m
+        exp_samples:
+          - { labels: '{job="stalled"}', value: 1 }
+
+  - name: a large host needs no more free memory than a small one
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_memory_available_bytes{instance="ample"}', values: "4e10x20" }
+      - { series: 'p2pkv_memory_total_bytes{instance="ample"}', values: "2e12x20" }
+      - { series: 'p2pkv_arena_bytes{instance="ample"}', values: "1e12x20" }
+      - { series: 'p2pkv_memory_available_bytes{instance="short"}', values: "4e9x20" }
+      - { series: 'p2pkv_memory_total_bytes{instance="short"}', values: "2e12x20" }
+      - { series: 'p2pkv_arena_bytes{instance="short"}', values: "1e12x20" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvMemoryShort", alertstate="firing"}[1d]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{instance="short"}', value: 1 }
+
+  - name: occasional failed pulls on a quiet node
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_peer_failed_blocks_total{instance="a", reason="connection_lost"}', values: "0x9 500x8 1000x30" }
+      - { series: 'p2pkv_index_promised_blocks_total{instance="a", result="failed"}', values: "0x9 500x8 1000x30" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvPullsFailing", alertstate="firing"}[1d]))
+        eval_time: 50m
+
+  - name: a busy object store fails a few requests
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_shared_errors_total{instance="busy"}', values: "0+6x30" }
+      - { series: 'p2pkv_shared_written_blocks_total{instance="busy"}', values: "0+60000x30" }
+      - { series: 'p2pkv_shared_errors_total{instance="not writable"}', values: "0+6x30" }
+      - { series: 'p2pkv_shared_written_blocks_total{instance="not writable"}', values: "0x30" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvSharedStorageFailing", alertstate="firing"}[1d]))
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{instance="not writable"}', value: 1 }
+
+  - name: unwritten blocks count unless their prompts never return
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_disk_missed_blocks_total{job="ended", instance="ended"}', values: "0+50x60" }
+      - { series: 'p2pkv_disk_written_blocks_total{job="ended", instance="ended"}', values: "0x60" }
+      - { series: 'p2pkv_prompt_tokens_total{job="ended", instance="ended"}', values: "0+1000x60" }
+      - { series: 'p2pkv_computed_tokens_total{job="ended", instance="ended", cause="evicted"}', values: "0+1x60" }
+      - { series: 'p2pkv_disk_missed_blocks_total{job="returning", instance="returning"}', values: "0+50x60" }
+      - { series: 'p2pkv_disk_written_blocks_total{job="returning", instance="returning"}', values: "0x60" }
+      - { series: 'p2pkv_prompt_tokens_total{job="returning", instance="returning"}', values: "0+1000x60" }
+      - { series: 'p2pkv_computed_tokens_total{job="returning", instance="returning", cause="evicted"}', values: "0+100x60" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvTierNotWritten", alertstate="firing"}[1d]))
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{instance="returning"}', value: 1 }
+
+  - name: a joining peer is not hidden
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_peers{instance="joining", state="unreachable"}', values: "0 1 0x20" }
+      - { series: 'p2pkv_peers_hidden{instance="joining"}', values: "0x22" }
+      - { series: 'p2pkv_peers{instance="dead", state="unreachable"}', values: "0 1 0x20" }
+      - { series: 'p2pkv_peers_hidden{instance="dead"}', values: "0 1 0x20" }
+    promql_expr_test:
+      - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvPeersHidden", alertstate="firing"}[1d]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{instance="dead"}', value: 1 }
+
+  - name: a seed is down
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_seeds_refused{job="joined", instance="0", reason="silent"}', values: "1x20" }
+      - { series: 'p2pkv_peers{job="joined", instance="0", state="alive"}', values: "1x20" }
+      - { series: 'p2pkv_ready{job="joined", instance="0"}', values: "1x20" }
+      - { series: 'p2pkv_ready{job="joined", instance="1"}', values: "1x20" }
+      - { series: 'p2pkv_seeds_refused{job="alone", instance="0", reason="silent"}', values: "1x20" }
+      - { series: 'p2pkv_peers{job="alone", instance="0", state="alive"}', values: "0x20" }
+      - { series: 'p2pkv_ready{job="alone", instance="0"}', values: "1x20" }
+      - { series: 'p2pkv_seeds_refused{job="partitioned", instance="0", reason="silent"}', values: "1x20" }
+      - { series: 'p2pkv_peers{job="partitioned", instance="0", state="alive"}', values: "1x20" }
+      - { series: 'p2pkv_ready{job="partitioned", instance="0"}', values: "1x20" }
+      - { series: 'p2pkv_ready{job="partitioned", instance="1"}', values: "1x20" }
+      - { series: 'p2pkv_ready{job="partitioned", instance="2"}', values: "1x20" }
+    promql_expr_test:
+      - expr: group by (job) (max_over_time(ALERTS{alertname="P2pkvSeedsRefused", alertstate="firing"}[1d]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{job="alone"}', value: 1 }
+          - { labels: '{job="partitioned"}', value: 1 }

@@ -32,6 +32,12 @@ def program(name: str) -> str:
     return path
 
 
+def promtool(*arguments: str | Path) -> None:
+    """Run promtool, and fail the test with its output if it reports an error."""
+    done = subprocess.run([program("promtool"), *arguments], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def alerts() -> list[dict[str, Any]]:
     """Return the chart's alerting rules."""
     return [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from tests.cluster.blocks import blocks_of, new_keys
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess
 from tests.watch.pages import PAGE, documented
-from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program
+from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program, promtool
 
 DASHBOARDS = sorted((FILES / "dashboards").glob("*.json"))
 RARE = (
@@ -31,11 +30,6 @@ def queries(dashboard: Path) -> Iterator[str]:
     for panel in json.loads(dashboard.read_text())["panels"]:
         for target in panel.get("targets", ()):
             yield target["expr"]
-
-
-def promtool(*arguments: str | Path) -> None:
-    done = subprocess.run([program("promtool"), *arguments], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_promtool_accepts_the_rules() -> None:

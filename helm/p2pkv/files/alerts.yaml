@@ -1,11 +1,17 @@
 # Alerts on p2pkv's metrics (docs/metrics.md), for Prometheus' rule_files or a PrometheusRule. Each has an entry in
-# docs/runbook.md under its name.
+# docs/runbook.md under its name. An alert means a loss or a fault: none fires in a healthy cell, however full its tiers are.
 groups:
   - name: p2pkv.agents
     rules:
       - alert: P2pkvAgentDown
-        # Matches every job that has agents, whatever its name.
-        expr: up == 0 and on (job) group by (job) (last_over_time(p2pkv_ready[1d]))
+        # A target that was never scraped counts only in a job that has nothing but agents. It then counts at once if it
+        # replaces its node's agent, and otherwise after 30 minutes, because a new node first allocates its arena.
+        expr: |
+          (up == 0 and on (job, instance) last_over_time(p2pkv_ready[1d]))
+            or (
+              (up == 0 and on (job, node) last_over_time(p2pkv_ready[1d]))
+                or (up == 0 and up offset 30m and on (job) last_over_time(p2pkv_ready[1d]))
+            ) unless on (job) (up == 1 unless on (job, instance) p2pkv_ready)
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -13,26 +19,31 @@ groups:
           description: Its engines recompute every prefix, and peers cannot fetch its blocks.
           runbook_url: docs/runbook.md#p2pkv-agent-down
       - alert: P2pkvAgentNotReady
-        expr: p2pkv_ready == 0
+        # A drain is planned. It counts only if it is left in place for an hour.
+        expr: p2pkv_ready == 0 unless (p2pkv_draining == 1 unless p2pkv_draining offset 1h == 1)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The p2pkv agent {{ $labels.instance }} is not ready."
-          description: It is starting, draining or failing. /readyz reports the state.
+          description: It is starting or failing, or was drained over an hour ago. /readyz reports the state.
           runbook_url: docs/runbook.md#p2pkv-agent-not-ready
       - alert: P2pkvVersionSkew
-        expr: count by (job) (count by (job, version) (p2pkv_agent_info)) > 1
+        # A large cell's rolling update takes hours. It is making progress while a version loses agents.
+        expr: |
+          count by (job) (count by (job, version) (p2pkv_agent_info)) > 1
+            unless on (job) count by (job, version) (p2pkv_agent_info) < count by (job, version) (p2pkv_agent_info offset 5m)
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "Agents of {{ $labels.job }} have run {{ $value }} versions of p2pkv for an hour."
-          description: An upgrade is incomplete. Agents of different versions may not share blocks.
+          description: An upgrade has stalled. Finish it, or roll it back.
           runbook_url: docs/runbook.md#p2pkv-version-skew
       - alert: P2pkvMemoryShort
         # Relative to the memory outside the preallocated arena. Reserved huge pages do not count toward a pod's limit.
         expr: |
           p2pkv_memory_available_bytes
             / (p2pkv_memory_total_bytes - p2pkv_arena_bytes > 0 or p2pkv_memory_total_bytes > 0) < 0.05
+            and p2pkv_memory_available_bytes < 16 * 2^30
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -78,10 +89,11 @@ groups:
           description: No engine received them. Memory or a NIC is failing, on this node or a peer.
           runbook_url: docs/runbook.md#p2pkv-blocks-rejected
       - alert: P2pkvPullsFailing
-        # Relative to the blocks requested from peers. Evicted blocks and busy responses do not count as failures.
+        # Relative to the blocks requested from peers. Evicted blocks and busy responses do not count as failures. The window is
+        # shorter than `for`, so that one pull from a restarting peer does not fire on a quiet node.
         expr: |
-          sum without (reason) (rate(p2pkv_peer_failed_blocks_total{reason!~"gone|busy"}[10m]))
-            / (sum without (result) (rate(p2pkv_index_promised_blocks_total[10m])) > 0) > 0.1
+          sum without (reason) (rate(p2pkv_peer_failed_blocks_total{reason!~"gone|busy"}[5m]))
+            / (sum without (result) (rate(p2pkv_index_promised_blocks_total[5m])) > 0) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -89,13 +101,17 @@ groups:
           description: p2pkv_peer_failed_blocks_total gives the reasons.
           runbook_url: docs/runbook.md#p2pkv-pulls-failing
       - alert: P2pkvArenaFull
-        # Block count divided by eviction rate is the average residence time.
-        expr: p2pkv_blocks / (rate(p2pkv_evictions_total[15m]) > 0) < 600
+        # Block count divided by eviction rate is the average residence time. A short one is a loss only if the evicted
+        # prompts return, which they may do on any node.
+        expr: |
+          p2pkv_blocks / (rate(p2pkv_evictions_total[15m]) > 0) < 600
+            and on (job) sum by (job) (rate(p2pkv_computed_tokens_total{cause="evicted"}[15m]))
+              / sum by (job) (rate(p2pkv_prompt_tokens_total[15m])) > 0.01
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "The arena of {{ $labels.instance }} is full: blocks are evicted after {{ $value | humanizeDuration }}."
-          description: Blocks are evicted before they can be reused. Unless p2pkv status reports pool-throttled, raise store.capacity.
+          description: Engines recompute evicted prompts. Unless p2pkv status reports pool-throttled, raise store.capacity.
           runbook_url: docs/runbook.md#p2pkv-arena-full
 
   - name: p2pkv.tiers
@@ -110,7 +126,12 @@ groups:
           description: Engines recompute the blocks that it should hold. p2pkv status names the device and the error.
           runbook_url: docs/runbook.md#p2pkv-disk-failing
       - alert: P2pkvSharedStorageFailing
-        expr: increase(p2pkv_shared_errors_total[5m]) > 0 or increase(p2pkv_shared_bad_blocks_total[5m]) > 0
+        # A busy object store fails a few requests in normal operation. If reads or writes keep failing, the agent stops writing.
+        expr: |
+          (
+            increase(p2pkv_shared_errors_total[5m]) > 0
+              unless rate(p2pkv_shared_errors_total[5m]) < 0.001 * rate(p2pkv_shared_written_blocks_total[5m])
+          ) or increase(p2pkv_shared_bad_blocks_total[5m]) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -118,9 +139,13 @@ groups:
           description: Engines recompute the blocks that it should hold. p2pkv status shows the error.
           runbook_url: docs/runbook.md#p2pkv-shared-storage-failing
       - alert: P2pkvTierNotWritten
+        # Unwritten blocks are no loss while lookups show that their prompts do not return.
         expr: |
-          rate(p2pkv_disk_missed_blocks_total[15m]) > rate(p2pkv_disk_written_blocks_total[15m])
-            or rate(p2pkv_shared_missed_blocks_total[15m]) > rate(p2pkv_shared_written_blocks_total[15m])
+          (
+            rate(p2pkv_disk_missed_blocks_total[15m]) > rate(p2pkv_disk_written_blocks_total[15m])
+              or rate(p2pkv_shared_missed_blocks_total[15m]) > rate(p2pkv_shared_written_blocks_total[15m])
+          ) unless on (job) sum by (job) (rate(p2pkv_computed_tokens_total{cause="evicted"}[15m]))
+              / sum by (job) (rate(p2pkv_prompt_tokens_total[15m])) <= 0.01
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -131,7 +156,7 @@ groups:
   - name: p2pkv.cell
     rules:
       - alert: P2pkvLayoutsDiffer
-        # Every agent sees the same mismatch. It is expected while a model is being updated, and with two kinds of GPU.
+        # Every agent sees the same mismatch. It is expected while a model is being updated. Two kinds of GPU do not count.
         expr: max by (job) (p2pkv_layout_mismatches) > 0
         for: 1h
         labels: { severity: warning }
@@ -155,15 +180,26 @@ groups:
           description: p2pkv status and the agent's log name the cause.
           runbook_url: docs/runbook.md#p2pkv-engine-refused
       - alert: P2pkvPeersHidden
-        # An agent removes an unreachable peer after a minute.
-        expr: max_over_time(p2pkv_peers{state="unreachable"}[10m]) > 0
+        # An agent removes an unreachable peer after a minute. Agents up to 1.4.0 do not tell it from one that is joining.
+        expr: |
+          max_over_time(p2pkv_peers_hidden[10m]) > 0
+            or ignoring (state) (
+              max_over_time(p2pkv_peers{state="unreachable"}[10m]) > 0 unless ignoring (state) last_over_time(p2pkv_peers_hidden[10m])
+            )
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} peer(s) were unreachable from {{ $labels.instance }} in the last 10 minutes."
           description: The peers are down, or the network to them is broken, possibly in one direction only. Their blocks are not used.
           runbook_url: docs/runbook.md#p2pkv-peers-hidden
       - alert: P2pkvSeedsRefused
-        expr: p2pkv_seeds_refused{reason!="leaving"} > 0
+        # A seed that is down does not matter to a node that has peers, and sees as many as the job has ready agents.
+        expr: |
+          p2pkv_seeds_refused{reason!~"leaving|refused|silent"} > 0
+            or (
+              p2pkv_seeds_refused{reason=~"refused|silent"} > 0
+                unless on (job, instance)
+                  (p2pkv_peers{state="alive"} > 0) + 1 >= on (job) group_left count by (job) (p2pkv_ready == 1)
+            )
         for: 10m
         labels: { severity: warning }
         annotations:

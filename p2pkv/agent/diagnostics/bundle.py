@@ -6,10 +6,11 @@ import time
 from functools import partial
 
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.hidden_peers import HiddenPeers
 from p2pkv.agent.diagnostics.history import History
 from p2pkv.agent.diagnostics.layouts import LayoutFindings
 from p2pkv.agent.diagnostics.miss_window import MissWindow
-from p2pkv.agent.diagnostics.node import faults, own_findings
+from p2pkv.agent.diagnostics.node import by_level, faults, own_findings
 from p2pkv.agent.diagnostics.node_stats import LocalNodeStats
 from p2pkv.agent.diagnostics.pool_usage import PoolMeter
 from p2pkv.agent.diagnostics.routers import RouterFindings
@@ -32,6 +33,7 @@ class Diagnostics:
         self._plane = plane
         network, transfers = plane.network, plane.transfers
         self.history = History(plane.service.stats.totals, partial(faults, plane), time.monotonic)
+        self.hidden_peers = HiddenPeers(network.peers, plane.config.peer.silence_ms, time.monotonic)
         self.layouts = LayoutFindings(network, plane.tiers.blocks.layouts)
         self.routers = RouterFindings(network)
         self.pool = PoolMeter(plane, self.history)
@@ -50,6 +52,7 @@ class Diagnostics:
     def tick(self) -> None:
         """Sample the counters. Call this about once a second."""
         self.history.tick()
+        self.hidden_peers.tick()
         self._misses.tick()
 
     async def cell_summaries(self) -> tuple[PoolSummary, MissSummary]:
@@ -62,4 +65,4 @@ class Diagnostics:
 
     def node_findings(self) -> list[Finding]:
         """Return the diagnostic findings derived from this node's counters, most severe first."""
-        return own_findings(self._plane, self.history)
+        return by_level([*own_findings(self._plane, self.history), *self.hidden_peers.findings()])

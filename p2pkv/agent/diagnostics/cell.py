@@ -47,6 +47,8 @@ def _links(me: str, examined: Sequence[PeerExamination]) -> Iterator[Finding]:
         elif each.answer is None and not _is_old(each):
             text = f"datagrams from {_name(each)} arrive, but TCP to it fails: {each.why}"
             yield Finding("one-way-link", ERROR, text, port_hint)
+    # A starting node and its peers do not count each other as alive until their indexes are synced.
+    examined = [each for each in examined if each.answer is None or each.answer.state != "starting"]
     # A node lists only some of its unreachable peers, so absence from its list proves nothing.
     names = {int(each.peer.node): _name(each) for each in examined if each.answer is not None}
     affected = {tuple(_name(each) for each in examined if each.answer is not None and not each.peer.alive): [me]}
@@ -78,7 +80,7 @@ def _network(examined: Sequence[PeerExamination]) -> Iterator[Finding]:
             yield Finding("mtu-differs", WARNING, text, "Set the same MTU on all hosts: ip link show")
         elif 0 < min(each.mtu, each.answer.mtu) < MTU_MIN:
             text = f"the MTU to {_name(each)} is {each.mtu}: datagrams are fragmented, which increases their loss rate"
-            yield Finding("mtu-differs", WARNING, text, f"Set it to {MTU_MIN} or more: ip link show")
+            yield Finding("mtu-differs", NOTE, text, f"Set it to {MTU_MIN} or more: ip link show")
         if abs(each.clock_ms) > CLOCK_MS:
             direction = "ahead" if each.clock_ms > 0 else "behind"
             text = f"the clock of {_name(each)} is {abs(each.clock_ms) / 1e3:.1f} s {direction}"
@@ -99,7 +101,7 @@ def _versions(examined: Sequence[PeerExamination]) -> Iterator[Finding]:
     if others := {version: names for version, names in nodes.items() if version != p2pkv.__version__}:
         versions = "; ".join(f"{abbreviate(names)}: {version}" for version, names in others.items())
         text = f"some nodes run a version other than this node's {p2pkv.__version__}: {versions}"
-        yield Finding("version-skew", WARNING, text, "Finish the upgrade, agents before engines (docs/guide/nodes.md).")
+        yield Finding("version-skew", NOTE, text, "Finish the upgrade, agents before engines (docs/guide/nodes.md).")
 
 
 def _peer_findings(examined: Sequence[PeerExamination]) -> Iterator[Finding]:

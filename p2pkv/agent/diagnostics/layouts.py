@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.gossip.mismatches import GROUPS_DIGEST, Mismatch, mismatches
+from p2pkv.gossip.mismatches import GPU_ITEM, GROUPS_DIGEST, Mismatch, mismatches
 from p2pkv.gossip.views import layouts_in_use
-from p2pkv.monitor.findings import ERROR, NAMED_MAX, WARNING, Finding, abbreviate
+from p2pkv.monitor.findings import ERROR, NAMED_MAX, NOTE, WARNING, Finding, abbreviate
 from p2pkv.query.kv_groups import PER_GROUP_FIELDS
 from p2pkv.types import Layout
 from p2pkv.wire.peer import NodeMetadata
@@ -93,10 +93,25 @@ def mismatches_in_use(cards: Mapping[str, NodeMetadata]) -> dict[Mismatch, Findi
     """Return one mismatch and its finding for each pair of caches that running engines use, errors first."""
     layouts = {name: layouts_in_use(card) for name, card in cards.items()}
     found: dict[tuple[object, ...], tuple[Mismatch, Finding]] = {}
+    compared = mismatches(layouts)
+    if any(mismatch.gpus_differ for mismatch in compared):
+        compared += _mismatches_on_equal_gpus(layouts)
     # Of an engine's KV cache groups, the one that differs most explains the mismatch best.
-    for each in sorted(mismatches(layouts), key=lambda each: -len(_subject(each)[1])):
+    for each in sorted(compared, key=lambda each: -len(_subject(each)[1])):
         found.setdefault(_cause(each), (each, _finding(each)))
-    return dict(sorted(found.values(), key=lambda each: each[1].level != ERROR))
+    return dict(sorted(found.values(), key=lambda each: (ERROR, WARNING, NOTE).index(each[1].level)))
+
+
+def _mismatches_on_equal_gpus(layouts: Mapping[str, Sequence[Layout]]) -> Iterator[Mismatch]:
+    """Compare the layouts of each GPU architecture, because a comparison with another one would hide their faults."""
+    prefix = GPU_ITEM.removeprefix("engine_format.") + "="
+    by_gpu: dict[str, dict[str, list[Layout]]] = {}
+    for node, node_layouts in layouts.items():
+        for layout in node_layouts:
+            gpu = next((item for item in layout.engine_format.split("/") if item.startswith(prefix)), "")
+            by_gpu.setdefault(gpu, {}).setdefault(node, []).append(layout)
+    for layouts_of_gpu in by_gpu.values():
+        yield from mismatches(layouts_of_gpu)
 
 
 def _by_peer(own: NodeMetadata, peers: Mapping[str, NodeMetadata]) -> dict[int, list[str]]:
@@ -135,7 +150,7 @@ def _cause(mismatch: Mismatch) -> tuple[object, ...]:
 def _finding(mismatch: Mismatch) -> Finding:
     """Describe a mismatch. It is an error only if a setting cuts a node off from the model's usual layout.
 
-    Layouts that coexist on a node, and a fleet with two kinds of GPU, do not change the exit code of ``p2pkv status``.
+    Layouts that coexist on a node are a warning. Two kinds of GPU are a note, because no setting lets them share.
     """
     shown, rest = mismatch.fields[:NAMED_MAX], mismatch.fields[NAMED_MAX:]
     values = "; ".join(f"{name} is {other} at the former, {usual} at the latter" for name, usual, other in shown)
@@ -143,7 +158,9 @@ def _finding(mismatch: Mismatch) -> Finding:
     text = f"{mismatch.model}: {engines} share no block: {values}"
     if rest:
         text += f"; also {', '.join(name for name, _, _ in rest)}"
-    level = ERROR if mismatch.isolates and not mismatch.gpus_differ else WARNING
+    level = ERROR if mismatch.isolates else WARNING
+    if mismatch.gpus_differ:
+        level = NOTE
     return Finding(
         "hash-seeds-differ" if "hash_seed" in mismatch.field_names else "layouts-differ", level, text, mismatch.advice
     )

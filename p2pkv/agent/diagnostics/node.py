@@ -11,24 +11,30 @@ from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.deletions import catch_up_findings, deletion_findings
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.diagnostics.kept import kept_findings
+from p2pkv.agent.diagnostics.misses import (
+    COMPUTED,
+    evicted_share,
+    evictions_cause_misses,
+    known_prompts_miss,
+    token_counts,
+)
 from p2pkv.agent.diagnostics.pool_limits import MOVED, is_throttled, pool_faults, throttle_findings
 from p2pkv.agent.diagnostics.tiers import discard_findings, tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.peers.link_speed import NO_DEVICE
 from p2pkv.agent.pool.peers import LOWER_TIERS
-from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.index_budget import sampling_of
-from p2pkv.gossip.views import PeerState
+from p2pkv.gossip.joining import ROUTINE, JoinFailure
 from p2pkv.monitor.findings import ERROR, NAMED_MAX, NOTE, WARNING, Finding, abbreviate
+from p2pkv.query.types import BlockOutcomes
 from p2pkv.store.memory import AvailableMemory, available_memory
 from p2pkv.types import Status
+from p2pkv.wire.causes import Cause
 from p2pkv.wire.pool import FEATURE as POOL
 
 RESIDENCE_S_MIN: Final = 600.0
-"""Minimum expected lifetime of a KV block in the arena, in seconds. If blocks are evicted sooner, they are rarely
-reused, and the arena is reported as full.
-"""
+"""Lifetime of a block in the arena, in seconds, above which misses of evicted prompts are not blamed on its size."""
 FAILING_SHARE: Final = 0.1
 REQUESTED_MIN: Final = 1_000
 """Minimum number of KV blocks that engines must have requested before a zero hit rate is reported."""
@@ -40,9 +46,11 @@ FAILED: Final = "failed: "
 """Name prefix of the counters of failed block pulls. The failure status is appended."""
 NOT_SAVED: Final = "not saved: "
 """Name prefix of the counters of KV blocks that could not be saved from GPU memory. The cause is appended."""
-LATE_LOSS_SHARE: Final = 0.01
-"""Share of the expired pages that engines may reuse before their late saves without a finding. A step never waits."""
+REUSED_PAGES_SHARE: Final = 0.01
+"""Share of the pages that engines may reuse before their saves without a finding. A step never waits for a save."""
 MEMORY_SHARE: Final = 0.05
+AMPLE_MEMORY_BYTES: Final = 16 << 30
+"""Available memory that is enough on a host of any size. With 2 TB, ``MEMORY_SHARE`` would ask for 50 GB."""
 CLUSTER: Final = "p2pkv doctor --cluster"
 
 
@@ -50,7 +58,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
     """Return all findings about this node, most severe first."""
     last_hour = history.last_hour().faults
     tiers = tier_findings(plane.tiers.blocks, last_hour)
-    cell = [*_cell(plane), *_index(plane.network), *_pool(plane.network)]
+    cell = [*_membership(plane), *_rdma(plane), *_index(plane.network), *_pool(plane.network)]
     return by_level(
         [
             *_node(plane),
@@ -95,7 +103,8 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
         yield Finding("file-not-reloaded", WARNING, text, "Repair the file or its mount. No restart is needed.")
     if text := plane.service.spans.tracer.problem:
         yield Finding("traces-lost", WARNING, text, "Search the agent's log for p2pkv.tracing.")
-    if not plane.engines.names():
+    has_engines = bool(plane.engines.names())
+    if not has_engines:
         text = "no engine is connected, so no blocks are stored or requested on this node"
         todo = f"Check that the engine is configured with a p2pkv connector and the socket {plane.engines.path}."
         yield Finding("no-engine", NOTE, text, todo)
@@ -103,7 +112,8 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
         endpoint = engine.subscription.endpoint
         if not engine.subscription.connected:
             text = f"no KV events are received from {endpoint}: that engine's HBM blocks are not indexed"
-            yield Finding("hbm-unknown", WARNING, text, "Check that the engine is running with --kv-events-config.")
+            level = WARNING if has_engines else NOTE  # all nodes have the same settings, including idle ones
+            yield Finding("hbm-unknown", level, text, "Check that the engine is running with --kv-events-config.")
         elif engine.unindexed_reason:
             text = f"the HBM blocks of the engine at {endpoint} are not indexed: {engine.unindexed_reason}"
             yield Finding("hbm-unknown", WARNING, text, "See docs/kv-events.md on events.subscribe.")
@@ -168,34 +178,36 @@ def _retention(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
 def is_short(memory: AvailableMemory, arena_bytes: int) -> bool:
     """Return whether the host or container is low on memory.
 
-    Memory is low if ``available < MEMORY_SHARE * (total - arena size)``. The arena is excluded because it is
-    preallocated. If the arena is at least as large as the total, it is not subtracted.
+    Memory is low if less than ``MEMORY_SHARE`` of the memory outside the arena is available, and less than
+    ``AMPLE_MEMORY_BYTES``. The arena is excluded because it is preallocated.
     """
     outside_arena = memory.total_bytes - arena_bytes
     if outside_arena <= 0:  # an arena of reserved huge pages, which a container's limit does not count
         outside_arena = memory.total_bytes
-    return memory.bytes < MEMORY_SHARE * outside_arena
+    return memory.bytes < min(MEMORY_SHARE * outside_arena, AMPLE_MEMORY_BYTES)
 
 
-def _cell(plane: DataPlane) -> Iterator[Finding]:
-    seeds = plane.network.join_problems()
+def _membership(plane: DataPlane) -> Iterator[Finding]:
+    network = plane.network
+    seeds = network.join_problems()
+    has_joined = not network.is_alone()
     for seed in seeds[:NAMED_MAX]:
         assert seed.why is not None
         text = f"cannot join the cell through seed {seed.address}: {seed.why.value[0]}"
-        yield Finding("seeds-refused", WARNING, text, seed.hint)
+        # A node that has peers does not need a seed that is stopped or still starting.
+        is_harmless = seed.why is JoinFailure.LEAVING or (has_joined and seed.why in ROUTINE)
+        yield Finding("seeds-refused", NOTE if is_harmless else WARNING, text, seed.hint)
+    if seeds or network.peers():
+        return
+    text = "no other agent is known: this node's engines share blocks with each other, but not with peers"
+    if network.has_unresolved_seeds or plane.config.peer.zeroconf:
+        yield Finding("alone", WARNING, text, CLUSTER)
+    else:  # there are no seeds, or they name only this node
+        yield Finding("alone", NOTE, text, "List other agents in peer.seeds or peer.dns (docs/runbook.md).")
+
+
+def _rdma(plane: DataPlane) -> Iterator[Finding]:
     peers = plane.network.peers()
-    unreachable = [
-        f"{peer.label} at {format_address(peer.address)}" for peer in peers if peer.state is PeerState.UNREACHABLE
-    ]
-    if unreachable:
-        text = f"{len(unreachable)} of {len(peers)} peers are unreachable: {abbreviate(unreachable)}"
-        yield Finding("peers-hidden", ERROR, text, CLUSTER)
-    if not peers and not seeds:
-        peer = plane.config.peer
-        has_discovery = peer.seeds or peer.dns or peer.zeroconf
-        todo = CLUSTER if has_discovery else "List other agents in peer.seeds or peer.dns (docs/runbook.md)."
-        text = "no other agent is known: this node's engines share blocks with each other, but not with peers"
-        yield Finding("alone", WARNING if has_discovery else NOTE, text, todo)
     rdma_peers = sum(peer.alive and "rdma" in peer.card.transports for peer in peers)
     transports = plane.transfers.transports
     why = transports.why_no_nixl
@@ -208,7 +220,8 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
     elif rdma_peers and "rdma" not in transports.names():
         why = why or "it has no usable RDMA device"
         text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
-        yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")
+        is_intended = plane.config.transport.kind == "tcp"
+        yield Finding("rdma-differs", NOTE if is_intended else WARNING, text, "p2pkv doctor")
     elif plane.config.transport.kind == "auto" and why not in ("", NO_DEVICE):
         todo = "Check the port with `rdma link`, and access to /dev/infiniband. No restart is needed."
         yield Finding("rdma-unused", NOTE, f"this node has RDMA, but pulls use TCP: {why}", todo)
@@ -246,7 +259,9 @@ def faults(plane: DataPlane) -> Counter[str]:
     no_faults = (Status.MISS, Status.BUSY)
     found = Counter({f"{FAILED}{why.name.lower()}": count for why, count in failed if why not in no_faults})
     found["received"] = sum(plane.transfers.pull_stats.blocks.values())
-    found["not found"] = plane.service.stats.totals().lookups_missing
+    totals = plane.service.stats.totals()
+    found["not found"] = totals.lookups_missing
+    found["stored"] = totals.stored
     found["rejected"] = plane.service.fetcher.stats.blocks_rejected
     found["corrupt"] = plane.transfers.corruption.confirmed_corrupt
     if plane.tiers.verifier is not None:
@@ -261,6 +276,7 @@ def faults(plane: DataPlane) -> Counter[str]:
     found["expired pages"] = plane.hbm.late.expired_pages
     found["omitted events"] = plane.tiers.blocks.catalog.dropped_blocks
     found["event resyncs"] = plane.tiers.blocks.catalog.resyncs
+    found.update(token_counts(plane.misses.totals()))
     found.update(pool_faults(plane))
     found.update(tier_faults(plane.tiers.blocks))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
@@ -269,53 +285,75 @@ def faults(plane: DataPlane) -> Counter[str]:
 
 def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
     _, got, counts = history.last_hour()
-    if (requested := got.miss + got.recompute + counts["not found"]) > REQUESTED_MIN and not got.local + got.peer:
-        text = f"the hit rate is zero: engines on this node requested {requested} blocks in the last hour, and got none"
-        yield Finding("no-hits", WARNING, text, "To find a prompt's holders: p2pkv lookup --model NAME --tokens -")
+    yield from _no_hits(got, counts)
     if counts["rejected"] or counts["corrupt"]:
         text = (
             f"{counts['rejected']} blocks from peers and {counts['corrupt']} local blocks were corrupt in the last hour"
         )
         todo = "No engine received them. The log names the nodes (grep checksum): test their memory and NICs."
         yield Finding("blocks-rejected", ERROR, text, todo)
+    yield from _failed_pulls(plane, got, counts)
+    yield from _dropped_saves(counts)
+    yield from _full_arena(plane, got, counts)
+
+
+def _no_hits(got: BlockOutcomes, counts: Counter[str]) -> Iterator[Finding]:
+    requested = got.miss + got.recompute + counts["not found"]
+    if requested <= REQUESTED_MIN or got.local + got.peer:
+        return
+    text = f"the hit rate is zero: engines on this node requested {requested} blocks in the last hour, and got none"
+    level = WARNING if known_prompts_miss(counts) else NOTE  # no cache serves new prompts
+    yield Finding("no-hits", level, text, "To find a prompt's holders: p2pkv lookup --model NAME --tokens -")
+
+
+def _failed_pulls(plane: DataPlane, got: BlockOutcomes, counts: Counter[str]) -> Iterator[Finding]:
     if plane.transfers.sources.open_breakers:
         text = (
             f"{plane.transfers.sources.open_breakers} peers do not respond to pulls, and are skipped until they recover"
         )
         yield Finding("pulls-failing", ERROR, text, CLUSTER)
     failed = Counter({why: count for why, count in counts.items() if why.startswith(FAILED)})
-    if failed.total() > max(BLOCKS_MIN, FAILING_SHARE * counts["received"]):
-        [(most, _)] = failed.most_common(1)
-        text = (
-            f"{failed.total()} blocks requested from peers failed in the last hour, and {counts['received']} arrived; "
-            f"most common cause: {most.removeprefix(FAILED)}"
-        )
-        yield Finding("pulls-failing", WARNING, text, CLUSTER)
+    if failed.total() <= max(BLOCKS_MIN, FAILING_SHARE * counts["received"]):
+        return
+    [(most, _)] = failed.most_common(1)
+    text = (
+        f"{failed.total()} blocks requested from peers failed in the last hour, and {counts['received']} arrived; "
+        f"most common cause: {most.removeprefix(FAILED)}"
+    )
+    # When a peer restarts during a pull, another holder often delivers the blocks.
+    reads_failed = got.miss or got.recompute or counts[COMPUTED + Cause.FETCH_FAILED]
+    yield Finding("pulls-failing", WARNING if reads_failed else NOTE, text, CLUSTER)
+
+
+def _dropped_saves(counts: Counter[str]) -> Iterator[Finding]:
     dropped = Counter({cause: counts[NOT_SAVED + cause] for cause in CAUSES})
-    if dropped["page_reused"] <= LATE_LOSS_SHARE * counts["expired pages"]:
+    pages = max(counts["expired pages"], counts["stored"])
+    if dropped["page_reused"] <= REUSED_PAGES_SHARE * pages:
         del dropped["page_reused"]
     if dropped.total():
         [(most, _)] = dropped.most_common(1)
         text = f"{dropped.total()} blocks were not saved from HBM in the last hour, mostly because {CAUSES[most]}"
         level = WARNING if dropped.total() > BLOCKS_MIN else NOTE
         yield Finding("saves-dropped", level, text, "See p2pkv_hbm_dropped_saves_total for all causes.")
+
+
+def _full_arena(plane: DataPlane, got: BlockOutcomes, counts: Counter[str]) -> Iterator[Finding]:
     seconds = min(time.monotonic() - plane.started_at, STEP_S * STEPS_MAX)
     stats = plane.store.stats()
     # Evicting a block that was moved to a peer, or read from one, does not remove it from the cell.
     moved_blocks = counts[MOVED] * stats.blocks_live // max(1, stats.live_bytes)
     copied_blocks = min(got.peer, counts["received"])  # several readers can share one copy
     evicted = counts["evicted"] - moved_blocks - copied_blocks
+    residence_s = stats.blocks_live * seconds / max(1, evicted)
+    evicts_early = evicted > BLOCKS_MIN and residence_s < RESIDENCE_S_MIN
     emptied = 2 * stats.live_bytes < stats.capacity_bytes  # as by p2pkv evict
-    if (
-        evicted > BLOCKS_MIN
-        and not emptied
-        and not is_throttled(counts)  # peers have room, so more memory is not the remedy
-        and (residence_s := stats.blocks_live * seconds / evicted) < RESIDENCE_S_MIN
-    ):
-        text = f"the arena is full: blocks are evicted after about {residence_s:.0f} s"
-        yield Finding(
-            "arena-full", WARNING, text, "Raise store.capacity, if prompts miss as evicted and the curve rises."
+    peers_have_room = is_throttled(counts)
+    if evicts_early and evictions_cause_misses(counts) and not emptied and not peers_have_room:
+        text = (
+            f"the arena is full: blocks are evicted after about {residence_s:.0f} s, and engines recomputed "
+            f"{100 * evicted_share(counts):.1f} % of the prompt tokens in the last hour because of evictions"
         )
+        yield Finding("arena-full", WARNING, text, "Raise store.capacity, if the capacity curve rises.")
     if counts["no space"]:
         cause = "readers had pinned the evictable blocks" if plane.store.evicts else "store.eviction is none"
         text = f"{counts['no space']} blocks found no free slot in the last hour: {cause}"

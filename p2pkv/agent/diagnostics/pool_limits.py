@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.misses import evictions_cause_misses
 from p2pkv.agent.pool.limits import Limit
 from p2pkv.monitor.findings import NOTE, WARNING, Finding
 
@@ -25,9 +26,10 @@ def pool_faults(plane: DataPlane) -> dict[str, int]:
 
 
 def is_throttled(last_hour: Counter[str]) -> bool:
-    """Return whether the pool's limits lose so much that they, and not the arena's size, need attention."""
+    """Return whether the pool's limits cause so many misses that they, and not the arena's size, need attention."""
     throttled_bytes = _by_limit(last_hour).total()
-    return throttled_bytes > NOTABLE_SHARE * (throttled_bytes + last_hour[MOVED])
+    is_notable = throttled_bytes > NOTABLE_SHARE * (throttled_bytes + last_hour[MOVED])
+    return is_notable and evictions_cause_misses(last_hour)
 
 
 def throttle_findings(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
+from p2pkv.agent.diagnostics.misses import evictions_are_harmless, evictions_cause_misses
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import SharedTier
@@ -157,7 +158,8 @@ def _not_written(name: str, tier: DiskTier | SharedTier, last_hour: Counter[str]
     missed, written = last_hour[f"{name}: missed"], last_hour[f"{name}: written"]
     if tier.demotion.write_limit_reached:
         text = f"{name} has reached its daily write limit, except for any remaining reserve for reused prompts"
-        yield Finding("tier-not-written", WARNING, text, "Raise disk.write_max_per_day, or set disk.write to reused.")
+        level = WARNING if evictions_cause_misses(last_hour) else NOTE  # the operator has chosen the limit
+        yield Finding("tier-not-written", level, text, "Raise disk.write_max_per_day, or set disk.write to reused.")
     elif isinstance(tier, SharedTier) and tier.is_full:
         text = f"{name} has no room for new blocks"
         yield Finding("tier-not-written", WARNING, text, "Raise shared.capacity.")
@@ -173,5 +175,6 @@ def _not_written(name: str, tier: DiskTier | SharedTier, last_hour: Counter[str]
             cause = "writes were paused until the leader's next listing renewed this node's write allowance"
             todo = "Raise shared.capacity: the allowance is a share of the free space (docs/tiers.md)."
         text = f"{missed} blocks were not written to {name} in the last hour, and {written} were: {cause}"
-        level = WARNING if missed > written else NOTE
+        is_loss = missed > written and not evictions_are_harmless(last_hour)
+        level = WARNING if is_loss else NOTE
         yield Finding("tier-not-written", level, text, todo)

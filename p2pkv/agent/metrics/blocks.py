@@ -207,7 +207,10 @@ def shared(tier: SharedTier | None) -> Iterator[Metric]:
     text = "Blocks in use whose renewal in an object store was given up."
     yield counter("p2pkv_shared_unrenewed_blocks", text, 0 if tier is None else tier.store.unrenewed_blocks)
     text = "Requests to shared storage that failed or timed out."
-    yield counter("p2pkv_shared_errors", text, 0 if tier is None else tier.store.backoff.errors)
+    errors = 0 if tier is None else tier.store.backoff.errors
+    if tier is not None and tier.read_only:  # the storage may refuse such a node's housekeeping
+        errors = tier.store.backoff.health.read_errors
+    yield counter("p2pkv_shared_errors", text, errors)
     yield gauge("p2pkv_shared_waiting_blocks", "Blocks queued for or being written to shared storage.", waiting)
     text = "Blocks selected for shared storage that were evicted from memory before they were written."
     yield counter("p2pkv_shared_missed_blocks", text, missed)

@@ -15,6 +15,7 @@ from p2pkv import _native
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.diagnostics.bundle import Diagnostics
+from p2pkv.agent.diagnostics.hidden_peers import HiddenPeers
 from p2pkv.agent.diagnostics.layouts import LayoutFindings
 from p2pkv.agent.kept.runs import Cause
 from p2pkv.agent.kv_events.service import KvEvents
@@ -66,7 +67,7 @@ class AgentCollector(Collector):
         yield from _fallback(plane.transfers.transports)
         yield from _events(plane.events)
         yield from _catalog(plane.tiers.blocks.catalog)
-        yield from _cell(plane.network, plane.index)
+        yield from _cell(plane.network, plane.index, self._diagnostics.hidden_peers)
         yield from _deprecated()
 
 
@@ -86,6 +87,7 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     }
     yield InfoMetricFamily("p2pkv_agent", "Version and identity of the agent.", value=about)
     yield gauge("p2pkv_ready", "1 if the agent is ready to serve requests.", int(plane.state.ready))
+    yield gauge("p2pkv_draining", "1 while the agent drains or stops.", int(plane.state.label == "draining"))
     yield gauge("p2pkv_uptime_seconds", "Time since the agent started.", time.monotonic() - plane.started_at)
     memory = available_memory()
     text = "Memory that the agent could still allocate, on the host or within its cgroup limit."
@@ -100,8 +102,8 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     yield counter("p2pkv_engine_caches_refused", text, engines.context.open_errors.count)
     text = "Engines that serve without sharing, because a check of their connector failed."
     yield gauge("p2pkv_engines_not_sharing", text, len(engines.failed_checks()))
-    text = "Pairs of layouts of one model in the cell that cannot share blocks."
-    yield gauge("p2pkv_layout_mismatches", text, len(layouts.mismatches))
+    text = "Pairs of layouts of one model in the cell that cannot share blocks, although their GPUs are alike."
+    yield gauge("p2pkv_layout_mismatches", text, sum(not mismatch.gpus_differ for mismatch in layouts.mismatches))
     text = "Peers whose engines cannot share a model's blocks with this node's."
     yield gauge("p2pkv_peers_with_other_layouts", text, len(layouts.by_peer))
     yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
@@ -143,11 +145,12 @@ def _kept(plane: DataPlane) -> Iterator[Metric]:
     yield gauge("p2pkv_memory_fenced_slots", text, adoption.table.fenced_slots)
 
 
-def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
+def _cell(network: PeerNetwork, index: PrefixIndex, hidden_peers: HiddenPeers) -> Iterator[Metric]:
     known = network.peers()
     states = Counter(peer.state for peer in known)
     peers = {state.value: states[state] for state in PeerState}  # include empty states: alerts need the zero
     yield gauge("p2pkv_peers", "Known peers, by state.", peers, by="state")
+    yield gauge("p2pkv_peers_hidden", "Unreachable peers, except those that are joining.", len(hidden_peers.now()))
     why = dict.fromkeys((why.code for why in JoinFailure), 0)
     for seed in network.unmet_seeds():
         if seed.why is not None:

@@ -148,6 +148,11 @@ class NamedSeeds:
         """Whether the first lookup is still running, or an address is unconfirmed."""
         return self._looked_at is None or bool(self.unconfirmed())
 
+    @property
+    def has_unresolved_names(self) -> bool:
+        """Whether a name has no address, or its latest lookup failed."""
+        return any(self._failures[name] or not self._answers.get(name) for name in self._names)
+
     def unconfirmed(self) -> set[str]:
         """Return the resolved addresses that do not respond, and that may come from an outdated record."""
         now, looked_at = monotonic(), self._looked_at or 0.0

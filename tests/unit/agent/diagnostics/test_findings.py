@@ -6,6 +6,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -15,10 +16,12 @@ import pytest
 import p2pkv
 from p2pkv.agent.cache.stats import ServiceStats
 from p2pkv.agent.diagnostics.cell import cell_findings
+from p2pkv.agent.diagnostics.hidden_peers import SYNC_S, HiddenPeers
 from p2pkv.agent.diagnostics.history import History
 from p2pkv.agent.diagnostics.layouts import mismatches_in_use
-from p2pkv.agent.diagnostics.node import FAILED, _blocks, is_short
-from p2pkv.agent.diagnostics.pool_limits import MOVED
+from p2pkv.agent.diagnostics.misses import COMPUTED, PROMPT_TOKENS
+from p2pkv.agent.diagnostics.node import FAILED, NOT_SAVED, _blocks, is_short
+from p2pkv.agent.diagnostics.pool_limits import MOVED, THROTTLED, is_throttled
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.gossip.mismatches import mismatches
 from p2pkv.gossip.views import PeerState, PeerView
@@ -30,6 +33,7 @@ from p2pkv.wire.peer import UNREACHABLE_PEERS_MAX, Address, Diagnostic, Examined
 
 ME = "00000000000000ff"
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bfloat16", block_tokens=16, block_bytes=4_096, hash_seed="aa")
+EVICTED_MISSES = {PROMPT_TOKENS: 1_000, COMPUTED + "evicted": 20}
 
 
 def peer(node: int, state: PeerState = PeerState.ALIVE, *, features: Sequence[str] = (FEATURE,)) -> PeerView:
@@ -79,6 +83,11 @@ def test_each_fault_is_one_finding_with_advice(name: str, asked: list[PeerExamin
     assert "0000000000000001" in finding.text
 
 
+def test_a_starting_node_is_no_one_way_link() -> None:
+    starting = PeerExamination(peer(1, PeerState.UNREACHABLE), report(state="starting", hears_you=False, unheard=[2]))
+    assert cell_findings(ME, [starting, PeerExamination(peer(2), report(unheard=[1]))]) == []
+
+
 def test_isolated_node_is_one_finding_per_direction() -> None:
     deaf, mute = report(unheard=list(range(1, 257)), hears_you=False), report(unheard=[999])
     [own, others] = cell_findings(
@@ -106,12 +115,49 @@ def test_truncated_unreachable_list_does_not_imply_reachability() -> None:
 )
 def test_only_lost_blocks_make_the_arena_full(moved: int, peer_hits: int, received: int, expected: list[str]) -> None:
     block_bytes = 20 << 20
-    counts = Counter({"evicted": 1_000, "received": received, MOVED: moved * block_bytes})
+    counts = Counter({"evicted": 1_000, "received": received, MOVED: moved * block_bytes} | EVICTED_MISSES)
     history = History(lambda: ServiceStats(hits_peer=peer_hits), counts.copy, time.monotonic)
     stats = SimpleNamespace(blocks_live=10, live_bytes=10 * block_bytes, capacity_bytes=10 * block_bytes)
     transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
     plane: Any = SimpleNamespace(store=SimpleNamespace(stats=lambda: stats), transfers=transfers, started_at=0.0)
     assert [finding.name for finding in _blocks(plane, history)] == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "healthy", "loss"),
+    [
+        ("arena-full", {"evicted": 1_000, PROMPT_TOKENS: 1_000, COMPUTED + "evicted": 5}, {COMPUTED + "evicted": 15}),
+        ("no-hits", {"not found": 2_000, PROMPT_TOKENS: 1_000, COMPUTED + "new": 900}, {COMPUTED + "not_stored": 100}),
+        ("pulls-failing", {FAILED + "lost": 1_000, "received": 1_000}, {COMPUTED + "fetch_failed": 16}),
+        ("saves-dropped", {"stored": 100_000, NOT_SAVED + "page_reused": 500}, {NOT_SAVED + "page_reused": 1_000}),
+    ],
+)
+def test_a_warning_needs_a_loss(name: str, healthy: dict[str, int], loss: dict[str, int]) -> None:
+    counts = Counter(healthy)
+    history = History(ServiceStats, counts.copy, time.monotonic)
+    stats = SimpleNamespace(blocks_live=1, live_bytes=8, capacity_bytes=8)
+    transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
+    plane: Any = SimpleNamespace(store=SimpleNamespace(stats=lambda: stats), transfers=transfers, started_at=0.0)
+    assert {finding.level for finding in _blocks(plane, history)} <= {"note"}
+    counts.update(loss)
+    assert [(finding.name, finding.level) for finding in _blocks(plane, history)] == [(name, "warning")]
+
+
+def test_the_pool_is_throttled_only_if_evicted_prompts_return() -> None:
+    counts = Counter({THROTTLED + "LINK": 1 << 30})
+    assert not is_throttled(counts)
+    assert is_throttled(counts + Counter(EVICTED_MISSES))
+
+
+def test_a_joining_peer_is_hidden_only_if_it_never_syncs() -> None:
+    joining = peer(1, PeerState.UNREACHABLE)
+    silent = replace(peer(2, PeerState.UNREACHABLE), age_ms=3_001)
+    now = 0.0
+    hidden = HiddenPeers(lambda: [joining, silent, peer(3)], 3_000, lambda: now)
+    assert hidden.now() == [silent]
+    now += SYNC_S
+    [finding] = hidden.findings()
+    assert finding.text.startswith("2 of 3 peers are unreachable")
 
 
 def test_findings_expire_after_an_hour() -> None:
@@ -122,7 +168,7 @@ def test_findings_expire_after_an_hour() -> None:
     transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
     plane: Any = SimpleNamespace(store=store, transfers=transfers, started_at=0.0)
     history.tick()
-    counts.update({"rejected": 1, "no space": 1, "evicted": 1_000, f"{FAILED}timeout": 1_000})
+    counts.update({"rejected": 1, "no space": 1, "evicted": 1_000, f"{FAILED}timeout": 1_000} | EVICTED_MISSES)
     names = ["blocks-rejected", "pulls-failing", "arena-full", "arena-full"]
     assert [finding.name for finding in _blocks(plane, history)] == names
     stats.live_bytes = 0
@@ -134,8 +180,16 @@ def test_findings_expire_after_an_hour() -> None:
 
 @pytest.mark.parametrize(
     ("left", "total", "arena", "short"),
-    [(1, 34, 32, False), (0.05, 34, 32, True), (1, 2, 32, False), (0.05, 2, 32, True), (4, 0, 32, False)],
-    ids=["a pod", "a full pod", "reserved huge pages", "and full", "not known"],
+    [
+        (1, 34, 32, False),
+        (0.05, 34, 32, True),
+        (1, 2, 32, False),
+        (0.05, 2, 32, True),
+        (4, 0, 32, False),
+        (40, 2_048, 1_100, False),
+        (4, 2_048, 1_100, True),
+    ],
+    ids=["a pod", "a full pod", "reserved huge pages", "and full", "not known", "a large host", "a full host"],
 )
 def test_memory_is_short_when_little_is_left_beside_the_arena(left: float, total: int, arena: int, short: bool) -> None:
     gib = 1 << 30
@@ -173,14 +227,21 @@ def test_layouts_side_by_side_are_a_warning_and_an_isolated_node_is_an_error() -
     assert [each.level for each in findings_of(a=[newer], b=[LAYOUT])] == ["error"]
 
 
-def test_other_gpus_are_a_warning_that_names_every_differing_item() -> None:
+def test_other_gpus_are_a_note_that_names_every_differing_item() -> None:
     one, other = (
         LAYOUT.replace(engine_format=f"vllm-0.36/same=1/gpu={gpu}/" + "/".join(f"file{n}={gpu}" for n in range(5)))
         for gpu in ("sm90", "sm100")
     )
     [found] = findings_of(a=[one], b=[other])
-    assert found.level == "warning" and "engine_format.gpu is sm100 at the former, sm90 at the latter" in found.text
+    assert found.level == "note" and "engine_format.gpu is sm100 at the former, sm90 at the latter" in found.text
     assert "engine_format.file4" in found.text and "same" not in found.text
+
+
+def test_other_gpus_hide_no_mismatch_among_themselves() -> None:
+    common, rare = (LAYOUT.replace(engine_format=f"vllm-0.36/gpu={gpu}") for gpu in ("sm90", "sm100"))
+    found = findings_of(a=[common], b=[common], c=[rare], d=[rare.replace(hash_seed="bb")])
+    assert [each.level for each in found] == ["error", "note", "note"]
+    assert "engines on d and on c" in found[0].text
 
 
 def test_engines_that_differ_in_one_group_are_reported_once_by_that_group() -> None:
