@@ -179,11 +179,13 @@ class Appended(msgspec.Struct, frozen=True, array_like=True):
     """Response to APPEND: the deleted blocks that existed, or the number of blocks in the released lease.
 
     With ``behind``, the receiver has not applied the entry, because it lacks earlier ones.
+    ``shared_succeeded`` says whether it has deleted the blocks from shared storage, and is nil if it has none.
     """
 
     keys: Hashes = []
     released_blocks: U64 = 0
     behind: bool = False
+    shared_succeeded: bool | None = None
 
 
 class SyncLog(msgspec.Struct, frozen=True, array_like=True):

@@ -49,6 +49,7 @@ def check_storage(url: str) -> None:
         assert all(objects.write(name, b"he", memoryview(b"body"), lambda: True) for name in names)
         assert all(objects.read(name, memoryview(head), memoryview(body)) for name in names) and body == b"body"
         objects.delete(names[:10])
+        assert objects.existing(names) == names[10:] and objects.existing([]) == []
         assert sorted(each.name for each in objects.entries() if 6 <= each.size < 200) == names[10:]
 
 

@@ -9,6 +9,7 @@ import os
 import random
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -227,6 +228,40 @@ def test_block_deleted_by_another_node_is_not_an_error(tmp_path: Path, monkeypat
 
     monkeypatch.setattr(os, "preadv", stale)
     assert get(store, 1) is None and store.backoff.errors == 0
+
+
+def test_file_that_cannot_be_deleted_is_reported_and_spares_no_other(tmp_path: Path) -> None:
+    store = open_store(str(tmp_path))
+    assert put(store, 2) and put(store, 3)
+    (tmp_path / object_name(SPACE, key(1)) / "foreign").mkdir(parents=True)
+    assert store.delete(SPACE, [key(1), key(2), key(3)]) == [key(2), key(3)] and store.backoff.errors == 1
+
+
+def test_deletion_fails_if_the_directory_has_gone_with_its_mount(tmp_path: Path) -> None:
+    (tmp_path / "mount").mkdir()
+    store = open_store(str(tmp_path / "mount" / "kv"))
+    assert put(store, 1)
+    (tmp_path / "mount").rename(tmp_path / "elsewhere")
+    assert store.delete_listed(SPACE, [key(1)]) == [] and store.backoff.errors == 1
+
+
+@pytest.mark.parametrize("operation", ["stat", "unlink"])
+def test_files_are_looked_up_and_deleted_concurrently(
+    tmp_path: Path, operation: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(str(tmp_path))
+    keys = [key(i) for i in range(8)]
+    assert all(put(store, i) for i in range(8))
+    together = threading.Barrier(len(keys), timeout=60)
+    real_call = getattr(os, operation)
+
+    def wait_for_others(path: object, **options: object) -> object:
+        if str(path).endswith(tuple(each.hex() for each in keys)):
+            together.wait()
+        return real_call(path, **options)
+
+    monkeypatch.setattr(os, operation, wait_for_others)
+    assert store.delete(SPACE, keys) == keys
 
 
 def test_a_storage_of_format_1_opens(url: str) -> None:

@@ -16,11 +16,12 @@ from p2pkv.agent.deletions.absent_keys import AbsentKeys, is_overwritable
 from p2pkv.agent.deletions.replica import APPEND_S, Deletions
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
+from p2pkv.agent.tiers.shared import FEATURE as SHARED
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import index_keys
-from p2pkv.wire.deletions import DeleteBlocks
+from p2pkv.wire.deletions import Appended, DeleteBlocks
 from p2pkv.wire.fields import Delete, Deleted
 
 WRITE_WAIT_S: Final = 10.0
@@ -43,11 +44,13 @@ async def delete_local(
     tiers: Sequence[DiskTier | SharedTier] | None = None,
     *,
     disk_wait_s: float = DISK_WAIT_S,
+    is_listed: bool = False,
 ) -> set[bytes]:
     """Delete KV blocks from the arena and from the given storage tiers, and return the hashes of the blocks that
     existed.
 
-    If ``tiers`` is None, the blocks are deleted from both the disk tier and shared storage.
+    If ``tiers`` is None, the blocks are deleted from both the disk tier and shared storage. ``is_listed`` says that a
+    listing of shared storage has just shown them.
     """
     for each in blocks.disk, blocks.shared:
         if each is not None:
@@ -67,10 +70,16 @@ async def delete_local(
                 tier.delete_after_writes(namespace, keys)
                 await tier.flush_deletions()
             else:
-                deleted.update(await tier.threads.run(tier.store.delete, namespace, keys))
+                delete = tier.store.delete_listed if is_listed else tier.store.delete
+                deleted.update(await tier.threads.run(delete, namespace, keys))
     deleted.update(compress(keys, blocks.store.delete_range(namespace, keys)))  # read back from a lower tier meanwhile
     blocks.publish()
     return deleted
+
+
+def shared_write_errors(blocks: LocalBlocks) -> int:
+    """Return the number of writes and deletions that have failed in shared storage since startup."""
+    return blocks.shared.store.backoff.health.write_errors if blocks.shared else 0
 
 
 class Deletes:
@@ -89,11 +98,11 @@ class Deletes:
         Raises:
             Busy: shared storage may still have the blocks, or too many deletions are in flight.
         """
-        errors_before = self._shared_errors()
+        errors_before = shared_write_errors(self._blocks)
         entry = await self._entry_for(message)
         with self._absent.publishing(entry):
             results = await self._deletions.publish(entry) if entry.keys else []
-        if self._shared_errors() > errors_before:
+        if shared_write_errors(self._blocks) > errors_before or self._peers_may_keep_objects(results):
             hint = "Check the storage (p2pkv status), then delete again."
             raise Busy("the blocks were deleted on the nodes, but shared storage failed and may keep them", hint=hint)
         deleted = {key for each in results if each is not None for key in each.keys}
@@ -124,8 +133,14 @@ class Deletes:
         found.update(*await asyncio.gather(*map(found_by, requests)))
         return [key for key in message.keys if key in found]
 
-    def _shared_errors(self) -> int:
-        return self._blocks.shared.store.backoff.health.write_errors if self._blocks.shared else 0
+    def _peers_may_keep_objects(self, results: Sequence[Appended | None]) -> bool:
+        """Return whether only peers can delete from shared storage, and none of them has confirmed that."""
+        if self._blocks.shared is not None or not self._network.live_with(SHARED):
+            return False
+        is_confirmed = any(each is not None and each.shared_succeeded for each in results)
+        # An agent of 1.4.0 does not say, so only a failure or a late response counts.
+        is_in_doubt = any(each is None or each.shared_succeeded is False for each in results)
+        return is_in_doubt and not is_confirmed
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
         return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))

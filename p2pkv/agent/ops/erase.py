@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.cache.delete import delete_local, shared_write_errors
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.deletions.absent_keys import with_unlogged_stores
 from p2pkv.agent.deletions.changes import (
@@ -233,14 +233,16 @@ class Eraser:
         return released_blocks
 
     async def _apply_to_blocks(self, changes: Sequence[Change], arrival: Arrival, released_blocks: int) -> Appended:
+        errors_before = shared_write_errors(self._blocks)
         deleting = (self._delete(namespace, keys, arrival) for namespace, keys in deleted_keys(changes))
         found = set[bytes]().union(*await asyncio.gather(*deleting))
+        shared_succeeded = None if self._shared is None else shared_write_errors(self._blocks) == errors_before
         evictions = evictions_in(changes)
         if evictions:
             await self._evict(evictions)
         if self._shared is not None and (evictions or arrival is not Arrival.DIRECT):
             await self._shared.apply(evictions)  # again, because writes continue during an eviction
-        return Appended(list(found)[:KEYS_MAX], released_blocks)
+        return Appended(list(found)[:KEYS_MAX], released_blocks, shared_succeeded=shared_succeeded)
 
     async def _delete(self, namespace: int, keys: Sequence[bytes], arrival: Arrival) -> set[bytes]:
         """Apply a client's deletion. In shared storage, a late one covers only what this node had or announces."""
@@ -297,16 +299,26 @@ class Eraser:
         return found
 
     async def _delete_shared(self, namespace: int, keys: Sequence[bytes]) -> set[bytes]:
+        """Delete objects, and return those that existed. After a failure, retry this node's unconfirmed writes.
+
+        Only this node knows whether such a write has followed the deletion that the client was told of.
+        """
         shared = self._blocks.shared
+        eraser = self._shared
         found = set[bytes]()
-        if shared is None:
+        if shared is None or eraser is None:
             return found
 
         async def delete_shared() -> None:
+            unconfirmed = eraser.unconfirmed_among(namespace, keys)
+            errors_before = shared_write_errors(self._blocks)
             found.update(await delete_local(self._blocks, namespace, keys, [shared]))
+            if shared_write_errors(self._blocks) > errors_before:
+                eraser.retry(unconfirmed)
 
         if self._shared_deletes.full:
             shared.store.backoff.record_failure("delete from", "too many deletions are in flight", write=True)
+            eraser.retry(eraser.unconfirmed_among(namespace, keys))
         elif keys:
             deleting = self._shared_deletes.start(delete_shared(), "p2pkv-delete-shared")
             responds = self._overdue is None or self._overdue.done()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -16,12 +16,13 @@ from p2pkv.agent.deletions.files import Mark
 from p2pkv.agent.deletions.removals import SHARED_STORAGE, Cause
 from p2pkv.agent.deletions.replica import SAVE_S, Restored
 from p2pkv.agent.deletions.shared_writes import BLOCKS_MAX
-from p2pkv.agent.ops.evict import STEP_BLOCKS, take_wanted
+from p2pkv.agent.ops.evict import take_wanted
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.clock import boot_s
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.shared.blocks import DELETE_BATCH_OBJECTS, LOOKUPS_MAX
 from p2pkv.types import Layout, Tier, namespace_of
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,19 @@ class SharedEraser:
         packed = index_keys(namespace, keys)
         flags = zip(keys, self._written.contains_any(packed), self._read.contains_any(packed), strict=True)
         return [key for key, was_written, was_read in flags if was_written or not was_read]
+
+    def unconfirmed_among(self, namespace: int, keys: Sequence[bytes]) -> dict[Layout, set[bytes]]:
+        """Return the blocks whose objects this node may have written after the other nodes deleted them."""
+        return {
+            layout: set(keys) if written is None else written & keys
+            for layout, written in self._writes.by_cache().items()
+            if namespace_of(layout) == namespace
+        }
+
+    def retry(self, blocks: Mapping[Layout, set[bytes]]) -> None:
+        """Queue objects whose deletion has failed."""
+        for layout, keys in blocks.items():
+            self._queue(layout, _Pending(Cause.CLIENT, keys))
 
     def _on_writing(self, layout: Layout, keys: list[bytes]) -> None:
         _track(self._written, namespace_of(layout), keys)
@@ -132,13 +146,15 @@ class SharedEraser:
         return True
 
     async def _delete_pending(self) -> None:
-        while self._has_pending:
+        has_failed = False
+        while self._has_pending and not has_failed:  # the tier reports an error, and the next tick retries
             if not self._started:
                 self._started, self._queued = self._queued, {}
-            layout, pending = next(iter(self._started.items()))
-            if not await self._delete(layout, pending):
-                break  # the tier reports the error, and the next tick retries
-            del self._started[layout]
+            for layout, pending in list(self._started.items()):
+                if not await self._delete(layout, pending):
+                    has_failed = True
+                    self._queue(layout, pending)
+                del self._started[layout]
         self._deletions.removals.report()
         self._shared.on_vanished()
 
@@ -146,26 +162,37 @@ class SharedEraser:
         """Delete one cache's objects, and return whether that has succeeded."""
         shared = self._shared
         namespace = namespace_of(layout)
-        if pending.listed != set():
+        in_listing = None
+        if pending.listed != set() or len(pending.keys) > DELETE_BATCH_OBJECTS:  # or each would need a lookup
             errors_before = shared.store.backoff.errors
             stored = await shared.threads.run(shared.store.keys, namespace)
             if shared.store.backoff.errors > errors_before:
                 return False
+            in_listing = await asyncio.to_thread(set, stored)
             if pending.listed is not None:
                 stored = await asyncio.to_thread(take_wanted, namespace, stored, pending.listed)
             pending.keys.update(stored)
             pending.listed = set()
+
         keys = list(pending.keys)
-        for start in range(0, len(keys), STEP_BLOCKS):
-            batch = keys[start : start + STEP_BLOCKS]
+        step = LOOKUPS_MAX if in_listing is None else DELETE_BATCH_OBJECTS
+        is_complete = True
+        for start in range(0, len(keys), step):
+            batch = keys[start : start + step]
             errors_before = shared.store.backoff.errors
-            existed = await shared.threads.run(shared.store.delete, namespace, batch)
+            if in_listing is None:
+                existed = await shared.threads.run(shared.store.delete, namespace, batch)
+            else:
+                gone = await shared.threads.run(shared.store.delete_listed, namespace, batch)
+                existed = [key for key in gone if key in in_listing]
             shared.report_deleted(namespace, existed)
             self._deletions.removals.add_blocks(len(existed), layout, SHARED_STORAGE, pending.cause)
-            if shared.store.backoff.errors > errors_before:
+            has_failed = shared.store.backoff.errors > errors_before
+            if has_failed and not existed:
                 return False
-            pending.keys.difference_update(batch)
-        return True
+            pending.keys.difference_update(existed if has_failed else batch)
+            is_complete = is_complete and not has_failed
+        return is_complete
 
     # --- confirming writes
 

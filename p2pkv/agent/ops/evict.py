@@ -23,6 +23,7 @@ from p2pkv.index.key_recipe import is_recipe
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.findings import abbreviate
 from p2pkv.ranges import Ranges
+from p2pkv.store.shared.blocks import DELETE_BATCH_OBJECTS
 from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.eviction import Selection
@@ -61,6 +62,7 @@ class OperatorEviction:
         self._dry_run = dry_run
         self._blocks = blocks = plane.tiers.blocks
         self._errors_before = {tier: _errors(tier) for tier in (blocks.disk, blocks.shared) if tier is not None}
+        self._tolerated_errors = dict(self._errors_before)  # and those of deletions that have partly succeeded
         self._counts = Counter[int]()
         self._counted = PrefixIndex(max_nodes=1)
         self._synced_at = -1  # the count of evicted blocks when the journals were last rewritten
@@ -159,7 +161,8 @@ class OperatorEviction:
                     left -= len(keys)
                 if store.is_fenced(namespace):
                     await self._end_writes(namespace)
-                await self._evict(namespace, await self._lower_tier_keys(namespace))
+                await self._evict(namespace, await self._keys_in(self._blocks.disk, namespace))
+                await self._evict_from_shared(namespace, await self._keys_in(self._blocks.shared, namespace))
             if any(namespace in pool.groups and pool.blocks for pool in self._plane.hbm.pools.all):
                 self._note(f"engines keep their blocks in HBM, where peers can read them: {RESET_HINT}")
 
@@ -211,7 +214,9 @@ class OperatorEviction:
                 raise Busy("cannot evict the prompt: a fetch into its cache has not finished", hint="Evict again.")
 
     async def _wait_for_writes(self, namespace: int, keys: Sequence[bytes] | None) -> None:
-        await _wait_while(lambda: any(tier.demotion.is_writing(namespace, keys) for tier in self._blocks.below))
+        # Without ``with_shared``, another node evicts from there. Otherwise, a failed storage must not stop the rest.
+        tiers = self._tiers() if self._with_shared else self._blocks.below
+        await _wait_while(lambda: any(tier.demotion.is_writing(namespace, keys) for tier in tiers))
 
     async def _evict_prompt(self, prompt: Sequence[tuple[Layout, bytes]]) -> None:
         """Evict a prompt's KV blocks from every cache that contains the prompt.
@@ -229,9 +234,12 @@ class OperatorEviction:
             if not self._dry_run and self._blocks.store.is_fenced(namespace):
                 await self._wait_for_fetches(namespace)
                 await self._wait_for_renewals(namespace)
-            below = await self._lower_tier_keys(namespace)
-            await self._evict(namespace, await asyncio.to_thread(take_wanted, namespace, below, wanted))
-            await self._evict_from_arena(namespace, wanted)
+            not_found = set(wanted)
+            on_disk = await self._keys_in(self._blocks.disk, namespace)
+            await self._evict(namespace, await asyncio.to_thread(take_wanted, namespace, on_disk, not_found))
+            await self._evict_from_arena(namespace, not_found)
+            in_shared = await self._keys_in(self._blocks.shared, namespace)
+            await self._evict_from_shared(namespace, await asyncio.to_thread(take_wanted, namespace, in_shared, wanted))
 
     def rows(self) -> list[EvictedNamespace]:
         """Return the evicted blocks by namespace. A namespace without a known layout has no model and no size."""
@@ -280,34 +288,48 @@ class OperatorEviction:
         shared = self._blocks.shared
         return [
             tier
-            for tier, before in self._errors_before.items()
-            if tier is not shared or (self._with_shared and _errors(tier) == before)
+            for tier, tolerated in self._tolerated_errors.items()
+            if tier is not shared or (self._with_shared and _errors(tier) == tolerated)
         ]
 
+    async def _keys_in(self, tier: DiskTier | SharedTier | None, namespace: int) -> list[bytes]:
+        """List a namespace's blocks in a tier, unless that tier is absent or omitted."""
+        if tier is None or tier not in self._tiers():
+            return []
+        return await tier.threads.run(tier.store.keys, namespace)
+
     async def _lower_tier_keys(self, namespace: int) -> list[bytes]:
-        found: dict[bytes, None] = {}
-        for tier in self._tiers():
-            found.update(dict.fromkeys(await tier.threads.run(tier.store.keys, namespace)))
-        return list(found)
+        on_disk = await self._keys_in(self._blocks.disk, namespace)
+        in_shared = await self._keys_in(self._blocks.shared, namespace)
+        return list(dict.fromkeys(on_disk + in_shared))
 
     async def _evict(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Evict blocks from memory and disks, and wait for their writes, so that a later listing has their objects."""
+        disks = [self._blocks.disk] if self._blocks.disk else []
         for start in range(0, len(keys), STEP_BLOCKS):
             batch = keys[start : start + STEP_BLOCKS]
-            deleted = (
-                batch
-                if self._dry_run
-                else await delete_local(self._blocks, namespace, batch, self._tiers(), disk_wait_s=WRITE_WAIT_S)
-            )
-            if not self._dry_run:
+            if self._dry_run:
+                self._count(namespace, batch)
+            else:
+                deleted = await delete_local(self._blocks, namespace, batch, disks, disk_wait_s=WRITE_WAIT_S)
                 self._plane.retention.guard.on_blocks_deleted(namespace, batch)
-            self._count(namespace, list(deleted))
-            if not self._dry_run and not self._with_shared:  # the node that evicts from there must find the objects
+                self._count(namespace, list(deleted))
                 await self._wait_for_writes(namespace, batch)
-            elif not self._dry_run and (shared := self._blocks.shared) is not None:
-                shared.report_deleted(namespace, deleted)
-            if not self._dry_run and any(tier.demotion.is_writing(namespace, batch) for tier in self._tiers()):
-                raise _unfinished_write()
             await asyncio.sleep(0)
+
+    async def _evict_from_shared(self, namespace: int, listed: Sequence[bytes]) -> None:
+        """Evict blocks that a listing of shared storage has shown, and the copies that were read from there."""
+        shared = self._blocks.shared
+        for start in range(0, len(listed), DELETE_BATCH_OBJECTS):
+            batch = listed[start : start + DELETE_BATCH_OBJECTS]
+            await self._evict(namespace, batch)
+            if self._dry_run or shared is None or shared not in self._tiers():
+                continue
+            deleted = await delete_local(self._blocks, namespace, batch, [shared], is_listed=True)
+            self._count(namespace, list(deleted))
+            shared.report_deleted(namespace, deleted)
+            if deleted:  # an object that cannot be deleted must not protect the following ones
+                self._tolerated_errors[shared] = _errors(shared)
 
     async def _evict_from_arena(self, namespace: int, wanted: set[int]) -> None:
         for _ in range(SCANS_MAX):

@@ -219,10 +219,12 @@ class SharedTier:
         objects = open_backend(settings.url, state_dir)
         if settings.keep_hours and isinstance(objects, Rewritable):
             objects.renew_s = min(objects.renew_s, RENEW_SHARE * settings.keep_hours * 3600.0)
+        self.read_only = settings.write == "none"
         self.store = SharedStore(
             objects,
             block_bytes=store.block_bytes,
             bounded=self.capacity_bytes > 0,
+            read_only=self.read_only,
             present=present,
             is_new=is_new,
             threads=settings.threads,
@@ -233,7 +235,6 @@ class SharedTier:
             may_renew=lambda: not self.demotion.suspended,
             is_fenced=store.is_fenced,
         )
-        self.read_only = settings.write == "none"
         if self.read_only:
             order = None
         elif self.store.renewals is not None:

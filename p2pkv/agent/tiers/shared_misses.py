@@ -44,6 +44,7 @@ peer could not find in shared storage.
 WRITES_MAX: Final = 16_384
 """The number of recent writes to shared storage that are remembered for verification."""
 VERIFY_AT_ONCE: Final = 8
+VERIFY_BATCH_MAX: Final = 1_024
 THREADS: Final = 4
 REPORT_S: Final = 5.0
 
@@ -73,22 +74,32 @@ class RecentWrites:
     def verify(self, store: SharedStore) -> None:
         """Check that recently written blocks still exist in shared storage, and stop announcing the missing blocks.
 
-        Blocks are checked oldest first, until several consecutive blocks are found. Must not be called concurrently.
+        Blocks are checked oldest first, in growing batches, until one ends with several blocks that are found. Must not
+        be called concurrently.
         """
-        existing: deque[tuple[int, bytes]] = deque()
-        in_a_row = 0
-        for _ in range(len(self._blocks)):
-            if in_a_row == VERIFY_AT_ONCE or store.paused:
+        existing: list[tuple[int, bytes]] = []
+        unchecked = len(self._blocks)
+        batch_size = VERIFY_AT_ONCE
+        while unchecked and not store.paused:
+            batch: list[tuple[int, bytes]] = []
+            while unchecked and len(batch) < batch_size:
+                unchecked -= 1
+                namespace, key = self._blocks.popleft()
+                if self._announced(index_keys(namespace, [key]))[0]:
+                    batch.append((namespace, key))
+            missing = _missing_among(store, batch)
+            existing += (block for block in batch if block not in missing)
+            if missing.isdisjoint(batch[-VERIFY_AT_ONCE:]):
                 break
-            namespace, key = block = self._blocks.popleft()
-            if not self._announced(index_keys(namespace, [key]))[0]:
-                continue
-            if store.recheck(namespace, [key]):
-                in_a_row = 0
-            else:
-                in_a_row += 1
-                existing.appendleft(block)
-        self._blocks.extendleft(existing)
+            batch_size = min(2 * batch_size, VERIFY_BATCH_MAX)
+        self._blocks.extendleft(reversed(existing))
+
+
+def _missing_among(store: SharedStore, blocks: Sequence[tuple[int, bytes]]) -> set[tuple[int, bytes]]:
+    keys_by_namespace: dict[int, list[bytes]] = {}
+    for namespace, key in blocks:
+        keys_by_namespace.setdefault(namespace, []).append(key)
+    return {(namespace, key) for namespace, keys in keys_by_namespace.items() for key in store.recheck(namespace, keys)}
 
 
 class MissReports:
@@ -168,7 +179,7 @@ class MissReports:
             self._rechecks -= 1
         if vanished:
             self._on_vanished()
-        return Rechecked(vanished)
+        return Rechecked(len(vanished))
 
     async def stop(self) -> None:
         """Stop sending missing-block reports, and discard the reports that are still queued."""

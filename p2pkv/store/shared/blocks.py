@@ -15,7 +15,7 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice
+from itertools import compress, islice
 from typing import Final, NamedTuple, cast
 
 import msgspec
@@ -28,7 +28,16 @@ from p2pkv.store.shared.changes import ChangeSignals, read_marker, write_marker
 from p2pkv.store.shared.concurrency import Concurrency, limits_for
 from p2pkv.store.shared.destination import Destination, ReadBuffer
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
-from p2pkv.store.shared.objects import FORMAT, ObjectInfo, Rewritable, StorageBackend, Touchable, WrongLength, WrongType
+from p2pkv.store.shared.objects import (
+    FORMAT,
+    NotDeleted,
+    ObjectInfo,
+    Rewritable,
+    StorageBackend,
+    Touchable,
+    WrongLength,
+    WrongType,
+)
 from p2pkv.store.shared.renewal import Renewals
 from p2pkv.store.shared.rewrite_lock import RewriteLock
 from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
@@ -52,7 +61,10 @@ HIGH_MARK: Final = 0.9
 LIST_BATCH_OBJECTS: Final = 200
 """The number of listed objects processed before pausing to let other threads run."""
 LIST_PAUSE_S: Final = 0.0005
-DELETE_BATCH_OBJECTS: Final = 500
+DELETE_BATCH_OBJECTS: Final = 1_000
+"""The number of listed objects that are deleted together, which is what one request to S3 takes."""
+LOOKUPS_MAX: Final = 128
+"""The most blocks that a deletion first looks up in an object store. They take one round trip, but a request each."""
 LAYOUTS_MAX: Final = 4_096
 """Maximum number of KV cache layouts that a node remembers as already written to shared storage.
 
@@ -134,6 +146,13 @@ class SharedListing(NamedTuple):
     """Upper bound in seconds on the age of the oldest block left in shared storage after eviction."""
 
 
+class _Evicted(msgspec.Struct):
+    """The index keys and the total size of the objects that an eviction has deleted so far."""
+
+    keys: array[int] = msgspec.field(default_factory=lambda: array("Q"))
+    freed_bytes: int = 0
+
+
 class SharedStore:
     """The :class:`~p2pkv.store.tier.LowerTier` implementation for storage that all nodes share. Thread-safe.
 
@@ -141,6 +160,7 @@ class SharedStore:
         block_bytes: callback that returns the KV block size in bytes for a namespace.
         bounded: whether to enforce per-node write quotas. If True, at least one node must call :meth:`list_and_evict`
             regularly to renew the quotas.
+        read_only: whether this node writes no blocks, so that it may lack the permission to delete.
         present: callback that takes a namespace and block hashes, and returns one byte per hash. The byte is 1 if a
             node has announced that the block is in shared storage.
         is_new: callback that takes a namespace and a hash, and returns True if no node can be expected to have written
@@ -162,6 +182,7 @@ class SharedStore:
         *,
         block_bytes: Callable[[int], int],
         bounded: bool = False,
+        read_only: bool = False,
         present: Callable[[int, Sequence[bytes]], bytes] = lambda namespace, keys: bytes(len(keys)),
         is_new: Callable[[int, bytes], bool] = lambda namespace, key: False,
         threads: int = 0,
@@ -190,6 +211,7 @@ class SharedStore:
         Set when this node modifies the storage or uses up its write quota.
         """
         self._refusal: RejectedWrite | None = None
+        self._read_only = read_only
         self._announced = present
         self._is_new = is_new
         self._on_missing = on_missing
@@ -290,37 +312,43 @@ class SharedStore:
             stored and (namespace, key) not in self._missing for key, stored in zip(keys, announced, strict=True)
         )
 
-    def _record_missing(self, namespace: int, key: bytes, *, bad: bool) -> None:
+    def _record_missing(self, namespace: int, keys: Sequence[bytes], *, bad: bool) -> None:
         with self._missing_lock:
-            self._missing[namespace, key] = bad
-            if len(self._missing) > MISSING_MAX:
-                del self._missing[next(iter(self._missing))]
-        self._on_deleted(namespace, [key])
+            for key in keys:
+                self._missing[namespace, key] = bad
+            excess = max(0, len(self._missing) - MISSING_MAX)
+            for oldest in list(islice(self._missing, excess)):
+                del self._missing[oldest]
+        self._on_deleted(namespace, keys)
 
     def _record_found(self, namespace: int, key: bytes) -> None:
         with self._missing_lock:
             self._missing.pop((namespace, key), None)
 
-    def _exists(self, name: str, *, wrong_type: bool = False) -> bool:
-        """Return whether the object exists. If the name refers to a non-object such as a directory, return
-        ``wrong_type``.
-        """
+    def _exists(self, name: str) -> bool:
+        """Return whether the name refers to an object, and not to nothing or to a non-object such as a directory."""
         try:
             return self.objects.exists(name)
         except WrongType:
-            return wrong_type
+            return False
 
-    def recheck(self, namespace: int, keys: Sequence[bytes]) -> int:
+    def _existing(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Look up blocks, and return those whose names refer to anything in the storage."""
+        key_by_name = {object_name(namespace, key): key for key in keys}
+        return [key_by_name[name] for name in self.objects.existing(list(key_by_name))]
+
+    def recheck(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         """Check whether KV blocks still exist in shared storage, and pass the missing blocks to the ``on_deleted``
-        callback. Return the number of missing blocks.
+        callback. Return the missing blocks.
         """
         try:
-            removed = [key for key in keys if not self._exists(object_name(namespace, key))]
+            stored = set(self._existing(namespace, keys))
         except OSError as error:
             self.backoff.record_failure("read", error)
-            return 0
+            return []
+        removed = [key for key in keys if key not in stored]
         self._on_deleted(namespace, removed)
-        return len(removed)
+        return removed
 
     def register(self, layout: Layout) -> bool:
         """Write the namespace's ``layout.json`` if it does not exist. Return False on a storage error."""
@@ -369,7 +397,7 @@ class SharedStore:
             self.backoff.record_success()
             if renewed_at is None:
                 self._layouts.discard(block.namespace)  # its description may have been deleted, too
-                self._record_missing(block.namespace, block.key, bad=False)
+                self._record_missing(block.namespace, [block.key], bad=False)
                 self._on_missing(block.namespace, block.key)
                 return b""
             checksum = read_head(head, block)
@@ -506,25 +534,46 @@ class SharedStore:
         except OSError as error:
             log.warning("cannot delete a corrupt block from the shared storage: %s", error)
             self.backoff.record_failure("delete from", error, write=True)
-            self._record_missing(namespace, key, bad=True)
+            self._record_missing(namespace, [key], bad=True)
         else:
             self.changed = True
-            self._record_missing(namespace, key, bad=False)
+            self._record_missing(namespace, [key], bad=False)
         self._on_missing(namespace, key)
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
-        """Delete blocks from the shared storage, for all nodes. Return the hashes of those that existed."""
+        """Delete blocks that may or may not be stored, for all nodes. Return the hashes of the deleted ones.
+
+        A batch call does not say which objects existed, so the result for more than :data:`LOOKUPS_MAX` blocks in an
+        object store has only those that the cell has announced. A failure is recorded in ``backoff``.
+        """
+        may_look_up = self.objects.has_cheap_lookups or len(keys) <= LOOKUPS_MAX
+        if may_look_up or self._read_only:  # a read-only node must not fail on blocks that are not stored
+            return self._delete(namespace, keys, look_up=True)
+        announced = set(compress(keys, self.present(namespace, keys)))
+        deleted = [key for key in self.delete_listed(namespace, keys) if key in announced]
+        self._record_missing(namespace, deleted, bad=False)  # peers announce them for a moment longer
+        return deleted
+
+    def delete_listed(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Delete blocks without looking them up, and return those that are gone. A failure is recorded likewise."""
+        return self._delete(namespace, keys, look_up=False)
+
+    def _delete(self, namespace: int, keys: Sequence[bytes], *, look_up: bool) -> list[bytes]:
+        key_by_name: dict[str, bytes] = {}
         try:
             with self.rewrites.deleting(namespace, keys):
-                stored = [key for key in keys if self._exists(object_name(namespace, key), wrong_type=True)]
-                self.objects.delete([object_name(namespace, key) for key in stored])
+                stored = self._existing(namespace, keys) if look_up else keys
+                key_by_name = {object_name(namespace, key): key for key in stored}
+                self.objects.delete(list(key_by_name))
         except OSError as error:
             self.backoff.record_failure("delete from", error, write=True)
-            return []
-        self._on_deleted(namespace, stored)
-        if stored:
+            remaining = error.names if isinstance(error, NotDeleted) else key_by_name
+            key_by_name = {name: key for name, key in key_by_name.items() if name not in remaining}
+        deleted = list(key_by_name.values())
+        self._on_deleted(namespace, deleted)
+        if deleted:
             self.changed = True
-        return stored
+        return deleted
 
     def keys(self, namespace: int, limit: int | None = None) -> list[bytes]:
         """Return the hashes of a namespace's KV blocks in shared storage, without listing the objects of other
@@ -597,11 +646,14 @@ class SharedStore:
         until = now - keep_s if keep_s else float("-inf")
         if capacity_bytes and total > HIGH_MARK * capacity_bytes:
             until = max(until, time_reaching(times, sizes, total - int(LOW_MARK * capacity_bytes)))
-        removed, freed = array("Q"), 0
+        evicted = _Evicted()
         if times and oldest <= until:
             with self._record_write_errors("delete from"):
-                removed, freed = self._evict(until)
-            total -= freed
+                self._evict(until, evicted)
+        removed = evicted.keys
+        freed = evicted.freed_bytes
+        total -= freed
+        self.counters.evicted_blocks += len(removed)
         self.counters.blocks, self.counters.bytes = len(keys) - len(removed), total
         each = None
         if capacity_bytes:
@@ -648,24 +700,34 @@ class SharedStore:
             if n % LIST_BATCH_OBJECTS == 0:
                 time.sleep(LIST_PAUSE_S)
 
-    def _evict(self, until: float) -> tuple[array[int], int]:
-        """List the shared storage and delete the blocks last used at or before the Unix time ``until``.
+    def _evict(self, until: float, evicted: _Evicted) -> None:
+        """List the storage, delete the blocks last used at or before the Unix time ``until``, and add them to
+        ``evicted``.
 
-        Return the index keys of the deleted blocks and the number of bytes freed.
+        Raises:
+            OSError: some may remain. An object that cannot be deleted does not protect those that are listed after it.
         """
-        removed, freed, names = array("Q"), 0, []
-        for entry, namespace, key in self._blocks():
-            if namespace is None or entry.used_at > until:
-                continue
-            removed.frombytes(index_keys(namespace, [key]))
-            freed += entry.size
-            names.append(entry.name)
-            if len(names) >= DELETE_BATCH_OBJECTS:
-                self.objects.delete(names)
-                names = []
-        self.objects.delete(names)
-        self.counters.evicted_blocks += len(removed)
-        return removed, freed
+        expired = (
+            (entry, namespace, key)
+            for entry, namespace, key in self._blocks()
+            if namespace is not None and entry.used_at <= until
+        )
+        failure: NotDeleted | None = None
+        while batch := list(islice(expired, DELETE_BATCH_OBJECTS)):
+            remaining = frozenset[str]()
+            try:
+                self.objects.delete([entry.name for entry, _, _ in batch])
+            except NotDeleted as error:
+                failure = error
+                remaining = error.names
+            if len(remaining) == len(batch):
+                break
+            for entry, namespace, key in batch:
+                if entry.name not in remaining:
+                    evicted.keys.frombytes(index_keys(namespace, [key]))
+                    evicted.freed_bytes += entry.size
+        if failure is not None:
+            raise failure
 
 
 def object_name(namespace: int, key: bytes) -> str:

@@ -22,12 +22,13 @@ from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Final, cast
 
 from obstore.exceptions import BaseError, InvalidPathError, PreconditionError, UnknownConfigurationKeyError
-from obstore.store import S3Store, from_url
+from obstore.store import AzureStore, S3Store, from_url
 
 from p2pkv import memfd
 from p2pkv.errors import ConfigError
 from p2pkv.store.shared.destination import Destination, ReadBuffer, scatter
-from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength
+from p2pkv.store.shared.fan_out import FanOut
+from p2pkv.store.shared.objects import FORMAT, NotDeleted, ObjectInfo, WrongLength
 
 if TYPE_CHECKING:
     from obstore import GetResult, UpdateVersion
@@ -54,6 +55,20 @@ Listing objects sequentially is slow because each list request returns at most 1
 """
 LARGE_BYTES: Final = 64 << 20
 """Size above which objects are rewritten one at a time, because each is held in memory."""
+FAN_OUT_MAX: Final = 128
+"""Number of lookups and deletions in flight. Without a batch call, 1,000 objects then take eight round trips."""
+BATCH_OBJECTS: Final[dict[type, int]] = {S3Store: 1_000, AzureStore: 256}
+"""Number of objects that one request can delete. The library has no batch call for Google Cloud Storage."""
+_ENDPOINT_VARIABLES: Final = (
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT",
+    "AWS_ENDPOINT_URL_S3",
+    "AZURE_STORAGE_ENDPOINT",
+    "AZURE_ENDPOINT",
+    "GOOGLE_BASE_URL",
+)
+_THROTTLED: Final = re.compile(r"code: (429|500|503)\b")  # of a response, or of one object in Azure's batch
+_NO_SUCH_BUCKET: Final = re.compile("NoSuchBucket|container does not exist")
 _NO_SUCH_RANGE: Final = "416 Range Not Satisfiable"
 _REFUSED: Final = re.compile("400 Bad Request|403 Forbidden|501 Not Implemented")
 _UNSUPPORTED: Final = re.compile("Not ?Implemented")  # status 400 alone may be a timeout or an expired token
@@ -72,7 +87,8 @@ class ObjectStoreBackend:
         self._large_rewrite = threading.Lock()
         self._has_conditional_writes = True
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="p2pkv-range")
-        endpoints = [os.environ.get(name, "") for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3")]
+        self._fan_out = FanOut(FAN_OUT_MAX)
+        endpoints = [os.environ.get(name, "") for name in _ENDPOINT_VARIABLES]
         is_plain_http = any(endpoint.startswith("http://") for endpoint in endpoints)
         self._open: Callable[..., ObjectStore] = partial(
             from_url,
@@ -167,6 +183,9 @@ class ObjectStoreBackend:
                 return False
             return True
 
+    def existing(self, names: Sequence[str]) -> list[str]:
+        return self._fan_out.select(self.exists, names, _is_throttled)
+
     def rewrite(self, name: str, size: int, may_write: Callable[[memoryview], bool]) -> None:
         turn = self._large_rewrite if size > LARGE_BYTES else contextlib.nullcontext()
         with turn, _as_os_errors(), contextlib.suppress(FileNotFoundError, PreconditionError):
@@ -199,23 +218,43 @@ class ObjectStoreBackend:
         self._has_conditional_writes = False
 
     def delete(self, names: Sequence[str]) -> None:
-        with _as_os_errors(), contextlib.suppress(FileNotFoundError):
+        unconfirmed = self._delete_in_batches(names)
+        errors = self._fan_out.run(self._delete_object, unconfirmed, _is_throttled)
+        if errors:
+            raise NotDeleted(errors)
+
+    def _delete_in_batches(self, names: Sequence[str]) -> Sequence[str]:
+        """Delete objects with the provider's batch call, and return those that this has not provably deleted.
+
+        The library reports only a batch's first error, so even a missing object can hide another object's failure.
+        Some S3-compatible stores have no batch call.
+        """
+        size = BATCH_OBJECTS.get(type(self._store))
+        if size is None or len(names) == 1:
+            return names
+
+        def delete_batch(start: int) -> None:
+            with _as_os_errors():
+                self._store.delete(names[start : start + size])
+
+        failed_starts = self._fan_out.run(delete_batch, range(0, len(names), size))
+        return [name for start in failed_starts for name in names[start : start + size]]
+
+    def _delete_object(self, name: str) -> None:
+        with _as_os_errors():
             try:
-                self._store.delete(names)
-            except BaseError:  # some S3-compatible stores lack bulk delete
-                if self._one_by_one is None:
+                self._without_batches.delete([name])
+            except FileNotFoundError as error:
+                if _NO_SUCH_BUCKET.search(str(error)):
                     raise
-                self._one_by_one.delete(names)
 
     @cached_property
-    def _one_by_one(self) -> ObjectStore | None:
-        """An S3 client with bulk delete disabled, for services that lack bulk delete. None if such a client is
-        unavailable.
-        """
+    def _without_batches(self) -> ObjectStore:
+        """The client for deleting one object. S3's would otherwise send a batch of one."""
         with contextlib.suppress(UnknownConfigurationKeyError):  # an older obstore
             if isinstance(self._store, S3Store):
                 return self._open(disable_bulk_delete=True)
-        return None
+        return self._store
 
     def entries(self) -> Iterator[ObjectInfo]:
         last = ""
@@ -258,6 +297,12 @@ class ObjectStoreBackend:
 
     def close(self) -> None:
         self._ranges.shutdown(wait=False)
+        self._fan_out.close()
+
+
+def _is_throttled(error: OSError) -> bool:
+    """Return whether the provider asks its clients to repeat a request more slowly."""
+    return _THROTTLED.search(str(error)) is not None
 
 
 def _may_skip_signing(store: ObjectStore, is_plain_http: bool) -> bool:

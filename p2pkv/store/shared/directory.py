@@ -25,7 +25,8 @@ from typing import Final, TypeVar
 
 from p2pkv.store.mounts import MountGuard, NotMounted
 from p2pkv.store.shared.destination import ReadBuffer, writable
-from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength, WrongType
+from p2pkv.store.shared.fan_out import FanOut
+from p2pkv.store.shared.objects import FORMAT, NotDeleted, ObjectInfo, WrongLength, WrongType
 
 T = TypeVar("T")
 
@@ -34,6 +35,8 @@ UNFINISHED_S: Final = 3_600.0
 """The age in seconds after which a temporary file counts as abandoned and is deleted."""
 SKEW_NS: Final = 2 * 10**9
 """Difference from a file server's clock that is ignored, because some file systems have timestamps this coarse."""
+FAN_OUT_MAX: Final = 32
+"""Number of lookups and deletions in flight. Each is a round trip to a file server."""
 _HEXADECIMAL: Final = re.compile("[0-9a-f]+")
 
 
@@ -72,6 +75,7 @@ class DirectoryBackend:
         self._top = os.path.join(self._root, "")
         self._mount = MountGuard(path, state_dir)
         self._mount_known = False
+        self._fan_out = FanOut(FAN_OUT_MAX)
 
     def _check_mounted(self) -> None:
         """Raise OSError if the shared storage directory's file system is not mounted.
@@ -165,6 +169,15 @@ class DirectoryBackend:
         self._check_mounted()
         return False
 
+    def existing(self, names: Sequence[str]) -> list[str]:
+        def is_present(name: str) -> bool:
+            return _ignore_missing(partial(os.stat, self._top + name)) is not None
+
+        found = self._fan_out.select(is_present, names)
+        if len(found) < len(names):
+            self._check_mounted()
+        return found
+
     def renew(self, name: str) -> None:
         with contextlib.suppress(OSError):  # another user's file or a read-only mount: the write time applies
             os.utime(self._top + name)
@@ -194,8 +207,13 @@ class DirectoryBackend:
         return (own if abs(own - status.st_ctime_ns) <= SKEW_NS else status.st_ctime_ns) - time.monotonic_ns()
 
     def delete(self, names: Sequence[str]) -> None:
-        for name in names:
+        def remove(name: str) -> None:
             _ignore_missing(partial(_remove, self._top + name))
+
+        errors = self._fan_out.run(remove, names)
+        self._check_mounted()  # an unmount makes every file look deleted
+        if errors:
+            raise NotDeleted(errors)
 
     def entries(self) -> Iterator[ObjectInfo]:
         self._check_mounted()
@@ -235,4 +253,4 @@ class DirectoryBackend:
                         self.delete([prefix + each.name])
 
     def close(self) -> None:
-        """Do nothing: this backend keeps no files open."""
+        self._fan_out.close()

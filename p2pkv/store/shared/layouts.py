@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import re
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -13,6 +16,7 @@ from p2pkv.store.shared.objects import StorageBackend, WrongLength
 from p2pkv.types import Layout
 
 BYTES_MAX: Final = 64 << 10
+READ_THREADS: Final = 32
 _FOLDER: Final = re.compile(r"/([0-9a-f]{16})/")
 
 
@@ -23,13 +27,19 @@ def stored_layouts(objects: StorageBackend) -> list[Layout]:
     Raises:
         OSError: the storage is unreachable.
     """
+    names = objects.find("layout.json")
     layouts: list[Layout] = []
-    for name in objects.find("layout.json"):
-        with contextlib.suppress(WrongLength, msgspec.DecodeError, UnicodeDecodeError):
-            layouts.append(msgspec.json.decode(_read(objects, name), type=Layout))
-        if len(layouts) == LAYOUTS_MAX:
-            break
-    return layouts
+    with ThreadPoolExecutor(READ_THREADS, thread_name_prefix="p2pkv-layouts") as threads:
+        while len(layouts) < LAYOUTS_MAX and (batch := list(islice(names, READ_THREADS))):
+            found = threads.map(partial(_read_layout, objects), batch)
+            layouts += (layout for layout in found if layout is not None)
+    return layouts[:LAYOUTS_MAX]
+
+
+def _read_layout(objects: StorageBackend, name: str) -> Layout | None:
+    with contextlib.suppress(WrongLength, msgspec.DecodeError, UnicodeDecodeError):
+        return msgspec.json.decode(_read(objects, name), type=Layout)
+    return None
 
 
 def stored_namespaces(objects: StorageBackend) -> set[int]:

@@ -6,7 +6,7 @@ OSError with the backend's own error message.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from p2pkv.store.shared.destination import ReadBuffer
@@ -40,6 +40,14 @@ class WrongType(WrongLength):
     def __init__(self, name: str, kind: str) -> None:
         super().__init__(name)
         self.kind = kind
+
+
+class NotDeleted(OSError):
+    """Raised when a deletion has failed for the objects in ``names``, which may still exist. The others are gone."""
+
+    def __init__(self, errors: Mapping[str, OSError]) -> None:
+        super().__init__(str(next(iter(errors.values()))))
+        self.names = frozenset(errors)
 
 
 @runtime_checkable
@@ -104,8 +112,16 @@ class StorageBackend(Protocol):
         """
         ...
 
+    def existing(self, names: Sequence[str]) -> list[str]:
+        """Return the names that refer to anything, even to a non-object. Many are looked up in each round trip."""
+        ...
+
     def delete(self, names: Sequence[str]) -> None:
-        """Delete objects, ignoring those that do not exist."""
+        """Delete objects, many in each round trip, ignoring those that do not exist.
+
+        Raises:
+            NotDeleted: the objects that it names may remain. After any other OSError, all may.
+        """
         ...
 
     def entries(self) -> Iterator[ObjectInfo]:

@@ -108,6 +108,14 @@ class RedisBackend:
             raise WrongType(name, NOT_A_STRING)
         return bool(kind == b"string")
 
+    def existing(self, names: Sequence[str]) -> list[str]:
+        with _as_os_errors():
+            pipeline = self._client.pipeline(transaction=False)
+            for name in names:
+                pipeline.type(PREFIX + name)
+            kinds = pipeline.execute()
+        return [name for name, kind in zip(names, kinds, strict=True) if kind != b"none"]
+
     def renew(self, name: str) -> None:
         """Do nothing: reading a key already resets its idle time."""
 
