@@ -11,6 +11,7 @@ VENV_LOCK ?= .venv-lock
 VENV_FUZZ ?= .venv-fuzz
 VENV_HELM ?= .venv-helm
 VENV_S3 ?= .venv-s3
+VENV_AZURITE ?= .venv-azurite
 VENV_ENVOY ?= .venv-envoy
 ENGINES ?= .venv-engines
 VENV_SGLANG ?= .venv-sglang
@@ -163,6 +164,17 @@ $(VENV_S3)/.stamp: requirements/s3.txt
 	@echo "setup: installing an S3 server for tests (requirements/s3.txt)"
 	@scripts/make_venv.sh $(VENV_S3)
 	@$(VENV_S3)/bin/python -m pip install --quiet --no-deps --only-binary :all: -r requirements/s3.txt
+	@touch $@
+
+# Microsoft's emulator of Azure Blob Storage. It needs Node.js, so `make test` skips its tests until this has run.
+.PHONY: azurite
+azurite: $(VENV_AZURITE)/.stamp ## install the Azure emulator for the shared storage tests (needs npm)
+
+$(VENV_AZURITE)/.stamp: requirements/azurite/package.json requirements/azurite/package-lock.json
+	@echo "setup: installing an Azure emulator for tests (requirements/azurite)"
+	@mkdir -p $(VENV_AZURITE)
+	@cp $^ $(VENV_AZURITE)
+	@cd $(VENV_AZURITE) && npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier --loglevel=error
 	@touch $@
 
 # The Envoy that tests put in front of the router.

@@ -1,8 +1,12 @@
-"""Local S3 (moto) and Redis servers for the shared storage tests."""
+"""Local S3 (moto), Azure (Azurite) and Redis servers for the shared storage tests."""
 
 from __future__ import annotations
 
+import base64
+import email.utils
+import hmac
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -17,7 +21,10 @@ from tests.cluster.agents import eventually
 
 ROOT = Path(__file__).parents[2]
 S3_PYTHON = ROOT / os.environ.get("VENV_S3", ".venv-s3") / "bin" / "python"
+AZURITE = ROOT / os.environ.get("VENV_AZURITE", ".venv-azurite") / "node_modules/azurite/dist/src/blob/main.js"
 BUCKET = "kv-blocks"
+AZURE_ACCOUNT = "account"
+AZURE_KEY = base64.b64encode(b"test").decode()
 _MOTO = """
 import sys
 from moto.server import ThreadedMotoServer
@@ -51,6 +58,39 @@ def s3_server(port: int = 0) -> Iterator[dict[str, str]]:
         server.stdout.close()
         server.terminate()
         server.wait(30)
+
+
+@contextmanager
+def azure_server(directory: Path) -> Iterator[str]:
+    """Start Azurite with an empty container and without telemetry, and yield its URL."""
+    node = shutil.which("node")
+    if node is None or not AZURITE.exists():
+        pytest.skip("NOT TESTED: no Node.js or no Azurite here (make azurite)")
+    options = ["--blobHost=127.0.0.1", "--blobPort=0", "--inMemoryPersistence", "--disableTelemetry", "--silent"]
+    environment = {"AZURITE_ACCOUNTS": f"{AZURE_ACCOUNT}:{AZURE_KEY}"}
+    with subprocess.Popen(
+        [node, AZURITE, *options], cwd=directory, env=environment, stdout=subprocess.PIPE, text=True
+    ) as server:
+        try:
+            announcements = (re.search(r"listens on (\S+)", line) for line in server.stdout or ())
+            url = next(found[1] for found in announcements if found)
+            _create_container(url)
+            yield url
+        finally:
+            server.kill()
+
+
+def _create_container(url: str) -> None:
+    """Create the container with a request that the account's key signs. The storage library has no such call."""
+    headers = {"x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2023-11-03"}
+    path = f"/{AZURE_ACCOUNT}/{BUCKET}"
+    standard_headers = [""] * 11
+    own_headers = [f"{name}:{value}" for name, value in headers.items()]
+    signed = "\n".join(["PUT", *standard_headers, *own_headers, f"/{AZURE_ACCOUNT}{path}", "restype:container"])
+    signature = base64.b64encode(hmac.digest(base64.b64decode(AZURE_KEY), signed.encode(), "sha256")).decode()
+    headers["authorization"] = f"SharedKey {AZURE_ACCOUNT}:{signature}"
+    request = urllib.request.Request(f"{url}{path}?restype=container", headers=headers, method="PUT")
+    urllib.request.urlopen(request, timeout=30).close()
 
 
 def redis_program() -> str:
