@@ -150,7 +150,7 @@ class Assembly:
             on_read_failed=unreported.on_read_failed,
         )
         shortage = MemoryShortage(blocks.arena.capacity_bytes, self._shortage_totals, time.monotonic)
-        hbm = HbmTier(service, network, transfers, pages, tiers.eviction, pool.claims, shortage)
+        hbm = HbmTier(service, network, transfers, pages, tiers.eviction, pool.claims, shortage, tiers.quotas)
         exits.callback(hbm.stop)
         prefetcher = Prefetcher(service, network, transfers.intake)
         network.on(Protect, lambda _, request: tiers.eviction.on_protect(request))

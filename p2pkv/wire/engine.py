@@ -475,6 +475,7 @@ CODEC: Final = Codec(
         EngineType.UPDATE_PAGES: pages.UpdatePages,
         EngineType.EXPIRE_PAGES: pages.ExpirePages,
         EngineType.PAGES_EXPIRED: pages.PagesExpired,
+        EngineType.FINISH_SAVES: pages.FinishSaves,
         EngineType.LEASE_RUNS: pages.LeaseRuns,
         EngineType.RUNS_LEASED: pages.RunsLeased,
         EngineType.LEASE_PAGES: pages.LeasePages,

@@ -59,6 +59,7 @@ class EngineType(enum.IntEnum):
     REPORT_READ = 110
     SYNC_CATALOG = 113
     CATALOG_CHANGES = 114
+    FINISH_SAVES = 115
 
 
 ENGINE_PROTOCOL_MIN: Final = 3

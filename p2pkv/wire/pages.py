@@ -33,6 +33,8 @@ PACKED_PAGES: Final = "packed-pages"
 """Feature of an agent that accepts UPDATE_PAGES."""
 LATE_SAVES: Final = "late-saves"
 """Feature of an agent that accepts EXPIRE_PAGES."""
+STOP_SAVES: Final = "stop-saves"
+"""Feature of an agent that accepts FINISH_SAVES."""
 POOL_PAGES_MAX: Final = 1 << 24
 GROUPS_MAX: Final = 64
 RANKS_MAX: Final = 64
@@ -198,20 +200,34 @@ class ExpirePages(msgspec.Struct, frozen=True, array_like=True):
     Without ``reporting``, it only asks whether memory is short. With it, the agent may save pages only once they are
     ``expiring``. Those are listed in the order of their reuse, as packed 32-bit integers. A page stops expiring when it
     is filled again, or ``renewed`` by a hit.
+
+    A stopping engine lists all its pages in reports ``for_stop``, the most recently used in the first. The agent saves
+    each report from its end, and skips the pages that would evict earlier ones.
     """
 
     reporting: bool
     expiring: PackedPages = b""
     renewed: PackedPages = b""
+    for_stop: bool = False
 
 
 class PagesExpired(msgspec.Struct, frozen=True, array_like=True):
     """Response to EXPIRE_PAGES, sent once the expiring pages are saved, or after a timeout.
 
-    The engine should report for as long as memory ``is_short``.
+    The engine should report for as long as memory ``is_short``. With ``is_stopping``, one of its processes has sent
+    FINISH_SAVES, and it should report all its pages.
     """
 
     is_short: bool
+    is_stopping: bool = False
+
+
+class FinishSaves(msgspec.Struct, frozen=True, array_like=True):
+    """Request by the scheduler or a worker of a stopping engine to wait for its late saves. The response is OK.
+
+    The agent responds once the scheduler has reported all pages as expiring and they are saved, or with an error once
+    the saves make no progress.
+    """
 
 
 class LeaseRuns(msgspec.Struct, frozen=True, array_like=True):

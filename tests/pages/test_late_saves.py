@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.connectors.pages import pool
+from p2pkv.connectors.pages import pool, save_wait
 from p2pkv.errors import InvalidArgument
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import ExpirePages, PagesExpired
@@ -127,7 +127,7 @@ def test_flush_saves_all_last_copies(agent, engine):
 
 def test_flush_gives_up_on_an_agent_that_hangs_meanwhile(agent, engine, monkeypatch):
     monkeypatch.setattr(pool, "FLUSH_S", 60.0)
-    monkeypatch.setattr(pool, "HUNG_S", 0.0)
+    monkeypatch.setattr(save_wait, "HUNG_S", 0.0)
     engine.prefill(PAGES)
     agent.stop_tree()
     with ThreadPoolExecutor() as threads:

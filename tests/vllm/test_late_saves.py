@@ -3,6 +3,7 @@
 import itertools
 import random
 import warnings
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,8 +11,10 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.core.kv_cache_utils import FreeKVCacheBlockQueue
+    from vllm.v1.engine.core import EngineCoreProc, EngineShutdownState
     from vllm.v1.request import RequestStatus
 
+    from p2pkv.connectors.vllm.common.stop_signal import BEGIN_STOP
     from p2pkv.connectors.vllm.paged import late_saves
     from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_model
     from tests.vllm.paged_engine import Executor, PagedEngine, connector
@@ -47,6 +50,24 @@ def expiring(engine):
     return set(side_of(engine).pool._expiry._expiring)
 
 
+def saved_blocks(node, engine, request):
+    """Count the blocks of a request's prompt that are in the arena."""
+    cache = node.agent.open(side_of(engine).pool.layouts[0])
+    return sum(in_arena(cache, request.block_hashes[:PROMPT_BLOCKS]))
+
+
+class StoppableEngine(PagedEngine):
+    """Has the methods with which the loop of vLLM's engine core handles a stop signal."""
+
+    shutdown_state = EngineShutdownState.RUNNING
+    vllm_config = SimpleNamespace(shutdown_timeout=25)
+    engines_running = False
+    batch_queue = None
+    _handle_shutdown = EngineCoreProc._handle_shutdown
+    has_work = EngineCoreProc.has_work
+    is_running = EngineCoreProc.is_running
+
+
 class Node:
     """Starts engines of a model that no other test uses."""
 
@@ -60,7 +81,7 @@ class Node:
         defaults = {"model": self._name, "lookup_wait_ms": PATIENCE_MS, "load_deadline_ms": FOREVER_MS}
         transfer = connector(self.agent.socket, direct=False, **(defaults | (options or {})))
         sizes = {"blocks": 42, "max_num_batched_tokens": 32, "max_num_seqs": 8}
-        self.engines.append(PagedEngine(self._model, transfer, **(sizes | arguments)))
+        self.engines.append(StoppableEngine(self._model, transfer, **(sizes | arguments)))
         return self.engines[-1]
 
     def start_late(self, options=None, **arguments):
@@ -239,10 +260,67 @@ def test_stop_right_after_a_shortage_waits_for_the_saves(node, monkeypatch):
     keys = [page.key for page in pool._filled.values()]
     cache = node.agent.open(pool.layouts[0])
     with pool._changed:
-        monkeypatch.setattr(pool._expiry, "take", lambda now: None)  # the agent has yet to learn of the change
+        monkeypatch.setattr(
+            pool._expiry, "take", lambda now, published: None
+        )  # the agent has yet to learn of the change
         pool._expiry._stop()
     engine.model_executor.shutdown()
     assert all(in_arena(cache, keys))
+
+
+@pytest.mark.parametrize("receiver", ["engine core", "front end"])
+def test_stop_saves_while_an_answer_delays_the_drain(node, receiver):
+    engine = node.start_late()
+    finished = engine.add(new_prompt())
+    engine.computes()
+    running = engine.add(new_prompt(), max_tokens=100)
+    eventually(lambda: engine.step() or running.num_output_tokens > 1)
+    assert engine._handle_shutdown()
+    assert saved_blocks(node, engine, finished) == 0
+    if receiver == "engine core":
+        engine.shutdown_state = EngineShutdownState.REQUESTED
+        assert engine._handle_shutdown()
+    else:
+        getattr(engine, BEGIN_STOP)()
+    eventually(lambda: saved_blocks(node, engine, finished) == saved_blocks(node, engine, running) == PROMPT_BLOCKS)
+    engine.step()
+    assert not side_of(engine).late_saves.is_active
+
+
+def test_saves_end_before_the_engine_core_leaves_its_loop(node):
+    engine = node.start_late()
+    request = engine.add(new_prompt())
+    engine.computes()
+    engine.shutdown_state = EngineShutdownState.REQUESTED
+    assert not engine._handle_shutdown()
+    assert saved_blocks(node, engine, request) == PROMPT_BLOCKS
+
+
+@pytest.mark.parametrize("is_signaled", [False, True])
+def test_only_a_worker_that_a_signal_stops_waits_for_the_saves(node, is_signaled):
+    engine = node.start_late(ranks=2)
+    request = engine.add(new_prompt())
+    engine.computes()
+    worker = engine.model_executor.workers[1]
+    try:
+        raise SystemExit if is_signaled else RuntimeError  # as in vLLM's worker process
+    except (SystemExit, RuntimeError):
+        worker.shutdown()
+    assert saved_blocks(node, engine, request) == (PROMPT_BLOCKS if is_signaled else 0)
+
+
+def test_stop_orders_prompts_by_their_last_use_and_each_from_its_beginning(node):
+    engine = node.start_late(blocks=64)
+    first, second = fill(engine, 2)
+    requests = []
+    for prompt in (second, first):  # hits, which fill no page
+        requests.append(engine.add(prompt))
+        engine.computes()
+    requests.append(engine.add(new_prompt(), max_tokens=100))
+    eventually(lambda: engine.step() or requests[-1].num_output_tokens > 1)
+    pool = side_of(engine).pool
+    keys = [pool._filled[page].key for page in reversed(pool._reuse_order())]
+    assert keys == [key for request in reversed(requests) for key in request.block_hashes[:PROMPT_BLOCKS]]
 
 
 def test_unsuitable_engines_never_save_late(node, monkeypatch):

@@ -64,7 +64,7 @@ from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
-from p2pkv.wire.pages import LATE_SAVES, PACKED_PAGES, AttachWorker
+from p2pkv.wire.pages import LATE_SAVES, PACKED_PAGES, STOP_SAVES, AttachWorker
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 from p2pkv.wire.trace import FEATURE as TRACING
@@ -295,6 +295,7 @@ class EngineConnection:
                 PACKED_PAGES,
                 PREFILL_REPORTS,
                 LATE_SAVES,
+                STOP_SAVES,
                 CATALOG,
             ],
         )

@@ -3,13 +3,16 @@
 A block is *resident* while it is in a page that its engine has not reported as expiring. The arena's copy of a resident
 block is marked as borrowed, so it is evicted before any last copy. When the page expires, that mark is removed, or the
 block is saved. A mistake here can only cause a miss, because every save is checked against the page's generation.
+
+A stopping engine reports all its pages as expiring, in the order in which they are to be saved.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from array import array
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, compress
@@ -23,16 +26,24 @@ from p2pkv.agent.hbm.shortage import MemoryShortage
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.disk_copies import STAGED_HOLD_S
 from p2pkv.agent.tiers.eviction import Eviction
-from p2pkv.errors import InvalidArgument
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.errors import DeadlineExceeded, InvalidArgument
 from p2pkv.fetch.plan import IN_PAGES
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
+from p2pkv.store.base import slot_bytes_for
+from p2pkv.store.eviction.advisor import HEADROOM_FRACTION
 from p2pkv.wire.pages import UPDATE_PAGES_MAX, AttachPool, ExpirePages, PagesExpired, UpdatePages
 
 SAVE_WAIT_S: Final = 2.0
 """Maximum time in seconds for which the response to a report waits for its saves."""
 RETURN_S: Final = 1.0
 """Time in seconds within which an engine attaches again after a weight update. It normally takes 0.05 s."""
+STOP_STALL_S: Final = 5.0
+"""Time in seconds without progress after which a stopping engine no longer waits for its saves. The first report may
+take 1.5 s to arrive, and one batch 1 s if the arena is not registered with the GPU.
+"""
+STOP_CHECK_INTERVAL_S: Final = 0.01
 
 
 @dataclass(eq=False)
@@ -43,7 +54,18 @@ class _Engine:
     queue: SaveQueue
     saves_late: bool = False
     has_saved_late: bool = False
+    is_stopping: bool = False
+    stop_pages: int = 0  # reported for the stop so far
+    reviews: int = 0  # in progress
     expiring: set[int] = field(default_factory=set)
+
+    @property
+    def has_resident_pages(self) -> bool:
+        return self.saves_late and len(self.expiring) < self.pool.blocks
+
+    @property
+    def has_unsaved_pages(self) -> bool:
+        return self.has_resident_pages or bool(self.reviews or self.queue.backlog)
 
 
 def _unpack(packed: bytes, pool: Pool) -> list[int]:
@@ -70,10 +92,12 @@ class LateSaves:
         eviction: Eviction,
         claims: Claims,
         shortage: MemoryShortage,
+        quotas: Quotas,
         dropped: DroppedSaves,
     ) -> None:
         self.expired_pages = 0
         self._shortage = shortage
+        self._quotas = quotas
         self._late_pages = service.blocks.late_pages
         self._pools = pools
         self._service = service
@@ -122,10 +146,43 @@ class LateSaves:
             engine.expiring.difference_update(renewed)
             engine.expiring.update(expiring)
             self._mark_pages(pool, renewed)
-            self._save(engine, expiring[::-1])  # vLLM reuses a prompt's pages from its end
+            pages = expiring[::-1]  # vLLM reuses a prompt's pages from its end
+            if report.for_stop:
+                self._save_for_stop(engine, pages)
+            else:
+                self._save(engine, pages)
         if has_switched or expiring:
             return self._respond_when_saved(engine, has_switched=has_switched)
-        return PagesExpired(self._wants_reports())
+        return PagesExpired(self._wants_reports(), engine.is_stopping)
+
+    def _save_for_stop(self, engine: _Engine, pages: Sequence[int]) -> None:
+        """Save a stopping engine's next pages, except those that would evict its more recently used ones."""
+        engine.is_stopping = True
+        fitting_share = self._fitting_share(engine)
+        fitting = len(pages)
+        if fitting_share < 1:
+            fitting = max(0, int(fitting_share * engine.pool.blocks) - engine.stop_pages)
+        engine.stop_pages += len(pages)
+        self._save(engine, pages[:fitting])
+        self._dropped.add("no_space", self.on_lost(engine.pool, pages[fitting:]))
+
+    def _fitting_share(self, engine: _Engine) -> float:
+        """Return the share of the stopping engines' pages that fits into the arena and into this engine's quota."""
+        bytes_by_tenant: Counter[str] = Counter()
+        for other in self._engines.values():
+            if other.is_stopping:
+                slot_bytes = slot_bytes_for(other.pool.spec.page_bytes)
+                bytes_by_tenant[self._tenant_of(other)] += other.pool.blocks * slot_bytes
+        share = self._service.blocks.arena.capacity_bytes / max(1, bytes_by_tenant.total())
+        tenant = self._tenant_of(engine)
+        quota_bytes = self._quotas.limit(tenant)
+        if quota_bytes is not None:
+            share = min(share, quota_bytes / max(1, bytes_by_tenant[tenant]))
+        return share * (1 - HEADROOM_FRACTION)
+
+    def _tenant_of(self, engine: _Engine) -> str:
+        layout = self._store.layout(engine.pool.spec.namespaces[0])
+        return "" if layout is None else layout.tenant
 
     def _wants_reports(self) -> bool:
         return self._shortage.is_short and not self._service.state.draining
@@ -140,7 +197,35 @@ class LateSaves:
         if has_switched:
             await self._review_pages(engine)
         await engine.queue.wait_until_saved(SAVE_WAIT_S)
-        return PagesExpired(self._wants_reports())
+        return PagesExpired(self._wants_reports(), engine.is_stopping)
+
+    async def finish_saves(self, pool: Pool) -> None:
+        """Ask a stopping engine to report all its pages, and wait until they are saved or the engine has disconnected.
+
+        Raises:
+            DeadlineExceeded: the saves make no progress, because the scheduler or a worker is stuck.
+        """
+        engine = self._engines.get(pool)
+        if engine is None or not engine.has_saved_late:
+            return
+        engine.is_stopping = True
+        handled_batches = engine.queue.handled_batches
+        expiring_pages = len(engine.expiring)
+        progressed_at = time.monotonic()
+        while pool in self._engines and engine.has_unsaved_pages:
+            # Pages that need no copy make no batch. Behind a backlog, further reports are no progress.
+            has_skipped_pages = len(engine.expiring) != expiring_pages and not engine.queue.backlog
+            if has_skipped_pages or engine.queue.handled_batches != handled_batches:
+                progressed_at = time.monotonic()
+            elif time.monotonic() - progressed_at > STOP_STALL_S:
+                raise DeadlineExceeded("the saves of a stopping engine make no progress", seconds=STOP_STALL_S)
+            handled_batches = engine.queue.handled_batches
+            expiring_pages = len(engine.expiring)
+            await asyncio.sleep(STOP_CHECK_INTERVAL_S)
+
+    def would_lose_blocks(self, pool: Pool) -> bool:
+        """Return whether an engine's pages may hold last copies whose saves were postponed."""
+        return self.applies_to(pool) and self._engines[pool].has_unsaved_pages
 
     async def save_for_drain(self, timeout_s: float) -> None:
         """Save all last copies in the pages of a draining node, because a drain hands over what the arena holds."""
@@ -168,15 +253,19 @@ class LateSaves:
 
     async def _review_pages(self, engine: _Engine) -> None:
         """Apply the rule to all of an engine's pages, in steps that keep the event loop responsive."""
-        # A prompt's pages are filled from its beginning, so saves that run out of time still leave usable prefixes.
-        pages = await self._pages_in_fill_order(engine.pool)
-        for start in range(0, len(pages), UPDATE_PAGES_MAX):
-            if engine.pool not in self._engines:
-                return
-            part = pages[start : start + UPDATE_PAGES_MAX]
-            self._mark_pages(engine.pool, part)
-            self._save(engine, part)
-            await asyncio.sleep(0)
+        engine.reviews += 1
+        try:
+            # A prompt's pages are filled from its beginning, so saves that run out of time still leave usable prefixes.
+            pages = await self._pages_in_fill_order(engine.pool)
+            for start in range(0, len(pages), UPDATE_PAGES_MAX):
+                if engine.pool not in self._engines:
+                    return
+                part = pages[start : start + UPDATE_PAGES_MAX]
+                self._mark_pages(engine.pool, part)
+                self._save(engine, part)
+                await asyncio.sleep(0)
+        finally:
+            engine.reviews -= 1
 
     async def _pages_in_fill_order(self, pool: Pool) -> list[int]:
         """List a pool's filled pages, oldest first. Sorting a million at once would block the event loop for 0.3 s."""

@@ -94,10 +94,12 @@ class SaveQueue:
 
     Attributes:
         serves_drain: whether a drain waits for this queue. Otherwise, a draining node saves nothing.
+        handled_batches: the number of batches that have made progress, unlike those that a worker did not copy.
     """
 
     def __init__(self, pool: Pool, pools: Pools, service: CacheService, stager: Stager, dropped: DroppedSaves) -> None:
         self.serves_drain = False
+        self.handled_batches = 0
         self._pool = pool
         self._pools = pools
         self._service = service
@@ -189,18 +191,23 @@ class SaveQueue:
                 saved = self._saved
                 self._saved = None
             for namespace in list(self._waiting):
-                waiting = iter(self._waiting.pop(namespace))
-                keys = list(itertools.islice(waiting, ROUND_BLOCKS))
-                rest = dict.fromkeys(waiting)
-                if rest:
-                    self._waiting[namespace] = rest
-                await self._save_round(namespace, keys)
+                await self._save_round(namespace, self._take_round(namespace))
             if saved is not None:
                 saved.set_result(None)
             self._next_batch_at = time.monotonic() + BATCH_S
             is_awaited = self._saved is not None and bool(self._waiting)
             if self._waiting_blocks() < self._batch_blocks and not is_awaited:
                 self._batch_ready.clear()
+
+    def _take_round(self, namespace: int) -> list[bytes]:
+        """Remove and return a namespace's oldest queued blocks. Copying the rest would take quadratic time."""
+        waiting = self._waiting.pop(namespace)
+        keys = list(itertools.islice(waiting, ROUND_BLOCKS))
+        if len(keys) < len(waiting):
+            for key in keys:
+                del waiting[key]
+            self._waiting[namespace] = waiting
+        return keys
 
     async def _save_round(self, namespace: int, keys: list[bytes]) -> None:
         service = self._service
@@ -234,6 +241,8 @@ class SaveQueue:
             service.blocks.stored(namespace, saved)
             self._in_progress = max(0, self._in_progress - fetch_blocks)
             self._on_failed(namespace, results, progress=bool(saved))
+            if saved or not results or Status.NO_SPACE in results:
+                self.handled_batches += 1
             if results and not saved:
                 await asyncio.sleep(BATCH_S)  # a full batch of requeued blocks would be retried without a pause
         self._in_progress = 0

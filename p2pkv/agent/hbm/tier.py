@@ -27,6 +27,7 @@ from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
@@ -40,6 +41,7 @@ from p2pkv.wire.pages import (
     DescribePool,
     ExpirePages,
     Fabric,
+    FinishSaves,
     LeasePages,
     LeaseRuns,
     PagesChanged,
@@ -52,7 +54,15 @@ from p2pkv.wire.pages import (
 WORKERS_MAX: Final = 1_024
 
 PagesRequest = (
-    AskFabric | UpdatePages | PagesChanged | ExpirePages | LeaseRuns | LeasePages | DescribePool | ReleasePages
+    AskFabric
+    | UpdatePages
+    | PagesChanged
+    | ExpirePages
+    | FinishSaves
+    | LeaseRuns
+    | LeasePages
+    | DescribePool
+    | ReleasePages
 )
 
 
@@ -79,6 +89,7 @@ class HbmTier:
         eviction: Eviction,
         claims: Claims,
         shortage: MemoryShortage,
+        quotas: Quotas,
     ) -> None:
         transports = transfers.transports
         self._service = service
@@ -91,7 +102,7 @@ class HbmTier:
         self.pools = pages.pools
         self.late_pages = service.blocks.late_pages
         self.transport = pages
-        self.late = LateSaves(self.pools, service, eviction, claims, shortage, self.dropped_saves)
+        self.late = LateSaves(self.pools, service, eviction, claims, shortage, quotas, self.dropped_saves)
         eviction.on_used = self.late.on_use
         self._stager.on_staged.append(self.late.on_staged)
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
@@ -241,6 +252,8 @@ class PagesSession:
                 if self._pool is None or self._pool not in self._tier.save_queues:
                     raise InvalidArgument("the engine has not attached a KV page pool that is saved")
                 return self._tier.late.on_report(self._pool, self._tier.save_queues[self._pool], message)
+            case FinishSaves():
+                return self._finish_saves()
             case LeaseRuns():
                 request = self._lease(message)
                 return request.response() if request.pending else request.leased
@@ -278,6 +291,12 @@ class PagesSession:
         await queue.wait_until_saved(timeout_s)
         return Ok()
 
+    async def _finish_saves(self) -> Ok:
+        own_pools = [pool for pool in self._tier.pools.all if pool is self._pool or self.worker in pool.spec.workers]
+        for pool in own_pools:
+            await self._tier.late.finish_saves(pool)
+        return Ok()
+
     def _lease(self, message: LeaseRuns) -> LeaseRequest:
         self._check(message.namespace)
         request = LeaseRequest(self._leases)
@@ -311,14 +330,14 @@ class PagesSession:
             return
         self._pool = None
         pools = self._tier.pools
-        saved_late = self._tier.late.applies_to(pool)
+        loses_blocks = self._tier.late.would_lose_blocks(pool)
         self._tier.replicas = {name: each for name, each in self._tier.replicas.items() if each.holder != self._holder}
         self._tier.remove_pool(pool)
         pages = pools.table.filled_pages(pool.number)
         unsaved_blocks = 0
         for at in range(0, len(pages), PAGES_MAX):
             part = pages[at : at + PAGES_MAX]
-            if saved_late:
+            if loses_blocks:
                 unsaved_blocks += self._tier.late.on_lost(pool, part)
             pools.apply(pool, UpdatePages.of(part))
             await asyncio.sleep(0)

@@ -6,5 +6,6 @@
 * ``registered_arena`` keeps the arena registered for DMA across agent restarts.
 * ``direct`` reads pages from peer engines over NIXL.
 * ``runs`` computes the byte ranges to copy.
+* ``expiry`` tracks the pages that are saved late, and ``save_wait`` waits for the agent's saves.
 * ``attached`` connects a pool or a worker to the agent.
 """

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import struct
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -60,6 +60,8 @@ class ExpiryReports:
         """Whether the agent's latest response says that memory is short."""
         self.is_reporting = False
         """Whether the agent may rely on reports. It ends by itself when memory is no longer short."""
+        self.is_stopping = False
+        """Whether the engine is stopping, so that all its pages expire. A worker's stop is learned from the agent."""
         self.unconfirmed: dict[int, Report | None] = {}
         """The expiring pages that may not be saved yet, each with its report if that was sent."""
         self.update_sent_at = math.inf
@@ -67,6 +69,7 @@ class ExpiryReports:
         self._expiring: dict[int, None] = {}  # in the order of reuse
         self._unsent: dict[int, None] = {}
         self._renewed: dict[int, None] = {}
+        self._remaining: list[int] | None = None  # of a stopping engine, least recently used first
         self._in_flight: list[Report] = []
         self._has_switched = False  # since the last report
         self._ask_at = math.inf
@@ -76,7 +79,17 @@ class ExpiryReports:
     @property
     def has_unsent(self) -> bool:
         """Whether any page, or a change of :attr:`is_reporting`, has yet to be reported."""
-        return bool(self._unsent or self._renewed or self._has_switched)
+        return bool(self._unsent or self._renewed or self._remaining or self._has_switched)
+
+    @property
+    def needs_all_pages(self) -> bool:
+        """Whether the caller must call :meth:`expire_all`."""
+        return self.is_stopping and self.is_reporting and self._remaining is None
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the agent has answered the reports of all expiring pages."""
+        return not (self.needs_all_pages or self.has_unsent or self.unconfirmed)
 
     @property
     def is_window_full(self) -> bool:
@@ -112,7 +125,7 @@ class ExpiryReports:
 
     def start(self) -> None:
         """Begin to report, if memory is still short."""
-        if self.is_short:
+        if self.is_short and not self.is_stopping:
             self.is_reporting = True
             self._has_switched = True
 
@@ -120,13 +133,21 @@ class ExpiryReports:
         """Queue the pages that requests have hit again, and then the pages that newly expire."""
         if not self.is_reporting:
             return
-        hits = [page for page in renewed if page in self._expiring]
+        hits = [] if self.is_stopping else [page for page in renewed if page in self._expiring]
         self.forget(hits)
         self._renewed.update(dict.fromkeys(hits))
         new = dict.fromkeys(expiring)
         self._expiring.update(new)
         self._unsent.update(new)
         self.unconfirmed.update(new)
+
+    def expire_all(self, pages: list[int]) -> None:
+        """Queue a stopping engine's pages, given in the order of their reuse, to be reported from the end.
+
+        Pages that are passed to :meth:`update` later go first.
+        """
+        if self.is_reporting:
+            self._remaining = pages
 
     def forget(self, pages: Iterable[int]) -> None:
         """Drop the state of pages that no longer expire."""
@@ -135,15 +156,26 @@ class ExpiryReports:
             self._unsent.pop(page, None)
             self.unconfirmed.pop(page, None)
 
-    def take(self, now: float) -> Report | None:
-        """Return the report to send now, if any. All expiring pages must be published before it is sent."""
+    def take(self, now: float, published: Container[int] = ()) -> Report | None:
+        """Return the report to send now, if any. All expiring pages must be published before it is sent.
+
+        Of the pages given to :meth:`expire_all`, only those that are still ``published`` are reported.
+        """
         should_ask = now >= self._ask_at and not self._in_flight
         if not (self.can_send or should_ask):
             return None
+        for_stop = False
+        if self._remaining and not (self._unsent or self._renewed):
+            for_stop = True
+            # The agent saves each report from its end, so it takes the most recently used prompt from its beginning.
+            newest = self._remaining[-UPDATE_PAGES_MAX:]
+            del self._remaining[-UPDATE_PAGES_MAX:]
+            self.update(filter(published.__contains__, newest), ())
         renewed = _take(self._renewed)
         # A page may be in both queues, and a later message must not renew it after it has expired again.
         expiring = [] if self._renewed else _take(self._unsent)
-        report = Report(ExpirePages(self.is_reporting, _pack(expiring), _pack(renewed)), expiring, now)
+        message = ExpirePages(self.is_reporting, _pack(expiring), _pack(renewed), for_stop)
+        report = Report(message, expiring, now)
         self.unconfirmed.update(dict.fromkeys(expiring, report))
         self._in_flight.append(report)
         self._has_switched = False
@@ -167,6 +199,7 @@ class ExpiryReports:
         elif report.sent_at >= self._newest_answered_at:
             self._newest_answered_at = report.sent_at
             self.is_short = report.response.is_short
+            self.is_stopping |= report.response.is_stopping
             if self.is_reporting and not self.is_short:
                 self._stop()
                 self._has_switched = True  # the agent must learn at once that it cannot rely on reports
@@ -177,4 +210,5 @@ class ExpiryReports:
         self._expiring.clear()
         self._unsent.clear()
         self._renewed.clear()
+        self._remaining = None
         self.unconfirmed.clear()

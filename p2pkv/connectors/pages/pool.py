@@ -13,7 +13,7 @@ import math
 import operator
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -23,6 +23,7 @@ from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.expiry import ExpiryReports, Report
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.prefill_report import PrefillReport
+from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import Busy
 from p2pkv.types import PRIVATE_PREFIX, Layout
@@ -31,6 +32,7 @@ from p2pkv.wire.pages import (
     LATE_SAVES,
     PACKED_PAGES,
     PAGES_MAX,
+    STOP_SAVES,
     UPDATE_PAGES_MAX,
     AttachPool,
     ExpirePages,
@@ -44,8 +46,8 @@ FLUSH_S: Final = 1.0
 """Maximum time in seconds that a cache reset waits for pending saves. They normally take about 0.1 s."""
 LATE_FLUSH_S: Final = 10.0
 """The same once pages have been saved late, when the agent may have to copy the whole KV cache."""
-HUNG_S: Final = 3.0
-"""The time in seconds after which that wait ends if the agent does not answer probes."""
+CLOSE_S: Final = 1.0
+"""Maximum time in seconds that closing waits for the publisher's thread, which may be waiting for a hung agent."""
 RETRY_S: Final = 0.005
 """The interval at which the publisher reads responses while further reports wait for them."""
 
@@ -65,6 +67,10 @@ def _send_report(connection: Connection, report: PrefillReport, *, wait: bool) -
             connection.submit(report.message(), check)
             return
     connection.request(report.message(), Ok, deadline=request_deadline())
+
+
+def _warn_of_unsaved(wait: SaveWait) -> None:
+    log.warning("p2pkv: the agent did not finish saving within %.1f s; the engine drops the rest", wait.waited_s)
 
 
 def _send_expiry(connection: Connection, report: Report) -> None:
@@ -91,6 +97,8 @@ class PoolPublisher:
         workers: the names of the shard's workers, in rank order.
         save: whether the agent also copies every block into its host memory arena.
         can_save_late: whether the caller reports expiring pages while :attr:`is_memory_short`.
+        reuse_order: callback that lists all cached pages, the least recently used first, and each prompt from its end.
+            The publisher's thread calls it when the engine stops. By default, the pages filled last are listed first.
 
     Raises:
         InvalidArgument: the agent rejects this engine's configuration.
@@ -106,6 +114,7 @@ class PoolPublisher:
         *,
         save: bool,
         can_save_late: bool = False,
+        reuse_order: Callable[[], list[int]] | None = None,
     ) -> None:
         self.layouts = layouts
         self._group_index = {each.group: at for at, each in enumerate(layouts) if each.rank == layouts[0].rank}
@@ -113,7 +122,9 @@ class PoolPublisher:
         self._generations = generations
         self._save = save
         self._can_save_late = can_save_late
+        self._reuse_order = reuse_order or (lambda: list(self._filled)[::-1])
         self._expiry = ExpiryReports()
+        self._has_finished_saves = False
         self.has_saved_late = False
         """Whether saves have ever been postponed. The engine cannot tell when the agent has made up for them."""
         self._changed = threading.Condition()
@@ -135,10 +146,16 @@ class PoolPublisher:
         Groups of which this shard has no layers are skipped.
         """
         with self._changed:
-            indices, filled, unpublished = self._group_index, self._filled, self._unpublished
-            for page, generation, group, key in pages:
-                if group in indices:
-                    filled[page] = unpublished[page] = FilledPage(page, generation, indices[group], key)
+            indices = self._group_index
+            new = {
+                page: FilledPage(page, generation, indices[group], key)
+                for page, generation, group, key in pages
+                if group in indices
+            }
+            self._filled.update(new)
+            self._unpublished.update(new)
+            if self._expiry.is_stopping:
+                self._expiry.update(reversed(new), ())
             self._changed.notify()
 
     def empty(self, *pages: int) -> None:
@@ -186,6 +203,11 @@ class PoolPublisher:
         """Whether memory has been short ever since :meth:`start_reporting`."""
         return self._expiry.is_reporting
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether any process of the engine has received a stop signal. All pages then expire without the caller."""
+        return self._expiry.is_stopping
+
     def start_reporting(self) -> None:
         """Let the agent postpone each page's save until it is passed to :meth:`expire`."""
         with self._changed:
@@ -230,22 +252,45 @@ class PoolPublisher:
             timeout_s = self._flush_s()
             self._flush = flushed
             self._changed.notify()
-        started_at = time.monotonic()
-        deadline = started_at + timeout_s
-        while connection.broken is None and time.monotonic() < deadline:
-            if flushed.wait(min(POLL_INTERVAL_S, deadline - time.monotonic())):
-                return True
-            if connection.silent_s() > HUNG_S:
-                break
-            connection.probe(started_at)
-        waited_s = time.monotonic() - started_at
-        log.warning("p2pkv: the agent did not finish saving within %.1f s; the engine drops the rest", waited_s)
-        return False
+        wait = SaveWait(connection, timeout_s)
+        is_saved = wait.until(flushed.is_set)
+        if not is_saved:
+            _warn_of_unsaved(wait)
+        return is_saved
+
+    def begin_stop(self) -> None:
+        """Have all pages saved in the background, the most recently used first, and new ones at once. Idempotent."""
+        with self._changed:
+            if not self._expiry.is_stopping:
+                self._expiry.is_stopping = True
+                self._changed.notify()
+
+    def finish_saves(self, has_lost_workers: Callable[[], bool] = lambda: False) -> None:
+        """Wait for a bounded time for the postponed saves of a stopping engine. Further calls return at once."""
+        self.begin_stop()
+        connection = self.connection
+        if connection is None or self._has_finished_saves or not self.has_saved_late:
+            return
+        self._has_finished_saves = True
+        wait = SaveWait(connection, STOP_S, has_lost_workers)
+        if not wait.until(self._has_reported_all):
+            _warn_of_unsaved(wait)
+        elif not (self.is_reporting and STOP_SAVES in connection.ready.features):
+            self.flush()
+        elif not wait.until_finished():  # the response to a report may be a timeout
+            _warn_of_unsaved(wait)
 
     def close(self) -> None:
         """Disconnect from the agent. Idempotent."""
-        self.clear()
-        self._reconnect.close()
+        with self._changed:
+            self.clear()
+            self._unpublished.clear()  # the disconnect says the same, and the agent must not count them as reused
+        self._reconnect.close(CLOSE_S)
+
+    def _has_reported_all(self) -> bool:
+        with self._changed:
+            self._expiry.settle(time.monotonic())
+            return self._expiry.is_settled
 
     def _serve(self, connection: Connection) -> None:
         layouts, groups = self.layouts, len(self._group_index)
@@ -281,6 +326,8 @@ class PoolPublisher:
                 self._changed.wait_for(lambda: self._has_unsent() or layouts is not self.layouts, wait_s)
             if connection.in_flight:
                 connection.pump()
+            if self._expiry.needs_all_pages:
+                self._expire_all()
             with self._changed:
                 has_ended = connection.broken is not None or connection.hangup.poll(0)
                 if layouts is not self.layouts or has_ended:  # the next agent gets the report
@@ -290,7 +337,7 @@ class PoolPublisher:
                 self._report = PrefillReport()
                 now = time.monotonic()
                 self._expiry.settle(now)
-                expiry = None if self._unpublished else self._expiry.take(now)
+                expiry = None if self._unpublished else self._expiry.take(now, self._filled)
                 wait_s = RETRY_S if self._expiry.is_window_full else POLL_INTERVAL_S
             has_changes = changes.emptied or changes.filled or changes.hit_tokens or flushed
             if report and PREFILL_REPORTS in connection.ready.features:
@@ -305,8 +352,15 @@ class PoolPublisher:
             if flushed:
                 flushed.set()
 
+    def _expire_all(self) -> None:
+        pages = self._reuse_order()  # without the lock, which the engine needs in every step
+        log.info("p2pkv: the engine is stopping, so the agent saves the last copies in its %d cached pages", len(pages))
+        with self._changed:
+            self._expiry.expire_all(pages)
+
     def _has_unsent(self) -> bool:
-        return bool(self._unpublished or self._hit_tokens or self._flush or self._report or self._expiry.can_send)
+        has_expiring_pages = self._expiry.can_send or self._expiry.needs_all_pages
+        return bool(self._unpublished or self._hit_tokens or self._flush or self._report or has_expiring_pages)
 
     def _flush_s(self) -> float:
         return LATE_FLUSH_S if self.has_saved_late else FLUSH_S
@@ -339,10 +393,12 @@ class SharedPool(PoolPublisher):
         pages: int,
         save: bool,
         can_save_late: bool = False,
+        reuse_order: Callable[[], list[int]] | None = None,
     ) -> None:
         self._count = itertools.count(1)
+        generations = Generations.create(pages)
         super().__init__(
-            socket, name, layouts, workers, Generations.create(pages), save=save, can_save_late=can_save_late
+            socket, name, layouts, workers, generations, save=save, can_save_late=can_save_late, reuse_order=reuse_order
         )
 
     def fill(self, blocks: Iterable[tuple[int, int, bytes]]) -> None:

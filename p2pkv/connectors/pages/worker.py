@@ -30,6 +30,7 @@ from p2pkv.connectors.pages.device import Device, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.pages.runs import in_arena, runs_of
+from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
 from p2pkv.ranges import EMPTY, Ranges
@@ -160,6 +161,18 @@ class PageWorker:
     def resume_saves(self) -> None:
         """Allow copies into the arena again."""
         self._saves_paused = False
+
+    def finish_saves(self) -> None:
+        """Have the engine's postponed saves made, and keep copying pages until they are done, for a bounded time."""
+        agent = self._agent
+        if agent is None:
+            return
+        if wire.STOP_SAVES not in agent.connection.ready.features:
+            log.warning("p2pkv: this worker stops before its pages are saved. Upgrade the agent to prevent that.")
+            return
+        wait = SaveWait(agent.connection, STOP_S)
+        if not wait.until_finished():
+            log.warning("p2pkv: the agent did not finish saving within %.1f s; this worker stops", wait.waited_s)
 
     def stop_direct_reads(self) -> None:
         """Deregister the pages from NIXL. From then on, all blocks go through the arena."""

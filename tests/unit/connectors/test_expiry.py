@@ -87,3 +87,27 @@ def test_new_agent_gets_the_lead_again_and_an_older_version_nothing(reports):
     reports.on_attached(saves_late=False)
     assert not reports.is_reporting
     assert reports.take(1e9) is None
+
+
+def test_stop_reports_the_most_recently_used_pages_first_and_new_ones_before_the_rest(reports):
+    pages = list(range(2 * UPDATE_PAGES_MAX))
+    published = set(pages) - {0}
+    reports.is_stopping = True
+    assert reports.needs_all_pages
+    reports.expire_all(pages.copy())
+    sent = [reports.take(0.0, published)]
+    reports.update([99_999], [])
+    sent += iter(lambda: reports.take(0.0, published), None)
+    assert [report.pages for report in sent] == [pages[UPDATE_PAGES_MAX:], [99_999], pages[1:UPDATE_PAGES_MAX]]
+    for report in sent:
+        assert not reports.is_settled
+        answer(reports, report)
+    assert reports.is_settled
+
+
+def test_hit_does_not_renew_a_stopping_engine_s_page(reports):
+    reports.update([1], [])
+    answer(reports, reports.take(0.0))
+    reports.is_stopping = True
+    reports.update([], [1])
+    assert not reports.has_unsent

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 
@@ -101,6 +102,19 @@ class PoolWatch:
     def unwritten(self, pages: set[int]) -> set[int]:
         """Return those of ``pages`` that have a block hash, but are not yet confirmed as written."""
         return self._unwritten.keys() & pages
+
+    def reuse_order(self) -> list[int]:
+        """List the pages with a block hash, the least recently used first, and each prompt from its end.
+
+        vLLM's free queue has that order, but only its own thread can walk it. Any thread may call this method.
+        """
+        blocks = [block for block, key in zip(self._pool.blocks, self._keys, strict=True) if key is not None]
+        in_use = self._scheduled + 2
+        pages = np.array([block.block_id for block in blocks], np.int64)
+        last_steps = np.array([in_use if block.ref_cnt else self._idle_after[block.block_id] for block in blocks])
+        positions = np.array([block.block_hash_num_tokens or 0 for block in blocks])
+        ordered: list[int] = pages[np.lexsort((-positions, last_steps))].tolist()
+        return ordered
 
     def scheduled(self, step: int, *, flush: bool) -> bool:
         """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step.

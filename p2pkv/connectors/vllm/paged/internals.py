@@ -12,7 +12,8 @@ from typing import Any, Protocol
 
 from p2pkv.connectors.vllm.common.admission import cancel_reservation
 from p2pkv.connectors.vllm.common.checks import CheckFailed
-from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
+from p2pkv.connectors.vllm.common.introspection import find_executor, find_in_callers, find_scheduler
+from p2pkv.connectors.vllm.common.stop_signal import BEGIN_STOP
 
 _Hook = tuple[object, str, Callable[..., Any]]
 
@@ -192,6 +193,7 @@ class EngineCore:
         self.executor: Any = find_executor()
         self.scheduler: Any = find_scheduler(manager)
         self._manager = manager
+        self._engine: Any = find_in_callers("self", lambda it: getattr(it, "model_executor", None) is self.executor)
         if self.executor is None or self.scheduler is None:
             raise CheckFailed("engine_core", "vLLM's scheduler or executor is not among the connector's callers")
 
@@ -205,6 +207,11 @@ class EngineCore:
         """Whether the scheduler admits no requests."""
         return bool(self.scheduler.pause_state.name != "UNPAUSED")
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether a worker process has died."""
+        return bool(getattr(self.executor, "is_failed", False))
+
     def cached_media(self) -> list[str]:
         """Return the identifiers of the media items whose encoder outputs the workers hold."""
         cache = self.scheduler.encoder_cache_manager
@@ -215,12 +222,32 @@ class EngineCore:
 
         def shutdown(original: Any, *arguments: Any, **named: Any) -> Any:
             remove_hook()
-            if not getattr(self.executor, "is_failed", False):
+            if not self.has_failed:
                 callback()
             return original(*arguments, **named)
 
         if hasattr(self.executor, "shutdown"):
             remove_hook = _install([(self.executor, "shutdown", shutdown)])
+
+    def observe_stop(self, *, begin: Callable[[], None], finish: Callable[[], None]) -> None:
+        """Call ``begin`` once the engine core or its front end has received a stop signal, and ``finish`` after the
+        last step. Both run on the scheduler thread, and may be called repeatedly.
+        """
+
+        def handle_shutdown(original: Any) -> Any:
+            keeps_running = original()
+            if not self._engine.is_running():
+                begin()
+            # After this loop, vLLM removes its signal handlers. If all processes got the signal, the front end's own
+            # SIGTERM would then kill the engine core during the saves.
+            if not keeps_running and not self.has_failed:
+                finish()
+            return keeps_running
+
+        setattr(self._engine, BEGIN_STOP, begin)
+        if hasattr(self._engine, "_handle_shutdown"):  # an engine core in its caller's process has no loop
+            _install([(self._engine, "_handle_shutdown", handle_shutdown)])
+        self.before_workers_stop(finish)
 
     def observe_events(self, listener: Callable[[Sequence[Any]], None]) -> None:
         """Pass each step's KV events of the prefix cache to ``listener``, before vLLM asks the connector for more."""

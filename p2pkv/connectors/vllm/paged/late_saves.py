@@ -2,7 +2,8 @@
 
 The *lead* is the head of vLLM's free queue, which is reported to the agent. Its pages are in both GPU and host memory,
 so it is small: a few steps for the running requests, plus the *demands* of the next waiting ones. A waiting request is
-held until the pages that it would overwrite are saved. A running request never waits.
+held until the pages that it would overwrite are saved. A running request never waits. Once the engine is stopping,
+all pages expire, so it has no lead and no request waits.
 
 Only hits depend on this module. If vLLM reuses a page too early, the page's generation counter fails its save.
 """
@@ -160,12 +161,13 @@ class LateSaves:
 
     def _follow_agent(self) -> None:
         """Stop or start following the free queue. Both happen if memory was ample for a while since the last step."""
-        if self._lead is not None and not self._pool.is_reporting:
+        is_stopping = self._pool.is_stopping
+        if self._lead is not None and (is_stopping or not self._pool.is_reporting):
             self._remove_hooks()
             self._lead = None
             self._demands.clear()
             self._forget_step()
-        if self._lead is None and self._pool.is_memory_short:
+        if self._lead is None and self._pool.is_memory_short and not is_stopping:
             queue = self._block_pool.free_block_queue
             self._lead = Lead(queue)
             self._remove_hooks = hook_free_queue(queue, self._lead)

@@ -81,6 +81,8 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
     """Whether the engine has nothing to do until this step's load ends."""
     report_optional: bool = False
     """Whether a worker that tracks no step and has no fault to report may omit its report."""
+    has_saved_late: bool = False
+    """Whether the pages may hold blocks that have no other copy."""
 
 
 @dataclass

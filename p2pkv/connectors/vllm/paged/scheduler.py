@@ -209,7 +209,13 @@ class SchedulerSide:
         attachment = (options.socket, name, self._layouts, shards[0].names)
         if self._agents is None:
             can_save_late = options.save and _can_save_late(self._manager, self._layouts, self._eager_saves)
-            self.pool = SharedPool(*attachment, pages=cache.num_blocks, save=options.save, can_save_late=can_save_late)
+            self.pool = SharedPool(
+                *attachment,
+                pages=cache.num_blocks,
+                save=options.save,
+                can_save_late=can_save_late,
+                reuse_order=self._reuse_order,
+            )
         else:
             self.pool = RelayedPool(*attachment, pages=cache.num_blocks, save=options.save)
         self.watch = PoolWatch(
@@ -223,7 +229,7 @@ class SchedulerSide:
         )
         hook_block_pool(pool, self.watch)
         self.late_saves = LateSaves(pool, config, self.pool, self.watch, options.load_deadline_ms)
-        self._core.before_workers_stop(self._save_last_copies)
+        self._core.observe_stop(begin=self.pool.begin_stop, finish=self._finish_saves)
         self._pace = PrefillPace()
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
         self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
@@ -409,6 +415,7 @@ class SchedulerSide:
             lookups=[] if self._agents is None else self._agents.take_lookups(),
             awaits_load=len(loads) == len(self._unfinished) == 1,
             report_optional=not stopped and self._agents is None,  # lookups wait for the reports of other shards
+            has_saved_late=self.pool.has_saved_late,
         )
 
     def stepped(self, output: Any) -> None:
@@ -472,10 +479,11 @@ class SchedulerSide:
     def _take_pool_update(self) -> PoolUpdate | None:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
 
-    def _save_last_copies(self) -> None:
-        """Give the agent time for the saves that it has postponed, before the engine stops."""
-        if self.pool.has_saved_late:
-            self.pool.flush()
+    def _reuse_order(self) -> list[int]:
+        return self.watch.reuse_order()
+
+    def _finish_saves(self) -> None:
+        self.pool.finish_saves(has_lost_workers=lambda: self._core.has_failed)
 
     def _on_weights_changed(self) -> None:
         self._stale.on_weights_changed(self._core.cached_media())

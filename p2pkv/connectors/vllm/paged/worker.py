@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import operator
 import os
+import sys
 import threading
 import time
 import uuid
@@ -294,11 +295,21 @@ class WorkerSide:
 
     def close(self) -> None:
         """Disconnect from the agent, and wait until no background thread accesses the KV cache."""
+        if self._pages is not None and self._step.has_saved_late and self._is_stopped_by_signal():
+            self._pages.finish_saves()
         for part in (self._mirror, self._pages, self._generations):
             if part is not None:
                 part.close()
         self._mirror = None
         self._queue.close()
+
+    def _is_stopped_by_signal(self) -> bool:
+        """Return whether this worker's own process is ending because of a signal, as when systemd stops a service.
+
+        vLLM's handler raises SystemExit at once. In every other stop, the scheduler has already waited for the saves.
+        """
+        has_own_process = self._config.parallel_config.distributed_executor_backend not in ("uni", "external_launcher")
+        return has_own_process and isinstance(sys.exception(), SystemExit)
 
     def _update_mirror(self, step: Step) -> None:
         if self._mirror is not None and step.pool_update is not None:

@@ -1,0 +1,176 @@
+"""A stopping engine's late saves, with a real agent."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from p2pkv.connectors.pages import expiry, pool, save_wait, worker
+from p2pkv.wire.pages import STOP_SAVES
+from tests.cluster import switched_agent
+from tests.cluster.agents import FOREVER_MS, eventually, in_arena
+from tests.cluster.blocks import new_keys
+from tests.pages.engine import LAYOUT, PATIENCE_S
+from tests.pages.late_engine import LateEngine
+
+pytestmark = pytest.mark.cluster
+PROMPT_BLOCKS = 8
+ARENA_BLOCKS = (4 << 20) // LAYOUT.block_bytes
+
+
+@pytest.fixture
+def limit():
+    return "arena"
+
+
+@pytest.fixture
+def agent(cluster, limit):
+    capacity = "4MiB" if limit == "arena" else "64MiB"
+    settings = {"store.extent": "1MiB"} if limit == "arena" else {"store.quotas": "default=4MiB"}
+    [started] = cluster.start(capacity=capacity, program=switched_agent.PROGRAM, settings=settings)
+    switched_agent.set_short(started.socket, True)
+    yield started
+    started.continue_tree()
+
+
+@pytest.fixture
+def engine(agent, start, monkeypatch):
+    monkeypatch.setattr(save_wait, "HUNG_S", PATIENCE_S)
+    started = start(agent, LateEngine, pages=256, ranks=2, direct=False, can_save_late=True)
+    eventually(lambda: started.pool.poll_saves() and started.pool.is_memory_short)
+    started.pool.start_reporting()
+    eventually(lambda: started.pool._has_reported_all())
+    return started
+
+
+def fill(engine, count):
+    """Compute prompts, and return them with the most recently used first."""
+    prompts = [new_keys(PROMPT_BLOCKS) for _ in range(count)]
+    for keys in reversed(prompts):
+        engine.look_up(keys)
+    for number, keys in enumerate(prompts):  # the pool takes the pages that were filled first as the most recent
+        engine.prefill(range(number * PROMPT_BLOCKS, (number + 1) * PROMPT_BLOCKS), keys)
+    return prompts
+
+
+def stored(agent, keys):
+    with agent.client() as client:
+        return sum(in_arena(client.open(LAYOUT), keys))
+
+
+def dropped(agent, reason):
+    return agent.metric(f'p2pkv_hbm_dropped_saves_total{{reason="{reason}"}}')
+
+
+def hold_copies(engine, monkeypatch):
+    """Make the workers' copies wait for the returned event."""
+    released = threading.Event()
+    copy = engine.device.copy
+
+    def held_copy(runs):
+        assert released.wait(PATIENCE_S)
+        copy(runs)
+
+    monkeypatch.setattr(engine.device, "copy", held_copy)
+    return released
+
+
+def test_saves_begin_with_the_stop_and_include_later_pages(agent, engine):
+    [keys] = fill(engine, 1)
+    assert stored(agent, keys) == 0
+    engine.pool.begin_stop()
+    eventually(lambda: stored(agent, keys) == PROMPT_BLOCKS, PATIENCE_S)
+    later = engine.prefill(range(100, 104))
+    eventually(lambda: stored(agent, later) == 4, PATIENCE_S)
+
+
+@pytest.mark.parametrize(("limit", "report_pages"), [("arena", 8), ("arena", 4_096), ("quota", 4_096)])
+def test_older_prompts_do_not_evict_the_newest_from_a_small_arena(agent, engine, monkeypatch, report_pages):
+    monkeypatch.setattr(expiry, "UPDATE_PAGES_MAX", report_pages)
+    fill(engine, ARENA_BLOCKS // PROMPT_BLOCKS)  # earlier prompts fill the arena
+    engine.pool.expire(range(ARENA_BLOCKS), [])
+    eventually(engine.pool._has_reported_all, PATIENCE_S)
+    engine.pool.clear()
+    prompts = fill(engine, 2 * ARENA_BLOCKS // PROMPT_BLOCKS)
+    engine.pool.finish_saves()
+    # Of so small an arena, the eviction policy selects a quarter in advance, which may include a few of these blocks.
+    assert sum(stored(agent, keys) for keys in prompts[:9]) > 8 * PROMPT_BLOCKS
+    assert dropped(agent, "no_space") > 0
+
+
+def test_worker_that_stops_alone_waits_for_all_saves(agent, engine):
+    [keys] = fill(engine, 1)
+    engine.workers[1].finish_saves()
+    assert stored(agent, keys) == PROMPT_BLOCKS
+
+
+@pytest.mark.parametrize("is_agent_old", [False, True])
+def test_finish_outlasts_the_timeout_of_a_report(agent, engine, monkeypatch, is_agent_old):
+    if is_agent_old:
+        engine.pool.connection.ready.features.remove(STOP_SAVES)
+        monkeypatch.setattr(save_wait.SaveWait, "until_finished", None)
+    [keys] = fill(engine, 1)
+    released = hold_copies(engine, monkeypatch)
+    engine.pool.begin_stop()
+    eventually(lambda: engine.pool._has_reported_all(), PATIENCE_S)
+
+    def finish():
+        engine.pool.finish_saves()
+        return released.is_set(), stored(agent, keys)
+
+    with ThreadPoolExecutor() as threads:
+        finished = threads.submit(finish)
+        eventually(lambda: engine.pool._has_finished_saves)
+        assert stored(agent, keys) == 0
+        released.set()
+        assert finished.result(PATIENCE_S) == (True, PROMPT_BLOCKS)
+
+
+@pytest.mark.parametrize("waiter", ["scheduler", "worker"])
+@pytest.mark.parametrize("fault", ["hung", "absent"])
+def test_faulty_agent_does_not_stall_a_stop(agent, engine, monkeypatch, fault, waiter):
+    for module in (pool, worker):
+        monkeypatch.setattr(module, "STOP_S", FOREVER_MS / 1000)
+    fill(engine, 1)
+    if fault == "hung":
+        monkeypatch.setattr(save_wait, "HUNG_S", 0.0)
+        agent.stop_tree()
+    else:
+        agent.kill()
+    (engine.pool if waiter == "scheduler" else engine.workers[0]).finish_saves()
+
+
+def test_close_does_not_wait_for_a_hung_agent(agent, engine, monkeypatch):
+    monkeypatch.setattr(pool, "CLOSE_S", 0.0)
+    agent.stop_tree()
+    engine.compute(new_keys(1), [0])
+    eventually(lambda: not engine.pool._unpublished)
+    engine.pool.close()
+    assert engine.pool._reconnect._thread.is_alive()
+
+
+def test_dead_worker_ends_the_wait(agent, engine, monkeypatch):
+    monkeypatch.setattr(pool, "STOP_S", FOREVER_MS / 1000)
+    monkeypatch.setattr(save_wait.SaveWait, "until_finished", None)
+    fill(engine, 1)
+    engine.workers[0].close()
+    engine.pool.finish_saves(has_lost_workers=lambda: True)
+
+
+@pytest.mark.long
+def test_agent_ends_the_wait_for_a_stuck_worker(agent, engine, monkeypatch, caplog):
+    monkeypatch.setattr(pool, "STOP_S", FOREVER_MS / 1000)
+    fill(engine, 1)
+    engine.workers[0].close()
+    engine.pool.finish_saves()
+    assert "did not finish saving" in caplog.text
+
+
+def test_stop_that_is_cut_short_counts_its_losses(agent, engine):
+    fill(engine, 1)
+    engine.workers[0].close()
+    engine.pool.begin_stop()
+    eventually(lambda: agent.metric("p2pkv_hbm_save_backlog_blocks") == PROMPT_BLOCKS, PATIENCE_S)
+    engine.pool.close()
+    eventually(lambda: dropped(agent, "engine_gone") == PROMPT_BLOCKS, PATIENCE_S)
+    assert dropped(agent, "page_reused") == 0
