@@ -36,6 +36,7 @@ spec:
               command: [python3, -m, dynamo.vllm]
               args:
                 - --model=Qwen/Qwen3-8B
+                - --shutdown-timeout=20 # time to save the blocks that only the GPU holds, after Dynamo's own 5 s
                 - --kv-transfer-config
                 - '{"kv_connector":"P2PKVConnector","kv_role":"kv_both"}'
                 - --kv-events-config # for Dynamo's KV router

@@ -27,6 +27,7 @@ spec:
           image: lmcache/vllm-openai:v0.5.7
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
+            - --shutdown-timeout=25 # time to finish requests
             - --kv-transfer-config
             - |
               {"kv_connector": "LMCacheConnectorV1Dynamic", "kv_role": "kv_both",

@@ -32,6 +32,7 @@ spec:
             command: [vllm, serve, Qwen/Qwen3-235B-A22B]
             args:
               - --enable-prompt-tokens-details
+              - --shutdown-timeout=25 # time to finish requests
               - --tensor-parallel-size=8
               - --pipeline-parallel-size=$(LWS_GROUP_SIZE)
               - --nnodes=$(LWS_GROUP_SIZE)
@@ -89,6 +90,7 @@ spec:
             command: [vllm, serve, Qwen/Qwen3-235B-A22B]
             args:
               - --headless # all other arguments must equal the leader's
+              - --shutdown-timeout=25
               - --tensor-parallel-size=8
               - --pipeline-parallel-size=$(LWS_GROUP_SIZE)
               - --nnodes=$(LWS_GROUP_SIZE)

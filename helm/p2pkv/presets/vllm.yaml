@@ -1,5 +1,5 @@
 # For nodes with eight GPUs that run vLLM. Start each engine with
-#   --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
+#   --shutdown-timeout 25 --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
 # It sets every value that minimal.yaml sets, because an upgrade merges the two.
 config:
   store:
