@@ -140,13 +140,14 @@ def test_faulty_agent_does_not_stall_a_stop(agent, engine, monkeypatch, fault, w
     (engine.pool if waiter == "scheduler" else engine.workers[0]).finish_saves()
 
 
-def test_close_does_not_wait_for_a_hung_agent(agent, engine, monkeypatch):
-    monkeypatch.setattr(pool, "CLOSE_S", 0.0)
+def test_close_waits_only_briefly_for_a_hung_agent(agent, engine, monkeypatch):
+    join_timeouts_s = []
+    monkeypatch.setattr(engine.pool._reconnect._thread, "join", join_timeouts_s.append)
     agent.stop_tree()
     engine.compute(new_keys(1), [0])
     eventually(lambda: not engine.pool._unpublished)
     engine.pool.close()
-    assert engine.pool._reconnect._thread.is_alive()
+    assert join_timeouts_s == [pool.CLOSE_S]
 
 
 def test_dead_worker_ends_the_wait(agent, engine, monkeypatch):

@@ -293,6 +293,7 @@ def test_saves_end_before_the_engine_core_leaves_its_loop(node):
     engine.computes()
     engine.shutdown_state = EngineShutdownState.REQUESTED
     assert not engine._handle_shutdown()
+    assert side_of(engine).pool._has_finished_saves
     assert saved_blocks(node, engine, request) == PROMPT_BLOCKS
 
 

@@ -242,7 +242,7 @@ class PoolPublisher:
         with self._changed:
             return self._expiry.unconfirmed.keys() & pages
 
-    def flush(self) -> bool:
+    def flush(self, has_lost_workers: Callable[[], bool] = lambda: False) -> bool:
         """Wait for a bounded time until the agent has saved the published pages. Return whether it has."""
         connection = self.connection
         if connection is None or not (self._save and self._filled):
@@ -252,7 +252,7 @@ class PoolPublisher:
             timeout_s = self._flush_s()
             self._flush = flushed
             self._changed.notify()
-        wait = SaveWait(connection, timeout_s)
+        wait = SaveWait(connection, timeout_s, has_lost_workers)
         is_saved = wait.until(flushed.is_set)
         if not is_saved:
             _warn_of_unsaved(wait)
@@ -276,7 +276,7 @@ class PoolPublisher:
         if not wait.until(self._has_reported_all):
             _warn_of_unsaved(wait)
         elif not (self.is_reporting and STOP_SAVES in connection.ready.features):
-            self.flush()
+            self.flush(has_lost_workers)
         elif not wait.until_finished():  # the response to a report may be a timeout
             _warn_of_unsaved(wait)
 
