@@ -57,8 +57,9 @@ def _parser() -> FlexibleArgumentParser:
     return EngineArgs.add_cli_args(FlexibleArgumentParser())
 
 
-def _resolve(arguments: Sequence[str]) -> VllmConfig:
-    parsed = EngineArgs.from_cli_args(_parser().parse_args([*arguments, "--enforce-eager"]))
+def resolve(arguments: Sequence[str]) -> VllmConfig:
+    """Return the configuration of ``vllm serve`` with these arguments."""
+    parsed = EngineArgs.from_cli_args(_parser().parse_args(arguments))
     with patch.object(registry, "_run_in_subprocess", lambda inspect: inspect()):  # a new process has no H200
         return parsed.create_engine_config(UsageContext.OPENAI_API_SERVER)
 
@@ -79,7 +80,7 @@ class BuiltModel:
 
     def __init__(self, arguments: Sequence[str]) -> None:
         self._arguments = arguments
-        self._config = config = _resolve(arguments)
+        self._config = config = resolve([*arguments, "--enforce-eager"])
         with building(config):
             initialize_model(config)
             if config.speculative_config is not None:
@@ -88,7 +89,7 @@ class BuiltModel:
 
     def config(self, *more: str) -> VllmConfig:
         """Resolve the configuration with more arguments, as it is once the model is loaded."""
-        config = _resolve([*self._arguments, *more])
+        config = resolve([*self._arguments, *more, "--enforce-eager"])
         config.compilation_config.static_forward_context = self._config.compilation_config.static_forward_context
         config.cache_config = copy.copy(self._config.cache_config)
         config.cache_config.enable_extensible_kv_cache = False  # it needs the CUDA driver

@@ -26,6 +26,7 @@ import pytest
 from p2pkv.client import AgentClient
 from tests.cluster.agents import COMMAND, Cluster, eventually
 from tests.unit.docs.transfer_configs import ROOT, transfer_configs
+from tests.vllm.whole_config import unintended_differences
 
 _vllm = importlib.util.find_spec("vllm")
 if _vllm is None or not any(Path(_vllm.origin or "").parent.glob("vllm_flash_attn/*.so")):
@@ -43,7 +44,7 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm import P2PKVTier
     from p2pkv.connectors.vllm_cpu import CpuTieringOffloadingSpec
     from tests.models.catalog import MODELS, Model
-    from tests.models.replica import BuiltModel, Replica
+    from tests.models.replica import BuiltModel, Replica, resolve
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -100,6 +101,15 @@ def documented_line(connector: str) -> list[str]:
     """Return the --kv-transfer-config that the README and the docs show for a connector."""
     line = next(text for _, text in transfer_configs() if json.loads(text)["kv_connector"] == connector)
     return ["--kv-transfer-config", line]
+
+
+@pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
+def test_a_connector_changes_nothing_else_in_the_configuration(model: Model, tmp_path: Path) -> None:
+    """With CUDA graphs and compilation, which the other tests turn off."""
+    arguments = model.write(tmp_path)
+    plain = resolve(arguments)
+    for connector in PAGES, OFFLOADING:
+        assert unintended_differences(plain, resolve([*arguments, *documented_line(connector)])) == {}
 
 
 def start_at_real_size(config: Any) -> Replica:

@@ -43,4 +43,5 @@ def __getattr__(name: str) -> type:
             f"cannot load {name}, because p2pkv's installation is incomplete or built for another Python: {error}",
             hint=f"Install p2pkv's wheel for Python {platform.python_version()} in vLLM's environment.",
         ) from error
+    importlib.import_module(".common.client_inputs", __name__).repair_without_plugin()
     return exported

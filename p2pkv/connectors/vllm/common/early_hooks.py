@@ -15,6 +15,7 @@ from vllm.engine.arg_utils import EngineArgs
 from p2pkv.connectors.files.model import ModelFiles
 from p2pkv.connectors.files.record import Record
 from p2pkv.connectors.files.source import Part, Source
+from p2pkv.connectors.vllm.common import client_inputs
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
 from p2pkv.connectors.vllm.common.media_hashes import replace_path
@@ -27,12 +28,15 @@ MAY_USE_P2PKV: Final = re.compile("p2pkv|lmcache|aibrix", re.IGNORECASE)
 
 def install() -> None:
     """Prepare the engine that is starting in this process, and those that it configures."""
+    with _logged("keep vLLM from accepting clients' embeddings"):
+        client_inputs.install()
     _hook_configuration()
     # Only an engine core or a worker has a configuration by now.
     config = find_in_callers("vllm_config", lambda value: isinstance(value, VllmConfig))
     if config is None:
         return
     _hook_cache_sizing(config)
+    _hook_stop_signal(config, is_front_end=False)
     if MAY_USE_P2PKV.search(repr(config.kv_transfer_config)) and not has_record(config):
         keep_record(config, Record.take(_sources(model_files(config), config.kv_transfer_config)))
 
@@ -43,6 +47,16 @@ def _hook_cache_sizing(config: VllmConfig) -> None:
             from p2pkv.connectors.vllm.common import cache_sizing  # other engines need not import the client
 
             cache_sizing.install()
+
+
+def _hook_stop_signal(config: VllmConfig, *, is_front_end: bool) -> None:
+    with _logged("pass the front end's stop signal on to the engine core"):
+        if paged_connector_options(config) is not None:
+            from p2pkv.connectors.vllm.common import stop_signal  # it imports vLLM's engine core
+
+            stop_signal.prepare_engine_cores()
+            if is_front_end:
+                stop_signal.prepare_front_end()
 
 
 @functools.cache
@@ -56,7 +70,10 @@ def _hook_configuration() -> None:
             if MAY_USE_P2PKV.search(repr(given.kv_transfer_config)):
                 record = Record.take(_sources(_named_files(given), given.kv_transfer_config))
         config = create(given, *arguments, **named)
+        with _logged("keep vLLM from accepting clients' token IDs"):
+            client_inputs.ignore_forwarded_tokens(config)
         _hook_cache_sizing(config)  # vLLM does not load plugins again in this process, or in those that it forks
+        _hook_stop_signal(config, is_front_end=True)
         if record is not None:
             with _logged("record the files that vLLM has found"):
                 record = record.extended(_sources(model_files(config), config.kv_transfer_config))

@@ -27,6 +27,7 @@ from vllm.v1.kv_offload.base import OffloadingSpec
 
 from p2pkv.connectors.format_items import format_items
 from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.common.client_inputs import warn_if_clients_are_trusted
 from p2pkv.connectors.vllm.common.engine_identity import engine_identity
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
@@ -139,6 +140,7 @@ def common_fields(
     items = token_record_items(vllm_config) | items
     logger.info("p2pkv: replicas share with this engine if they also have %s and %s", weights, items)
     warn_if_path_remains(vllm_config)
+    warn_if_clients_are_trusted(vllm_config)
     # Replicas beside one agent may differ in max_model_len. Where that affects KV values, they get separate caches.
     positions = items.pop("max_model_len", "")
     version = ".".join(_required(vllm_version, "vLLM's version").split(".")[:2])

@@ -74,6 +74,16 @@ TABLE: Final = (
         upstream="Pass connectors a handle for calls to the workers.",
     ),
     Reliance(
+        "refuse clients' embeddings and token IDs, as the engine does without a connector",
+        [
+            Names(_CONFIG, "_resolve_mm_embedding_inputs"),
+            Names("config.multimodal:MultiModalConfig", "allow_missing_mm_embeddings"),
+            Names("renderers.online_renderer", "_OFFLOAD_ONLY_CONNECTORS", since=(0, 36)),
+        ],
+        check=NO_GUARD,
+        upstream="Let a connector declare that it is only a cache.",
+    ),
+    Reliance(
         "keep loads from deadlocking the engine",
         [
             Names(_SCHEDULER, "_inflight_prefills"),
@@ -271,9 +281,17 @@ TABLE: Final = (
             Names("v1.executor.abstract:Executor", "shutdown"),
             Names("v1.executor.multiproc_executor:MultiprocExecutor", "is_failed"),
             Names(_CONFIG, "shutdown_timeout"),
+            Names("v1.engine.core:EngineCoreProc", "_handle_shutdown is_running"),
         ],
         check=BY_NAME,
-        upstream="Expose the order of eviction, and stop the scheduler's connector before the workers.",
+        upstream="Expose the order of eviction, and tell connectors when a stop begins and before the workers stop.",
+        only="paged",
+    ),
+    Reliance(
+        "pass a front end's stop signal on to its engine cores; otherwise their saves begin later",
+        [Names("v1.engine.core_client:MPClient", "_finalizer")],
+        check=NO_GUARD,
+        upstream="Let a front end tell connectors that it has begun to drain.",
         only="paged",
     ),
     Reliance(
