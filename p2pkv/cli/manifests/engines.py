@@ -51,6 +51,20 @@ class Engine(NamedTuple):
         return self.modules[0].startswith("dynamo.")
 
 
+_NO_PREFIX_CACHE: Final = Exclusion(
+    "the connector does not work with --no-enable-prefix-caching", "--no.enable.prefix.caching"
+)
+_MOVABLE_PAGES: Final = Exclusion(
+    "with PyTorch's expandable_segments:True, the connector needs --enable-cumem-allocator",
+    "expandable_segments: ?True",
+    unless="--enable.cumem.allocator|--enable.sleep.mode",  # sleep mode enables that allocator
+)
+_SGLANG_DECODE: Final = Exclusion(
+    "SGLang's decode workers run without a prefix cache",
+    "disaggregation.mode[ =]decode",
+    unless="--disaggregation-decode-enable-radix-cache",
+)
+
 VLLM: Final = Engine(
     "vllm",
     ("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
@@ -62,6 +76,7 @@ VLLM: Final = Engine(
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
     "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",
+    (_NO_PREFIX_CACHE, _MOVABLE_PAGES),
 )
 SGLANG: Final = Engine(
     "sglang",
@@ -79,6 +94,7 @@ SGLANG: Final = Engine(
             '{"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "class_name": "P2PKVStorage"}',
         ),
     ),
+    exclusions=(_SGLANG_DECODE,),
 )  # fmt: skip
 
 # Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space
@@ -88,29 +104,22 @@ _NO_KV_CACHE: Final = Exclusion(
     "it does not generate text",
     r"--(?!no-)[\w-]*(embedding|classify|rerank|encode|diffusion|generation)-worker|disaggregation.mode[ =]encode",
 )
-_NO_PREFIX_CACHE: Final = Exclusion(
-    "the connector does not work with --no-enable-prefix-caching", "--no.enable.prefix.caching"
-)
-_MOVABLE_PAGES: Final = Exclusion(
-    "with PyTorch's expandable_segments:True, the connector needs --enable-cumem-allocator",
-    "expandable_segments: ?True",
-    unless="--enable.cumem.allocator|--enable.sleep.mode",  # sleep mode enables that allocator
-)
-_SGLANG_DECODE: Final = Exclusion("SGLang's decode workers run without a prefix cache", "disaggregation.mode[ =]decode")
+DYNAMO_SHUTDOWN: Final = (SHUTDOWN_OPTION, "20")
+"""Without it, Dynamo kills the engine after its own grace period of 5 s. A pod's default grace period is 30 s."""
 DYNAMO_VLLM: Final = Engine(
     None,
     ("dynamo.vllm",),
     (*VLLM.conflicts, "--connector"),
-    ((TRANSFER_OPTION, CONNECTOR),),  # it rejects the options of vLLM's HTTP server
+    (DYNAMO_SHUTDOWN, (TRANSFER_OPTION, CONNECTOR)),  # it rejects the options of vLLM's HTTP server
     "Remove that option, or put both connectors into a MultiConnector (docs/dynamo.md). Then run this again.",
-    (_NO_KV_CACHE, _NO_PREFIX_CACHE, _MOVABLE_PAGES),
+    (_NO_KV_CACHE, *VLLM.exclusions),
 )
 DYNAMO_SGLANG: Final = Engine(
     None,
     ("dynamo.sglang",),
     SGLANG.conflicts,
     tuple(tuple(word.replace(" ", "") for word in option) for option in SGLANG.options),
-    exclusions=(_NO_KV_CACHE, _SGLANG_DECODE),
+    exclusions=(_NO_KV_CACHE, *SGLANG.exclusions),
 )
 DYNAMO_TRTLLM: Final = Engine(
     None,

@@ -73,7 +73,8 @@ def graph(request):
 def test_only_the_worker_changes(graph, named):
     original = graph(container())
     connected = connect(original, container=named)
-    option, value = main_of(connected)["args"]
+    *timeout, option, value = main_of(connected)["args"]
+    assert timeout == ["--shutdown-timeout", "20"]
     assert (option, json.loads(value)) == (OPTION, OURS)
     assert components(connected)[0] == components(original)[0]
     assert main_of(connected).keys() - main_of(original).keys() == {"env", "volumeMounts"}
@@ -104,7 +105,8 @@ def test_the_operators_shell_passes_both_connectors(graph, value):
     script = f"""python3() {{ printf '%s\\n' "$@"; }}; A=$(echo "f(g(1))"); python3 -m dynamo.vllm {OPTION}{value} -x"""
     main = main_of(connect(graph({"args": [script], "env": [{"name": "KV", "value": NIXL}]})))
     received = subprocess.check_output(["/bin/sh", "-c", *main["args"]], env={"KV": NIXL}, text=True).splitlines()
-    config = json.loads(received[-2].removeprefix(f"{OPTION}="))
+    assert received[-3:] == ["--shutdown-timeout", "20", "-x"]
+    config = json.loads(received[-4].removeprefix(f"{OPTION}="))
     assert config["kv_connector_extra_config"]["connectors"] == [json.loads(NIXL), OURS]
     assert config["kv_load_failure_policy"] == "recompute"
     assert "command" not in main and NIXL_HOST in main["env"]
@@ -177,6 +179,20 @@ def test_the_example_lacks_nothing():
 def test_exclusions_are_found_in_quotes_and_variables(worker):
     with pytest.raises(InvalidArgument, match=r"decode workers|expandable_segments|does not generate"):
         connect(beta(worker))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "vllm serve model --no-enable-prefix-caching",
+        "export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True && vllm serve model",
+        "python3 -m sglang.launch_server --disaggregation-mode decode",
+    ],
+)
+def test_engines_without_dynamo_are_also_left_alone_if_they_would_not_start(command):
+    server = {"image": "engine", "command": ["sh", "-c", command]}
+    with pytest.raises(InvalidArgument, match=r"prefix.cach|expandable_segments"):
+        connect(resource({"template": template(server)}, "Deployment"))
 
 
 @pytest.mark.parametrize("option", ["--enable-cumem-allocator", "--enable-sleep-mode"])
