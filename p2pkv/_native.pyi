@@ -673,6 +673,12 @@ class Store:
     def record_gone_range(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return the journal records for the deletion of blocks."""
 
+    def resist_scans(self, returned_bytes_max: int) -> None:
+        """Exempt returned blocks from eviction while they fit into an adaptive share of at most this size."""
+
+    def mark_returned(self, namespace: int, keys: Sequence[bytes], now: float) -> bytes:
+        """Mark blocks as belonging to a prompt that was requested again. Return journal records for the new marks."""
+
     def records(self) -> bytes:
         """Return the journal records of all stored blocks."""
 

@@ -63,6 +63,28 @@ class Prompt:
         """Return all blocks, by namespace."""
         return [Part(namespace, row.hashes) for row in self._rows for namespace in row.lane.namespaces]
 
+    def prefix_through(self, find: Callable[[bytes], Ranges]) -> list[Part]:
+        """Return all siblings' blocks up to the last one that ``find`` selects, by its index key, in any sibling.
+
+        Of blocks in an unknown order, only the selected ones are returned.
+        """
+        if not self.is_ordered:
+            selected = self.chain.pick(find(self.chain.keys))
+            return [Part(selected.namespace, selected.hashes)] if selected else []
+        end_token = 0
+        for row in self._rows:
+            for namespace in row.lane.namespaces:
+                start = bisect_right(row.ends, end_token)
+                found = find(index_keys(namespace, row.hashes[start:]))
+                if found:
+                    end_token = row.ends[start + found.stop - 1]
+        prefix: list[Part] = []
+        for row in self._rows:
+            hashes = row.hashes[: bisect_right(row.ends, end_token)]
+            if hashes:
+                prefix += [Part(namespace, hashes) for namespace in row.lane.namespaces]
+        return prefix
+
     def stripes(self, blocks_max: int, bytes_max: float = math.inf) -> Iterator[list[Part]]:
         """Yield the blocks from the beginning, in stripes that cover the same tokens in every sibling.
 

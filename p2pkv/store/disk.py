@@ -108,7 +108,7 @@ class DiskStore:
         self.startup_loss: StartupLoss | None = None
         self.position = b""
         """The encoded position in the deletion log that was read or saved last."""
-        self._unjournaled = deque[bytes]()  # the records of deleted blocks
+        self._unjournaled = deque[bytes]()  # the records of deleted and returned blocks
         self._unjournaled_lock = threading.Lock()
         self._lock_fd = lock_fd
         limits = LeaseLimits(ttl_max_s=LEASE_S_MAX)
@@ -324,6 +324,16 @@ class DiskStore:
         """Mark blocks as recently used, the last one first."""
         self._core.touch(namespace, keys, time.monotonic())
 
+    def mark_returned(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Mark blocks of a prompt that was requested again, without I/O. :meth:`update_journal` saves the marks."""
+        records = self._core.mark_returned(namespace, keys, time.monotonic())
+        if records:
+            self._unjournaled.append(records)
+
+    def resist_scans(self, share_max: float) -> None:
+        """Let returned blocks outlast newer ones, in up to this fraction of the disk. See docs/eviction.md."""
+        self._core.resist_scans(int(share_max * self._blocks_bytes))
+
     def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
         """Exempt blocks from eviction, or end the exemption. Return a byte per key: 1 if the block is on this disk."""
         return self._core.retain(namespace, keys, retained)
@@ -475,27 +485,27 @@ class DiskStore:
         """Sync the journal, and then save a position in the deletion log. Raises OSError."""
         if not is_at(self._lock_fd, self.directory / LOCK):
             raise OSError("the directory was unmounted or deleted")
-        self._journal_deletions()
+        self._journal_pending()
         with self._compaction_lock:
             self._journal.sync()
             replace_file(self.directory / POSITION, position, sync=os.fdatasync, mode=0o600)
             self.position = position
 
-    def _journal_deletions(self) -> None:
+    def _journal_pending(self) -> None:
         with self._unjournaled_lock:
             while self._unjournaled:
                 self._journal.file.append(self._unjournaled[0])
                 self._unjournaled.popleft()
 
     @property
-    def has_unjournaled_deletions(self) -> bool:
-        """Whether :meth:`update_journal` has deletions to write."""
+    def has_unjournaled_records(self) -> bool:
+        """Whether :meth:`update_journal` has records to write."""
         return bool(self._unjournaled)
 
     def update_journal(self) -> None:
-        """Journal the deletions, and compact the journal if it has grown too large. Errors are recorded, not raised."""
+        """Journal the deletions and marks, and compact the journal if it is too large. Errors are only recorded."""
         try:
-            self._journal_deletions()
+            self._journal_pending()
         except OSError as error:
             self.backoff.record_failure("write the journal of", error, write=True)
         else:
@@ -518,7 +528,7 @@ class DiskStore:
         """Save the metadata and unlock the directory. No thread may be reading or writing."""
         try:
             if is_at(self._lock_fd, self.directory / LOCK):  # otherwise it is unmounted, or another agent's
-                self._journal_deletions()
+                self._journal_pending()
                 self._layouts.save(blocks := self._core.stats()["blocks_live"])
                 if blocks <= ORDERED_BLOCKS_MAX:
                     self._journal.begin(lambda: records_in_eviction_order(self._core, self.layouts()))

@@ -76,6 +76,14 @@ class Disks:
         for disk in self.all:
             disk.touch(namespace, keys)
 
+    def mark_returned(self, namespace: int, keys: Sequence[bytes]) -> None:
+        for disk in self.all:
+            disk.mark_returned(namespace, keys)
+
+    def resist_scans(self, share_max: float) -> None:
+        for disk in self.all:
+            disk.resist_scans(share_max)
+
     def _readable(self) -> list[DiskStore]:
         return [disk for disk in self.all if not disk.paused]
 

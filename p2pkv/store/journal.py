@@ -26,6 +26,7 @@ CHUNK_BYTES: Final = 1 << 20
 _IDENTITY: Final = struct.Struct("<16xQQ12xB65s18x")
 """The fields of a record that identify its block: namespace, offset, kind, and the hash with its length."""
 _STORED: Final = 1
+_RETURNED: Final = 3
 
 
 def count_blocks(records: bytes) -> int:
@@ -33,6 +34,8 @@ def count_blocks(records: bytes) -> int:
     slots: dict[int, tuple[int, bytes]] = {}
     kinds: dict[tuple[int, bytes], int] = {}
     for namespace, offset, kind, key in _IDENTITY.iter_unpack(records):
+        if kind == _RETURNED:
+            continue
         kinds[namespace, key] = kind
         if kind == _STORED:
             slots[offset] = namespace, key

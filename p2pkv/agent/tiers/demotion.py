@@ -193,6 +193,12 @@ class Demotion:
                 self._queue.finish(batch, bytes([FollowUp.RETRY_NOW]) * len(batch))
         self._start_writes()
 
+    def on_reused(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Mark the tier's copies of blocks that were found to be reused as used, and offer it the others."""
+        if self._order is not None:
+            self._order.on_used(namespace, keys)
+        self.offer_early(namespace, keys)
+
     def cancel(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Cancel the queued lower-tier writes of KV blocks that are about to be deleted. Otherwise the blocks would be
         counted as evicted before they could be written.

@@ -9,13 +9,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent.tiers.demotion import Demotion
+from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.reuse_history import ReuseHistory
-from p2pkv.agent.tiers.tier_order import TierOrder
+from p2pkv.agent.tiers.tier_order import Returns, TierOrder
 from p2pkv.agent.tiers.write_budget_file import WriteBudgetFile
+from p2pkv.agent.tiers.write_plan import LARGE_TIER_FACTOR
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
 from p2pkv.file_threads import FileThreads, FileWriter
@@ -43,6 +44,8 @@ STALLED_S: Final = 0.5
 """Seconds without a finished write after which the other disks take over the batches that a disk holds up."""
 REWRITE_S: Final = 30.0
 """Seconds that an eviction waits for a disk's new journal, which has 128 MB per million blocks."""
+RETURNED_SHARE_MAX: Final = 0.75
+"""Largest fraction of a disk in which returned prompts outlast newer ones. The rest gives new prompts their chance."""
 
 
 class DiskTier:
@@ -102,9 +105,16 @@ class DiskTier:
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
-        order = TierOrder(prompts, disk.touch, REORDER_S, store.layouts)
+        disk.resist_scans(returned_share_max(disk.capacity_bytes, arena.capacity_bytes))
+        returns = Returns(reuse.marked, disk.mark_returned)
+        order = TierOrder(prompts, disk.touch, REORDER_S, store.layouts, returns=returns)
+
+        def on_read(namespace: int, hashes: Sequence[bytes]) -> None:
+            reuse.mark(Chain.of(namespace, hashes))  # this node sees no lookup of a peer's request
+            order.on_used(namespace, hashes)
+
         reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)
-        transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=order.on_used)
+        transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=on_read)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
         demotion = Demotion(
             store,
@@ -260,12 +270,22 @@ class DiskTier:
         await asyncio.to_thread(self.store.close)
 
 
+def returned_share_max(disk_bytes: int, arena_bytes: int) -> float:
+    """Return the largest share of the disk tier that returned prompts may get.
+
+    The rest must keep a new block from its write until it leaves the arena. Otherwise it would be written twice.
+    """
+    is_written_early = disk_bytes >= LARGE_TIER_FACTOR * arena_bytes
+    duplicate_bytes = arena_bytes if is_written_early else COLD_SHARE * arena_bytes
+    return max(0.0, min(RETURNED_SHARE_MAX, 1 - duplicate_bytes / disk_bytes))
+
+
 def _check(guard: DiskGuard) -> None:
     """Run a disk's blocking maintenance."""
     disk = guard.disk
     disk.check_files()
     guard.probe(time.monotonic())
-    if disk.has_unjournaled_deletions and not disk.backoff.writes_paused:
+    if disk.has_unjournaled_records and not disk.backoff.writes_paused:
         disk.update_journal()
 
 

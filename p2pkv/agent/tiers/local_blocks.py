@@ -182,7 +182,7 @@ class LocalBlocks:
     def on_lookup(self, prompt: Chain) -> None:
         """Record the reuse that a request's lookup shows."""
         if self.below:
-            self._offer_early(self._reuse.on_lookup(prompt))
+            self._on_reused(self._reuse.on_lookup(prompt))
 
     def on_store(self, blocks: Chain) -> None:
         """Record that an engine is about to store the next blocks of a prompt."""
@@ -191,12 +191,12 @@ class LocalBlocks:
 
     def on_engine_hit(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were reused in an engine's own cache."""
-        if self.below and not self._reuse.reused(Chain.of(namespace, hashes[-1:]).keys):
-            self._offer_early(self._reuse.mark(Chain.of(namespace, hashes)))
+        if self.below and not self._reuse.marked(Chain.of(namespace, hashes[-1:]).keys):
+            self._on_reused(self._reuse.mark(Chain.of(namespace, hashes)))
 
-    def _offer_early(self, blocks: Chain) -> None:
+    def _on_reused(self, blocks: Chain) -> None:
         if blocks and self.disk is not None:
-            self.disk.demotion.offer_early(blocks.namespace, blocks.hashes)
+            self.disk.demotion.on_reused(blocks.namespace, blocks.hashes)
 
     def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Announce to peers the KV blocks that an engine has just stored, and offer them to the lower tiers."""

@@ -56,6 +56,10 @@ class ReuseHistory:
         """Return the indices of the blocks that count as reused."""
         return self._marked.among(keys) | self.evicted.among(keys)
 
+    def marked(self, keys: bytes) -> Ranges:
+        """Return the indices of the blocks that had a hit, or that continue a prompt."""
+        return self._marked.among(keys)
+
     def mark(self, blocks: Chain) -> Chain:
         """Count blocks as reused, and return those that were not marked yet. They need not be stored."""
         new = blocks.pick(Ranges.span(0, len(blocks)) - self._marked.among(blocks.keys))

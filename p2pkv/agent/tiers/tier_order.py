@@ -11,7 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from p2pkv.index.prompt_order import PromptOrder
-from p2pkv.index.prompt_walk import Prompt, PromptWalk, batches
+from p2pkv.index.prompt_walk import Part, Prompt, PromptWalk, batches
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange
 from p2pkv.types import Layout
 
@@ -34,6 +35,18 @@ class _Use(NamedTuple):
     blocks: Sequence[bytes] | BlockRange
 
 
+class Returns(NamedTuple):
+    """The callbacks for a tier that evicts returned prompts last.
+
+    Attributes:
+        find: returns the indices of the index keys that are known to belong to a returned prompt.
+        mark: tells the tier about such blocks of a namespace. Blocking.
+    """
+
+    find: Callable[[bytes], Ranges]
+    mark: Callable[[int, Sequence[bytes]], None]
+
+
 class TierOrder:
     """Keeps a prompt's earlier blocks more recently used than its later ones in a lower tier, so that the tier evicts
     the prompt from its end, in all ranks and KV groups. Runs on the event loop thread.
@@ -46,6 +59,7 @@ class TierOrder:
         pause_s: minimum interval between two rounds of ``touch`` calls. A longer one merges more uses of a prompt.
         layouts: callback that returns the layouts among which a namespace's siblings are found.
         beginnings_first: pass the blocks to ``touch`` from each prompt's beginning, because it may not reach them all.
+        returns: if given, a returned block is marked together with all blocks before it, in all ranks and KV groups.
     """
 
     def __init__(
@@ -56,7 +70,9 @@ class TierOrder:
         layouts: Callable[[], Iterable[Layout]] = tuple,
         *,
         beginnings_first: bool = False,
+        returns: Returns | None = None,
     ) -> None:
+        self._returns = returns
         self._layouts = layouts
         self._beginnings_first = beginnings_first
         self._touch = touch
@@ -104,8 +120,19 @@ class TierOrder:
                 self._urgent.clear()
             self._written_share = 0.0
             began = time.monotonic()
-            await loop.run_in_executor(self._thread, self._touch_all, await self._used_prompts())
+            prompts = await self._used_prompts()
+            returned = await self._returned_parts(prompts)
+            await loop.run_in_executor(self._thread, self._apply, prompts, returned)
             took_s = time.monotonic() - began
+
+    def _apply(self, prompts: list[Prompt], returned: list[Part]) -> None:
+        if self._returns is not None:
+            for namespace, hashes in returned:
+                for start in range(0, len(hashes), STEP_BLOCKS):
+                    if self._stopped:
+                        return
+                    self._returns.mark(namespace, hashes[start : start + STEP_BLOCKS])
+        self._touch_all(prompts)
 
     def _touch_all(self, prompts: list[Prompt]) -> None:
         parts = list(batches(prompts, STEP_BLOCKS))
@@ -129,6 +156,14 @@ class TierOrder:
                 await self._yield_if_due()
             await self._yield_if_due()
         return prompts
+
+    async def _returned_parts(self, prompts: list[Prompt]) -> list[Part]:
+        returned: list[Part] = []
+        if self._returns is not None:
+            for prompt in prompts:
+                returned += prompt.prefix_through(self._returns.find)
+                await self._yield_if_due()
+        return returned
 
     async def _yield_if_due(self) -> None:
         if time.monotonic() >= self._yield_at:

@@ -397,6 +397,13 @@ void bind_store(nb::module_& m) {
         .def("record_range", &record_range, "blocks"_a)
         .def("record_gone_range", &record_gone_range, "namespace"_a, "keys"_a)
         .def("records", &records)
+        .def("resist_scans", &Store::resist_scans, "returned_bytes_max"_a)
+        .def(
+            "mark_returned",
+            [](Store& store, uint64_t space, nb::handle keys, double now) {
+                return to_bytes(store.mark_returned(space, Keys(keys).views(), now));
+            },
+            "namespace"_a, "keys"_a, "now"_a)
         .def("restore", &restore, "records"_a, "now"_a)
         .def("adopt", &adopt, "table_fd"_a, "run"_a, "keep_directory"_a, "now"_a)
         .def("lift_fence", &Store::lift_fence, "since"_a, "except_offsets"_a)

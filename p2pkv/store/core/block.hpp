@@ -47,6 +47,7 @@ struct Block {
     bool waived : 1 = false;  // chosen in spite of its protection; see Store::choose
     bool retained : 1 = false;  // exempt from eviction; see Store::retain
     bool fenced : 1 = false;  // the slot must not be reused; see Store::adopt
+    bool returned = false;  // its prompt was requested again; see Store::mark_returned
     uint32_t record = 0;  // its record in the slot table, if the store has one
     std::atomic<uint32_t> pins{0};
     char key_data[kKeyBytesMax];

@@ -12,6 +12,9 @@ namespace {
 // A slot size loses an extent only if its coldest block has been idle this many times as long as the requester's. With 1,
 // two equally busy sizes would trade extents forever, each time evicting the hot blocks next to the cold one.
 constexpr double kReclaimAgeRatio = 2.0;
+// The same in a store that resists scans, which keeps an extent's returned blocks. New prompts have only part of such a store,
+// and a batch job with another block size must not halve their time in it again.
+constexpr double kReclaimAgeRatioWithScans = 1.25;
 
 // How many of a slot size's coldest blocks are tried in the search for an extent without leases. Bounds reserve latency.
 constexpr size_t kReclaimVictimsTried = 32;
@@ -47,6 +50,7 @@ bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
     Block* own = size.lru.victim(
         [&](Block& block) { return stays(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
     if (own == nullptr && chances != kSecondChances) own = size.lru.victim(stays);
+    own = victim_or_returned(size, own, returned_blocks_fit());
     if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
     if (own == nullptr) return false;
@@ -61,6 +65,7 @@ bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
 
 void Store::evict(Block& block) {
     if (!block.home->retired) ++counters_.evictions;  // the counter shows a lack of memory
+    remember_victim(block, oldest_returned_at() < used_at(block));
     unlist(block);
 }
 
@@ -88,6 +93,11 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         const bool fills_extent = retired_blocks(*other) * other->slots.slot_bytes >= slots_.extent_bytes();
         if (fills_extent && reclaim_from(*other, size, moves)) return true;
     }
+    const bool own_has_returned = own != nullptr && Lru::in_returned_segment(*own);
+    const bool are_exempt = own_has_returned ? returned_blocks_fit() : returned_blocks_nearly_fit();
+    // A slot size without any victim must get an extent, even if that costs exempt blocks.
+    const auto can_donate = [&](const auto& other) { return other.get() != &size && can_spare_extent(*other, size); };
+    const bool keeps_exempt = are_exempt && (own != nullptr || std::ranges::any_of(sizes_, can_donate));
     SizeClass* donor = nullptr;
     double coldest = 0;
     bool donor_queued = false;
@@ -96,9 +106,11 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     const auto marked = [&](Block& block) { return chances != 0 && take_direct_read(block, now) && chances-- != 0; };
     for (const auto& other : sizes_) {
         if (other.get() == &size) continue;
+        if (keeps_exempt && !can_spare_extent(*other, size)) continue;
         const size_t before = chances;
         Block* victim = other->lru.victim([&](Block& block) { return stays(block) || marked(block); });
         if (victim == nullptr && chances != before) victim = other->lru.victim(stays);
+        victim = victim_or_returned(*other, victim, are_exempt);
         // The second chances are used up, but a victim that is still marked must count as just used.
         if (victim != nullptr && chances == 0 && take_direct_read(*victim, now)) other->lru.access(*victim);
         if (victim == nullptr || (donor != nullptr && used_at(*victim) >= coldest)) continue;
@@ -107,9 +119,10 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         donor_queued = queued(*victim);
     }
     if (donor == nullptr) return false;
-    if (own != nullptr) {
+    if (own != nullptr && !(own_has_returned && are_exempt)) {
         const double own_idle_s = std::max(now - used_at(*own), queued(*own) || donor_queued ? size.horizon_s : 0);
-        const bool colder = !(queued(*own) && donor_queued) && now - coldest > kReclaimAgeRatio * own_idle_s;
+        const double age_ratio = returned_share_.enabled() ? kReclaimAgeRatioWithScans : kReclaimAgeRatio;
+        const bool colder = !(queued(*own) && donor_queued) && now - coldest > age_ratio * own_idle_s;
         if (!colder && (donor = surplus_donor(size)) == nullptr) return false;
         if (!colder && queued(*own) && (!abandoned(*donor) || abandoned(size))) return false;
     }
@@ -122,7 +135,7 @@ bool Store::reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves) 
     Window window = coldest_window(donor, size, false);
     // A few retained or protected blocks in every extent must not lock another model out, or make it evict itself.
     const auto is_own = [&](const Block* block) { return &block->home->size == &size; };
-    const bool may_move = donor.retained != 0 || !protections_.empty();
+    const bool may_move = donor.retained != 0 || !protections_.empty() || donor.lru.returned() != 0;
     if (moves != nullptr && (window.blocks.empty() || (may_move && std::ranges::any_of(window.blocks, is_own)))) {
         if (Window other = coldest_window(donor, size, true); !other.blocks.empty()) window = std::move(other);
         if (std::ranges::any_of(window.blocks, [this](Block* block) { return must_move(*block); })) return plan_moves(window, *moves);
@@ -142,7 +155,10 @@ Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, boo
         if (tried.insert(at).second) window = window_at(at, size, with_moves);
         return !window.blocks.empty();
     };
-    donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return !evictable(block); }, try_window_at);
+    const auto stays = [this](const Block& block) { return !evictable(block); };
+    Block* first = nullptr;
+    if (donor.lru.returned() != 0) first = victim_or_returned(donor, donor.lru.victim(stays), returned_blocks_nearly_fit());
+    donor.lru.search(kReclaimVictimsTried, stays, try_window_at, first);
     return window;
 }
 

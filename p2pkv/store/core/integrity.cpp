@@ -118,11 +118,13 @@ std::string Store::problem_of_sums() const {
         known += space->blocks.size();
         live[&space->size] += space->listed.size();
         ++namespaces[&space->size];
-        size_t chained = 0, in_table = 0;
+        size_t chained = 0, in_table = 0, returned = 0;
         for (const Block* block = space->listed.front(); block != nullptr; block = space->listed.after(*block)) {
             if (state_of(*block) != State::live || block->home != space.get()) return "listed, but not live";
             ++chained;
+            returned += block->returned;
         }
+        if (returned != space->returned) return "a namespace's returned blocks do not add up";
         space->blocks.each([&](const Block&) { ++in_table; });
         if (chained != space->listed.size() || in_table != space->blocks.size()) return "a namespace's block count is wrong";
     }
@@ -139,7 +141,7 @@ std::string Store::problem_of_sums() const {
     for (const auto& size : sizes_) {
         if (namespaces[size.get()] != size->namespaces) return "the size classes do not match the namespaces";
         if (size->lru.size() != live[size.get()]) return "the LRU has lost blocks";
-        if (!size->lru.in_order()) return "chosen or cold blocks are not at the front of the LRU";
+        if (!size->lru.in_order()) return "chosen, cold or returned blocks are out of place in the LRU";
     }
     return {};
 }

@@ -15,6 +15,9 @@
 //
 // A protected block is deferred when its turn comes. It waits in a third queue, which `victim` and `search` do not scan, until
 // it is used or spared. Eviction therefore stays O(1) amortized even if every block is protected.
+//
+// Returned blocks, which only a disk has, form a segment at the hot end, with an LRU order of its own. `victim` does not
+// enter it. The store compares the two segments' victims (returned.cpp).
 #pragma once
 #include <algorithm>
 #include <vector>
@@ -33,16 +36,24 @@ class Lru {
     void record_in(SlotTable* table) { table_ = table; }
 
     void insert(Block& block) {
-        order_.push_back(block);
+        if (block.returned || first_returned_ == nullptr) {
+            order_.push_back(block);
+        } else {
+            order_.insert_after(order_.before(*first_returned_), block);
+        }
+        if (block.returned && returned_++ == 0) first_returned_ = &block;
         note_queued(block, Queue::lru);
         ++moves_;
     }
     // The number of times that a block has entered the hot end.
     uint64_t moves() const { return moves_; }
     // Move a block to be evicted directly before another, which must not be cold, chosen, borrowed or deferred.
+    // Both must be in the same segment.
     void move_behind(Block& block, Block& hotter) {
         remove(block);
         order_.insert_after(order_.before(hotter), block);
+        returned_ += block.returned;
+        if (first_returned_ == &hotter) first_returned_ = &block;
         if (table_ != nullptr) table_->note_behind(block, hotter);
     }
     // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
@@ -54,8 +65,27 @@ class Lru {
     void spare(Block& block) { move_to_hot_end(block); }
     void remove(Block& block) {
         clear_marks(block);
+        if (first_returned_ == &block) first_returned_ = order_.after(block);
+        returned_ -= in_returned_segment(block);
         (block.borrowed ? borrowed_ : block.deferred ? deferred_ : order_).erase(block);
         block.borrowed = block.deferred = false;
+    }
+    void set_returned(Block& block) {
+        remove(block);
+        block.returned = true;
+        insert(block);
+    }
+    static bool in_returned_segment(const Block& block) { return block.returned && !block.borrowed && !block.deferred; }
+    size_t returned() const { return returned_; }
+    Block* first_returned() const { return first_returned_; }
+    // Return the coldest block of the returned segment that is not held, or null.
+    template <class Held>
+    Block* returned_victim(Held&& held) {
+        for (size_t n = returned_; n != 0; --n) {
+            if (!held(*first_returned_)) return first_returned_;
+            move_to_hot_end(*first_returned_);
+        }
+        return nullptr;
     }
     void defer(Block& block) {
         remove(block);
@@ -122,18 +152,18 @@ class Lru {
             if (Block* block = borrowed_victim(held, full ? borrowed_.size() : kBorrowedTried)) return block;
             if (full) short_scans_ = borrowed_.size() / kBorrowedTried;
         }
-        for (size_t n = evict_ ? order_.size() : 0; n != 0; --n) {
+        for (size_t n = evict_ ? order_.size() - returned_ : 0; n != 0; --n) {
             Block* block = order_.front();
             if (!held(*block)) return block;
             if (!block->deferred) move_to_hot_end(*block);
         }
         return evict_ ? borrowed_victim(held, borrowed_.size()) : nullptr;
     }
-    // Call `wanted` on up to `most` victims in eviction order, until it returns true.
+    // Call `wanted` on up to `most` victims in eviction order, until it returns true. Starts at `first`, if given.
     template <class Held, class Wanted>
-    void search(size_t most, Held&& held, Wanted&& wanted) {
+    void search(size_t most, Held&& held, Wanted&& wanted, Block* first = nullptr) {
         std::vector<Block*> in_use;
-        for (Block* block = coldest(); block != nullptr && !block->deferred && most != 0; block = hotter(*block)) {
+        for (Block* block = either(first, coldest()); block != nullptr && !block->deferred && most != 0; block = hotter(*block)) {
             if (held(*block)) {
                 if (!block->borrowed) in_use.push_back(block);
             } else {
@@ -155,12 +185,15 @@ class Lru {
         return either(block.deferred ? order_.back() : nullptr, borrowed_.back());
     }
     size_t size() const { return order_.size() + borrowed_.size() + deferred_.size(); }
-    // Whether the chosen blocks and the cold blocks each form a prefix of the list. O(size). For tests.
+    // Whether the chosen blocks and the cold blocks each form a prefix of the list, and the returned blocks a suffix.
+    // O(size). For tests.
     bool in_order() const {
         size_t chosen = 0, cold = 0, at = 0;
         for (const Block* block = order_.front(); block != nullptr; block = order_.after(*block), ++at) {
             if (block->borrowed || block->deferred || (block->chosen && chosen++ != at)) return false;
             if (block->cold && cold++ != at) return false;
+            if (block->returned != (at + returned_ >= order_.size())) return false;
+            if ((block == first_returned_) != (at + returned_ == order_.size())) return false;
         }
         return chosen == chosen_ && cold == cold_;
     }
@@ -208,6 +241,8 @@ class Lru {
     size_t cold_ = 0;
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix
     size_t chosen_ = 0;
+    Block* first_returned_ = nullptr;  // the coldest block of the returned segment
+    size_t returned_ = 0;
     size_t short_scans_ = 0;
     uint64_t moves_ = 0;
 };

@@ -98,29 +98,44 @@ Blocks Store::next(uint64_t id, size_t most, bool queued) const {
     return out;
 }
 
-BlockRange Store::evictable_range(uint64_t id, size_t most) {
+// Collect a namespace's evictable blocks from `first` to the end of its segment. Retained and protected ones move away.
+Store::Candidates Store::scan_segment(const Space& space, Block* first, bool returned, size_t most) {
     constexpr size_t kScannedMax = 16384;  // other namespaces may fill the cold end
-    Blocks out;
+    Candidates found;
+    Lru& lru = space.size.lru;
+    std::vector<Block*> retained, passed;
+    Block* block = first;
+    const auto at_end = [&] {
+        return block == nullptr || block->deferred || Lru::in_returned_segment(*block) != returned || found.blocks.size() == most;
+    };
+    for (size_t scanned = 0; !at_end() && scanned < kScannedMax + passed.size(); ++scanned, block = lru.hotter(*block)) {
+        if (block->home != &space) continue;
+        if (block->retained) retained.push_back(block);
+        if (!evictable(*block)) continue;
+        is_protected(*block) ? passed.push_back(block) : found.blocks.push_back(slots_.occupant(*block));
+    }
+    found.complete = at_end();
+    for (Block* each : retained) lru.spare(*each);
+    for (Block* each : passed) lru.defer(*each);
+    return found;
+}
+
+BlockRange Store::evictable_range(uint64_t id, size_t most) {
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);
     if (space == nullptr) return {};
     Lru& lru = space->size.lru;
-    std::vector<Block*> retained, passed;
-    const auto take = [&](Block& each) { is_protected(each) ? passed.push_back(&each) : out.push_back(slots_.occupant(each)); };
-    Block* block = lru.coldest();
-    const auto at_end = [&] { return block == nullptr || block->deferred || out.size() == most; };
-    for (size_t scanned = 0; !at_end() && scanned < kScannedMax + passed.size(); ++scanned, block = lru.hotter(*block)) {
-        if (block->home != space) continue;
-        if (block->retained) retained.push_back(block);
-        if (evictable(*block)) take(*block);
-    }
-    for (Block* each : retained) lru.spare(*each);
-    for (Block* each : std::exchange(passed, {})) lru.defer(*each);
-    if (at_end()) return {std::move(out)};
+    const Candidates others = scan_segment(*space, lru.coldest(), false, most);
+    const Candidates returned = space->returned == 0 ? Candidates{} : scan_segment(*space, lru.first_returned(), true, most);
+    Blocks out = merge_victims(*space, others, returned, most);
+    if (out.size() == most || (others.complete && returned.complete)) return {std::move(out)};
     std::unordered_set<const Block*> taken;
     for (const BlockRef& each : out) taken.insert(each.get());
-    for (block = space->listed.front(); block != nullptr && out.size() < most; block = space->listed.after(*block))
-        if (evictable(*block) && !block->deferred && !taken.contains(block)) take(*block);
+    std::vector<Block*> passed;
+    for (Block* block = space->listed.front(); block != nullptr && out.size() < most; block = space->listed.after(*block)) {
+        if (!evictable(*block) || block->deferred || taken.contains(block)) continue;
+        is_protected(*block) ? passed.push_back(block) : out.push_back(slots_.occupant(*block));
+    }
     for (; !passed.empty(); passed.pop_back()) lru.defer(*passed.back());  // a prompt's last block first
     return {std::move(out)};
 }

@@ -2,7 +2,9 @@
 #include "records.hpp"
 
 #include <algorithm>
+#include <ranges>
 #include <string>
+#include <tuple>
 #include <unordered_set>
 
 #include "../../index/core/index_key.hpp"
@@ -32,7 +34,7 @@ void set_identity(Record& record, Kind kind, uint64_t space, std::string_view ke
 }
 
 // Serialize a committed block. Reads only constant fields, so it needs no lock. `extent` is (first unit, unit count).
-std::string packed(const Block& block, std::pair<uint32_t, uint32_t> extent) {
+std::string packed(const Block& block, std::pair<uint32_t, uint32_t> extent, bool returned) {
     Record record{};
     set_identity(record, Kind::here, block.space_id, block.key());
     record.generation = block.generation;
@@ -40,6 +42,7 @@ std::string packed(const Block& block, std::pair<uint32_t, uint32_t> extent) {
     record.length = block.length;
     std::tie(record.unit, record.units) = extent;
     record.checksum = block.checksum;
+    record.returned = returned;
     return packed(record);
 }
 
@@ -48,7 +51,7 @@ std::string packed(const Block& block, std::pair<uint32_t, uint32_t> extent) {
 std::string Store::record(const Block& block) const {
     const std::lock_guard lock(mutex_);
     const bool here = block.state.load(std::memory_order_relaxed) == State::live && slots_.occupant(block) != nullptr;
-    return here ? packed(block, slots_.extent_of(block)) : std::string();
+    return here ? packed(block, slots_.extent_of(block), block.returned) : std::string();
 }
 
 std::string Store::record_gone(uint64_t space, std::string_view key) {
@@ -59,17 +62,32 @@ std::string Store::record_gone(uint64_t space, std::string_view key) {
     return packed(record);
 }
 
+std::string Store::mark_returned(uint64_t space, KeySpan keys, double now) {
+    std::string out;
+    visit_backwards(space, keys, [&](Block& block) {
+        if (block.returned || block.borrowed) return false;
+        set_returned(block, now);
+        Record record{};
+        set_identity(record, Kind::returned, space, block.key());
+        record.generation = block.generation;
+        record.returned = true;
+        out += packed(record);
+        return true;
+    });
+    return out;
+}
+
 std::string Store::records() const {
-    std::vector<std::pair<BlockRef, std::pair<uint32_t, uint32_t>>> here;
+    std::vector<std::tuple<BlockRef, std::pair<uint32_t, uint32_t>, bool>> here;
     {
         const std::lock_guard lock(mutex_);
         for (const auto& [id, space] : spaces_)
             for (const Block* block = space->listed.front(); block != nullptr; block = space->listed.after(*block))
-                here.emplace_back(slots_.occupant(*block), slots_.extent_of(*block));
+                here.emplace_back(slots_.occupant(*block), slots_.extent_of(*block), block->returned);
     }
     std::string out;
     out.reserve(here.size() * sizeof(Record));
-    for (const auto& [block, extent] : here) out += packed(*block, extent);
+    for (const auto& [block, extent, returned] : here) out += packed(*block, extent, returned);
     return out;
 }
 
@@ -113,6 +131,12 @@ Store::Restored Store::restore(std::string_view records, double now) {
         live_bytes_ += block->length;
         events_.add(index::index_key(space->id, key), Tier::dram, space->id);
         ++out.blocks;
+    }
+    for (const Record* record : valid | std::views::reverse) {
+        const Space* space = record->returned ? find(record->space) : nullptr;
+        if (space == nullptr || record->key_bytes < kKeyBytesMin) continue;
+        Block* block = find_live(*space, {record->key, record->key_bytes});
+        if (block != nullptr && !block->returned) set_returned(*block, now);
     }
     slots_.settle();
     return out;

@@ -1,5 +1,5 @@
 // The journal record, from which the disk tier's metadata is rebuilt after a restart. docs/storage-formats.md specifies it;
-// any change needs a new format version.
+// a change that earlier releases would misread needs a new format version.
 #pragma once
 #include <cstdint>
 
@@ -7,7 +7,8 @@
 
 namespace p2pkv::store {
 
-enum class Kind : uint8_t { here = 1, gone = 2 };
+// A record of kind `returned` only sets a stored block's flag. Its length is 0, for which releases up to 1.4.0 skip it.
+enum class Kind : uint8_t { here = 1, gone = 2, returned = 3 };
 
 // Little-endian, 128 bytes. `generation` orders the records: it increases with every slot allocation.
 struct Record {
@@ -22,7 +23,8 @@ struct Record {
     uint8_t key_bytes;
     char key[kKeyBytesMax];
     Digest checksum;  // of the block's bytes
-    uint8_t zero[2];
+    uint8_t returned;  // 1 or 0; affects only the eviction order
+    uint8_t zero;
 };
 static_assert(sizeof(Record) == 128 && alignof(Record) == 8);
 

@@ -144,7 +144,10 @@ Ended Store::commit_locked(Block& block, const Digest& checksum, double now) {
     if (ended != Ended::done) return ended;
     list(block, checksum, now);
     ++counters_.commits;
-    events_.add(index::index_key(block.space_id, block.key()), Tier::dram, block.space_id);
+    const uint64_t key = index::index_key(block.space_id, block.key());
+    events_.add(key, Tier::dram, block.space_id);
+    if (returned_share_.enabled())
+        returned_share_.on_stored(key, block.home->size.slots.slot_bytes, returned_bytes(), oldest_returned_at());
     return Ended::done;
 }
 
@@ -158,14 +161,18 @@ bool Store::commit_move(Block& from, Block& to) {
     to.home = from.home;
     to.retained = from.retained;
     to.uses = from.uses;
+    to.returned = from.returned;
     if (!from.verified.load(kRelaxed)) {
         to.verified.store(false, kRelaxed);
         to_verify_.push_back(slots_.occupant(to));
         ++unverified_;
     }
+    Lru& lru = from.home->size.lru;
+    Block* next_returned = Lru::in_returned_segment(from) ? lru.hotter(from) : nullptr;
     unlist_quietly(from);
     to.home->blocks.insert(to);
     list(to, from.checksum, from.used_at.load(kRelaxed));
+    if (next_returned != nullptr && !to.borrowed) lru.move_behind(to, *next_returned);  // keeps its prompt in order
     return true;
 }
 
@@ -179,6 +186,7 @@ void Store::list(Block& block, const Digest& checksum, double used_at) {
     space.listed.push_back(block);
     space.size.lru.insert(block);
     space.size.retained += block.retained;
+    space.returned += block.returned;
     update_record(block);
     add_to_directory(block);
     live_bytes_ += block.length;
@@ -507,6 +515,7 @@ void Store::unlist_quietly(Block& block) {
     space.size.lru.remove(block);
     protections_.forget(block);
     space.size.retained -= block.retained;
+    space.returned -= block.returned;
     block.home = nullptr;
     live_bytes_ -= block.length;
     unverified_ -= !block.verified.load(kRelaxed);

@@ -20,6 +20,7 @@
 #include "list.hpp"
 #include "lru.hpp"
 #include "protections.hpp"
+#include "returned_share.hpp"
 #include "slot_table.hpp"
 #include "slots.hpp"
 #include "store_types.hpp"
@@ -47,6 +48,7 @@ struct Space {
     Table blocks;                 // live and writing
     List<&Block::listed> listed;  // live blocks in insertion order
     bool retired = false;         // see Store::set_retired
+    size_t returned = 0;          // live blocks; see Store::mark_returned
 };
 
 struct Options {
@@ -228,6 +230,13 @@ class Store {
     bool set_retired(uint64_t space, bool retired);
     bool is_retired(uint64_t space) const;
 
+    // ---- scan resistance (returned.cpp), for a store without an eviction policy, protections or demotion
+
+    // Exempt returned blocks from eviction while they fit into an adaptive share of at most `returned_bytes_max`.
+    void resist_scans(uint64_t returned_bytes_max);
+    // Mark blocks as belonging to a prompt that was requested again. Returns a journal record for each newly marked one.
+    std::string mark_returned(uint64_t space, KeySpan keys, double now);
+
     // ---- protection (protections.cpp)
 
     // For `ttl_s`, evict the blocks with these index keys only if nothing else makes room. This includes blocks that are
@@ -361,12 +370,32 @@ class Store {
     void fence(Block& block, uint32_t since);
     void fence_if_exiting(Block& block);
 
+    // ---- scan resistance
+    uint64_t returned_bytes() const;
+    bool returned_blocks_fit() const { return returned_bytes() <= returned_share_.bytes(); }
+    // A slot size that is being written evicts its own excess. Other sizes allow for that, or they would trade extents.
+    bool returned_blocks_nearly_fit() const { return returned_bytes() <= returned_share_.bytes() + returned_share_.bytes() / 16; }
+    void set_returned(Block& block, double now);
+    Block* victim_or_returned(SizeClass& size, Block* victim, bool are_exempt);
+    bool can_spare_extent(const SizeClass& donor, const SizeClass& size) const;
+    // A namespace's evictable blocks at the cold end of one segment. `complete` is false if the scan reached its limit.
+    struct Candidates {
+        Blocks blocks;
+        bool complete = true;
+    };
+    Candidates scan_segment(const Space& space, Block* first, bool returned, size_t most);
+    Blocks merge_victims(const Space& space, const Candidates& others, const Candidates& returned, size_t most);
+    double oldest_returned_at() const;
+    void remember_victim(const Block& block, bool spares_older);
+
     // ---- protection
     bool is_protected(Block& block) const {
         return !protections_.empty() && !ignore_protections_ && !block.borrowed && !block.waived && protections_.covers(block);
     }
     // Whether a block is moved instead of evicted when another slot size takes its extent.
-    bool must_move(Block& block) const { return block.retained || is_protected(block); }
+    bool must_move(Block& block) const {
+        return block.retained || is_protected(block) || (Lru::in_returned_segment(block) && returned_blocks_nearly_fit());
+    }
     bool defer_if_protected(Block& block) {
         if (!is_protected(block)) return false;
         block.home->size.lru.defer(block);
@@ -416,6 +445,7 @@ class Store {
     size_t parked_by_fence_ = 0;
     uint64_t corrupt_ = 0;
     bool exiting_ = false;
+    ReturnedShare returned_share_;
     Counters counters_{};
     uint64_t live_bytes_ = 0;
     uint64_t pinned_bytes_ = 0;

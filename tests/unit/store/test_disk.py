@@ -21,7 +21,7 @@ from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_files import BLOCKS, LOCK, MANIFEST, replace_fd
 from p2pkv.store.disk_manifest import FORMAT
 from p2pkv.store.disks import Disks
-from p2pkv.store.journal import RECORD_BYTES
+from p2pkv.store.journal import RECORD_BYTES, count_blocks
 from p2pkv.types import Layout
 from tests.unit.store.disk_blocks import MIB, SIZE, content, get, put
 
@@ -431,3 +431,35 @@ def test_a_shutdown_keeps_the_blocks_of_every_size(tmp_path: Path, layout: MakeL
     with closing(DiskStore.open(tmp_path, 64 * MIB)) as disk:
         assert all(get(disk, each.namespace, key(0), each.block_bytes) for each in layouts)
         assert journal_of(tmp_path).stat().st_size == len(layouts) * RECORD_BYTES
+
+
+@pytest.mark.parametrize("ending", ["crash", "crash after a compaction", "shutdown", "shutdown of a large disk"])
+def test_returned_blocks_outlast_a_scan_after_a_restart(tmp_path, layout, key, ending, monkeypatch):
+    ours = layout(SIZE)
+    disk = DiskStore.open(tmp_path, 8 * MIB)
+    assert disk.register(ours) and all(put(disk, ours.namespace, key(i), content(i)) for i in range(20))
+    disk.mark_returned(ours.namespace, [key(i) for i in range(10)])
+    disk.update_journal()
+    assert count_blocks(b"".join(path.read_bytes() for path in tmp_path.glob("journal-*"))) == 20
+    if ending == "crash after a compaction":
+        disk.rewrite_journal()
+    if ending == "shutdown of a large disk":
+        monkeypatch.setattr("p2pkv.store.disk.ORDERED_BLOCKS_MAX", 0)
+    if ending.startswith("shutdown"):
+        disk.close()
+    with closing(reopened(tmp_path, 8 * MIB)) as again:
+        again.resist_scans(0.75)
+        assert again.startup_loss is None
+        assert all(put(again, ours.namespace, key(i), bytes(SIZE)) for i in range(100, 200))
+        assert [i for i in range(20) if get(again, ours.namespace, key(i))] == list(range(10))
+
+
+def test_a_late_mark_does_not_restore_a_deleted_block(tmp_path, layout, key):
+    ours = layout(SIZE)
+    disk = DiskStore.open(tmp_path, 8 * MIB)
+    assert disk.register(ours) and put(disk, ours.namespace, key(0), content(0))
+    disk.mark_returned(ours.namespace, [key(0)])
+    disk.core.delete_range(ours.namespace, [key(0)])
+    disk.rewrite_journal()
+    disk.update_journal()
+    assert reopened(tmp_path, 8 * MIB).restored_blocks == 0

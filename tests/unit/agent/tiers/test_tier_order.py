@@ -4,7 +4,10 @@ import threading
 
 import pytest
 
-from p2pkv.agent.tiers.tier_order import TierOrder
+from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.agent.tiers.tier_order import Returns, TierOrder
+from p2pkv.index.chain import Chain
+from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.shared import renewal
 from tests.cluster.agents import eventually
@@ -64,3 +67,14 @@ def test_failed_renewal_is_counted_and_repeated_on_the_next_use_only(monkeypatch
         eventually(lambda: not renewals.busy)
     assert len(attempts) == renewal.ATTEMPTS_MAX + 1
     assert renewals.dropped_blocks == 1 and "slow down" in caplog.text
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_a_return_in_one_sibling_marks_that_prefix_in_all(shape):
+    layouts = SHAPES[shape]
+    history = ReuseHistory(PrefixIndex(max_nodes=1))
+    history.mark(Chain.of(layouts[-1].namespace, hashes_of(layouts[-1], "hot", TOKENS // 2)[-1:]))
+    marked = set()
+    returns = Returns(history.marked, lambda namespace, keys: marked.update((namespace, key) for key in keys))
+    await use_ends(layouts, lambda namespace, keys: None, returns=returns)
+    assert marked == set(blocks_of(layouts, "hot", TOKENS // 2))
