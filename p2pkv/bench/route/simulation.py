@@ -183,6 +183,7 @@ class _SimulatedRequest:
         self._keys = index_keys(fleet.cell.nodes[0].namespace, self._chain)
         self._placement = Placement([])
         self._queue_number = 0
+        self._evicted_tokens = 0
         self._in_flight: InFlightPrompt | None = None
         self._protection = fleet.protections.start(lambda: [self._keys])
 
@@ -207,7 +208,11 @@ class _SimulatedRequest:
 
     def prefill_s(self) -> float:
         fleet = self._fleet
-        return uncached_tokens(self._query(), fleet.longest_prefix(self._keys)) / fleet.parameters.tokens_per_s
+        query = self._query()
+        match = fleet.longest_prefix(self._keys)
+        assert fleet.queue is not None
+        self._evicted_tokens = fleet.queue.thrashing.on_wait(Ticket().pool, query, match, self._evicted_tokens)
+        return uncached_tokens(query, match) / fleet.parameters.tokens_per_s
 
     def prefetch(self) -> None:
         """Do nothing, because the simulated nodes have no slow tiers."""
@@ -236,7 +241,11 @@ class _SimulatedRequest:
         return True
 
     async def _route(self) -> None:
-        queue, ticket = self._fleet.queue, Ticket(self._fleet.options.priority(self._request))
+        queue = self._fleet.queue
+        ticket = Ticket(self._fleet.options.priority(self._request))
+        if queue is not None:
+            match = self._fleet.longest_prefix(self._keys)
+            self._evicted_tokens = queue.thrashing.on_arrival(ticket.pool, self._query(), match)
         if queue is not None and queue.optional_for(ticket.pool) and self._place_now(unless_overloaded=True):
             return
         if queue is None or await queue.wait(self, ticket) is not None:

@@ -43,9 +43,9 @@ OVERLOAD_S: Final = 10.0
 their requests in the router gains little.
 """
 WAITING_MAX: Final = 4
-"""Number of requests that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
+"""Number of sequences that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
 RAMP_REQUESTS: Final = 16
-"""Number of requests by which the load of an engine without waiting requests may grow between two scrapes, in addition
+"""Number of sequences by which the load of an engine without waiting requests may grow between two scrapes, in addition
 to half of that load. The limit keeps the router's whole queue from flooding an engine that has just caught up.
 """
 UNSTREAMED_SLACK: Final = 8.0
@@ -136,7 +136,14 @@ class Endpoint:
         """Whether any of the engine's agents is draining."""
         self.active = 0
         """The number of this router's requests in flight at the engine."""
-        self._active_at_scrape = self._assigned_at_scrape = self._sent_at_scrape = self._ended_since_scrape = 0
+        self._sequences = 0  # of those requests; some may have ended
+        self._peak_sequences = 0  # since the last scrape
+        self._sequences_at_scrape = 0  # the peak between the last two scrapes
+        self._assigned_at_scrape = 0
+        self._expected_at_scrape = 0
+        self._sent_at_scrape = 0
+        self._sequences_since_scrape = 0
+        self._ended_since_scrape = 0  # requests, because the other sequences of each may have ended earlier
         self.expected = 0
         """The number of this router's requests that will come to the engine once a prefiller has computed them."""
         self.listed_as_prefiller = False
@@ -181,14 +188,21 @@ class Endpoint:
 
     @property
     def backlog_requests(self) -> float:
-        """The waiting requests of all clients, if the engine has started none since its last metrics."""
-        sent_since_scrape = self.active - self._active_at_scrape + self._ended_since_scrape
-        return max(self.load.waiting + sent_since_scrape, self.pace.sent)
+        """The waiting sequences of all clients, if the engine has started none since its last metrics."""
+        return max(self.load.waiting + self._sequences_since_scrape, self.pace.sent)
+
+    @property
+    def unpredicted_waiting(self) -> float:
+        """The number of waiting sequences in the engine's last metrics that ``pace`` does not include. They belong to
+        other clients, or follow the first sequence of one of this router's requests.
+        """
+        return max(0.0, self.load.waiting - self._sent_at_scrape)
 
     @property
     def foreign_waiting(self) -> float:
-        """The number of waiting requests in the engine's last metrics that cannot have been this router's own."""
-        return max(0.0, self.load.waiting - self._sent_at_scrape)
+        """The number of waiting sequences in the engine's last metrics that cannot have been this router's own."""
+        foreign_sequences = max(0.0, self.load.waiting + self.load.running - self._sequences_at_scrape)
+        return min(self.unpredicted_waiting, foreign_sequences)
 
     @property
     def running(self) -> float:
@@ -229,10 +243,12 @@ class Endpoint:
             return False
         if not self.active and not self.expected and not self.pace.queue_s(now):
             return True  # other clients of the engine must not starve this router
-        assigned = self.active + self.expected
-        if self.load.waiting:  # each request that the scrape did not see waits too, and each completed one frees a slot
-            return assigned - self._active_at_scrape < WAITING_MAX - self.load.waiting
-        return assigned - self._assigned_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2
+        growth = self._sequences_since_scrape - self._ended_since_scrape + self.expected
+        if (
+            self.load.waiting
+        ):  # each sequence that the scrape did not see waits too, and each completed one frees a slot
+            return self.load.waiting + growth < WAITING_MAX
+        return growth - self._expected_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2
 
     def overloaded(self, now: float) -> bool:
         """Return whether another request would wait long inside the engine. Unstreamed and overdue requests count only
@@ -247,9 +263,15 @@ class Endpoint:
 
     def on_scrape(self) -> None:
         """Record that a metrics scrape has ended, successfully or not."""
-        self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
-        self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
-        self.pace.unstreamed_s, self._ended_since_scrape = 0.0, 0
+        self._assigned_at_scrape = self.active + self.expected
+        self._expected_at_scrape = self.expected
+        self._sequences_at_scrape = self._peak_sequences
+        self._peak_sequences = self._sequences
+        self._sent_at_scrape = self.pace.sent_peak
+        self.pace.sent_peak = self.pace.sent
+        self.pace.unstreamed_s = 0.0
+        self._sequences_since_scrape = 0
+        self._ended_since_scrape = 0
 
     @property
     def takes_requests(self) -> bool:
@@ -337,15 +359,19 @@ class Endpoint:
         """
         self.paused_until = max(self.paused_until, now + pause_s)
 
-    def begin(self, now: float) -> None:
-        """Record that a request is being sent to the engine."""
+    def begin(self, now: float, sequences: int = 1) -> None:
+        """Record that a request is being sent to the engine, which will run it as a number of ``sequences``."""
         self.active += 1
+        self._sequences += sequences
+        self._peak_sequences = max(self._peak_sequences, self._sequences)
+        self._sequences_since_scrape += sequences
         if self.stalled:
             self.paused_until = now + TRIAL_S
 
-    def end(self) -> None:
-        """Record that a request has left the engine."""
+    def end(self, sequences: int = 1) -> None:
+        """Record that a request has left the engine. ``sequences`` is the number given to :meth:`begin`."""
         self.active -= 1
+        self._sequences -= sequences
         self._ended_since_scrape += 1
 
     def update_ranks(self, now: float) -> None:
@@ -416,13 +442,13 @@ class Rank(Endpoint):
     def paused(self, now: float) -> bool:
         return now < self.paused_until or self.engine.paused(now)
 
-    def begin(self, now: float) -> None:
-        super().begin(now)
-        self.engine.begin(now)
+    def begin(self, now: float, sequences: int = 1) -> None:
+        super().begin(now, sequences)
+        self.engine.begin(now, sequences)
 
-    def end(self) -> None:
-        super().end()
-        self.engine.end()
+    def end(self, sequences: int = 1) -> None:
+        super().end(sequences)
+        self.engine.end(sequences)
 
 
 def with_ranks(engines: Sequence[Endpoint]) -> Sequence[Endpoint]:

@@ -2,6 +2,9 @@
 
 An engine starts a request only when its whole prompt fits beside the running ones. Its metrics are too old to place a
 burst, so the router counts its own requests, and each scrape corrects that count. Sizes are in tokens.
+
+The count has only each request's first prompt. Answers, recurrent state and the rest of a batch appear in the
+correction. They are not charged to a new request, whose own needs they say little about.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -21,11 +24,15 @@ SEGMENT_TOKENS: Final = 512
 USABLE_SHARE: Final = 0.98
 """The share of the pages that requests may fill when they start. The rest is for their answers."""
 SAMPLE_WEIGHT: Final = 0.2
-"""Weight of the latest scrape in the moving averages of what requests take."""
+"""Weight of the latest scrape in the moving average of what prompts take."""
 DURATION_WEIGHT: Final = 0.05
 """Weight of the latest request in the moving average of the requests' durations."""
 SCALE_MIN: Final = 0.05
 """The least memory that a prompt is assumed to take, as a share of its length."""
+PASSES_MAX: Final = 6
+"""Number of later requests that may take an engine's memory while an earlier one waits for room. Until then, waiting
+for the first engine with room keeps more of all engines' memory in use.
+"""
 FIRST_DURATION_S: Final = 10.0
 """The assumed duration of a request until one has ended."""
 
@@ -44,6 +51,7 @@ class Reservation:
 
     Attributes:
         added_tokens: the tokens that it did not share with another request when it was sent.
+        sequences: the number of requests that the engine's metrics count for it.
         prefilled_at: the predicted time from which it holds all its pages.
         expires: whether it ends at that time, because the router cannot see it end.
         started_at: the time from which it has had room, if any.
@@ -52,6 +60,7 @@ class Reservation:
     memory: GpuMemory
     footprint: Footprint
     added_tokens: int
+    sequences: int
     prefilled_at: float
     expires: bool
     started_at: float | None = None
@@ -62,34 +71,35 @@ class GpuMemory:
 
     Attributes:
         capacity_tokens: the size of the KV cache, or 0 if it is unknown. Every request then fits.
-        admitted_at: the last time at which the engine may have taken a request of any client.
         duration_s: the average time for which a request holds its pages, or 0 until one has ended.
     """
 
     def __init__(self) -> None:
         self.capacity_tokens = 0.0
-        self.admitted_at = -math.inf
         self.duration_s = 0.0
+        # The last times at which the engine may have taken a request of any client.
+        self._admitted_at = deque([-math.inf] * PASSES_MAX, maxlen=PASSES_MAX)
+        self._last_started_at = -math.inf
         self._reservations: dict[Reservation, None] = {}  # oldest first
         self._references: Counter[int] = Counter()
         self._own_tokens = 0
+        self._own_sequences = 0
         self._unstarted: dict[Reservation, None] = {}  # those that should still wait for pages, oldest first
         self._unstarted_tokens = 0
         self._started_at_sum = 0.0
         # The engine's gauges may date from any moment since the previous scrape.
         self._scraped_at = -math.inf
         self._peak_tokens = 0
-        self._peak_requests = 0
+        self._peak_sequences = 0
         self._foreign_requests = 0.0
+        self._reported_tokens = 0.0
         self._scale = 1.0  # below 1 if prompts take less than their length, as with sliding windows
-        self._overhead_tokens = 0.0  # per request: its answer, windows and recurrent state
-        self._correction_tokens = 0.0  # reported beyond that, mostly for other clients and routers; may be negative
+        self._correction_tokens = 0.0  # reported beyond this router's prompts; may be negative
 
     @property
     def used_tokens(self) -> float:
         """The memory that the engine's requests hold or wait for."""
-        own_size = self._size(self._own_tokens, len(self._reservations))
-        return max(0.0, own_size + self._correction_tokens)
+        return max(0.0, self._scale * self._own_tokens + self._correction_tokens)
 
     @property
     def mean_prompt_tokens(self) -> float:
@@ -105,9 +115,9 @@ class GpuMemory:
         """Return how much memory must be freed before a request can start."""
         usable_tokens = USABLE_SHARE * self.capacity_tokens
         used_tokens = self.used_tokens
-        if not usable_tokens or used_tokens + self._size(footprint.tokens, 1) <= usable_tokens:
+        if not usable_tokens or used_tokens + self._scale * footprint.tokens <= usable_tokens:
             return 0.0
-        needed_tokens = self._size(self._unshared_tokens(footprint), 1)
+        needed_tokens = self._scale * self._unshared_tokens(footprint)
         excess_tokens = max(0.0, used_tokens + needed_tokens - usable_tokens)
         return min(excess_tokens, used_tokens)  # an empty engine takes any request
 
@@ -117,35 +127,57 @@ class GpuMemory:
             return False
         return not self.lacking_tokens(Footprint(max(0, footprint.tokens - in_pages_tokens)))
 
+    def has_passed(self, first_in_line_at: float, overdue_at: float) -> bool:
+        """Return whether the engine has taken ``PASSES_MAX`` requests since the first time, or one since the second."""
+        return self._admitted_at[0] >= first_in_line_at or self._admitted_at[-1] > overdue_at
+
     def wait_s(self, footprint: Footprint, now: float) -> float:
         """Return the predicted time until a request fits. Answers have unknown lengths, so each running request is
         assumed to be equally likely to end at any moment.
         """
+        started_requests = len(self._reservations) - len(self._unstarted)
+        mean_age_s = now - self._started_at_sum / started_requests if started_requests else 0.0
+        return self._wait_s(footprint, max(self.duration_s or FIRST_DURATION_S, mean_age_s))
+
+    def confirmed_wait_s(self, footprint: Footprint, now: float) -> float:
+        """Return that prediction from measured durations alone, or 0 if the engine's own gauge shows room for the next
+        request in line.
+        """
+        first_unstarted = next(iter(self._unstarted), None)
+        next_tokens = first_unstarted.added_tokens if first_unstarted else self._unshared_tokens(footprint)
+        if self._reported_tokens + self._scale * next_tokens <= USABLE_SHARE * self.capacity_tokens:
+            return 0.0
+        # A few long answers raise the mean age, although the other requests still free their memory quickly.
+        has_started_requests = len(self._reservations) > len(self._unstarted)
+        least_age_s = now - self._last_started_at if has_started_requests else 0.0
+        return self._wait_s(footprint, max(self.duration_s, least_age_s))
+
+    def _wait_s(self, footprint: Footprint, duration_s: float) -> float:
         lacking_tokens = self.lacking_tokens(footprint)
         if not lacking_tokens:
             return 0.0
         own_requests = len(self._reservations)
-        started_requests = own_requests - len(self._unstarted)
-        mean_age_s = now - self._started_at_sum / started_requests if started_requests else 0.0
-        duration_s = max(self.duration_s or FIRST_DURATION_S, mean_age_s)
         one_request_tokens = self.used_tokens / max(1.0, own_requests + self._foreign_requests)
         freed_tokens = max(lacking_tokens, one_request_tokens)
         running_tokens = min(self.used_tokens, self.capacity_tokens)
         return duration_s * freed_tokens / running_tokens
 
-    def reserve(self, footprint: Footprint, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
+    def reserve(
+        self, footprint: Footprint, now: float, ttft_s: float, *, sequences: int = 1, expires: bool = False
+    ) -> Reservation:
         """Count a request until :meth:`release`, or until its predicted first token if it ``expires``."""
         added_tokens = self._unshared_tokens(footprint)
-        reservation = Reservation(self, footprint, added_tokens, now + ttft_s, expires)
+        reservation = Reservation(self, footprint, added_tokens, sequences, now + ttft_s, expires)
         self._reservations[reservation] = None
         self._references.update(footprint.keys)
         self._own_tokens += added_tokens
+        self._own_sequences += sequences
         self._unstarted[reservation] = None
         self._unstarted_tokens += added_tokens
         self._start_fitting(now)
         self._peak_tokens = max(self._peak_tokens, self._own_tokens)
-        self._peak_requests = max(self._peak_requests, len(self._reservations))
-        self.admitted_at = now
+        self._peak_sequences = max(self._peak_sequences, self._own_sequences)
+        self._admitted_at.append(now)
         return reservation
 
     def release(self, reservation: Reservation, now: float, *, served: bool) -> None:
@@ -159,8 +191,9 @@ class GpuMemory:
                 del self._references[key]
         freed_tokens = self._unshared_tokens(reservation.footprint)
         self._own_tokens -= freed_tokens
+        self._own_sequences -= reservation.sequences
         if self._correction_tokens < 0:  # the last scrape has already discounted them
-            self._correction_tokens = min(0.0, self._correction_tokens + self._size(freed_tokens, 1))
+            self._correction_tokens = min(0.0, self._correction_tokens + self._scale * freed_tokens)
         if reservation.started_at is None:
             self._dequeue(reservation)
         else:
@@ -175,12 +208,13 @@ class GpuMemory:
         """Start timing the requests that now have room. With their waits, durations would count the queue twice."""
         while self._unstarted:
             oldest = next(iter(self._unstarted))
-            behind_size = self._size(self._unstarted_tokens - oldest.added_tokens, len(self._unstarted) - 1)
+            behind_size = self._scale * (self._unstarted_tokens - oldest.added_tokens)
             if 0 < self.capacity_tokens < self.used_tokens - behind_size:
                 return
             self._dequeue(oldest)
             oldest.started_at = now
             self._started_at_sum += now
+            self._last_started_at = now
 
     def _dequeue(self, reservation: Reservation) -> None:
         del self._unstarted[reservation]
@@ -190,8 +224,8 @@ class GpuMemory:
         """Discard what scrapes have shown. It is outdated, and another engine may take the address."""
         self.capacity_tokens = 0.0
         self._foreign_requests = 0.0
+        self._reported_tokens = 0.0
         self._scale = 1.0
-        self._overhead_tokens = 0.0
         self._correction_tokens = 0.0
 
     def on_metrics(self, load: EngineLoad, now: float) -> None:
@@ -200,30 +234,23 @@ class GpuMemory:
         for request in expired:
             self.release(request, now, served=True)
         self.capacity_tokens = load.kv_capacity_tokens
-        self._foreign_requests = max(0.0, load.running + load.waiting - self._peak_requests)
+        self._reported_tokens = load.kv_used_tokens
+        self._foreign_requests = max(0.0, load.running + load.waiting - self._peak_sequences)
         if self._foreign_requests:  # an unchanged count does not show that they are the same requests
-            self.admitted_at = now
+            self._admitted_at.append(now)
         if self.capacity_tokens:
             self._calibrate(load)
             self._correction_tokens = self._correction(load)
         self._start_fitting(now)
         self._scraped_at = now
         self._peak_tokens = self._own_tokens
-        self._peak_requests = len(self._reservations)
+        self._peak_sequences = self._own_sequences
 
     def _calibrate(self, load: EngineLoad) -> None:
-        """Learn what this router's requests take.
-
-        An excess counts per request and a shortfall per token, so that short prompts never make a long one look larger.
-        """
-        has_requests = bool(load.running or load.waiting)
-        overhead_tokens = 0.0  # an estimate that the scrape cannot confirm decays, so that it holds no request back
-        if has_requests and not self._foreign_requests:
-            overhead_tokens = max(0.0, load.kv_used_tokens - self._peak_tokens) / self._peak_requests
-        self._overhead_tokens += SAMPLE_WEIGHT * (overhead_tokens - self._overhead_tokens)
-        if not has_requests:
+        """Learn which share of their length this router's prompts take."""
+        if not load.running and not load.waiting:
             return
-        settled_tokens, _ = self._settled()
+        settled_tokens = self._settled_tokens()
         scale = 1.0
         if settled_tokens > 0:  # other clients' requests can only make this too high
             scale = min(1.0, max(SCALE_MIN, load.kv_used_tokens / settled_tokens))
@@ -234,26 +261,20 @@ class GpuMemory:
         """Return the difference between the reported usage and this router's count, as far as it is certain."""
         if not load.running and not load.waiting:
             # An idle engine may not update its gauge. It has finished the responses that slow clients still read.
-            return min(0.0, load.kv_used_tokens - self._size(*self._settled()))
-        if self._foreign_requests:
-            own_size = self._started_size(int(load.waiting))
-        else:
-            own_size = self._size(self._peak_tokens, self._peak_requests)
-        return max(0.0, load.kv_used_tokens - own_size)
+            return min(0.0, load.kv_used_tokens - self._scale * self._settled_tokens())
+        own_tokens = self._started_tokens(int(load.waiting)) if self._foreign_requests else self._peak_tokens
+        return max(0.0, load.kv_used_tokens - self._scale * own_tokens)
 
-    def _settled(self) -> tuple[int, int]:
-        """Return the tokens and the number of the requests that should have held their pages at the previous scrape."""
+    def _settled_tokens(self) -> int:
+        """Return the tokens of the requests that should have held their pages at the previous scrape."""
         unsettled = [request.added_tokens for request in self._reservations if request.prefilled_at > self._scraped_at]
-        return max(0, self._own_tokens - sum(unsettled)), len(self._reservations) - len(unsettled)
+        return max(0, self._own_tokens - sum(unsettled))
 
-    def _started_size(self, waiting: int) -> float:
-        """Return the size of this router's requests, without the newest that may be among the ``waiting`` ones."""
+    def _started_tokens(self, waiting: int) -> int:
+        """Return the tokens of this router's requests, without the newest that may be among the ``waiting`` ones."""
         newest = itertools.islice(reversed(self._reservations), min(waiting, len(self._reservations)))
         unstarted = [request.added_tokens for request in newest if request.prefilled_at > self._scraped_at]
-        return self._size(self._own_tokens - sum(unstarted), len(self._reservations) - len(unstarted))
-
-    def _size(self, tokens: int, requests: int) -> float:
-        return self._scale * tokens + self._overhead_tokens * requests
+        return self._own_tokens - sum(unstarted)
 
     def _unshared_tokens(self, footprint: Footprint) -> int:
         # A key covers its whole prefix, so the shared segments come first.

@@ -23,6 +23,8 @@ FIELDS_MAX: Final = 512
 MESSAGES_MAX: Final = 20_000
 BATCH_MAX: Final = 64
 """Number of prompts of a batch that the router can look up."""
+SAMPLES_MAX: Final = 1_024
+"""Number of samples per prompt that the router counts. The engine has not validated the request yet."""
 VALUE_BYTES_MAX: Final = 4_096
 """Maximum size in bytes of a JSON value that the router decodes from a request body, such as a model name or a cache
 salt.
@@ -159,6 +161,7 @@ class RequestBody:
             parsed.
         batch: the byte ranges of a batch's first ``BATCH_MAX + 1`` prompts. Empty for other requests.
         longest_bytes: the size in bytes of the request's longest input, which must fit in an engine's context length.
+        sequences: the number of requests that an engine's metrics count for it, one for each sample of each input.
     """
 
     def __init__(self, path: str, content_type: str, text: bytes) -> None:
@@ -172,7 +175,10 @@ class RequestBody:
         self.batch: tuple[Span, ...] = ()
         if self.prompt is not None and self.prompt.batch:
             self.batch = _items(text, self.json.spans[self.prompt.field], BATCH_MAX + 1)
-        self.longest_bytes = self._longest_input()
+        sizes_by_field = self._input_sizes()
+        self.longest_bytes = max(map(max, sizes_by_field), default=0)
+        inputs = max(map(len, sizes_by_field), default=1)  # a reranker pairs one query with each document
+        self.sequences = inputs * self._samples()
 
     def batch_item(self, position: int) -> RequestBody:
         """Return a view of this body whose ``prompt`` is another one of :attr:`batch`."""
@@ -200,17 +206,26 @@ class RequestBody:
             return keep
         return math.inf if keep or self.json.value("truncation") == "auto" else None
 
-    def _longest_input(self) -> int:
-        prompt, text = self.prompt, self.json.text
+    def _input_sizes(self) -> list[list[int]]:
+        """Return the size in bytes of each input, for each field that has any."""
+        prompt = self.prompt
         if prompt is not None and not prompt.batch:
-            return prompt.text_bytes
-        sizes = [0]
+            return [[prompt.text_bytes]]
+        text = self.json.text
+        sizes_by_field = []
         for name in [prompt.field] if prompt else POOLING_FIELDS:
             if span := self.json.spans.get(name):
                 items = _items(text, span, MESSAGES_MAX)
                 is_batch = items and text[items[0].begin] in b'"[{'
-                sizes += [each.size for each in items] if is_batch else [span.size]
-        return max(sizes)
+                sizes_by_field.append([item.size for item in items] if is_batch else [span.size])
+        return sizes_by_field
+
+    def _samples(self) -> int:
+        """Return the number of samples or beams for each prompt."""
+        has_sampling_params = "sampling_params" in self.json.spans
+        sampling = self.json.member("sampling_params") if has_sampling_params else self.json
+        samples = max(1, sampling.count("n"), sampling.count("best_of"))
+        return min(samples, SAMPLES_MAX)
 
     def _find_prompt(self) -> PromptLocation | None:
         route, text = PROMPT_ROUTES.get(self.path), self.json.text

@@ -56,7 +56,7 @@ class InFlightPrompts:
         if len(self._new) >= KEYS_MAX:
             self._new, self._old = {}, self._new
         prompt = InFlightPrompt(endpoint, keys, known)
-        for depth in _between(known, len(keys)):
+        for depth in sampled_lengths(known, len(keys)):
             self._new[keys[depth - 1]] = prompt
         return prompt
 
@@ -68,7 +68,7 @@ class InFlightPrompts:
 
         With ``whole_only``, a prompt counts only if all its keys are shared, as a state checkpoint at its end requires.
         """
-        for depth in reversed(_between(known, len(keys))):
+        for depth in reversed(sampled_lengths(known, len(keys))):
             prompt = self._new.get(keys[depth - 1]) or self._old.get(keys[depth - 1])
             if prompt is not None and now < prompt.until:
                 if prompt.until != math.inf and known < prompt.listed:
@@ -81,7 +81,7 @@ class InFlightPrompts:
         return None
 
 
-def _between(known: int, blocks: int) -> Sequence[int]:
+def sampled_lengths(known: int, blocks: int) -> Sequence[int]:
     """Return the prefix lengths, in blocks, at which an in-flight prompt is recorded or looked up.
 
     The lengths are a slice of a fixed increasing sequence. The slice starts at the last length that is at most

@@ -98,12 +98,13 @@ class Engines(NamedTuple):
             prefillers=[each for each in self.prefillers if each.has_capacity(now)],
         )
 
-    def with_room(self, request: Request, match: PrefixMatch, overdue_at: float) -> Engines:
+    def with_room(self, request: Request, match: PrefixMatch, first_in_line_at: float, overdue_at: float) -> Engines:
         """Return the engines whose GPU memory has room for a held request.
 
         If a role has none, return those at which it may share its prefix with requests that this router cannot see.
         Otherwise, return those at which other requests would take the room first: they wait inside the engine, or it
-        still takes them after ``overdue_at``. The engine's own queue then keeps the request's place.
+        has taken several since ``first_in_line_at``, or one after ``overdue_at``. The engine's own queue then keeps
+        the request's place.
         """
 
         def may_fit_at(engine: Endpoint) -> bool:
@@ -112,7 +113,7 @@ class Engines(NamedTuple):
             return engine.memory.may_fit(match.footprint(engine, request), in_pages_blocks * own_match.block_tokens)
 
         def is_passed_at(engine: Endpoint) -> bool:
-            return engine.foreign_waiting > 0 or engine.memory.admitted_at > overdue_at
+            return engine.foreign_waiting > 0 or engine.memory.has_passed(first_in_line_at, overdue_at)
 
         def is_too_long_for(engine: Endpoint) -> bool:
             return request.tokens > min(engine.context_tokens, engine.memory.capacity_tokens)
@@ -246,16 +247,20 @@ def place_with_capacity(
     available = {*free.decoders, *free.prefillers}
     busy = [each for each in dict.fromkeys((*engines.decoders, *engines.prefillers)) if each not in available]
     busy = _shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy
-    candidates = predict(busy, request, match, engines.prefillers)
-    candidates.sort(key=_patient_cost_s)
-    computing = placement.order[0] if placement.handoff is None else placement.handoff.prefiller
+    decoding_at = placement.order[0].endpoint
+    computing_at = decoding_at if placement.handoff is None else placement.handoff.prefiller.endpoint
+    # Predicted apart, the free and the busy engines would differ by the noise in their prefill rates.
+    compared = list(dict.fromkeys([decoding_at, computing_at, *busy]))
+    predictions = dict(zip(compared, predict(compared, request, match, engines.prefillers), strict=True))
+    candidates = sorted((predictions[engine] for engine in busy), key=_patient_cost_s)
+    computing = predictions[computing_at]
     for each in candidates:
         if (in_flight := match.of(each.endpoint).in_flight) is None or each.endpoint is not in_flight[0]:
             continue
         if computing.prefill_s - each.prefill_s > (each.queue_s + each.memory_s) / PATIENCE:
             return each.endpoint
     fallbacks = [each for each in candidates if each.endpoint in engines.decoders]
-    choices = [(placement.order[0], fallbacks)]
+    choices = [(predictions[decoding_at], fallbacks)]
     if placement.handoff is not None:
         choices.append((computing, [each for each in candidates if each.endpoint in engines.prefillers]))
     for chosen, alternatives in choices:  # a busy engine can replace only one of its own role

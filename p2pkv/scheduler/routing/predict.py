@@ -180,7 +180,7 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
         reloaded = min(behind * request.tokens, local + pulled)
         read_s += behind * HOST_TO_GPU.first_byte_s + reloaded * match.token_bytes / HOST_TO_GPU.bytes_per_s
     queue_s = endpoint.pace.queue_s(request.now)
-    queue_s += endpoint.foreign_waiting * max(request.tokens, REST_TOKENS) * token_s  # as if as long as this request
+    queue_s += endpoint.unpredicted_waiting * max(request.tokens, REST_TOKENS) * token_s  # each as long as this one
     prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
     move_s = _move_s(match.reach - blocks, match.reach - by_tier[0], match.block_tokens * token_s)
     memory_s = endpoint.memory.wait_s(match.footprint(endpoint, request), request.now)

@@ -1,8 +1,8 @@
 """Holds requests while the engines are full, and decides which goes next. See ``docs/router.md``.
 
 Higher priorities go first. Within a priority, tenants get equal shares of prefill time (start-time fair queueing).
-Within a tenant, a request with much to compute lets later, cached requests pass for a limited time. So does
-a request for which no engine has GPU memory.
+Within a tenant, requests go in order of arrival. Only while their pool thrashes does a request with much to compute let
+later, cached requests pass. A request that lacks GPU memory lets those pass that fit, for a time that it sets itself.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from enum import Enum, StrEnum, auto
 from typing import Final, NamedTuple, Protocol
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.routing.thrashing import ThrashingDetector
 
 TIMEOUT_S: Final = 600.0
 """The longest wait, unless ``router.queue_max_s`` sets another. It is the request timeout of OpenAI's clients."""
@@ -29,17 +30,11 @@ HOLD_S: Final = 25.0
 TICK_S: Final = 0.05
 """Interval at which the queue looks for capacity. It also looks whenever a request ends or gets its first token."""
 YIELD_FACTOR: Final = 30.0
-"""Seconds for which a request lets later ones pass, per second of its own prefill."""
+"""Seconds for which a request of a thrashing pool lets later ones pass, per second of its own prefill."""
 YIELD_SHARE: Final = 0.5
-"""Upper bound of that time, as a fraction of the timeout of a queue that rejects. The default queue needs no bound,
-because its timeout sends the request to an engine.
+"""Upper bound of the time for which a request is passed, as a fraction of the timeout of a queue that rejects. The
+default queue needs no bound, because its timeout sends the request to an engine.
 """
-COLD_S: Final = 0.3
-"""Prefill time from which a request may not pass one that waits for GPU memory. Its prefill would slow the running
-requests, which then hold their memory for longer.
-"""
-PASSED_S: Final = 10.0
-"""Seconds for which smaller requests may take the GPU memory that a request waits for."""
 REQUEST_COST_S: Final = 0.1
 """Seconds that each request adds to its tenant's usage besides its prefill, so that cached requests are not free."""
 DEFERRALS_MAX: Final = 16
@@ -50,7 +45,7 @@ REFRESHES_PER_TICK: Final = 8
 REFRESH_S: Final = 0.5
 """Minimum interval between two estimates of a request's prefill time."""
 PREFETCH_AHEAD: Final = 8
-"""Number of requests at the front of the queue whose prefixes are prefetched. Fetching for all of them would evict
+"""Number of requests at the front of each pool whose prefixes are prefetched. Fetching for all of them would evict
 blocks that are needed sooner.
 """
 IDLE_TENANTS_MAX: Final = 10_000
@@ -89,6 +84,7 @@ class Ticket(NamedTuple):
     Attributes:
         pool: the set of engines for which tenants compete, such as the name of a base model.
         lane: a value that is equal for requests that can use exactly the same engines.
+        sequences: the number of requests that an engine's metrics would count for it.
     """
 
     priority: int = 0
@@ -96,6 +92,7 @@ class Ticket(NamedTuple):
     pool: str = ""
     lane: Hashable = ""
     size_bytes: int = 0
+    sequences: int = 1
 
 
 class DropReason(StrEnum):
@@ -117,7 +114,7 @@ class ReleaseReason(StrEnum):
 
 
 class Dropped(Exception):
-    """The queue has rejected a request. ``retry_after_s`` is the longest wait of the requests that it holds."""
+    """The queue has rejected a request. ``retry_after_s`` is the longest wait of its pool's held requests."""
 
     def __init__(self, reason: DropReason, retry_after_s: float) -> None:
         super().__init__(reason)
@@ -160,9 +157,10 @@ def _due_at(entry: _Entry) -> float:
     return entry.due_at
 
 
-def _may_pass(entry: _Entry, without_room: _Entry) -> bool:
+def _may_pass(entry: _Entry, without_room: _Entry, now: float) -> bool:
     """Return whether a request may take GPU memory that does not yet suffice for one ahead of it."""
-    return entry.ticket.priority >= without_room.ticket.priority and entry.prefill_s < COLD_S
+    is_yielding = now < entry.due_at  # its prefill would slow the running requests, which then keep their memory
+    return entry.ticket.priority >= without_room.ticket.priority and not is_yielding
 
 
 class RequestQueue:
@@ -170,6 +168,8 @@ class RequestQueue:
 
     Attributes:
         rejects: whether the queue rejects requests at its limits. Otherwise it releases them without a placement.
+        passed_max_s: the longest time for which later requests may pass a request.
+        thrashing: decides whether a pool's cached requests go first. The caller reports every request to it.
         dropped: the number of rejected requests, by priority and reason.
         delayed: the number of requests that were placed or released after waiting, by priority.
         waited_s: the total time that these requests waited, by priority.
@@ -180,6 +180,8 @@ class RequestQueue:
     ) -> None:
         self.rejects = rejects
         self.timeout_s = timeout_s
+        self.passed_max_s = YIELD_SHARE * timeout_s if rejects else math.inf
+        self.thrashing = ThrashingDetector()
         self._requests_max = requests_max
         self._bytes_max = bytes_max
         self._bytes = 0
@@ -194,14 +196,16 @@ class RequestQueue:
         self.delayed: Counter[int] = Counter()
         self.waited_s: dict[int, float] = {}
 
-    @property
-    def passed_s(self) -> float:
-        """The time after which a request that others pass must queue inside an engine. It precedes the timeout."""
-        return min(PASSED_S, YIELD_SHARE * self.timeout_s)
-
     def held(self) -> Counter[int]:
         """Return the number of waiting requests, by priority."""
         return Counter(entry.ticket.priority for entry in self._entries)
+
+    def backlog(self) -> Counter[str]:
+        """Return the number of waiting sequences, by pool."""
+        sequences = Counter[str]()
+        for entry in self._entries:
+            sequences[entry.ticket.pool] += entry.ticket.sequences
+        return sequences
 
     def optional_for(self, pool: str) -> bool:
         """Return whether a new request may skip the queue: it enforces no limits, and holds no request of that pool."""
@@ -266,8 +270,16 @@ class RequestQueue:
         for entry in list(itertools.takewhile(lambda each: now - each.arrived_at >= self.timeout_s, self._entries)):
             self._drop(entry, DropReason.TIMEOUT, now)
         self._dispatch(now)
-        for entry in itertools.islice(self._in_order(), PREFETCH_AHEAD):
-            if not entry.prefetched:
+        self._prefetch()
+
+    def _prefetch(self) -> None:
+        ahead = Counter[str]()  # by pool
+        closed_lanes = set[Hashable]()
+        for entry in self._in_order(closed_lanes):
+            ahead[entry.ticket.pool] += 1
+            if ahead[entry.ticket.pool] > PREFETCH_AHEAD:
+                closed_lanes.add(entry.ticket.lane)
+            elif not entry.prefetched:
                 entry.prefetched = True
                 entry.waiter.prefetch()
 
@@ -310,7 +322,7 @@ class RequestQueue:
                 continue
             lane = entry.ticket.lane
             attempt: Attempt | Endpoint = Attempt.NO_ROOM
-            if lane not in first_without_room or _may_pass(entry, first_without_room[lane]):
+            if lane not in first_without_room or _may_pass(entry, first_without_room[lane], now):
                 attempt = entry.waiter.try_place(max(0.0, now - entry.deferred_at))
             if attempt is Attempt.PLACED:
                 self._end_wait(entry, now)
@@ -354,11 +366,11 @@ class RequestQueue:
         if not self.rejects and not entry.placed.cancelled():
             self._end_wait(entry, now, ReleaseReason.TIMEOUT if reason is DropReason.TIMEOUT else ReleaseReason.MEMORY)
             return
-        longest_s = now - next(iter(self._entries)).arrived_at
+        oldest = next(other for other in self._entries if other.ticket.pool == entry.ticket.pool)
         self._remove(entry)
         if not entry.placed.cancelled():
             self.dropped[entry.ticket.priority, reason] += 1
-            entry.placed.set_exception(Dropped(reason, longest_s))
+            entry.placed.set_exception(Dropped(reason, now - oldest.arrived_at))
 
     def _add(self, entry: _Entry) -> None:
         ticket = entry.ticket
@@ -379,8 +391,9 @@ class RequestQueue:
 
     def _yield_s(self, entry: _Entry) -> float:
         """Return for how long a request lets later ones pass."""
-        yield_max_s = YIELD_SHARE * self.timeout_s if self.rejects else math.inf
-        return min(YIELD_FACTOR * entry.prefill_s, yield_max_s)
+        if not self.thrashing.is_thrashing(entry.ticket.pool):
+            return 0.0
+        return min(YIELD_FACTOR * entry.prefill_s, self.passed_max_s)
 
     def _remove(self, entry: _Entry) -> None:
         ticket = entry.ticket

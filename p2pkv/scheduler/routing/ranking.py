@@ -58,6 +58,7 @@ class PreparedRequest(NamedTuple):
         fallback: the reason that the request cannot be routed using the prefix index, or None.
         lease: what to retain or release once an engine has served the request, or None.
         retention_problem: why a retention time in the request was ignored, or "".
+        sequences: the number of requests that an engine's metrics count for it.
     """
 
     request: Request
@@ -67,6 +68,7 @@ class PreparedRequest(NamedTuple):
     fallback: Fallback | None
     lease: LeaseRequest | None
     retention_problem: str = ""
+    sequences: int = 1
 
     def fitting(self, engines: Engines) -> Engines:
         """Narrow the engines to those whose context holds the request, and replace them by their ranks."""
@@ -115,7 +117,7 @@ class RoutingDecision(NamedTuple):
     def reserve(self, at: Candidate, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count the request in an engine's GPU memory."""
         footprint = self.match.footprint(at.endpoint, self.request)
-        return at.endpoint.memory.reserve(footprint, now, ttft_s, expires=expires)
+        return at.endpoint.memory.reserve(footprint, now, ttft_s, sequences=self.prepared.sequences, expires=expires)
 
     def indexed_at(self, endpoint: Endpoint) -> bool:
         """Return whether the prefix index locates the whole prompt in an engine's layout."""
@@ -209,6 +211,7 @@ class EngineRanker:
             _fallback(body, prompt) if has_choice else None,
             lease,
             retention_problem,
+            body.sequences,
         )
 
     def look_up(self, prepared: PreparedRequest, engines: Engines, now: float) -> tuple[Request, PrefixMatch]:

@@ -52,6 +52,7 @@ class HeldRequest:
 
     Args:
         on_placed: a callback that adds the request to the load of the chosen engines.
+        evicted_tokens: the part of its prompt that the queue's thrashing detector has counted as evicted.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class HeldRequest:
         prepared: PreparedRequest,
         selection: EngineSelection,
         on_placed: Callable[[RoutingDecision], None],
+        evicted_tokens: int,
     ) -> None:
         self._traffic = traffic
         self._chooser = traffic.chooser
@@ -72,6 +74,8 @@ class HeldRequest:
         self._lookup: tuple[Request, PrefixMatch] | None = None
         self._lacked_memory = False
         self._search_at = -math.inf
+        self._first_in_line_at = math.inf  # since then, an engine that starts another request has passed it
+        self._evicted_tokens = evicted_tokens
         self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
 
     def _engines(self) -> Engines:
@@ -100,11 +104,10 @@ class HeldRequest:
         tenant = hash(_header(request.headers, tenant_header)) if tenant_header else 0
         model = request.model if request.model in first.models else first.base_model  # clients choose the other names
         lane = model, min(each.context_tokens for each in decoders), self._selection.restriction, self._only
-        traffic.arrivals.add(self._pool, time.monotonic())
         try:
             released = await queue.wait(
                 self,
-                Ticket(self._priority, tenant, self._pool, lane, size_bytes),
+                Ticket(self._priority, tenant, self._pool, lane, size_bytes, self._prepared.sequences),
                 time.monotonic() - self._arrived_at,
             )
         except Dropped as dropped:
@@ -134,12 +137,14 @@ class HeldRequest:
 
     def _rank_overflow(self, engines: Engines) -> RoutingDecision | None:
         """Rank the overflow engines before all others, or return None if the request does not belong on those."""
-        request = self._prepared.request._replace(now=time.monotonic())
-        if self._traffic.arrivals.has_burst_ended(self._pool, request.now):
+        queue = self._traffic.queue
+        assert queue is not None
+        if not queue.thrashing.is_thrashing(self._pool):
             return None
+        request = self._prepared.request._replace(now=time.monotonic())
         fitting = self._prepared.fitting(engines)
         eligible = fitting.eligible(self._chooser.policy, request)
-        overflow = overflow_engines(fitting, eligible.decoders, request)
+        overflow = overflow_engines(fitting, eligible.decoders, request, queue.thrashing.cached_share(self._pool))
         if not overflow:
             return None
         self._traffic.overflows += 1
@@ -181,7 +186,8 @@ class HeldRequest:
         if self._lookup is None:
             self._lookup = chooser.look_up(self._prepared, engines, now)
         request, match = self._lookup
-        free = free.with_room(request, match, self._arrived_at + queue.passed_s)
+        self._first_in_line_at = min(self._first_in_line_at, now)
+        free = free.with_room(request, match, self._first_in_line_at, self._arrived_at + queue.passed_max_s)
         if not free.decoders:
             self._search_at = now + (len(eligible.decoders) - SHORTLIST_SIZE) * ROOM_SEARCH_S
             return Attempt.NO_ROOM
@@ -204,6 +210,9 @@ class HeldRequest:
             return 0.0
         self._lookup = self._chooser.look_up(self._prepared, engines, time.monotonic())
         request, match = self._lookup
+        queue = self._traffic.queue
+        assert queue is not None
+        self._evicted_tokens = queue.thrashing.on_wait(self._pool, request, match, self._evicted_tokens)
         return uncached_tokens(request, match) * usual_token_s(engines.prefillers or engines.decoders)
 
     def prefetch(self) -> None:

@@ -25,6 +25,7 @@ class _RouterCollector(Collector):
         yield from self._requests()
         yield from self._prefills()
         yield from self._queue()
+        yield self._backlog()
         yield from self._protections()
         yield counter("p2pkv_router_trace_spans", SPANS_HELP, self._traffic.tracer.health.spans, by="state")
 
@@ -45,6 +46,16 @@ class _RouterCollector(Collector):
         text = "Prompts sent to prefillers, by the way of transfer and the result."
         handoffs = {(way.value, end.value): traffic.handoffs[way, end] for way in Transfer for end in HandoffResult}
         yield counter("p2pkv_router_handoffs", text, handoffs, by=("via", "result"))
+
+    def _backlog(self) -> Metric:
+        """Return the held sequences under the label and the model names that the engines' own metrics have."""
+        queue = self._traffic.queue
+        served_models = [engine.base_model for engine in self._traffic.chooser.fleet.all if engine.base_model]
+        backlog = dict.fromkeys(served_models, 0)
+        if queue is not None:
+            backlog.update(queue.backlog())
+        text = "Sequences in the router's queue, counted as in the engines' own metric of waiting requests."
+        return gauge("p2pkv_router_num_requests_waiting", text, backlog, by="model_name")
 
     def _queue(self) -> Iterator[Metric]:
         traffic, queue, by = self._traffic, self._traffic.queue, "priority"

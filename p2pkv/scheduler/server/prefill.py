@@ -74,7 +74,7 @@ class RemotePrefill:
         )
         self._reservation = chosen.reserve(handoff.prefiller, now, handoff.prefiller.ttft_s, expires=delegated)
         if not delegated:
-            endpoint.begin(now)
+            endpoint.begin(now, chosen.prepared.sequences)
 
     @property
     def succeeded(self) -> bool:
@@ -92,7 +92,7 @@ class RemotePrefill:
         if self._in_flight is not None:
             self._in_flight.until = now + INDEX_S if self.succeeded else now
         if not self.delegated:
-            self._endpoint.end()
+            self._endpoint.end(self._chosen.prepared.sequences)
         self._traffic.on_capacity()
 
     def record(self, result: HandoffResult, problem: str = "") -> None:

@@ -13,6 +13,7 @@ from starlette.requests import ClientDisconnect
 
 from p2pkv.scheduler.engines.abort_detector import AbortDetector
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
+from p2pkv.scheduler.engines.fleet import SCRAPE_INTERVAL_S
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.engines.memory import Reservation
 from p2pkv.scheduler.plugins import Candidate
@@ -23,9 +24,10 @@ from p2pkv.scheduler.requests.usage import CacheUsage, UsageCorrection
 from p2pkv.scheduler.routing.disaggregation import Handoff, Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
-from p2pkv.scheduler.routing.placement import ordered, place_prefill
-from p2pkv.scheduler.routing.queue import ReleaseReason
-from p2pkv.scheduler.routing.ranking import RoutingDecision
+from p2pkv.scheduler.routing.placement import ordered, place, place_prefill
+from p2pkv.scheduler.routing.queue import ReleaseReason, RequestQueue
+from p2pkv.scheduler.routing.ranking import PreparedRequest, RoutingDecision
+from p2pkv.scheduler.routing.wait_limit import possibly_within_limit, within_limit
 from p2pkv.scheduler.server.accounting import ReportedUsage, ServedRequest
 from p2pkv.scheduler.server.first_token import FirstToken
 from p2pkv.scheduler.server.held import HeldRequest
@@ -33,9 +35,11 @@ from p2pkv.scheduler.server.prefill import WATCH_S, RemotePrefill
 from p2pkv.scheduler.server.retry import EVENT_BYTES_MAX, error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.selection import EngineSelection, unavailable
 from p2pkv.scheduler.server.spans import RequestSpans
-from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Refused, Traffic
+from p2pkv.scheduler.server.traffic import BODIES, NO_ENGINE, HandoffResult, Refused, Traffic
 from p2pkv.scheduler.server.waiting import WaitingPrompts
 
+CONFIRM_S: Final = 2 * SCRAPE_INTERVAL_S
+"""Seconds for which a request waits for new metrics if an unconfirmed prediction exceeds ``router.queue_max_s``."""
 _NO_FIELDS: Final = JsonObject(b"")
 _LENGTH: Final = re.compile(r"[0-9]{1,100}")
 _OVERLAP_BYTES: Final = 64  # longer than a token count with its field name
@@ -208,14 +212,31 @@ class RoutedRequest:
             chosen = await chooser.choose(body, headers, engines)
             self._waiting = WaitingPrompts(traffic, chosen.prepared.prompt, self._awaits_first_token)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
-            self._start(self._within_queue_limit(chosen) if limited else chosen)
+            self._start(await self._within_queue_limit(chosen, selection) if limited else chosen)
             return
         prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
         self._waiting = WaitingPrompts(traffic, prepared.prompt, self._awaits_first_token)
-        pool = prepared.fitting(engines).decoders[0].base_model
+        has_priority = not queue.rejects and body.json.value("priority") not in (None, 0, "0")
+        await self._place(queue, prepared, selection, has_deadline=has_deadline, has_priority=has_priority)
+
+    async def _place(
+        self,
+        queue: RequestQueue,
+        prepared: PreparedRequest,
+        selection: EngineSelection,
+        *,
+        has_deadline: bool,
+        has_priority: bool,
+    ) -> None:
+        """Start the request at once if it may skip the queue, and otherwise when the queue places it."""
+        traffic = self._traffic
+        chooser = traffic.chooser
+        fitting = prepared.fitting(selection.found)
+        pool = fitting.decoders[0].base_model
+        request, match = chooser.look_up(prepared, fitting, time.monotonic())
+        evicted_tokens = queue.thrashing.on_arrival(pool, request, match)
         if has_deadline:  # such requests cannot be held, and would pass those that are
             queue.suspend(pool, ReleaseReason.BODY_MODE)
-        has_priority = not queue.rejects and body.json.value("priority") not in (None, 0, "0")
         if has_priority:
             self._prioritized_in = pool
             traffic.prioritized[pool] += 1
@@ -223,11 +244,12 @@ class RoutedRequest:
             if traffic.prioritized[pool] > len(chooser.fleet.usable(pool)):
                 queue.suspend(pool, ReleaseReason.PRIORITY)
         if has_priority or queue.optional_for(pool):
-            chosen = chooser.rank(prepared, engines)
+            placement = place(chooser.policy, fitting, request, match)
+            chosen = chooser.decide(prepared, fitting, request, match, placement)
             if not chosen.worth_holding:
                 self._start(chosen)
                 return
-        held = HeldRequest(traffic, prepared, selection, self._start)
+        held = HeldRequest(traffic, prepared, selection, self._start, evicted_tokens)
         if has_priority:
             held.release(ReleaseReason.PRIORITY)
             return
@@ -325,11 +347,17 @@ class RoutedRequest:
         engines = self._chosen.engines
         return Transfer.BOOTSTRAP in engines.transfers and decoder.endpoint.needs_prefiller(bool(engines.prefillers))
 
-    def _within_queue_limit(self, chosen: RoutingDecision) -> RoutingDecision:
+    async def _within_queue_limit(self, chosen: RoutingDecision, selection: EngineSelection) -> RoutingDecision:
         limit_s = self._traffic.settings.queue_max_s
         if not limit_s:
             return chosen
-        within = [candidate for candidate in chosen.order if candidate.memory_s + candidate.queue_s <= limit_s]
+        if not within_limit(chosen, limit_s) and possibly_within_limit(chosen, limit_s):
+            await asyncio.sleep(CONFIRM_S)  # the metrics may predate a burst
+            engines = selection.current()
+            if not engines.decoders:
+                raise self._traffic.refuse(503, NO_ENGINE)
+            chosen = self._traffic.chooser.rank(chosen.prepared, engines)
+        within = within_limit(chosen, limit_s) or possibly_within_limit(chosen, limit_s)
         if not within:
             message = f"every engine for this request has a queue of more than {limit_s:g} s (router.queue_max_s)"
             raise self._traffic.refuse(429, message)
@@ -380,7 +408,7 @@ class RoutedRequest:
         self._queue_number = engine.pace.begin(
             now, candidate.prefill_s, streams=self._streams and alone, read_s=candidate.read_s
         )
-        engine.begin(now)
+        engine.begin(now, self._chosen.prepared.sequences)
 
     def _stop_expecting(self) -> None:
         if self._expected_at is not None:
@@ -585,7 +613,8 @@ class RoutedRequest:
             self._prefill_ended(at, time.monotonic(), 0)
             if not self._succeeded:
                 self._traffic.chooser.history.remove(self._history_keys, at.endpoint)
-            at.endpoint.end()
+            assert self._chosen is not None
+            at.endpoint.end(self._chosen.prepared.sequences)
             self._current, self._history_keys = None, ()
 
 

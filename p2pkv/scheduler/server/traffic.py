@@ -21,7 +21,6 @@ from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import RECENT_S, Fallbacks
 from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.observer import Observer
-from p2pkv.scheduler.routing.overflow import Arrivals
 from p2pkv.scheduler.routing.prefetch import Prefetches
 from p2pkv.scheduler.routing.protection import Protections
 from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, ReleaseReason, RequestQueue
@@ -105,7 +104,6 @@ class Traffic:
         self.refused: Counter[int] = Counter()
         self.released: Counter[ReleaseReason] = Counter()
         self.overflows = 0
-        self.arrivals = Arrivals()
         self.prioritized: Counter[str] = Counter()  # the open requests with a priority in their body, by pool
         self.fallbacks = Fallbacks()
         self.picker_streams = dict.fromkeys(("read", "bypassed"), 0)

@@ -119,14 +119,24 @@ def test_sliding_windows_make_room_for_more_prompts_than_the_cache_has_tokens() 
     assert engine.fits(300_000) and not engine.fits(330_000)
 
 
-def test_recurrent_state_counts_for_each_request_and_not_for_each_token() -> None:
+def test_answers_and_recurrent_state_count_once_reported_but_not_for_a_new_request() -> None:
     engine = Engine()
     engine.send(100)
-    engine.scrape(20_100, running=1, times=SETTLED)
-    assert engine.fits(50_000)
+    engine.scrape(40_100, running=1, times=SETTLED)
     for _ in range(3):
         engine.send(100)
+    assert engine.fits(55_000) and not engine.fits(60_000)
+    engine.scrape(99_000, running=4)
     assert not engine.fits(100)
+
+
+def test_own_sequences_are_not_taken_for_other_routers_requests() -> None:
+    engine = Engine()
+    engine.memory.reserve(Footprint(60_000), engine.now, 0.1, sequences=8)
+    sent_at = engine.now
+    engine.scrape(61_000, running=8, times=2)
+    assert not engine.memory.has_passed(sent_at, overdue_at=sent_at)
+    assert not engine.memory.may_fit(Footprint(60_000), in_pages_tokens=60_000)
 
 
 def test_requests_that_wait_in_the_engine_do_not_make_prompts_look_smaller() -> None:

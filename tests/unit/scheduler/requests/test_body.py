@@ -127,3 +127,24 @@ def test_the_fields_in_other_engines_hashes_reach_the_lookup() -> None:
     parameters = {"lmcache.tag.user": "u", "other": 1}
     asked = cache_of([engine], read(CHAT, model="m", lora_path="tuned", extra_key="k", kv_transfer_params=parameters))
     assert (asked.model, asked.lora_name, asked.extra_key, asked.lmcache_tags) == ("m", "tuned", "k", {"user": "u"})
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "sequences"),
+    [
+        ("/v1/completions", {"prompt": [1, 2, 3]}, 1),
+        ("/v1/completions", {"prompt": [[1], [2], [3]], "n": 2}, 6),
+        ("/v1/completions", {"prompt": ["a"] * 100}, 100),
+        ("/v1/completions", {"prompt": "a", "n": 2, "best_of": 5}, 5),
+        ("/v1/completions", {"prompt": "a", "n": -1}, 1),
+        ("/v1/completions", {"prompt": "a", "n": 10**9}, 1_024),
+        ("/v1/chat/completions", {"messages": [{"role": "user", "content": "a"}] * 3, "n": 4}, 4),
+        ("/generate", {"text": ["a", "b"], "sampling_params": {"n": 3}}, 6),
+        ("/v1/embeddings", {"input": ["a", "b", "c"]}, 3),
+        ("/v1/embeddings", {"input": [1, 2, 3]}, 1),
+        ("/v1/rerank", {"query": "a", "documents": ["b", "c"]}, 2),
+        ("/v1/models", {}, 1),
+    ],
+)
+def test_sequences_are_counted_as_in_the_engines_metrics(path, fields, sequences) -> None:
+    assert RequestBody(path, "", json.dumps(fields).encode()).sequences == sequences

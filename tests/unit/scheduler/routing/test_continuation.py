@@ -248,7 +248,7 @@ async def test_a_prefetch_names_the_blocks_of_later_turns(cell):
 
     network.supports, network.call = lambda *_: True, call
     chosen, selection = await cell.route(chat(2)), SimpleNamespace(current=lambda: cell.engines, found=cell.engines)
-    HeldRequest(cell.traffic(), chosen.prepared, selection, None).prefetch()
+    HeldRequest(cell.traffic(), chosen.prepared, selection, None, 0).prefetch()
     assert not cell.waited and await asked.get() == (2, len(tokens_of(cell.body)) // 64)
 
 

@@ -7,7 +7,6 @@ import pytest
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.queue import (
-    COLD_S,
     PREFETCH_AHEAD,
     Attempt,
     Dropped,
@@ -22,8 +21,9 @@ from tests.unit.scheduler.routing.virtual_time import in_virtual_time
 class Fleet:
     """A queue in front of engines that take as many requests per lane as a test allows."""
 
-    def __init__(self, size=100, timeout_s=600.0, **more):
+    def __init__(self, size=100, timeout_s=600.0, thrashing_pools=(), **more):
         self.queue = RequestQueue(size, timeout_s, **more)
+        self.queue.thrashing.is_thrashing = lambda pool: pool in thrashing_pools
         self.slots = Counter()
         self.placed, self.prefetched, self.dropped, self.tasks = [], [], {}, {}
 
@@ -99,8 +99,16 @@ async def test_tenants_get_equal_prefill_time_however_much_they_send():
 
 
 @in_virtual_time
+async def test_requests_keep_their_order_unless_their_own_pool_thrashes():
+    fleet = Fleet(thrashing_pools=["another model"])
+    await fleet.send("cold", 60.0)
+    await fleet.send("cached")
+    assert await fleet.release(2) == ["cold", "cached"]
+
+
+@in_virtual_time
 async def test_cached_requests_pass_a_cold_one_for_a_limited_time():
-    fleet = Fleet(timeout_s=100.0)
+    fleet = Fleet(timeout_s=100.0, thrashing_pools=[""])
     await fleet.send("cold", 60.0)
     await asyncio.sleep(49)
     await fleet.send("early")
@@ -111,7 +119,7 @@ async def test_cached_requests_pass_a_cold_one_for_a_limited_time():
 
 @in_virtual_time
 async def test_cached_requests_pass_a_cold_one_until_the_default_queue_releases_it():
-    fleet = Fleet(timeout_s=100.0, rejects=False)
+    fleet = Fleet(timeout_s=100.0, thrashing_pools=[""], rejects=False)
     await fleet.send("cold", 60.0)
     await asyncio.sleep(98)
     await fleet.send("late")
@@ -120,7 +128,7 @@ async def test_cached_requests_pass_a_cold_one_until_the_default_queue_releases_
 
 @in_virtual_time
 async def test_request_moves_up_once_its_prefix_is_cached():
-    fleet = Fleet()
+    fleet = Fleet(thrashing_pools=[""])
     await fleet.send("cold", 1.0)
     (await fleet.send("sibling", 1.0)).cost_s = 0.0
     await asyncio.sleep(1)
@@ -227,16 +235,37 @@ async def test_only_the_front_of_the_queue_is_prefetched_and_only_once():
     assert fleet.prefetched == list(range(PREFETCH_AHEAD + 2))
 
 
+@in_virtual_time
+async def test_one_pools_backlog_does_not_keep_another_from_being_prefetched():
+    fleet = Fleet()
+    for number in range(20):
+        await fleet.send(number, pool="a", lane="a")
+    await fleet.send("other", pool="b", lane="b")
+    await fleet.release(0)
+    assert fleet.prefetched == [*range(PREFETCH_AHEAD), "other"]
+
+
+@in_virtual_time
+async def test_rejected_client_is_told_the_wait_of_its_own_pool():
+    fleet = Fleet(size=1)
+    await fleet.send("old", pool="a", lane="a")
+    await asyncio.sleep(50)
+    with pytest.raises(Dropped) as rejection:
+        await fleet.queue.wait(Waiter(fleet, "new", 0.0, "b"), Ticket(pool="b", lane="b"))
+    assert rejection.value.retry_after_s < 1
+
+
 async def send_without_room(fleet, name, **ticket):
     waiter = await fleet.send(name, **ticket)
     waiter.try_place = lambda deferred_s: Attempt.NO_ROOM
 
 
+@pytest.mark.parametrize(("thrashing_pools", "passing"), [([], ["cold", "cached"]), ([""], ["cached"])])
 @in_virtual_time
-async def test_only_cached_requests_of_its_priority_pass_one_that_lacks_gpu_memory():
-    fleet = Fleet()
+async def test_request_without_gpu_memory_is_passed_by_none_that_yields_or_has_less_priority(thrashing_pools, passing):
+    fleet = Fleet(thrashing_pools=thrashing_pools)
     await send_without_room(fleet, "large")
-    await fleet.send("cold", COLD_S)
+    await fleet.send("cold", 1.0)
     await fleet.send("low", priority=-1)
     await fleet.send("cached")
-    assert await fleet.release(3) == ["cached"]
+    assert await fleet.release(3) == passing

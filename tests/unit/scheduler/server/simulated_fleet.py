@@ -78,7 +78,7 @@ class Fleet:
 
     def scrape(self):
         for engine in self.engines:
-            own = [request.tokens for request in self.requests if request.engine is engine and request.is_open]
+            own = [size for request in self.requests if request.engine is engine for size in request.sizes]
             sizes = [*self.foreign_tokens.get(engine, []), *own]
             started = [total for total in itertools.accumulate(sizes) if total <= CAPACITY_TOKENS]
             load = EngineLoad(
@@ -94,8 +94,8 @@ class Fleet:
         [keys] = self.cell.observer.resolve(PromptQuery(model="m"), array("I", prompt).tobytes())[0].keys
         self.cell.observer.index.apply(engine.node - 1, keys, tier)
 
-    async def send(self, prompt, *, at=None, answer_s=math.inf, priority=0, **arguments):
-        request = Request(self, prompt, answer_s, priority, {"only": at and [at.address]} | arguments)
+    async def send(self, prompt, *, at=None, answer_s=math.inf, priority=0, samples=1, **arguments):
+        request = Request(self, prompt, answer_s, priority, samples, {"only": at and [at.address]} | arguments)
         self.requests.append(request)
         await asyncio.sleep(0.01)
         return request
@@ -113,8 +113,10 @@ class Fleet:
 class Request:
     """A streamed request that has its first token as soon as it is placed."""
 
-    def __init__(self, fleet, prompt, answer_s, priority, arguments):
+    def __init__(self, fleet, prompt, answer_s, priority, samples, arguments):
         self.priority = priority
+        self.samples = samples
+        self.answer_tokens = 0
         self.tokens = len(prompt)
         self.engine = None
         self.why = ""
@@ -125,9 +127,15 @@ class Request:
     def is_open(self):
         return not self.task.done()
 
+    @property
+    def sizes(self):
+        """The memory that each of its sequences takes. The samples share the prompt."""
+        return [self.tokens + self.answer_tokens] + [0] * (self.samples - 1) if self.is_open else []
+
     async def _run(self, prompt, answer_s, arguments):
         with self.routed as routed:
-            routed.add(json.dumps({"model": "m", "prompt": prompt, "stream": True, "priority": self.priority}).encode())
+            body = {"model": "m", "prompt": prompt, "stream": True, "priority": self.priority, "n": self.samples}
+            routed.add(json.dumps(body).encode())
             await routed.choose(COMPLETIONS, {}, **arguments)
             if routed.current is not None:
                 self.engine = routed.current.endpoint

@@ -6,10 +6,13 @@ from unittest import mock
 
 import pytest
 
+from p2pkv.scheduler.engines.endpoint import ServedModel
 from p2pkv.scheduler.engines.fleet import SCRAPE_INTERVAL_S
+from p2pkv.scheduler.engines.memory import PASSES_MAX
 from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.placement import Engines
-from p2pkv.scheduler.routing.queue import HOLD_S, PASSED_S
+from p2pkv.scheduler.routing.queue import HOLD_S
+from p2pkv.scheduler.server import metrics
 from p2pkv.types import Tier
 from tests.unit.scheduler.routing.conversations import Cell, chat
 from tests.unit.scheduler.server.simulated_fleet import Fleet, in_virtual_time, new_prompt
@@ -83,12 +86,52 @@ async def test_request_is_placed_when_other_routers_requests_end():
     assert request.engine is fleet.engines[1]
 
 
+@pytest.mark.parametrize("settings", [{}, {"queue_size": 100}, {"queue_max_s": 1}])
 @in_virtual_time
-async def test_limit_on_the_predicted_wait_includes_the_wait_for_memory():
-    fleet = Fleet(queue_max_s=5)
+async def test_short_prompts_start_beside_long_answers(settings):
+    fleet = Fleet(1, **settings)
+    for _ in range(2):
+        (await fleet.send(new_prompt(20))).answer_tokens = 1_000
+    await asyncio.sleep(12)
+    burst = [await fleet.send(new_prompt(20)) for _ in range(15)]
+    assert all(request.engine is not None for request in burst)
+
+
+@in_virtual_time
+async def test_request_does_not_wait_for_a_busy_engine_whose_prefill_rate_differs_by_noise():
+    fleet = Fleet(queue_size=10)
+    busy, free = fleet.engines
+    busy.pace.token_s = 1.0e-4
+    free.pace.token_s = 1.4e-4
+    busy.pace.begin(time.monotonic(), 1.0)
+    assert (await fleet.send(new_prompt(8_000))).engine is free
+
+
+@in_virtual_time
+async def test_own_samples_are_not_taken_for_other_clients():
+    fleet = Fleet(1)
     await fleet.fill()
-    request = await fleet.send(new_prompt(4_000))
-    assert request.task.exception().status == 429
+    await fleet.send(new_prompt(4_000), samples=16)
+    await asyncio.sleep(HOLD_S + 1)
+    assert fleet.engines[0].load.waiting == 16
+    held = await fleet.send(new_prompt(4_000))
+    await asyncio.sleep(2)
+    assert held.engine is None
+    assert fleet.traffic.released == {"timeout": 1}
+
+
+@in_virtual_time
+async def test_backlog_is_published_by_model_in_sequences():
+    fleet = Fleet(3)
+    fleet.engines[2].models = {"n": ServedModel("n")}
+    for engine in fleet.engines[:2]:
+        await fleet.send(new_prompt(8_000), at=engine)
+    await fleet.send(new_prompt(4_000), samples=4)
+    await fleet.send(new_prompt(4_000))
+    page = metrics.render(fleet.traffic)
+    assert 'p2pkv_router_num_requests_waiting{model_name="m"} 5.0' in page
+    assert 'p2pkv_router_num_requests_waiting{model_name="n"} 0.0' in page
+    assert 'p2pkv_router_queue_requests{priority="0"} 2.0' in page
 
 
 @in_virtual_time
@@ -154,7 +197,7 @@ async def test_default_queue_releases_a_request_that_never_gets_room():
 
 @pytest.mark.parametrize(
     ("settings", "within_s"),
-    [({}, PASSED_S + 1), ({"queue_size": 100}, PASSED_S + 1), ({"queue_size": 100, "queue_max_s": 4}, 4)],
+    [({}, 5), ({"queue_size": 100}, 5), ({"queue_size": 100, "queue_max_s": 4}, 4)],
 )
 @in_virtual_time
 async def test_small_requests_pass_a_large_one_only_for_a_limited_time(settings, within_s):
@@ -171,12 +214,23 @@ async def test_small_requests_pass_a_large_one_only_for_a_limited_time(settings,
 
 
 @in_virtual_time
+async def test_time_for_which_a_request_is_passed_ends_before_its_rejection():
+    fleet = Fleet(1, queue_size=10, queue_max_s=4)
+    await fleet.fill()
+    request = await fleet.send(new_prompt(4_000))
+    await asyncio.sleep(3)
+    await fleet.send(new_prompt(100))
+    await asyncio.sleep(0.5)
+    assert request.engine is not None
+
+
+@in_virtual_time
 async def test_overdue_requests_enter_a_full_engine_one_at_a_time():
     fleet = Fleet(1)
     fleet.foreign_tokens[fleet.engines[0]] = [8_000]
     fleet.scrape()
     held = [await fleet.send(new_prompt(2_500)) for _ in range(3)]
-    await asyncio.sleep(PASSED_S + 2)
+    await asyncio.sleep(PASSES_MAX * SCRAPE_INTERVAL_S + 2)
     assert sum(request.engine is not None for request in held) == 1
 
 
@@ -187,7 +241,7 @@ async def test_other_routers_do_not_starve_a_request():
     fleet.foreign_tokens[fleet.engines[0]] = [4_000, 4_000]
     fleet.scrape()
     request = await fleet.send(new_prompt(6_000))
-    await asyncio.sleep(PASSED_S - 1)
+    await asyncio.sleep((PASSES_MAX - 1) * SCRAPE_INTERVAL_S)
     assert request.engine is None
     await asyncio.sleep(2)
     assert request.engine is not None

@@ -4,7 +4,6 @@ import asyncio
 import math
 import time
 from collections import Counter
-from types import SimpleNamespace
 
 import pytest
 
@@ -13,8 +12,7 @@ from p2pkv.scheduler.routing.overflow import ANSWER_S, WAIT_MAX_S, overflow_engi
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.queue import HOLD_S
 from p2pkv.scheduler.server import metrics
-from p2pkv.wire.causes import EVICTION_AGES_S, Cause
-from p2pkv.wire.peer import RecentMisses
+from p2pkv.types import Tier
 from tests.unit.scheduler.server.simulated_fleet import Fleet, in_virtual_time, new_prompt
 
 ENGINES = 5
@@ -23,18 +21,25 @@ SLOW_TOKEN_S = (WAIT_MAX_S / 2.5 - ANSWER_S) / PROMPT_TOKENS
 """A prefill time at which three waiting prompts fill an overflow engine."""
 
 
-async def full_fleet(evicted_tokens=600, new_tokens=400, age_s=60, token_s=1e-4, sees_bursts=False, **settings):
-    """Return a fleet without GPU memory, whose agents have recently computed those tokens. By default, it thrashes."""
+async def full_fleet(thrashes=True, token_s=1e-4, **settings):
+    """Return a fleet without GPU memory. If it ``thrashes``, that lasts, and most of its requests count as cached."""
     fleet = Fleet(ENGINES, **settings)
     await fleet.fill()
-    if not sees_bursts:  # so that one batch can stand for sustained arrivals
-        fleet.traffic.arrivals.has_burst_ended = lambda pool, now: False
-    computed = {Cause.EVICTED: evicted_tokens, Cause.NEW: new_tokens}
-    by_age = [evicted_tokens if limit_s == age_s else 0 for limit_s in EVICTION_AGES_S]
+    if thrashes:
+        fleet.traffic.queue.thrashing.is_thrashing = lambda pool: True
+        fleet.traffic.queue.thrashing.cached_share = lambda pool: 0.8
     for engine in fleet.engines:
         engine.pace.token_s = token_s
-        engine.agent_stats = SimpleNamespace(misses=RecentMisses(900, 10_000, computed, by_age, 900))
     return fleet
+
+
+async def hit_once(fleet, prompts):
+    """Have the router see prompts as cached, and evict them."""
+    for prompt in prompts:
+        fleet.cache(prompt, fleet.engines[0])
+        await (await fleet.send(prompt)).end()
+        fleet.cache(prompt, fleet.engines[0], Tier.GONE)
+    return prompts
 
 
 async def engines_of(fleet, prompts, **arguments):
@@ -65,34 +70,44 @@ async def test_uncached_prompts_queue_at_a_subset_of_a_thrashing_fleet():
 
 
 @in_virtual_time
-async def test_burst_after_an_overload_uses_all_engines():
-    fleet = await full_fleet(sees_bursts=True)
+async def test_sessions_that_return_evicted_overflow():
+    fleet = await full_fleet(thrashes=False)
+    evicted = await hit_once(fleet, uncached_prompts())
+    assert set(await engines_of(fleet, evicted)) == set(fleet.engines[:2])
+
+
+@in_virtual_time
+async def test_burst_of_new_prompts_after_an_overload_uses_all_engines():
+    fleet = await full_fleet(thrashes=False)
+    for prompt in await hit_once(fleet, uncached_prompts()[:ENGINES]):
+        await (await fleet.send(prompt)).end()
+    assert fleet.traffic.queue.thrashing.is_thrashing("m")
     assert await engines_of(fleet, uncached_prompts()) == dict.fromkeys(fleet.engines, 4)
     assert_overflows(fleet, 0)
 
 
-@pytest.mark.parametrize("pause_s", [1, 20])
 @in_virtual_time
-async def test_sustained_arrivals_are_no_burst(pause_s):
-    fleet = await full_fleet(sees_bursts=True)
-    for _ in range(40):
-        await fleet.send(new_prompt(PROMPT_TOKENS))
-        await asyncio.sleep(pause_s)
-    assert fleet.traffic.overflows == fleet.traffic.released["timeout"] > 10
+async def test_batch_of_evicted_prompts_uses_all_engines_if_no_cached_turn_needs_them():
+    fleet = await full_fleet(thrashes=False)
+    evicted = await hit_once(fleet, uncached_prompts())
+    await asyncio.sleep(400)
+    assert await engines_of(fleet, evicted) == dict.fromkeys(fleet.engines, 4)
+    assert fleet.traffic.queue.thrashing.is_thrashing("m")
+    assert_overflows(fleet, 0)
 
 
 @in_virtual_time
 async def test_requests_with_a_priority_release_the_others_only_if_they_could_fill_all_engines():
     fleet = await full_fleet()
     held = await fleet.send(new_prompt(PROMPT_TOKENS))
-    for _ in range(2 * ENGINES):
-        request = await fleet.send(new_prompt(100), priority=1)
+    for engine in 2 * fleet.engines:
+        request = await fleet.send(new_prompt(100), priority=1, at=engine)
         assert request.engine is not None
         await request.end()
     assert not fleet.traffic.released
-    for _ in range(ENGINES + 1):
+    for engine in [*fleet.engines, fleet.engines[0]]:
         assert held.engine is None
-        await fleet.send(new_prompt(100), priority=1, at=fleet.engines[0])
+        await fleet.send(new_prompt(100), priority=1, at=engine)
     assert held.engine is not None
 
 
@@ -111,14 +126,10 @@ async def test_cached_turn_starts_while_uncached_prompts_wait():
     assert "memory_ms" not in turn.why
 
 
-@pytest.mark.parametrize(
-    "misses",
-    [{"evicted_tokens": 0, "new_tokens": 0}, {"evicted_tokens": 100, "new_tokens": 900}, {"age_s": 3_600}],
-    ids=["idle", "new prompts", "old evictions"],
-)
 @in_virtual_time
-async def test_fleet_that_does_not_thrash_uses_all_engines(misses):
-    fleet = await full_fleet(**misses)
+async def test_fleet_that_does_not_thrash_uses_all_engines():
+    fleet = await full_fleet(thrashes=False)
+    fleet.traffic.queue.thrashing.cached_share = lambda pool: 0.8
     assert set(await engines_of(fleet, uncached_prompts())) == set(fleet.engines)
     assert_overflows(fleet, 0)
 
@@ -162,7 +173,7 @@ async def test_wait_counts_other_routers_requests_at_the_length_of_the_queued_pr
     fleet.foreign_tokens = {engine: [PROMPT_TOKENS] * 3 for engine in fleet.engines[:2]}
     fleet.scrape()
     shorter = Request("m", PROMPT_TOKENS // 10, now=time.monotonic())
-    assert overflow_engines(Engines(fleet.engines), fleet.engines, shorter) == [fleet.engines[2]]
+    assert overflow_engines(Engines(fleet.engines), fleet.engines, shorter, 0.8) == [fleet.engines[2]]
 
 
 @in_virtual_time
@@ -208,8 +219,8 @@ async def test_pool_with_prefillers_has_no_overflow_engines():
     request = Request("m", PROMPT_TOKENS, now=time.monotonic())
     flat = Engines(fleet.engines)
     disaggregated = Engines(fleet.engines[1:], fleet.engines[:1])
-    assert overflow_engines(flat, flat.decoders, request) == fleet.engines[:2]
-    assert not overflow_engines(disaggregated, disaggregated.decoders, request)
+    assert overflow_engines(flat, flat.decoders, request, 0.8) == fleet.engines[:2]
+    assert not overflow_engines(disaggregated, disaggregated.decoders, request, 0.8)
 
 
 @in_virtual_time
