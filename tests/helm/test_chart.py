@@ -311,7 +311,8 @@ def test_generated_key_is_valid(tmp_path: Path) -> None:
 
 def test_rules_and_dashboards_match_chart_files() -> None:
     objects = render(EVERYTHING)
-    assert one(objects, "PrometheusRule")["spec"] == yaml.safe_load((CHART / "files" / "alerts.yaml").read_text())
+    files = [yaml.safe_load((CHART / "files" / name).read_text()) for name in ("alerts.yaml", "recording-rules.yaml")]
+    assert one(objects, "PrometheusRule")["spec"] == {"groups": [group for file in files for group in file["groups"]]}
     dashboards = {path.name: json.loads(path.read_text()) for path in (CHART / "files" / "dashboards").glob("*.json")}
     maps = [each["data"] for each in objects if "grafana_dashboard" in each["metadata"]["labels"]]
     assert dashboards and {name: json.loads(text) for data in maps for name, text in data.items()} == dashboards

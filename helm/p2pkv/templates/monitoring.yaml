@@ -39,7 +39,10 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- $.Files.Get "files/alerts.yaml" | nindent 2 }}
+  {{- $alerts := $.Files.Get "files/alerts.yaml" | fromYaml }}
+  {{- $recordings := $.Files.Get "files/recording-rules.yaml" | fromYaml }}
+  groups:
+    {{- concat $alerts.groups $recordings.groups | toYaml | nindent 4 }}
 {{- end }}
 {{- end }}
 {{- with .Values.metrics.dashboards }}
