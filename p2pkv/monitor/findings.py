@@ -13,6 +13,8 @@ from p2pkv.wire.peer import DIAGNOSTICS_MAX
 ERROR: Final = "error"
 WARNING: Final = "warning"
 NOTE: Final = "note"
+NOT_HELD: Final = "not held"
+"""The kind of a router's problem that loses nothing: requests wait inside engines, as they would without the router."""
 NAMED_MAX: Final = 4
 """Maximum number of nodes, seeds or models listed in one finding."""
 
@@ -36,10 +38,10 @@ def as_findings(problems: Sequence[tuple[str, str]]) -> list[Finding]:
 
     If there are too many problems for one response, the excess is replaced by a single finding that gives their count.
     """
-    texts = [f"{message} ({kind})" for kind, message in problems]
-    if len(texts) > DIAGNOSTICS_MAX:
-        texts[DIAGNOSTICS_MAX - 1 :] = [f"{len(texts) - DIAGNOSTICS_MAX + 1} more problems"]
-    return [Finding("router-degraded", WARNING, text, "The router's log has the details.") for text in texts]
+    shown = [(NOTE if kind == NOT_HELD else WARNING, f"{message} ({kind})") for kind, message in problems]
+    if len(shown) > DIAGNOSTICS_MAX:
+        shown[DIAGNOSTICS_MAX - 1 :] = [(WARNING, f"{len(shown) - DIAGNOSTICS_MAX + 1} more problems")]
+    return [Finding("router-degraded", level, text, "The router's log has the details.") for level, text in shown]
 
 
 def abbreviate(names: Sequence[str], separator: str = ", ") -> str:

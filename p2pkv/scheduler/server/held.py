@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
+from p2pkv.monitor.findings import NOT_HELD
 from p2pkv.query.kv_groups import PromptKeys, in_layout
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
@@ -131,7 +132,9 @@ class HeldRequest:
         if not engines.decoders:
             raise traffic.refuse(503, NO_ENGINE)
         traffic.released[reason] += 1
-        traffic.report("overload", f"requests were sent to overloaded engines: {_RELEASE_CAUSES[reason]}", reason)
+        is_overload = reason in (ReleaseReason.TIMEOUT, ReleaseReason.MEMORY)
+        message = f"requests were sent to overloaded engines: {_RELEASE_CAUSES[reason]}"
+        traffic.report("overload" if is_overload else NOT_HELD, message, reason)
         decision = self._rank_overflow(engines) if reason is ReleaseReason.TIMEOUT else None
         self._start(decision or self._chooser.rank(self._prepared, engines))
 

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from p2pkv.config import Router
+from p2pkv.monitor.findings import NOTE, WARNING, as_findings
 from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.requests.routes import COMPLETIONS
 from p2pkv.scheduler.routing.queue import HOLD_S
@@ -57,7 +58,8 @@ async def test_each_reason_is_reported():
     for priority in "0", 1:
         await (await fleet.send(priority=priority))
     assert fleet.traffic.released == {"timeout": 1, "priority": 1}
-    assert [kind for kind, _ in fleet.traffic.problems()].count("overload") == 2
+    findings = as_findings(fleet.traffic.problems())
+    assert [finding.level for finding in findings if "overloaded" in finding.text] == [WARNING, NOTE]
 
 
 @in_virtual_time
