@@ -20,11 +20,19 @@ REQUESTS = [
 ]
 
 
+@pytest.fixture(scope="module")
+def router():
+    """Start a router for these tests alone, because it remembers that its engines cannot tokenize."""
+    with Engine("a") as a, Engine("b") as b:
+        for engine in a, b:
+            engine.tokenizes = False
+            engine.recorded = 200, "{}"
+        with RouterProcess([a.address, b.address], "router.body_max=6MiB") as process:
+            yield process
+
+
 @pytest.mark.parametrize(("path", "template"), REQUESTS)
 def test_nested_request_gets_the_engines_response(router, path, template):
-    for engine in router.engines:
-        engine.tokenizes = False
-        engine.recorded = 200, "{}"
     for value in nested_values():
         status, body, _ = ask(router.url + path, template.replace("@", value).encode())
         assert status < 500, (len(value), body)
