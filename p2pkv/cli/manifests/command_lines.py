@@ -12,6 +12,7 @@ from typing import Final
 from p2pkv.cli.manifests.documents import Object, entries, find
 from p2pkv.cli.manifests.engines import (
     CONNECTOR,
+    DYNAMO_SHUTDOWN,
     DYNAMO_VLLM,
     OLDEST_VLLM,
     SHUTDOWN_OPTION,
@@ -144,8 +145,9 @@ def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses
     nixl_at = _nixl_position(engine, arguments, settings)
     if nixl_at is not None:
         _replace_argument(container, nixl_at, _combined(arguments[nixl_at], quote=""))
-        return engine
-    options = _missing_options(engine, container, settings, warn)
+        options = _missing_dynamo_timeout(settings)
+    else:
+        options = _missing_options(engine, container, settings, warn)
     if options:
         entries(container, "args").extend(options)
     return engine
@@ -168,7 +170,7 @@ def _enable_in_script(container: Object, position: int, warn: Callable[[str], No
         nixl_at = None if is_evaluated else _nixl_position(engine, [token[0] for token in tokens], settings)
         if nixl_at is not None:
             replaced = tokens[nixl_at]
-            replacement = _combined(replaced[0], quote="'")
+            replacement = " ".join([_combined(replaced[0], quote="'"), *_missing_dynamo_timeout(settings)])
         else:
             options = _missing_options(engine, container, settings, warn)
             if is_evaluated:  # the shell parses them twice
@@ -287,6 +289,10 @@ def _combined(word: str, quote: str) -> str:
     if quote and re.fullmatch("'[^']*'", value):
         return f"{option}'{_MULTI_START}{value[1:-1]}{_MULTI_END}'"
     return f"{option}{quote}{_MULTI_START}{quote}{value}{quote}{_MULTI_END}{quote}"
+
+
+def _missing_dynamo_timeout(settings: str) -> list[str]:
+    return [] if SHUTDOWN_OPTION in _given_options(settings) else list(DYNAMO_SHUTDOWN)
 
 
 def _missing_options(engine: Engine, container: Object, settings: str, warn: Callable[[str], None]) -> list[str]:
