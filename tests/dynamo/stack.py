@@ -102,7 +102,13 @@ class Stack(ExitStack):
         frontend.wait_until(lambda: responds_ok(f"{self.url}/live"), START_S)
         return frontend
 
-    def start_worker(self, agent: AgentProcess, *flags: str, config: Mapping[str, Any] | None = CONNECTOR) -> Worker:
+    def start_worker(
+        self,
+        agent: AgentProcess,
+        *flags: str,
+        config: Mapping[str, Any] | None = CONNECTOR,
+        variables: Mapping[str, str] = {},
+    ) -> Worker:
         """Start a worker that publishes KV events, without waiting for it. ``flags`` override the defaults."""
         system_port, request_port, events_port, nixl_port = free_ports(4)
         events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{events_port}"}
@@ -119,6 +125,7 @@ class Stack(ExitStack):
             "DYN_SYSTEM_PORT": str(system_port),
             "DYN_TCP_RPC_PORT": str(request_port),
             "VLLM_NIXL_SIDE_CHANNEL_PORT": str(nixl_port),
+            **variables,
         }
         child = self._start("dynamo.vllm", [*arguments, *flags], variables)
         self.workers.append(Worker(child, agent, f"http://127.0.0.1:{system_port}", request_port))

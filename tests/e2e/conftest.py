@@ -40,6 +40,7 @@ ORDER = {
     "test_multi_node.py": 0,
     "test_newest_vllm.py": -1,
     "test_router_pause_and_stop.py": 0,
+    "test_stop.py": 0,
     "test_tracing.py": -1,
     "test_training.py": 0,
     "test_verify_causes.py": 0,
