@@ -36,8 +36,10 @@ tests:
       - { series: 'sglang:num_queue_reqs{instance="a", dp_rank="1", tp_rank="2", priority="", model_name="m"}', values: "4" }
       - { series: 'sglang:num_queue_reqs{instance="b", tp_rank="0", pp_rank="0", model_name="m"}', values: "10" }
       - { series: 'sglang:num_queue_reqs{instance="b", tp_rank="0", pp_rank="1", model_name="m"}', values: "10" }
+      - { series: 'sglang:num_decode_prealloc_queue_reqs{instance="b", tp_rank="0", model_name="m"}', values: "20" }
+      - { series: 'sglang:num_decode_transfer_queue_reqs{instance="b", tp_rank="0", model_name="m"}', values: "40" }
       - { series: 'p2pkv_router_num_requests_waiting{instance="r1", model_name="m"}', values: "100" }
     promql_expr_test:
       - expr: model_name:p2pkv_requests_waiting:sum
         exp_samples:
-          - { labels: 'model_name:p2pkv_requests_waiting:sum{model_name="m"}', value: 117 }
+          - { labels: 'model_name:p2pkv_requests_waiting:sum{model_name="m"}', value: 177 }

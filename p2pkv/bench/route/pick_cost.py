@@ -59,7 +59,11 @@ class StubObserver(Observer):
         self.index = PrefixIndex()
         peers = [SimpleNamespace(alive=True, card=SimpleNamespace(layouts=[_LAYOUT]))]
         network = SimpleNamespace(
-            slot_node=lambda slot: NodeId(slot + 1), peers=lambda: peers, changes=1, load_of=lambda node: 0
+            slot_node=lambda slot: NodeId(slot + 1),
+            peers=lambda: peers,
+            peer=lambda node: None,
+            changes=1,
+            load_of=lambda node: 0,
         )
         self.network = cast(PeerNetwork, network)
         self._layouts = KnownLayouts(self.store, self.network)

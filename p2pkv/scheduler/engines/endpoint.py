@@ -14,6 +14,7 @@ from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.engines.memory import GpuMemory
 from p2pkv.scheduler.engines.prefill_rate import PrefillEstimator
 from p2pkv.scheduler.engines.read_rates import ReadRates
+from p2pkv.scheduler.engines.sequences import ExtraSequences
 from p2pkv.wire.peer import NodeStats
 
 PAUSE_S: Final = 2.0
@@ -45,7 +46,7 @@ their requests in the router gains little.
 WAITING_MAX: Final = 4
 """Number of sequences that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
 RAMP_REQUESTS: Final = 16
-"""Number of sequences by which the load of an engine without waiting requests may grow between two scrapes, in addition
+"""Number of requests by which the load of an engine without waiting requests may grow between two scrapes, in addition
 to half of that load. The limit keeps the router's whole queue from flooding an engine that has just caught up.
 """
 UNSTREAMED_SLACK: Final = 8.0
@@ -136,14 +137,8 @@ class Endpoint:
         """Whether any of the engine's agents is draining."""
         self.active = 0
         """The number of this router's requests in flight at the engine."""
-        self._sequences = 0  # of those requests; some may have ended
-        self._peak_sequences = 0  # since the last scrape
-        self._sequences_at_scrape = 0  # the peak between the last two scrapes
-        self._assigned_at_scrape = 0
-        self._expected_at_scrape = 0
-        self._sent_at_scrape = 0
-        self._sequences_since_scrape = 0
-        self._ended_since_scrape = 0  # requests, because the other sequences of each may have ended earlier
+        self._active_at_scrape = self._assigned_at_scrape = self._sent_at_scrape = self._ended_since_scrape = 0
+        self._extra_sequences = ExtraSequences()
         self.expected = 0
         """The number of this router's requests that will come to the engine once a prefiller has computed them."""
         self.listed_as_prefiller = False
@@ -189,7 +184,8 @@ class Endpoint:
     @property
     def backlog_requests(self) -> float:
         """The waiting sequences of all clients, if the engine has started none since its last metrics."""
-        return max(self.load.waiting + self._sequences_since_scrape, self.pace.sent)
+        sent_since_scrape = self.active - self._active_at_scrape + self._ended_since_scrape
+        return max(self.load.waiting + sent_since_scrape + self._extra_sequences.since_scrape, self.pace.sent)
 
     @property
     def unpredicted_waiting(self) -> float:
@@ -200,9 +196,8 @@ class Endpoint:
 
     @property
     def foreign_waiting(self) -> float:
-        """The number of waiting sequences in the engine's last metrics that cannot have been this router's own."""
-        foreign_sequences = max(0.0, self.load.waiting + self.load.running - self._sequences_at_scrape)
-        return min(self.unpredicted_waiting, foreign_sequences)
+        """The number of waiting sequences in the engine's last metrics that belong to other clients."""
+        return max(0.0, self.unpredicted_waiting - self._extra_sequences.at_scrape)
 
     @property
     def running(self) -> float:
@@ -243,12 +238,13 @@ class Endpoint:
             return False
         if not self.active and not self.expected and not self.pace.queue_s(now):
             return True  # other clients of the engine must not starve this router
-        growth = self._sequences_since_scrape - self._ended_since_scrape + self.expected
+        assigned = self.active + self.expected
         if (
             self.load.waiting
         ):  # each sequence that the scrape did not see waits too, and each completed one frees a slot
-            return self.load.waiting + growth < WAITING_MAX
-        return growth - self._expected_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2
+            unseen_sequences = assigned - self._active_at_scrape + self._extra_sequences.since_scrape
+            return self.load.waiting + unseen_sequences < WAITING_MAX
+        return assigned - self._assigned_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2
 
     def overloaded(self, now: float) -> bool:
         """Return whether another request would wait long inside the engine. Unstreamed and overdue requests count only
@@ -263,14 +259,12 @@ class Endpoint:
 
     def on_scrape(self) -> None:
         """Record that a metrics scrape has ended, successfully or not."""
+        self._active_at_scrape = self.active
         self._assigned_at_scrape = self.active + self.expected
-        self._expected_at_scrape = self.expected
-        self._sequences_at_scrape = self._peak_sequences
-        self._peak_sequences = self._sequences
+        self._extra_sequences.on_scrape(self.load)
         self._sent_at_scrape = self.pace.sent_peak
         self.pace.sent_peak = self.pace.sent
         self.pace.unstreamed_s = 0.0
-        self._sequences_since_scrape = 0
         self._ended_since_scrape = 0
 
     @property
@@ -362,16 +356,14 @@ class Endpoint:
     def begin(self, now: float, sequences: int = 1) -> None:
         """Record that a request is being sent to the engine, which will run it as a number of ``sequences``."""
         self.active += 1
-        self._sequences += sequences
-        self._peak_sequences = max(self._peak_sequences, self._sequences)
-        self._sequences_since_scrape += sequences
+        self._extra_sequences.begin(sequences)
         if self.stalled:
             self.paused_until = now + TRIAL_S
 
     def end(self, sequences: int = 1) -> None:
         """Record that a request has left the engine. ``sequences`` is the number given to :meth:`begin`."""
         self.active -= 1
-        self._sequences -= sequences
+        self._extra_sequences.end(sequences)
         self._ended_since_scrape += 1
 
     def update_ranks(self, now: float) -> None:
@@ -410,7 +402,7 @@ class Endpoint:
         self.load, self.node, self.seen_at = load, load.node or self.node, now
         self.mode, self.layout = load.mode, load.layout
         self.on_scrape()
-        self.memory.on_metrics(load, now)
+        self.memory.on_metrics(load, now, self._extra_sequences.at_scrape)
         if load.node or load.shard_nodes:
             self.shard_nodes = self._reported_shards = load.shard_nodes
         if self.is_prefiller or self.mode != "nixl":  # vLLM's decoder counts a prefiller's tokens as computed by itself

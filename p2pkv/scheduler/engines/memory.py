@@ -51,7 +51,6 @@ class Reservation:
 
     Attributes:
         added_tokens: the tokens that it did not share with another request when it was sent.
-        sequences: the number of requests that the engine's metrics count for it.
         prefilled_at: the predicted time from which it holds all its pages.
         expires: whether it ends at that time, because the router cannot see it end.
         started_at: the time from which it has had room, if any.
@@ -60,7 +59,6 @@ class Reservation:
     memory: GpuMemory
     footprint: Footprint
     added_tokens: int
-    sequences: int
     prefilled_at: float
     expires: bool
     started_at: float | None = None
@@ -83,14 +81,13 @@ class GpuMemory:
         self._reservations: dict[Reservation, None] = {}  # oldest first
         self._references: Counter[int] = Counter()
         self._own_tokens = 0
-        self._own_sequences = 0
         self._unstarted: dict[Reservation, None] = {}  # those that should still wait for pages, oldest first
         self._unstarted_tokens = 0
         self._started_at_sum = 0.0
         # The engine's gauges may date from any moment since the previous scrape.
         self._scraped_at = -math.inf
         self._peak_tokens = 0
-        self._peak_sequences = 0
+        self._peak_requests = 0
         self._foreign_requests = 0.0
         self._reported_tokens = 0.0
         self._scale = 1.0  # below 1 if prompts take less than their length, as with sliding windows
@@ -162,21 +159,18 @@ class GpuMemory:
         running_tokens = min(self.used_tokens, self.capacity_tokens)
         return duration_s * freed_tokens / running_tokens
 
-    def reserve(
-        self, footprint: Footprint, now: float, ttft_s: float, *, sequences: int = 1, expires: bool = False
-    ) -> Reservation:
+    def reserve(self, footprint: Footprint, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count a request until :meth:`release`, or until its predicted first token if it ``expires``."""
         added_tokens = self._unshared_tokens(footprint)
-        reservation = Reservation(self, footprint, added_tokens, sequences, now + ttft_s, expires)
+        reservation = Reservation(self, footprint, added_tokens, now + ttft_s, expires)
         self._reservations[reservation] = None
         self._references.update(footprint.keys)
         self._own_tokens += added_tokens
-        self._own_sequences += sequences
         self._unstarted[reservation] = None
         self._unstarted_tokens += added_tokens
         self._start_fitting(now)
         self._peak_tokens = max(self._peak_tokens, self._own_tokens)
-        self._peak_sequences = max(self._peak_sequences, self._own_sequences)
+        self._peak_requests = max(self._peak_requests, len(self._reservations))
         self._admitted_at.append(now)
         return reservation
 
@@ -191,7 +185,6 @@ class GpuMemory:
                 del self._references[key]
         freed_tokens = self._unshared_tokens(reservation.footprint)
         self._own_tokens -= freed_tokens
-        self._own_sequences -= reservation.sequences
         if self._correction_tokens < 0:  # the last scrape has already discounted them
             self._correction_tokens = min(0.0, self._correction_tokens + self._scale * freed_tokens)
         if reservation.started_at is None:
@@ -228,14 +221,18 @@ class GpuMemory:
         self._scale = 1.0
         self._correction_tokens = 0.0
 
-    def on_metrics(self, load: EngineLoad, now: float) -> None:
-        """Correct the estimate by the usage that the engine reports."""
+    def on_metrics(self, load: EngineLoad, now: float, extra_sequences: float = 0.0) -> None:
+        """Correct the estimate by the usage that the engine reports.
+
+        Args:
+            extra_sequences: the sequences of this router's requests that it counts besides the first of each.
+        """
         expired = [request for request in self._reservations if request.expires and request.prefilled_at <= now]
         for request in expired:
             self.release(request, now, served=True)
         self.capacity_tokens = load.kv_capacity_tokens
         self._reported_tokens = load.kv_used_tokens
-        self._foreign_requests = max(0.0, load.running + load.waiting - self._peak_sequences)
+        self._foreign_requests = max(0.0, load.running + load.waiting - self._peak_requests - extra_sequences)
         if self._foreign_requests:  # an unchanged count does not show that they are the same requests
             self._admitted_at.append(now)
         if self.capacity_tokens:
@@ -244,7 +241,7 @@ class GpuMemory:
         self._start_fitting(now)
         self._scraped_at = now
         self._peak_tokens = self._own_tokens
-        self._peak_sequences = self._own_sequences
+        self._peak_requests = len(self._reservations)
 
     def _calibrate(self, load: EngineLoad) -> None:
         """Learn which share of their length this router's prompts take."""

@@ -23,8 +23,8 @@ FIELDS_MAX: Final = 512
 MESSAGES_MAX: Final = 20_000
 BATCH_MAX: Final = 64
 """Number of prompts of a batch that the router can look up."""
-SAMPLES_MAX: Final = 1_024
-"""Number of samples per prompt that the router counts. The engine has not validated the request yet."""
+SEQUENCES_MAX: Final = 1_024
+"""Number of sequences that the router counts for one request. The engine has not validated the request yet."""
 VALUE_BYTES_MAX: Final = 4_096
 """Maximum size in bytes of a JSON value that the router decodes from a request body, such as a model name or a cache
 salt.
@@ -178,7 +178,7 @@ class RequestBody:
         sizes_by_field = self._input_sizes()
         self.longest_bytes = max(map(max, sizes_by_field), default=0)
         inputs = max(map(len, sizes_by_field), default=1)  # a reranker pairs one query with each document
-        self.sequences = inputs * self._samples()
+        self.sequences = min(inputs * self._samples(), SEQUENCES_MAX)
 
     def batch_item(self, position: int) -> RequestBody:
         """Return a view of this body whose ``prompt`` is another one of :attr:`batch`."""
@@ -224,8 +224,7 @@ class RequestBody:
         """Return the number of samples or beams for each prompt."""
         has_sampling_params = "sampling_params" in self.json.spans
         sampling = self.json.member("sampling_params") if has_sampling_params else self.json
-        samples = max(1, sampling.count("n"), sampling.count("best_of"))
-        return min(samples, SAMPLES_MAX)
+        return max(1, sampling.count("n"), sampling.count("best_of"))
 
     def _find_prompt(self) -> PromptLocation | None:
         route, text = PROMPT_ROUTES.get(self.path), self.json.text

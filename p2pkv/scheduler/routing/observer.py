@@ -135,6 +135,11 @@ class Observer:
         """Return whether a node is a live peer. Every node counts as alive until the initial sync has finished."""
         return not self.caught_up or ((peer := self.network.peer(node)) is not None and peer.alive)
 
+    def epoch_of(self, node: int) -> int | None:
+        """Return a number that changes whenever a node restarts, or None if it is not a live peer."""
+        peer = self.network.peer(node) if node else None
+        return peer.card.epoch if peer is not None and peer.alive else None
+
     def age_s(self, node: int) -> float:
         """Return the seconds since the last index update from a node, or 0 if it is not a live peer."""
         peer = self.network.peer(node) if node else None

@@ -176,12 +176,18 @@ class RequestQueue:
     """
 
     def __init__(
-        self, requests_max: int, timeout_s: float, bytes_max: float = math.inf, *, rejects: bool = True
+        self,
+        requests_max: int,
+        timeout_s: float,
+        bytes_max: float = math.inf,
+        *,
+        rejects: bool = True,
+        thrashing: ThrashingDetector | None = None,
     ) -> None:
         self.rejects = rejects
         self.timeout_s = timeout_s
         self.passed_max_s = YIELD_SHARE * timeout_s if rejects else math.inf
-        self.thrashing = ThrashingDetector()
+        self.thrashing = thrashing or ThrashingDetector()
         self._requests_max = requests_max
         self._bytes_max = bytes_max
         self._bytes = 0

@@ -117,7 +117,7 @@ class RoutingDecision(NamedTuple):
     def reserve(self, at: Candidate, now: float, ttft_s: float, *, expires: bool = False) -> Reservation:
         """Count the request in an engine's GPU memory."""
         footprint = self.match.footprint(at.endpoint, self.request)
-        return at.endpoint.memory.reserve(footprint, now, ttft_s, sequences=self.prepared.sequences, expires=expires)
+        return at.endpoint.memory.reserve(footprint, now, ttft_s, expires=expires)
 
     def indexed_at(self, endpoint: Endpoint) -> bool:
         """Return whether the prefix index locates the whole prompt in an engine's layout."""

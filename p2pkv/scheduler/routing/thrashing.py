@@ -7,8 +7,9 @@ counts would mix all models of a node.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.routing.in_flight import sampled_lengths
@@ -22,8 +23,17 @@ HALF_LIFE_S: Final = 60.0
 """The age at which a request has half the weight of a new one."""
 GENERATION_S: Final = 600.0
 """A prefix is remembered for one to two such periods. A later return says nothing about the sessions open now."""
-GENERATION_KEYS_MAX: Final = 200_000
+GENERATION_KEYS_MAX: Final = 100_000
 POOLS_MAX: Final = 1_024
+
+
+class _Listing(NamedTuple):
+    """A prefix that the index has listed, and a node that held it."""
+
+    blocks: int
+    last_key: int
+    holder: int
+    holder_epoch: int | None
 
 
 @dataclass(slots=True)
@@ -49,12 +59,18 @@ class _Arrivals:
 
 
 class ThrashingDetector:
-    """Measures, for each pool of engines, how much of the arriving prompts has been evicted. Not thread-safe."""
+    """Measures, for each pool of engines, how much of the arriving prompts has been evicted. Not thread-safe.
 
-    def __init__(self) -> None:
+    Args:
+        epoch_of: returns a number that changes when a node restarts, or None if the node is not alive.
+    """
+
+    def __init__(self, epoch_of: Callable[[int], int | None] = lambda node: None) -> None:
+        self._epoch_of = epoch_of
         self._pools: dict[str, _Arrivals] = {}  # least recently used first
-        self._listed_keys: set[int] = set()
-        self._older_keys: set[int] = set()
+        # Each is stored under its last key at a sampled length, so that a lookup need not try all keys of a prompt.
+        self._listings: dict[int, _Listing] = {}
+        self._older_listings: dict[int, _Listing] = {}
         self._rotated_at = 0.0
 
     def on_arrival(self, pool: str, request: Request, match: PrefixMatch) -> int:
@@ -100,20 +116,33 @@ class ThrashingDetector:
         return arrivals
 
     def _evicted_tokens(self, request: Request, match: PrefixMatch) -> int:
-        """Return how much of a prompt the index has listed and lost, and remember its longest listed prefix."""
+        """Return how much of a prompt the index has listed and evicted, and remember its longest listed prefix."""
         self._rotate(request.now)
-        for blocks in reversed(sampled_lengths(match.reach, len(match.keys))):
+        listed_blocks = min(match.reach, len(match.keys))
+        for blocks in reversed(sampled_lengths(listed_blocks, len(match.keys))):
             key = match.keys[blocks - 1]
-            if blocks <= match.reach or key in self._listed_keys or key in self._older_keys:
-                self._listed_keys.add(key)
-                lost_tokens = max(0, blocks - match.reach) * match.block_tokens
+            if blocks <= listed_blocks:
+                last_key = match.keys[listed_blocks - 1]
+                self._listings[key] = _Listing(listed_blocks, last_key, match.holder, self._epoch_of(match.holder))
+                break
+            listing = self._listings.get(key) or self._older_listings.get(key)
+            if listing is not None and self._would_hit(listing, match):
+                self._listings[key] = listing
+                lost_tokens = (blocks - listed_blocks) * match.block_tokens
                 return min(lost_tokens, uncached_tokens(request, match))  # an engine may be computing them again
         return 0
 
+    def _would_hit(self, listing: _Listing, match: PrefixMatch) -> bool:
+        """Return whether only an eviction can explain that a prompt misses a prefix that was listed."""
+        if self._epoch_of(listing.holder) != listing.holder_epoch:
+            return False
+        is_continued = listing.blocks <= len(match.keys) and match.keys[listing.blocks - 1] == listing.last_key
+        return is_continued or not match.windows  # there may be no window or state where two prompts diverge
+
     def _rotate(self, now: float) -> None:
         age_s = now - self._rotated_at
-        if age_s < GENERATION_S and len(self._listed_keys) < GENERATION_KEYS_MAX:
+        if age_s < GENERATION_S and len(self._listings) < GENERATION_KEYS_MAX:
             return
-        self._older_keys = self._listed_keys if age_s < 2 * GENERATION_S else set()
-        self._listed_keys = set()
+        self._older_listings = self._listings if age_s < 2 * GENERATION_S else {}
+        self._listings = {}
         self._rotated_at = now

@@ -212,7 +212,9 @@ class RoutedRequest:
             chosen = await chooser.choose(body, headers, engines)
             self._waiting = WaitingPrompts(traffic, chosen.prepared.prompt, self._awaits_first_token)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
-            self._start(await self._within_queue_limit(chosen, selection) if limited else chosen)
+            if limited:
+                chosen = await self._within_queue_limit(chosen, selection, may_wait=not has_deadline)
+            self._start(chosen)
             return
         prepared = await chooser.prepare(body, headers, engines, may_wait=queue.rejects)
         self._waiting = WaitingPrompts(traffic, prepared.prompt, self._awaits_first_token)
@@ -347,12 +349,15 @@ class RoutedRequest:
         engines = self._chosen.engines
         return Transfer.BOOTSTRAP in engines.transfers and decoder.endpoint.needs_prefiller(bool(engines.prefillers))
 
-    async def _within_queue_limit(self, chosen: RoutingDecision, selection: EngineSelection) -> RoutingDecision:
+    async def _within_queue_limit(
+        self, chosen: RoutingDecision, selection: EngineSelection, *, may_wait: bool
+    ) -> RoutingDecision:
         limit_s = self._traffic.settings.queue_max_s
         if not limit_s:
             return chosen
-        if not within_limit(chosen, limit_s) and possibly_within_limit(chosen, limit_s):
-            await asyncio.sleep(CONFIRM_S)  # the metrics may predate a burst
+        is_unconfirmed = not within_limit(chosen, limit_s) and bool(possibly_within_limit(chosen, limit_s))
+        if is_unconfirmed and may_wait:
+            await asyncio.sleep(min(CONFIRM_S, limit_s))  # the metrics may predate a burst
             engines = selection.current()
             if not engines.decoders:
                 raise self._traffic.refuse(503, NO_ENGINE)

@@ -25,6 +25,7 @@ from p2pkv.scheduler.routing.prefetch import Prefetches
 from p2pkv.scheduler.routing.protection import Protections
 from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, ReleaseReason, RequestQueue
 from p2pkv.scheduler.routing.ranking import EngineRanker
+from p2pkv.scheduler.routing.thrashing import ThrashingDetector
 from p2pkv.scheduler.server.responses import StoredResponses
 from p2pkv.tracing.tracer import Tracer
 
@@ -84,11 +85,13 @@ class Traffic:
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
         self.queue: RequestQueue | None = None
+        thrashing = ThrashingDetector(observer.epoch_of)
         if settings.queue_size:
             held_bytes_max = BODIES * self.body_max / 2
-            self.queue = RequestQueue(settings.queue_size, settings.queue_max_s or TIMEOUT_S, held_bytes_max)
+            timeout_s = settings.queue_max_s or TIMEOUT_S
+            self.queue = RequestQueue(settings.queue_size, timeout_s, held_bytes_max, thrashing=thrashing)
         elif not settings.policy and not settings.queue_max_s:  # each of these says what to do about a busy engine
-            self.queue = RequestQueue(settings.requests_max, HOLD_S, rejects=False)
+            self.queue = RequestQueue(settings.requests_max, HOLD_S, rejects=False, thrashing=thrashing)
         objectives = (each.rpartition("=") for each in settings.priorities)
         self.priorities = {name.lower(): int(priority) for name, _, priority in objectives}
         self.tracer = Tracer()

@@ -132,9 +132,10 @@ def test_answers_and_recurrent_state_count_once_reported_but_not_for_a_new_reque
 
 def test_own_sequences_are_not_taken_for_other_routers_requests() -> None:
     engine = Engine()
-    engine.memory.reserve(Footprint(60_000), engine.now, 0.1, sequences=8)
+    engine.send(60_000)
     sent_at = engine.now
-    engine.scrape(61_000, running=8, times=2)
+    load = EngineLoad(running=8, kv_capacity_tokens=CAPACITY_TOKENS, kv_used_tokens=61_000)
+    engine.memory.on_metrics(load, sent_at + 1, extra_sequences=7)
     assert not engine.memory.has_passed(sent_at, overdue_at=sent_at)
     assert not engine.memory.may_fit(Footprint(60_000), in_pages_tokens=60_000)
 

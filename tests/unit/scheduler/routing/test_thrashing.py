@@ -1,5 +1,7 @@
 """When the router concludes that a model's sessions exceed the caches."""
 
+import pytest
+
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.routing import thrashing
 from p2pkv.scheduler.routing.predict import PrefixMatch
@@ -7,17 +9,19 @@ from p2pkv.scheduler.routing.thrashing import GENERATION_S, HALF_LIFE_S, Thrashi
 
 BLOCK_TOKENS = 64
 BLOCKS = 100
+HOLDER = 2
 
 
 class Sessions:
     def __init__(self):
-        self.detector = ThrashingDetector()
+        self.epochs = {HOLDER: 1}
+        self.detector = ThrashingDetector(self.epochs.get)
         self.now = 0.0
 
     def send(self, sessions, *, is_cached, pool="m", blocks=BLOCKS):
         for session in sessions:
             keys = range(session * 1_000, session * 1_000 + blocks)
-            match = PrefixMatch(blocks - 1 if is_cached else 0, keys, BLOCK_TOKENS, 0.0, {})
+            match = PrefixMatch(blocks - 1 if is_cached else 0, keys, BLOCK_TOKENS, 0.0, {}, HOLDER)
             self.detector.on_arrival(pool, Request(pool, blocks * BLOCK_TOKENS, now=self.now), match)
 
     def lose(self, sessions, pool="m"):
@@ -48,6 +52,26 @@ def test_prefix_that_is_evicted_while_its_request_waits_counts_once():
     sessions.send(range(10, 30), is_cached=True)
     assert sessions.detector.on_wait("m", request, match, evicted_tokens) == evicted_tokens
     assert not sessions.thrash
+
+
+@pytest.mark.parametrize("epoch", [None, 2], ids=["gone", "restarted"])
+def test_prefixes_of_a_lost_node_show_no_thrashing(epoch):
+    sessions = Sessions()
+    sessions.send(range(10), is_cached=True)
+    sessions.epochs[HOLDER] = epoch
+    sessions.send(range(10), is_cached=False)
+    assert not sessions.thrash
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_edited_turn_of_a_hybrid_model_shows_no_thrashing(is_edited):
+    detector = ThrashingDetector()
+    request = Request("m", BLOCKS * BLOCK_TOKENS)
+    hit = PrefixMatch(BLOCKS - 1, range(BLOCKS), BLOCK_TOKENS, 0.0, {}, windows=[(BLOCK_TOKENS, 1.0)])
+    detector.on_arrival("m", request, hit)
+    keys = [*range(BLOCKS - 2), -1, -2] if is_edited else hit.keys
+    detector.on_arrival("m", request, hit._replace(reach=0, keys=keys))
+    assert detector.is_thrashing("m") != is_edited
 
 
 def test_new_prompts_and_their_retries_show_no_thrashing():

@@ -55,6 +55,9 @@ class User:
     def batch(self):
         return self._call([self._new_prompt(500, 1_500) for _ in range(12)], 30, streams=False)
 
+    def small_batch(self):
+        return self._call([self._new_prompt(10, 30) for _ in range(32)], 1, streams=False)
+
     def retries(self):
         return self._call([self._new_prompt(8_000, 16_000)], 20, timeout_s=20.0)
 

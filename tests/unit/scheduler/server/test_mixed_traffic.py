@@ -35,6 +35,9 @@ MIXES = {
     "prefill backlog": with_second_model(
         Deployment(gpu_tokens=400_000), [Users(User.cached, 12, pause_s=2), Users(User.new, 32, pause_s=1)]
     ),
+    "many batches": with_second_model(
+        Deployment(), [Users(User.cached, 12, pause_s=1), Users(User.small_batch, 4, pause_s=0.3)]
+    ),
     "few sequences": with_second_model(
         Deployment(gpu_tokens=400_000, sequences_max=8), [Users(User.cached, 30, pause_s=1)]
     ),

@@ -39,6 +39,16 @@ async def test_burst_is_limited_once_the_metrics_show_it():
     assert await is_rejected(fleet)
 
 
+@pytest.mark.parametrize(("limit_s", "has_deadline"), [(0.2, False), (LIMIT_S, True)])
+@in_virtual_time
+async def test_wait_for_a_confirmation_exceeds_neither_the_limit_nor_a_gateways_deadline(limit_s, has_deadline):
+    fleet = Fleet(1, queue_max_s=limit_s)
+    fleet.engines[0].pace.begin(time.monotonic(), 60.0)
+    request = await fleet.send(new_prompt(4_000), has_deadline=has_deadline)
+    await asyncio.sleep(0.2)
+    assert request.engine is not None
+
+
 @in_virtual_time
 async def test_prompts_that_take_less_memory_than_counted_cause_no_rejection():
     """With sliding windows, the router's count is too high until the metrics have corrected it."""
