@@ -109,6 +109,7 @@ def test_request_is_held_until_the_first_engine_has_room(exits, cluster, kind, b
     held = send(exits, front.url)
     eventually(lambda: metric(router, "queue_memory_waits_total") == 2)
     assert [len(engine.asked) for engine in engines] == [1, 1]
+    assert total(scrape(router.url), "p2pkv_router_num_requests_waiting", model_name="m") == 1
 
     engines[1].holds = False
     running[1].close()
