@@ -9,6 +9,7 @@ import logging
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
@@ -63,6 +64,7 @@ class Backoff:
         self._errors = {False: 0, True: 0}
         self._until = {False: 0.0, True: 0.0}
         self._watched: dict[object, tuple[float, str, bool]] = {}
+        self.errors_by_operation = Counter[str]()
 
     def __bool__(self) -> bool:
         return time.monotonic() < self._until[False]
@@ -123,6 +125,7 @@ class Backoff:
         message = f"cannot {operation} {self._name}: {error}"
         with self._lock:
             self._errors[write] += 1
+            self.errors_by_operation[operation] += 1
             is_first = self._errors[write] == 1
             since, errors, _ = self._failure[write] or ErrorStreak(time.time(), 0, "")
             self._failure[write] = ErrorStreak(since, errors + 1, message)

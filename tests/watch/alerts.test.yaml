@@ -234,12 +234,17 @@ tests:
     input_series:
       - { series: 'p2pkv_shared_errors_total{instance="busy"}', values: "0+6x30" }
       - { series: 'p2pkv_shared_written_blocks_total{instance="busy"}', values: "0+60000x30" }
+      - { series: 'p2pkv_shared_eviction_errors_total{instance="busy"}', values: "1x30" }
+      - { series: 'p2pkv_shared_errors_total{instance="cannot delete"}', values: "0+1x30" }
+      - { series: 'p2pkv_shared_eviction_errors_total{instance="cannot delete"}', values: "0+1x30" }
+      - { series: 'p2pkv_shared_written_blocks_total{instance="cannot delete"}', values: "0+60000x30" }
       - { series: 'p2pkv_shared_errors_total{instance="not writable"}', values: "0+6x30" }
       - { series: 'p2pkv_shared_written_blocks_total{instance="not writable"}', values: "0x30" }
     promql_expr_test:
       - expr: group by (instance) (max_over_time(ALERTS{alertname="P2pkvSharedStorageFailing", alertstate="firing"}[1d]))
         eval_time: 30m
         exp_samples:
+          - { labels: '{instance="cannot delete"}', value: 1 }
           - { labels: '{instance="not writable"}', value: 1 }
 
   - name: unwritten blocks count unless their prompts never return

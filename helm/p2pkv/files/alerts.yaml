@@ -127,10 +127,14 @@ groups:
           runbook_url: docs/runbook.md#p2pkv-disk-failing
       - alert: P2pkvSharedStorageFailing
         # A busy object store fails a few requests in normal operation. If reads or writes keep failing, the agent stops writing.
+        # Listings and deletions are rare, so they count beside any number of writes.
         expr: |
           (
             increase(p2pkv_shared_errors_total[5m]) > 0
-              unless rate(p2pkv_shared_errors_total[5m]) < 0.001 * rate(p2pkv_shared_written_blocks_total[5m])
+              unless (
+                rate(p2pkv_shared_errors_total[5m]) < 0.001 * rate(p2pkv_shared_written_blocks_total[5m])
+                  unless increase(p2pkv_shared_eviction_errors_total[5m]) > 0
+              )
           ) or increase(p2pkv_shared_bad_blocks_total[5m]) > 0
         for: 10m
         labels: { severity: warning }

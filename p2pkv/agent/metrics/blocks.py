@@ -211,6 +211,9 @@ def shared(tier: SharedTier | None) -> Iterator[Metric]:
     if tier is not None and tier.read_only:  # the storage may refuse such a node's housekeeping
         errors = tier.store.backoff.health.read_errors
     yield counter("p2pkv_shared_errors", text, errors)
+    failed = {} if tier is None else tier.store.backoff.errors_by_operation
+    text = "Listings and deletions that failed in shared storage, so that objects may outlive their limits."
+    yield counter("p2pkv_shared_eviction_errors", text, failed.get("list", 0) + failed.get("delete from", 0))
     yield gauge("p2pkv_shared_waiting_blocks", "Blocks queued for or being written to shared storage.", waiting)
     text = "Blocks selected for shared storage that were evicted from memory before they were written."
     yield counter("p2pkv_shared_missed_blocks", text, missed)
