@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from p2pkv.agent.metrics import blocks as metrics
 from p2pkv.agent.tiers.shared_misses import RecentWrites
 from p2pkv.config import Shared
 from p2pkv.errors import Busy
@@ -156,6 +157,22 @@ async def test_failed_deletion_of_a_recent_write_is_retried(bucket, shared, star
         await call(node, "delete", blue[:2])
     bucket.refuse = lambda name: None
     await until(lambda: bucket.blocks() == {object_name(BLUE.namespace, blue[2])})
+
+
+@pytest.mark.parametrize("bucket", ["s3"], indirect=True)
+async def test_object_that_can_never_be_deleted_is_retried_ever_less_often(bucket, shared, start, monkeypatch):
+    monkeypatch.setattr("p2pkv.store.backoff.PAUSE_S", 0.0)
+    node = await start(shared=shared)
+    keys = await put_and_write(node, 1)
+    bucket.refuse = lambda name: bucket.denied
+    with pytest.raises(Busy):
+        await call(node, "delete", keys)
+    eraser = node.ops.eraser._shared
+    for _ in range(30):
+        eraser.tick()
+        await eraser._deleting.wait(PATIENCE_S)
+    [errors] = [each for each in metrics.shared(node.plane.tiers.blocks.shared) if "eviction_errors" in each.name]
+    assert 5 <= errors.samples[0].value <= 10
 
 
 @on_all

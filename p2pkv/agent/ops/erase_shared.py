@@ -33,6 +33,8 @@ CONFIRM_SILENCES: Final = 3
 """Failure detection timeouts that must pass between a write and the sync that confirms it. By then, this node has
 noticed a partition that began before the write.
 """
+RETRY_TICKS_MAX: Final = 60
+"""Longest interval between retries of a failed deletion. Failures in quick succession would pause all writes."""
 TRACKED_MAX: Final = 1 << 20
 """Number of this run's writes, and of its reads, that are tracked. Beyond it, this node may have written any object."""
 
@@ -61,6 +63,8 @@ class SharedEraser:
         self._queued: dict[Layout, _Pending] = {}
         self._started: dict[Layout, _Pending] = {}
         self._deleting = Tasks()
+        self._retry_ticks = 0  # the interval between retries, which doubles with each failure
+        self._idle_ticks = 0
         self._in_minority = self._contact.is_in_minority
         shared.watch(self._on_writing, partial(_track, self._read))
 
@@ -147,7 +151,7 @@ class SharedEraser:
 
     async def _delete_pending(self) -> None:
         has_failed = False
-        while self._has_pending and not has_failed:  # the tier reports an error, and the next tick retries
+        while self._has_pending and not has_failed:  # the tier reports an error, and a later tick retries
             if not self._started:
                 self._started, self._queued = self._queued, {}
             for layout, pending in list(self._started.items()):
@@ -155,6 +159,8 @@ class SharedEraser:
                     has_failed = True
                     self._queue(layout, pending)
                 del self._started[layout]
+        self._retry_ticks = min(max(1, 2 * self._retry_ticks), RETRY_TICKS_MAX) if has_failed else 0
+        self._idle_ticks = 0
         self._deletions.removals.report()
         self._shared.on_vanished()
 
@@ -204,7 +210,9 @@ class SharedEraser:
 
     def tick(self) -> None:
         """Retry failed deletions, and confirm writes. Called about once a second."""
-        self._start_deleting()
+        self._idle_ticks += 1
+        if self._idle_ticks >= self._retry_ticks:
+            self._start_deleting()
         self.record(self._applied)
         self._in_minority = self._contact.is_in_minority
         if self._writes:
