@@ -492,7 +492,7 @@ lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/b
 
 .PHONY: clean
 clean: ## remove build outputs and environments
-	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_ROUTERS) $(VENV_MOONCAKE) .venv-dynamo .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
+	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_AZURITE) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_ROUTERS) $(VENV_MOONCAKE) .venv-dynamo .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
 	  .hypothesis .import_linter_cache p2pkv/*.so p2pkv/index/*.so p2pkv/gossip/*.so
 	@find p2pkv tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
 
