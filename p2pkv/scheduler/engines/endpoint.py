@@ -239,9 +239,8 @@ class Endpoint:
         if not self.active and not self.expected and not self.pace.queue_s(now):
             return True  # other clients of the engine must not starve this router
         assigned = self.active + self.expected
-        if (
-            self.load.waiting
-        ):  # each sequence that the scrape did not see waits too, and each completed one frees a slot
+        if self.load.waiting:
+            # Each sequence that the scrape did not see waits too, and each completed request frees a slot.
             unseen_sequences = assigned - self._active_at_scrape + self._extra_sequences.since_scrape
             return self.load.waiting + unseen_sequences < WAITING_MAX
         return assigned - self._assigned_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2

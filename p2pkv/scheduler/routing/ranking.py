@@ -58,6 +58,7 @@ class PreparedRequest(NamedTuple):
         fallback: the reason that the request cannot be routed using the prefix index, or None.
         lease: what to retain or release once an engine has served the request, or None.
         retention_problem: why a retention time in the request was ignored, or "".
+        inputs: the number of its prompts. ``request`` and ``prompt`` describe only the first.
         sequences: the number of requests that an engine's metrics count for it.
     """
 
@@ -68,6 +69,7 @@ class PreparedRequest(NamedTuple):
     fallback: Fallback | None
     lease: LeaseRequest | None
     retention_problem: str = ""
+    inputs: int = 1
     sequences: int = 1
 
     def fitting(self, engines: Engines) -> Engines:
@@ -211,6 +213,7 @@ class EngineRanker:
             _fallback(body, prompt) if has_choice else None,
             lease,
             retention_problem,
+            body.inputs,
             body.sequences,
         )
 

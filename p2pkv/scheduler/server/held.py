@@ -208,7 +208,7 @@ class HeldRequest:
         return Attempt.PLACED
 
     def prefill_s(self) -> float:
-        """Return the time to compute the part of the prompt that is not cached anywhere."""
+        """Return the time to compute what is not cached anywhere. A batch's first prompt stands for the others."""
         if not (engines := self._engines()).decoders:
             return 0.0
         self._lookup = self._chooser.look_up(self._prepared, engines, time.monotonic())
@@ -216,7 +216,8 @@ class HeldRequest:
         queue = self._traffic.queue
         assert queue is not None
         self._evicted_tokens = queue.thrashing.on_wait(self._pool, request, match, self._evicted_tokens)
-        return uncached_tokens(request, match) * usual_token_s(engines.prefillers or engines.decoders)
+        tokens = uncached_tokens(request, match) * self._prepared.inputs
+        return tokens * usual_token_s(engines.prefillers or engines.decoders)
 
     def prefetch(self) -> None:
         """Have an agent load the prefix into memory, if part of it is only on a disk or in shared storage."""

@@ -24,19 +24,19 @@ GATEWAY_TIMEOUT_S = 30.0
 class Overloaded:
     """A router with default settings, whose engines each have a day of work."""
 
-    def __init__(self):
+    def __init__(self, **settings):
         cell = Cell()
         self.engines = cell.fleet.all
-        self.traffic = Traffic(cell.router, cell, cell.observer, Router(body_max="1MiB"))
+        self.traffic = Traffic(cell.router, cell, cell.observer, Router(body_max="1MiB", **settings))
         for each in self.engines:
             each.asked = True
             each.pace.begin(time.monotonic(), 86_400.0)
 
-    async def send(self, has_deadline=False, **fields):
+    async def send(self, has_deadline=False, tenant="", **fields):
         async def route():
             with RoutedRequest(self.traffic) as routed:
                 routed.add(json.dumps({"model": "m", "prompt": [1] * 2_000} | fields).encode())
-                await routed.choose(COMPLETIONS, {}, has_deadline=has_deadline)
+                await routed.choose(COMPLETIONS, {"tenant": tenant}, has_deadline=has_deadline)
 
         task = asyncio.create_task(route())
         await asyncio.sleep(1)
@@ -50,6 +50,19 @@ async def test_request_is_released_before_a_gateway_times_out():
         await (await fleet.send())
     assert 'p2pkv_router_queue_released_total{reason="timeout"} 1.0' in metrics.render(fleet.traffic)
     assert "overload" in dict(fleet.traffic.problems())
+
+
+@in_virtual_time
+async def test_tenant_is_charged_for_every_prompt_of_its_batches():
+    fleet = Overloaded(queue_size=100, tenant_header="tenant")
+    order = []
+    for tenant, prompt in [("batches", [[1] * 2_000] * 10)] * 2 + [("single", [1] * 2_000)] * 4:
+        task = await fleet.send(tenant=tenant, prompt=prompt)
+        task.add_done_callback(lambda _, tenant=tenant: order.append(tenant))
+    for engine in fleet.engines:
+        engine.pace.end(0, time.monotonic(), 0)
+    await asyncio.sleep(1)
+    assert order == ["batches", *["single"] * 4, "batches"]
 
 
 @in_virtual_time
