@@ -38,7 +38,7 @@ double used_at(const Block& block) { return block.used_at.load(std::memory_order
 // Try to free a slot of this size by expiring leases, evicting or planning moves. Returns false if nothing can be evicted.
 bool Store::make_room(SizeClass& size, double now, Moves* moves) {
     if (expire_locked(now) != 0) return true;  // this may have freed a deleted block's slot; if not, the caller retries
-    if (protections_.empty()) return evict_unprotected(size, now, moves);
+    if (protections_.empty()) return evict_unprotected(size, now, moves) || evict_exempt(size, now, moves);
     expire_protections(now);
     return evict_unprotected(size, now, moves) || evict_protected(size, now, moves);
 }
@@ -95,9 +95,6 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     }
     const bool own_has_returned = own != nullptr && Lru::in_returned_segment(*own);
     const bool are_exempt = own_has_returned ? returned_blocks_fit() : returned_blocks_nearly_fit();
-    // A slot size without any victim must get an extent, even if that costs exempt blocks.
-    const auto can_donate = [&](const auto& other) { return other.get() != &size && can_spare_extent(*other, size); };
-    const bool keeps_exempt = are_exempt && (own != nullptr || std::ranges::any_of(sizes_, can_donate));
     SizeClass* donor = nullptr;
     double coldest = 0;
     bool donor_queued = false;
@@ -106,7 +103,7 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     const auto marked = [&](Block& block) { return chances != 0 && take_direct_read(block, now) && chances-- != 0; };
     for (const auto& other : sizes_) {
         if (other.get() == &size) continue;
-        if (keeps_exempt && !can_spare_extent(*other, size)) continue;
+        if (are_exempt && !can_spare_extent(*other, size)) continue;
         const size_t before = chances;
         Block* victim = other->lru.victim([&](Block& block) { return stays(block) || marked(block); });
         if (victim == nullptr && chances != before) victim = other->lru.victim(stays);

@@ -42,6 +42,14 @@ Block* Store::victim_or_returned(SizeClass& size, Block* victim, bool are_exempt
     return victim == nullptr || is_older(*returned, *victim) ? returned : victim;
 }
 
+// Make room as LRU does, for a slot size that has no victim and gets no extent while the returned blocks are exempt.
+bool Store::evict_exempt(SizeClass& size, double now, Moves* moves) {
+    if (returned_bytes() == 0) return false;
+    ignore_exemption_ = true;
+    const std::unique_ptr<bool, void (*)(bool*)> reset(&ignore_exemption_, [](bool* flag) { *flag = false; });
+    return evict_unprotected(size, now, moves);
+}
+
 // Return whether a slot size can give up the room for a slot of `size` without losing a returned block.
 bool Store::can_spare_extent(const SizeClass& donor, const SizeClass& size) const {
     if (donor.lru.returned() == 0) return true;

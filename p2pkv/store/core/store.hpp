@@ -372,11 +372,13 @@ class Store {
 
     // ---- scan resistance
     uint64_t returned_bytes() const;
-    bool returned_blocks_fit() const { return returned_bytes() <= returned_share_.bytes(); }
+    uint64_t exempt_bytes() const { return ignore_exemption_ ? 0 : returned_share_.bytes(); }
+    bool returned_blocks_fit() const { return returned_bytes() <= exempt_bytes(); }
     // A slot size that is being written evicts its own excess. Other sizes allow for that, or they would trade extents.
-    bool returned_blocks_nearly_fit() const { return returned_bytes() <= returned_share_.bytes() + returned_share_.bytes() / 16; }
+    bool returned_blocks_nearly_fit() const { return returned_bytes() <= exempt_bytes() + exempt_bytes() / 16; }
     void set_returned(Block& block, double now);
     Block* victim_or_returned(SizeClass& size, Block* victim, bool are_exempt);
+    bool evict_exempt(SizeClass& size, double now, Moves* moves);
     bool can_spare_extent(const SizeClass& donor, const SizeClass& size) const;
     // A namespace's evictable blocks at the cold end of one segment. `complete` is false if the scan reached its limit.
     struct Candidates {
@@ -454,6 +456,7 @@ class Store {
     uint64_t unlisted_ = 0;
     bool ignore_leases_ = false;
     bool ignore_protections_ = false;  // only within `evict_protected`
+    bool ignore_exemption_ = false;    // only within `evict_exempt`
     mutable Protections protections_;  // a lookup caches its result
 };
 

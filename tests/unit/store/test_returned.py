@@ -1,0 +1,77 @@
+"""The metadata store of a disk with returned blocks, in the corners that ordinary traffic does not reach."""
+
+import itertools
+
+from p2pkv import _native
+from p2pkv.store.base import PAGE_BYTES, BlockRange, LeaseLimits
+
+EXTENT_PAGES = 8
+SMALL, MEDIUM, LARGE = 1, 2, 4
+"""Namespaces, each of which is also its block size in pages."""
+
+
+class Metadata:
+    """A store whose returned blocks start with half of it."""
+
+    def __init__(self, pages, share_max=0.75):
+        capacity_bytes = pages * PAGE_BYTES
+        limits = LeaseLimits()
+        self.core = _native.Store(
+            capacity_bytes=capacity_bytes,
+            extent_bytes=EXTENT_PAGES * PAGE_BYTES,
+            evict=True,
+            ttl_min_s=limits.ttl_min_s,
+            ttl_max_s=limits.ttl_max_s,
+            leases_max=limits.leases_max,
+            leases_per_holder_max=limits.leases_max,
+            bytes_per_holder_max=capacity_bytes,
+            pinned_bytes_max=capacity_bytes,
+        )
+        self.core.resist_scans(int(share_max * capacity_bytes))
+        for namespace in SMALL, MEDIUM, LARGE:
+            self.core.open(namespace, namespace * PAGE_BYTES, namespace * PAGE_BYTES)
+        self._clock = itertools.count(1000)
+
+    def now(self):
+        return next(self._clock)
+
+    def write(self, namespace, count, mover=None):
+        """Store new blocks, and return their keys."""
+        keys = [self.now().to_bytes(16) for _ in range(count)]
+        self.store(namespace, keys, mover)
+        return keys
+
+    def store(self, namespace, keys, mover=None):
+        for key in keys:
+            slots, _ = self.core.reserve_range(namespace, [key], self.now(), mover or self._move)
+            self.core.commit_range(slots, bytes(16), self.now())
+
+    def mark(self, namespace, keys):
+        self.core.mark_returned(namespace, keys, self.now())
+
+    def stored(self, namespace, keys):
+        return self.core.present(namespace, keys).count(1)
+
+    def _move(self, moves):
+        for block, slot in moves:
+            self.core.commit_move(block, slot)
+
+
+def test_exempt_blocks_make_room_if_all_others_are_retained():
+    disk = Metadata(64)
+    disk.mark(SMALL, disk.write(SMALL, 32))
+    disk.core.retain(MEDIUM, disk.write(MEDIUM, 16), True)
+    assert disk.stored(LARGE, disk.write(LARGE, 1)) == 1
+    assert disk.core.count(SMALL) == 32 - EXTENT_PAGES
+    disk.core.check_integrity()
+
+
+def test_exempt_blocks_make_room_if_they_cannot_be_moved():
+    disk = Metadata(64)
+    disk.mark(SMALL, disk.write(SMALL, 64)[::2])
+
+    def fail(moves):
+        disk.core.abort_range(BlockRange(slot for _, slot in moves))
+
+    assert disk.stored(LARGE, disk.write(LARGE, 1, fail)) == 1
+    disk.core.check_integrity()
