@@ -78,10 +78,10 @@ class Lru {
     static bool in_returned_segment(const Block& block) { return block.returned && !block.borrowed && !block.deferred; }
     size_t returned() const { return returned_; }
     Block* first_returned() const { return first_returned_; }
-    // Return the coldest block of the returned segment that is not held, or null.
+    // Return the first of the returned segment's `most` coldest blocks that is not held, or null.
     template <class Held>
-    Block* returned_victim(Held&& held) {
-        for (size_t n = returned_; n != 0; --n) {
+    Block* returned_victim(Held&& held, size_t most) {
+        for (size_t n = std::min(most, returned_); n != 0; --n) {
             if (!held(*first_returned_)) return first_returned_;
             move_to_hot_end(*first_returned_);
         }

@@ -9,6 +9,9 @@ namespace p2pkv::store {
 
 namespace {
 
+// How many held returned blocks an eviction passes if it has another victim. The whole segment may be retained.
+constexpr size_t kReturnedTried = 16;
+
 double used_at(const Block& block) { return block.used_at.load(std::memory_order_relaxed); }
 
 // On a tie, the returned block stays, because it may precede the other in a prompt.
@@ -37,7 +40,8 @@ void Store::set_returned(Block& block, double now) {
 Block* Store::victim_or_returned(SizeClass& size, Block* victim, bool are_exempt) {
     if (size.lru.returned() == 0) return victim;
     if (victim != nullptr && (victim->borrowed || are_exempt)) return victim;
-    Block* returned = size.lru.returned_victim([this](const Block& block) { return !evictable(block); });
+    const size_t most = victim == nullptr ? size.lru.returned() : kReturnedTried;
+    Block* returned = size.lru.returned_victim([this](const Block& block) { return !evictable(block); }, most);
     if (returned == nullptr) return victim;
     return victim == nullptr || is_older(*returned, *victim) ? returned : victim;
 }

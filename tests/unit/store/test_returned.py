@@ -75,3 +75,14 @@ def test_exempt_blocks_make_room_if_they_cannot_be_moved():
 
     assert disk.stored(LARGE, disk.write(LARGE, 1, fail)) == 1
     disk.core.check_integrity()
+
+
+def test_an_eviction_does_not_pass_all_retained_blocks():
+    disk = Metadata(2048, share_max=0)
+    retained = disk.write(SMALL, 1024)
+    disk.mark(SMALL, retained)
+    disk.core.retain(SMALL, retained, True)
+    disk.write(SMALL, 1024)
+    moves_before = disk.core.lru_moves(SMALL)
+    disk.write(SMALL, 100)
+    assert disk.core.lru_moves(SMALL) - moves_before < 100 * 32
