@@ -61,6 +61,7 @@ bool Slots::take(SlotSize& size, const BlockRef& block) {
     }
     if (extent->full()) remove(*extent);
     free_slot_bytes_ -= size.slot_bytes;
+    --size.free;
     block->generation = ++generation_;
     block->offset = extent->base + index * size.slot_bytes;
     return true;
@@ -77,6 +78,7 @@ void Slots::free(uint64_t offset) {
     extent->occupants[index].reset();
     extent->free.push_back(static_cast<uint32_t>(index));
     free_slot_bytes_ += slot_bytes;
+    ++extent->size->free;
     if (extent->free.size() == extent->occupants.size()) {
         unassign(*extent);
     } else if (!extent->partial) {
@@ -94,10 +96,8 @@ BlockRef Slots::occupant(const Block& block) const {
 }
 
 uint64_t Slots::free_slots(const SlotSize& size) const {
-    uint64_t slots = pool_units_ / size.units * (size.units * extent_bytes_ / size.slot_bytes);
-    for (const Extent* extent = size.last; extent != nullptr; extent = extent->before)
-        slots += extent->free.size() + extent->slots - extent->occupants.size();
-    return slots;
+    const uint64_t in_pool = pool_units_ / size.units * (size.units * extent_bytes_ / size.slot_bytes);
+    return in_pool + size.free;
 }
 
 // Allocate single units from the low end and longer runs from the high end, so small sizes do not fragment large ones.
@@ -136,6 +136,7 @@ Extent* Slots::assign_at(SlotSize& size, uint32_t unit, uint32_t units) {
     pool_units_ -= units;
     std::fill_n(by_unit_.begin() + unit, units, extent.get());
     free_slot_bytes_ += extent->slots * size.slot_bytes;
+    size.free += extent->slots;
     append(*extent);
     return (extents_[unit] = std::move(extent)).get();
 }
@@ -157,6 +158,7 @@ bool Slots::put_back(SlotSize& size, uint32_t unit, uint32_t units, const BlockR
     if (extent->occupants[index] != nullptr) return false;
     extent->occupants[index] = block;
     free_slot_bytes_ -= size.slot_bytes;
+    --size.free;
     generation_ = std::max(generation_, block->generation);
     return true;
 }
@@ -181,6 +183,7 @@ void Slots::unassign(Extent& extent) {
     pool_units_ += extent.units;
     std::fill_n(by_unit_.begin() + extent.unit, extent.units, nullptr);
     free_slot_bytes_ -= extent.slots * extent.size->slot_bytes;
+    extent.size->free -= extent.slots;
     extents_[extent.unit].reset();
 }
 
@@ -233,11 +236,15 @@ std::string Slots::problem() const {
         partial += extent->partial;
         unit += extent->units;
     }
-    for (const auto& size : sizes_)
+    for (const auto& size : sizes_) {
+        uint64_t free = 0;
         for (const Extent* extent = size->last; extent != nullptr; extent = extent->before) {
             if (!extent->partial || extent->size != size.get()) return "a full extent among those with free slots";
+            free += extent->free.size() + extent->slots - extent->occupants.size();
             ++found;
         }
+        if (free != size->free) return "a slot size's free slots do not add up";
+    }
     if (found != partial) return "a free slot cannot be found";
     if (pool != pool_units_) return "the pool does not add up";
     if (free_slot_bytes != free_slot_bytes_) return "free slots do not add up";

@@ -47,6 +47,7 @@ struct SlotSize {
     uint32_t units;
     uint32_t units_min;
     Extent* last = nullptr;  // the tail of that list, which allocations use first
+    uint64_t free = 0;       // the free slots in that list's extents
 };
 
 class Slots {
