@@ -2,6 +2,8 @@
 #include "records.hpp"
 
 #include <algorithm>
+#include <cmath>
+#include <limits>
 #include <ranges>
 #include <string>
 #include <tuple>
@@ -132,11 +134,13 @@ Store::Restored Store::restore(std::string_view records, double now) {
         events_.add(index::index_key(space->id, key), Tier::dram, space->id);
         ++out.blocks;
     }
+    // The journal has no times of use. Returned blocks count as older, so that those beyond their share go first.
+    const double just_before = std::nextafter(now, -std::numeric_limits<double>::infinity());
     for (const Record* record : valid | std::views::reverse) {
         const Space* space = record->returned ? find(record->space) : nullptr;
         if (space == nullptr || record->key_bytes < kKeyBytesMin) continue;
         Block* block = find_live(*space, {record->key, record->key_bytes});
-        if (block != nullptr && !block->returned) set_returned(*block, now);
+        if (block != nullptr && !block->returned) set_returned(*block, just_before);
     }
     slots_.settle();
     return out;

@@ -86,3 +86,16 @@ def test_an_eviction_does_not_pass_all_retained_blocks():
     moves_before = disk.core.lru_moves(SMALL)
     disk.write(SMALL, 100)
     assert disk.core.lru_moves(SMALL) - moves_before < 100 * 32
+
+
+def test_after_a_restart_ended_chats_beyond_the_share_go_before_first_turns():
+    disk = Metadata(64)
+    ended = disk.write(SMALL, 56)
+    disk.mark(SMALL, ended)
+    first_turns = disk.write(SMALL, 8)
+    restarted = Metadata(64)
+    restarted.core.restore(disk.core.records(), 0)
+    restarted.store(SMALL, [bytes([number]) * 16 for number in range(16)])
+    assert restarted.stored(SMALL, first_turns) == 8
+    assert restarted.stored(SMALL, ended[16:]) == 40
+    restarted.core.check_integrity()
