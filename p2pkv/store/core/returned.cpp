@@ -66,15 +66,15 @@ bool Store::can_spare_extent(const SizeClass& donor, const SizeClass& size) cons
 // The result ends where a list that the rule needs is used up, unless that list is complete.
 Blocks Store::merge_victims(const Space& space, const Candidates& others, const Candidates& returned, size_t most) {
     const double share = static_cast<double>(returned_share_.bytes()) / static_cast<double>(options_.capacity_bytes);
-    const size_t remaining = space.listed.size() - std::min(most, space.listed.size());
-    const auto exempt_blocks = static_cast<size_t>(share * static_cast<double>(remaining));
     Blocks out;
     auto next_other = others.blocks.begin();
     auto next_returned = returned.blocks.begin();
     for (size_t returned_left = space.returned; out.size() < most;) {
         const bool has_other = next_other != others.blocks.end();
         const bool has_returned = next_returned != returned.blocks.end();
-        const bool exceeds_share = returned_left > exempt_blocks;
+        // Independent of `most`, because the caller may remove only the first victims.
+        const size_t remaining = space.listed.size() - out.size();
+        const bool exceeds_share = static_cast<double>(returned_left) > share * static_cast<double>(remaining);
         if (!has_other && (!others.complete || !has_returned)) break;
         if (!has_returned && !returned.complete && exceeds_share) break;
         const bool returned_is_older = has_returned && (!has_other || is_older(**next_returned, **next_other));
@@ -91,7 +91,7 @@ void Store::remember_victim(const Block& block, bool spares_older) {
     if (!returned_share_.enabled() || block.borrowed) return;
     const Victim victim = block.returned ? Victim::returned : spares_older ? Victim::displaced : Victim::oldest;
     const uint64_t key = index::index_key(block.space_id, block.key());
-    returned_share_.on_evicted(key, block.home->size.slots.slot_bytes, used_at(block), victim);
+    returned_share_.on_selected(key, block.home->size.slots.slot_bytes, used_at(block), victim);
 }
 
 // Return when the coldest returned block of any slot size was used, or infinity if there is none.

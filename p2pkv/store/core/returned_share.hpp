@@ -26,10 +26,11 @@ class ReturnedShare {
         displaced,  // has not returned, and was evicted instead of an older, exempt block
         returned,
     };
-    void on_evicted(uint64_t key, uint64_t slot_bytes, double used_at, Victim victim) {
-        evicted_bytes_ += slot_bytes;
+    // Remember a victim. A quota selects more victims than it removes, so only `on_removed` ages the entries.
+    void on_selected(uint64_t key, uint64_t slot_bytes, double used_at, Victim victim) {
         if (victim != Victim::oldest && is_sampled(key, slot_bytes)) entry_of(key) = {key, evicted_bytes_, used_at, victim};
     }
+    void on_removed(uint64_t slot_bytes) { evicted_bytes_ += slot_bytes; }
 
     // Adapt the share if the block was evicted recently. The last two arguments describe all returned blocks.
     void on_stored(uint64_t key, uint64_t slot_bytes, uint64_t returned_bytes, double oldest_returned_at) {

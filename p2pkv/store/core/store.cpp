@@ -501,6 +501,7 @@ bool Store::take_direct_read(Block& block, double now) {
 // Unlist a live block and free its slot, now or when the last lease on it ends.
 void Store::unlist(Block& block) {
     events_.add(index::index_key(block.space_id, block.key()), Tier::gone, block.space_id);
+    if (!block.borrowed) returned_share_.on_removed(block.home->size.slots.slot_bytes);
     unlist_quietly(block);
 }
 

@@ -17,6 +17,8 @@ from p2pkv.types import Layout, Tier
 
 DISK_BLOCKS = 2048
 PROMPT_BLOCKS = 16
+QUOTA_DISKS = 8
+"""A quota asks each disk for as many victims as it needs from all of them."""
 CHATS = Layout(model="chats", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=4096)
 
 
@@ -197,7 +199,8 @@ class SimulatedDisk:
         self.core.touch(namespace, prompt.hashes, next(self._clock))
         if self.quota_blocks is not None:
             excess = max(0, self.core.count(namespace) - self.quota_blocks)
-            self.core.delete_range(namespace, self.core.evictable(namespace, excess).hashes())
+            candidates = self.core.evictable(namespace, QUOTA_DISKS * excess).hashes()
+            self.core.delete_range(namespace, candidates[:excess])
         self._publish()
         return hit
 
