@@ -69,6 +69,8 @@ from p2pkv.types import Layout
 log = logging.getLogger(__name__)
 
 POSITION_BYTES_MAX: Final = 4 << 20
+UNJOURNALED_MARKS_BYTES_MAX: Final = 16 << 20
+"""Limit for the marks that wait for the journal. Further ones are saved by its next compaction."""
 LEASE_S_MAX: Final = 600.0
 PROBE_BLOCKS: Final = 8
 PROBE_CANDIDATES: Final = 256
@@ -108,8 +110,10 @@ class DiskStore:
         self.startup_loss: StartupLoss | None = None
         self.position = b""
         """The encoded position in the deletion log that was read or saved last."""
-        self._unjournaled = deque[bytes]()  # the records of deleted and returned blocks
+        self._unjournaled = deque[bytes]()  # the records of deleted blocks
         self._unjournaled_lock = threading.Lock()
+        self._unjournaled_marks = bytearray()  # the records of returned blocks
+        self._marks_lock = threading.Lock()  # never held during I/O
         self._lock_fd = lock_fd
         limits = LeaseLimits(ttl_max_s=LEASE_S_MAX)
         blocks_bytes = block_file_bytes(capacity_bytes)
@@ -327,8 +331,9 @@ class DiskStore:
     def mark_returned(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Mark blocks of a prompt that was requested again, without I/O. :meth:`update_journal` saves the marks."""
         records = self._core.mark_returned(namespace, keys, time.monotonic())
-        if records:
-            self._unjournaled.append(records)
+        with self._marks_lock:
+            if len(self._unjournaled_marks) < UNJOURNALED_MARKS_BYTES_MAX:
+                self._unjournaled_marks += records
 
     def resist_scans(self, share_max: float) -> None:
         """Let returned blocks outlast newer ones, in up to this fraction of the disk. See docs/eviction.md."""
@@ -485,27 +490,36 @@ class DiskStore:
         """Sync the journal, and then save a position in the deletion log. Raises OSError."""
         if not is_at(self._lock_fd, self.directory / LOCK):
             raise OSError("the directory was unmounted or deleted")
-        self._journal_pending()
+        self._journal_deletions()
         with self._compaction_lock:
             self._journal.sync()
             replace_file(self.directory / POSITION, position, sync=os.fdatasync, mode=0o600)
             self.position = position
 
-    def _journal_pending(self) -> None:
+    def _journal_deletions(self) -> None:
         with self._unjournaled_lock:
             while self._unjournaled:
                 self._journal.file.append(self._unjournaled[0])
                 self._unjournaled.popleft()
 
+    def _journal_marks(self) -> None:
+        """Append the marks without any retry, because they affect only the eviction order after a restart."""
+        with self._marks_lock:
+            records = bytes(self._unjournaled_marks)
+            self._unjournaled_marks.clear()
+        if records:
+            self._journal.file.append(records)
+
     @property
     def has_unjournaled_records(self) -> bool:
         """Whether :meth:`update_journal` has records to write."""
-        return bool(self._unjournaled)
+        return bool(self._unjournaled or self._unjournaled_marks)
 
     def update_journal(self) -> None:
         """Journal the deletions and marks, and compact the journal if it is too large. Errors are only recorded."""
         try:
-            self._journal_pending()
+            self._journal_deletions()
+            self._journal_marks()
         except OSError as error:
             self.backoff.record_failure("write the journal of", error, write=True)
         else:
@@ -528,7 +542,8 @@ class DiskStore:
         """Save the metadata and unlock the directory. No thread may be reading or writing."""
         try:
             if is_at(self._lock_fd, self.directory / LOCK):  # otherwise it is unmounted, or another agent's
-                self._journal_pending()
+                self._journal_deletions()
+                self._journal_marks()
                 self._layouts.save(blocks := self._core.stats()["blocks_live"])
                 if blocks <= ORDERED_BLOCKS_MAX:
                     self._journal.begin(lambda: records_in_eviction_order(self._core, self.layouts()))

@@ -463,3 +463,16 @@ def test_a_late_mark_does_not_restore_a_deleted_block(tmp_path, layout, key):
     disk.rewrite_journal()
     disk.update_journal()
     assert reopened(tmp_path, 8 * MIB).restored_blocks == 0
+
+
+def test_marks_neither_pile_up_nor_precede_deletions(tmp_path, layout, key, monkeypatch):
+    monkeypatch.setattr("p2pkv.store.disk.UNJOURNALED_MARKS_BYTES_MAX", 4 * RECORD_BYTES)
+    ours = layout(SIZE)
+    with closing(DiskStore.open(tmp_path, 8 * MIB)) as disk:
+        assert disk.register(ours)
+        for i in range(20):
+            assert put(disk, ours.namespace, key(i), content(i))
+            disk.mark_returned(ours.namespace, [key(i)])
+        disk.delete(ours.namespace, [key(0)])
+        kinds = journal_of(tmp_path).read_bytes()[44::RECORD_BYTES]
+        assert list(kinds) == [1] * 20 + [2] + [3] * 4
