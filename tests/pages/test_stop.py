@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pkv.connectors.pages import expiry, pool, save_wait, worker
-from p2pkv.wire.pages import STOP_SAVES
+from p2pkv.errors import Busy
+from p2pkv.wire.pages import STOP_SAVES, FinishSaves
 from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, eventually, in_arena
 from tests.cluster.blocks import new_keys
@@ -104,6 +105,22 @@ def test_worker_that_stops_alone_waits_for_all_saves(agent, engine):
     assert stored(agent, keys) == PROMPT_BLOCKS
 
 
+def test_full_connection_does_not_end_the_wait(agent, engine, monkeypatch):
+    [keys] = fill(engine, 1)
+    connection = engine.workers[1]._agent.connection
+    submit = connection.submit
+    refusals = [Busy("too many requests are in flight")]
+
+    def submit_unless_full(message, on_answer):
+        if isinstance(message, FinishSaves) and refusals:
+            raise refusals.pop()
+        return submit(message, on_answer)
+
+    monkeypatch.setattr(connection, "submit", submit_unless_full)
+    engine.workers[1].finish_saves()
+    assert stored(agent, keys) == PROMPT_BLOCKS
+
+
 @pytest.mark.parametrize("is_agent_old", [False, True])
 def test_finish_outlasts_the_timeout_of_a_report(agent, engine, monkeypatch, is_agent_old):
     if is_agent_old:
@@ -152,19 +169,22 @@ def test_close_waits_only_briefly_for_a_hung_agent(agent, engine, monkeypatch):
 
 def test_dead_worker_ends_the_wait(agent, engine, monkeypatch):
     monkeypatch.setattr(pool, "STOP_S", FOREVER_MS / 1000)
-    monkeypatch.setattr(save_wait.SaveWait, "until_finished", None)
     fill(engine, 1)
-    engine.workers[0].close()
-    engine.pool.finish_saves(has_lost_workers=lambda: True)
+    released = hold_copies(engine, monkeypatch)
+    checks = []
+    engine.pool.finish_saves(has_lost_workers=lambda: checks.append("lost") or True)
+    released.set()
+    assert checks == ["lost"]
 
 
-@pytest.mark.long
 def test_agent_ends_the_wait_for_a_stuck_worker(agent, engine, monkeypatch, caplog):
     monkeypatch.setattr(pool, "STOP_S", FOREVER_MS / 1000)
-    fill(engine, 1)
+    monkeypatch.setattr(expiry, "UPDATE_PAGES_MAX", 1)  # as in a large pool, many reports time out in turn
+    fill(engine, 8)
     engine.workers[0].close()
     engine.pool.finish_saves()
     assert "did not finish saving" in caplog.text
+    assert not engine.pool._has_reported_all()
 
 
 def test_stop_that_is_cut_short_counts_its_losses(agent, engine):

@@ -273,11 +273,14 @@ class PoolPublisher:
             return
         self._has_finished_saves = True
         wait = SaveWait(connection, STOP_S, has_lost_workers)
-        if not wait.until(self._has_reported_all):
+        can_ask_agent = STOP_SAVES in connection.ready.features
+        # Only the agent notices a stuck worker, behind which thousands of reports would time out in turn.
+        has_stalled = self.is_reporting and can_ask_agent and not wait.until_finished()
+        if has_stalled or not wait.until(self._has_reported_all):
             _warn_of_unsaved(wait)
-        elif not (self.is_reporting and STOP_SAVES in connection.ready.features):
+        elif not (self.is_reporting and can_ask_agent):
             self.flush(has_lost_workers)
-        elif not wait.until_finished():  # the response to a report may be a timeout
+        elif not wait.until_finished():  # the agent may have learned of the last pages only after its first response
             _warn_of_unsaved(wait)
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from p2pkv.client.connection import Connection
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import Busy, P2PKVError
 from p2pkv.wire.engine import Ok
 from p2pkv.wire.pages import FinishSaves
 
@@ -54,7 +54,14 @@ class SaveWait:
     def until_finished(self) -> bool:
         """Send FINISH_SAVES, and return whether the agent has confirmed it."""
         responses: list[object] = []
+
+        def try_to_send() -> bool:
+            try:
+                self._connection.submit(FinishSaves(), responses.append)
+            except Busy:  # reports or loads have filled the connection
+                return False
+            return True
+
         with contextlib.suppress(P2PKVError):
-            self._connection.submit(FinishSaves(), responses.append)
-            return self.until(lambda: responses) and isinstance(responses[0], Ok)
+            return self.until(try_to_send) and self.until(lambda: responses) and isinstance(responses[0], Ok)
         return False
