@@ -4,6 +4,7 @@
 // block's generation in a shadow word per page, which reveals two writers in one slot or a write under a lease. At the
 // end, the test checks the store's consistency, and that replaying the events yields the stored blocks.
 // The first store has no slot table. Each later one adopts its predecessor's, and verifies its blocks concurrently.
+// The last one is a disk's: it has returned, retained and retired blocks, moves them, and is restored from its records.
 //
 // Arguments: seed, rounds per thread, and "hold" or "ignore" (leases). Exits with 0, or prints the failure.
 #include <sys/mman.h>
@@ -21,7 +22,8 @@ namespace {
 using namespace p2pkv::store;
 
 constexpr unsigned kThreads = 4;
-constexpr uint32_t kRuns = 20;
+constexpr uint32_t kRuns = 21;
+constexpr uint32_t kDiskRun = kRuns - 1;
 constexpr uint64_t kPagesOfArena = 60;
 constexpr uint64_t kPagesOfExtent = 6;
 constexpr uint64_t kWriting = uint64_t{1} << 63;
@@ -61,6 +63,7 @@ struct Report {
     uint64_t puts = 0;
     uint64_t leases = 0;   // leases that were still valid when released
     uint64_t refused = 0;  // reservations that returned exists, busy or no_space
+    uint64_t moves = 0;    // blocks that were copied to another slot
     std::string problem;   // the first failure, if any
 };
 
@@ -68,6 +71,7 @@ struct Shared {
     Store& store;
     const std::vector<uint64_t>& spaces;
     Pages& pages;
+    const bool is_disk;
     std::atomic<uint64_t> clock{0};
 };
 
@@ -92,6 +96,7 @@ class Worker {
     }
 
     void step() {
+        if (shared_.is_disk) step_of_disk();
         const uint64_t dice = draw(100);
         if (dice < 5)
             put_range();
@@ -105,6 +110,44 @@ class Worker {
             store_.expire(now());
         else
             clear();
+    }
+
+    void step_of_disk() {
+        const std::string names[] = {key(), key(), key()};
+        const std::vector<std::string_view> keys(std::begin(names), std::end(names));
+        const uint64_t id = space();
+        const uint64_t dice = draw(100);
+        if (dice < 30) {
+            store_.mark_returned(id, keys, now());
+        } else if (dice < 40) {
+            store_.touch(id, keys, now());
+        } else if (dice < 50) {
+            store_.retain(id, keys, draw(8) == 0);
+        } else if (dice < 52) {
+            store_.set_retired(id, draw(8) == 0);
+        } else if (dice < 57) {
+            store_.spare(id, keys, true);
+        } else if (dice < 60) {
+            for (const BlockRef& victim : store_.evictable_range(id, 2).blocks) store_.erase(id, victim->key());
+        } else if (dice < 61) {
+            store_.records();
+        } else if (dice < 63) {
+            if (std::string problem = store_.problem(); !problem.empty()) report.problem = std::move(problem);
+        } else if (dice < 90) {
+            put_range();
+        }
+    }
+
+    void move_all(const Moves& moves) {
+        for (const Move& move : moves) {
+            if (!shared_.pages.begin_write(*move.to)) report.problem = "two writers in one slot";
+            shared_.pages.end_write(*move.to);
+            if (draw(20) == 0) {
+                store_.abort(move.to);
+            } else {
+                report.moves += store_.commit_move(*move.from, *move.to);
+            }
+        }
     }
 
     void put() {
@@ -134,7 +177,8 @@ class Worker {
     void put_range() {
         const std::string names[] = {key(), key(), key()};
         const std::string_view keys[] = {names[0], names[1], names[2]};
-        const Blocks slots = store_.reserve_range(space(), keys, now()).slots.blocks;
+        const Mover mover = [this](const Moves& moves) { move_all(moves); };
+        const Blocks slots = store_.reserve_range(space(), keys, now(), mover).slots.blocks;
         for (const BlockRef& block : slots) {
             if (block == nullptr) continue;
             if (!shared_.pages.begin_write(*block)) report.problem = "two writers in one slot";
@@ -192,6 +236,15 @@ std::string replay(const Events& events, const Store& store) {
     return keys.size() == here.size() ? std::string() : "a removed block has no event";
 }
 
+// Restore another store from a disk's records, and compare the two.
+std::string restore(const Store& store, const Options& options, const std::vector<uint64_t>& spaces) {
+    Store restored(options);
+    for (const uint64_t pages : spaces) restored.open(pages, pages * kPageBytes, pages * kPageBytes);
+    const std::string records = store.records();
+    if (restored.restore(records, 0).blocks != store.stats().blocks_live) return "a block was not restored";
+    return restored.problem();
+}
+
 // Stress one store, and add the results to `all`.
 void stress(uint32_t run, int table_fd, Pages& arena, uint64_t seed, uint64_t rounds, bool ignore_leases, Report& all) {
     Options options;
@@ -204,9 +257,11 @@ void stress(uint32_t run, int table_fd, Pages& arena, uint64_t seed, uint64_t ro
     const std::vector<uint64_t> spaces{1, 2, 5};
     for (const uint64_t pages : spaces) store.open(pages, pages * kPageBytes, pages * kPageBytes);
 
-    const auto fences = run == 0 ? std::vector<uint32_t>() : store.adopt(table_fd, run, false, 0).fences;
+    const bool is_disk = run == kDiskRun;
+    if (is_disk) store.resist_scans(options.capacity_bytes * 3 / 4);
+    const auto fences = run == 0 || is_disk ? std::vector<uint32_t>() : store.adopt(table_fd, run, false, 0).fences;
 
-    Shared shared{store, spaces, arena};
+    Shared shared{store, spaces, arena, is_disk};
     std::vector<std::unique_ptr<Worker>> workers;
     std::vector<std::thread> running;
     std::atomic<unsigned> left{kThreads};
@@ -238,11 +293,13 @@ void stress(uint32_t run, int table_fd, Pages& arena, uint64_t seed, uint64_t ro
         all.puts += worker->report.puts;
         all.leases += worker->report.leases;
         all.refused += worker->report.refused;
+        all.moves += worker->report.moves;
         if (all.problem.empty()) all.problem = worker->report.problem;
     }
     if (all.problem.empty()) all.problem = store.problem();
     if (all.problem.empty()) all.problem = replay(events, store);
     if (all.problem.empty() && store.corrupt_blocks() != 0) all.problem = "an adopted block's slot changed";
+    if (all.problem.empty() && is_disk) all.problem = restore(store, options, spaces);
 
     // Leave leases and reservations for the next store to fence.
     for (const uint64_t space : spaces) {
@@ -260,8 +317,11 @@ int main(int argc, char** argv) {
     const int table_fd = memfd_create("slots", 0);
     Pages arena(kPagesOfArena * kPageBytes);
     Report all;
-    for (uint32_t run = 0; run < kRuns && all.problem.empty(); ++run)
-        stress(run, table_fd, arena, seed * kRuns + run, run == 0 ? rounds : rounds / kRuns, std::string(argv[3]) == "ignore", all);
+    for (uint32_t run = 0; run < kRuns && all.problem.empty(); ++run) {
+        const uint64_t run_rounds = run == 0 || run == kDiskRun ? rounds : rounds / kRuns;
+        stress(run, table_fd, arena, seed * kRuns + run, run_rounds, std::string(argv[3]) == "ignore", all);
+    }
+    if (all.problem.empty() && all.moves == 0) all.problem = "no block was moved";
     if (all.problem.empty() && std::min({all.puts, all.leases, all.refused}) < rounds / 4) all.problem = "too little was done";
     std::fprintf(stderr, "%s", all.problem.c_str());
     return all.problem.empty() ? 0 : 1;
