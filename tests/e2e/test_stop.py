@@ -10,12 +10,15 @@ import json
 import os
 import re
 import signal
+import socket
+import urllib.parse
 import urllib.request
 
 import pytest
 
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.engine import API_SERVER
 from p2pkv.launch.model import make_model
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
@@ -118,6 +121,15 @@ class Node:
             response.readline()
             yield
 
+    @contextlib.contextmanager
+    def stalled_upload(self):
+        address = urllib.parse.urlsplit(self.replica.url)
+        headers = ["Host: test", "Content-Type: application/json", "Content-Length: 2", "Expect: 100-continue"]
+        with socket.create_connection((address.hostname, address.port), PATIENCE_S) as client:
+            client.sendall("\r\n".join(["POST /v1/completions HTTP/1.1", *headers, "", ""]).encode())
+            assert b"100 Continue" in client.recv(1_024)
+            yield
+
 
 @pytest.fixture(params=["oldest", "newest"])
 def start(request, vllm_python, tmp_path):
@@ -145,6 +157,24 @@ def test_saves_do_not_wait_for_the_drain(start, delay):
         log = node.child.log.read_text()
         assert "EngineCore: start mode=drain" in log
         assert "EngineCore: request processing complete" not in log
+        node.child.kill()  # as at the end of the timeout
+    node.assert_prompts_outlived_engine()
+
+
+def test_saves_do_not_wait_for_several_api_servers_to_exit(start, monkeypatch):
+    start_child = Cluster._start
+
+    def start_two_servers(cluster, name, command, *arguments):
+        at = command.index(API_SERVER)
+        serve = ["vllm.entrypoints.cli.main", "serve", command[at + 2], "--api-server-count=2"]
+        return start_child(cluster, name, [*command[:at], *serve, *command[at + 3 :]], *arguments)
+
+    monkeypatch.setattr(Cluster, "_start", start_two_servers)
+    node = start(has_worker_process=False, timeout_s=600)
+    with node.stalled_upload():
+        node.child.process.terminate()
+        eventually(node.has_saved_enough, 30)
+        assert "EngineCore: trigger received" not in node.child.log.read_text()
         node.child.kill()  # as at the end of the timeout
     node.assert_prompts_outlived_engine()
 

@@ -289,7 +289,10 @@ TABLE: Final = (
     ),
     Reliance(
         "pass a front end's stop signal on to its engine cores; otherwise their saves begin later",
-        [Names("v1.engine.core_client:MPClient", "_finalizer")],
+        [
+            Names("v1.engine.core_client:MPClient", "_finalizer"),
+            Names("v1.engine.core_client:BackgroundResources", "engine_manager"),
+        ],
         check=NO_GUARD,
         upstream="Let a front end tell connectors that it has begun to drain.",
         only="paged",
