@@ -12,7 +12,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -29,10 +29,6 @@ DURATION_WEIGHT: Final = 0.05
 """Weight of the latest request in the moving average of the requests' durations."""
 SCALE_MIN: Final = 0.05
 """The least memory that a prompt is assumed to take, as a share of its length."""
-PASSES_MAX: Final = 6
-"""Number of later requests that may take an engine's memory while an earlier one waits for room. Until then, waiting
-for the first engine with room keeps more of all engines' memory in use.
-"""
 FIRST_DURATION_S: Final = 10.0
 """The assumed duration of a request until one has ended."""
 
@@ -69,14 +65,14 @@ class GpuMemory:
 
     Attributes:
         capacity_tokens: the size of the KV cache, or 0 if it is unknown. Every request then fits.
+        admitted_at: the last time at which the engine may have taken a request of any client.
         duration_s: the average time for which a request holds its pages, or 0 until one has ended.
     """
 
     def __init__(self) -> None:
         self.capacity_tokens = 0.0
+        self.admitted_at = -math.inf
         self.duration_s = 0.0
-        # The last times at which the engine may have taken a request of any client.
-        self._admitted_at = deque([-math.inf] * PASSES_MAX, maxlen=PASSES_MAX)
         self._last_started_at = -math.inf
         self._reservations: dict[Reservation, None] = {}  # oldest first
         self._references: Counter[int] = Counter()
@@ -124,10 +120,6 @@ class GpuMemory:
             return False
         return not self.lacking_tokens(Footprint(max(0, footprint.tokens - in_pages_tokens)))
 
-    def has_passed(self, first_in_line_at: float, overdue_at: float) -> bool:
-        """Return whether the engine has taken ``PASSES_MAX`` requests since the first time, or one since the second."""
-        return self._admitted_at[0] >= first_in_line_at or self._admitted_at[-1] > overdue_at
-
     def wait_s(self, footprint: Footprint, now: float) -> float:
         """Return the predicted time until a request fits. Answers have unknown lengths, so each running request is
         assumed to be equally likely to end at any moment.
@@ -171,7 +163,7 @@ class GpuMemory:
         self._start_fitting(now)
         self._peak_tokens = max(self._peak_tokens, self._own_tokens)
         self._peak_requests = max(self._peak_requests, len(self._reservations))
-        self._admitted_at.append(now)
+        self.admitted_at = now
         return reservation
 
     def release(self, reservation: Reservation, now: float, *, served: bool) -> None:
@@ -234,7 +226,7 @@ class GpuMemory:
         self._reported_tokens = load.kv_used_tokens
         self._foreign_requests = max(0.0, load.running + load.waiting - self._peak_requests - extra_sequences)
         if self._foreign_requests:  # an unchanged count does not show that they are the same requests
-            self._admitted_at.append(now)
+            self.admitted_at = now
         if self.capacity_tokens:
             self._calibrate(load)
             self._correction_tokens = self._correction(load)

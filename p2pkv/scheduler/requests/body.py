@@ -161,7 +161,7 @@ class RequestBody:
             parsed.
         batch: the byte ranges of a batch's first ``BATCH_MAX + 1`` prompts. Empty for other requests.
         longest_bytes: the size in bytes of the request's longest input, which must fit in an engine's context length.
-        inputs: the number of its prompts, or of its texts to embed or score.
+        batch_factor: the size of all its prompts, as a multiple of the first one's.
         sequences: the number of requests that an engine's metrics count for it, one for each sample of each input.
     """
 
@@ -178,8 +178,12 @@ class RequestBody:
             self.batch = _items(text, self.json.spans[self.prompt.field], BATCH_MAX + 1)
         sizes_by_field = self._input_sizes()
         self.longest_bytes = max(map(max, sizes_by_field), default=0)
-        self.inputs = max(map(len, sizes_by_field), default=1)  # a reranker pairs one query with each document
-        self.sequences = min(self.inputs * self._samples(), SEQUENCES_MAX)
+        inputs = max(map(len, sizes_by_field), default=1)  # a reranker pairs one query with each document
+        self.sequences = min(inputs * self._samples(), SEQUENCES_MAX)
+        self.batch_factor = 1.0
+        if self.batch:
+            [prompt_sizes] = sizes_by_field
+            self.batch_factor = sum(prompt_sizes) / prompt_sizes[0]
 
     def batch_item(self, position: int) -> RequestBody:
         """Return a view of this body whose ``prompt`` is another one of :attr:`batch`."""

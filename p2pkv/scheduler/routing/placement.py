@@ -98,22 +98,19 @@ class Engines(NamedTuple):
             prefillers=[each for each in self.prefillers if each.has_capacity(now)],
         )
 
-    def with_room(self, request: Request, match: PrefixMatch, first_in_line_at: float, overdue_at: float) -> Engines:
+    def with_room(self, request: Request, match: PrefixMatch, overdue_at: float) -> Engines:
         """Return the engines whose GPU memory has room for a held request.
 
         If a role has none, return those at which it may share its prefix with requests that this router cannot see.
-        Otherwise, return those at which other requests would take the room first: they wait inside the engine, or it
-        has taken several since ``first_in_line_at``, or one after ``overdue_at``. The engine's own queue then keeps
-        the request's place.
+        Otherwise, return engines only if other requests would take the room first: all of them if one still takes
+        requests after ``overdue_at``, and else those inside which others wait. The engine's own queue then keeps the
+        request's place.
         """
 
         def may_fit_at(engine: Endpoint) -> bool:
             own_match = match.of(engine)
             _, (in_pages_blocks, *_) = own_match.local_to(engine)
             return engine.memory.may_fit(match.footprint(engine, request), in_pages_blocks * own_match.block_tokens)
-
-        def is_passed_at(engine: Endpoint) -> bool:
-            return engine.foreign_waiting > 0 or engine.memory.has_passed(first_in_line_at, overdue_at)
 
         def is_too_long_for(engine: Endpoint) -> bool:
             return request.tokens > min(engine.context_tokens, engine.memory.capacity_tokens)
@@ -127,7 +124,9 @@ class Engines(NamedTuple):
                 return may_have_room
             if all(map(is_too_long_for, engines)):  # it is rejected at once, unless its length is overestimated
                 return engines
-            return [engine for engine in engines if is_passed_at(engine)]
+            if any(engine.memory.admitted_at > overdue_at for engine in engines):
+                return engines
+            return [engine for engine in engines if engine.foreign_waiting]
 
         return self._replace(decoders=narrowed(self.decoders), prefillers=narrowed(self.prefillers))
 

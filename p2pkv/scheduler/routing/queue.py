@@ -2,7 +2,7 @@
 
 Higher priorities go first. Within a priority, tenants get equal shares of prefill time (start-time fair queueing).
 Within a tenant, requests go in order of arrival. Only while their pool thrashes does a request with much to compute let
-later, cached requests pass. A request that lacks GPU memory also lets a few pass that fit.
+later, cached requests pass. A request that lacks GPU memory also briefly lets those pass that fit.
 """
 
 from __future__ import annotations

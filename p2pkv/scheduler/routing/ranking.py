@@ -58,7 +58,7 @@ class PreparedRequest(NamedTuple):
         fallback: the reason that the request cannot be routed using the prefix index, or None.
         lease: what to retain or release once an engine has served the request, or None.
         retention_problem: why a retention time in the request was ignored, or "".
-        inputs: the number of its prompts. ``request`` and ``prompt`` describe only the first.
+        batch_factor: the size of all its prompts, as a multiple of the first, which ``request`` describes.
         sequences: the number of requests that an engine's metrics count for it.
     """
 
@@ -69,7 +69,7 @@ class PreparedRequest(NamedTuple):
     fallback: Fallback | None
     lease: LeaseRequest | None
     retention_problem: str = ""
-    inputs: int = 1
+    batch_factor: float = 1.0
     sequences: int = 1
 
     def fitting(self, engines: Engines) -> Engines:
@@ -213,7 +213,7 @@ class EngineRanker:
             _fallback(body, prompt) if has_choice else None,
             lease,
             retention_problem,
-            body.inputs,
+            body.batch_factor,
             body.sequences,
         )
 

@@ -28,6 +28,11 @@ OLDER_HEADERS: Final = {
 }
 RETRY_AFTER_MAX_S: Final = 60
 """Upper bound of ``Retry-After``. OpenAI's clients ignore larger values."""
+PASSED_S: Final = 1.0
+PASSED_SHARE: Final = 0.5
+"""Smaller requests may pass one that lacks GPU memory for ``PASSED_S``, plus this share of its wait until then. Waiting
+for the first engine with room keeps more of all engines' memory in use.
+"""
 ROOM_SEARCH_S: Final = 0.0005
 """Seconds between two searches for GPU memory, per engine of a large fleet. It bounds the queue's CPU time."""
 _RELEASE_CAUSES: Final = {
@@ -75,7 +80,7 @@ class HeldRequest:
         self._lookup: tuple[Request, PrefixMatch] | None = None
         self._lacked_memory = False
         self._search_at = -math.inf
-        self._first_in_line_at = math.inf  # since then, an engine that starts another request has passed it
+        self._overdue_at = math.inf  # the time from which it no longer lets smaller requests pass
         self._evicted_tokens = evicted_tokens
         self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
 
@@ -189,8 +194,10 @@ class HeldRequest:
         if self._lookup is None:
             self._lookup = chooser.look_up(self._prepared, engines, now)
         request, match = self._lookup
-        self._first_in_line_at = min(self._first_in_line_at, now)
-        free = free.with_room(request, match, self._first_in_line_at, self._arrived_at + queue.passed_max_s)
+        if self._overdue_at == math.inf:
+            passed_s = PASSED_S + PASSED_SHARE * (now - self._arrived_at)
+            self._overdue_at = min(now + passed_s, self._arrived_at + queue.passed_max_s)
+        free = free.with_room(request, match, self._overdue_at)
         if not free.decoders:
             self._search_at = now + (len(eligible.decoders) - SHORTLIST_SIZE) * ROOM_SEARCH_S
             return Attempt.NO_ROOM
@@ -216,7 +223,7 @@ class HeldRequest:
         queue = self._traffic.queue
         assert queue is not None
         self._evicted_tokens = queue.thrashing.on_wait(self._pool, request, match, self._evicted_tokens)
-        tokens = uncached_tokens(request, match) * self._prepared.inputs
+        tokens = uncached_tokens(request, match) * self._prepared.batch_factor
         return tokens * usual_token_s(engines.prefillers or engines.decoders)
 
     def prefetch(self) -> None:

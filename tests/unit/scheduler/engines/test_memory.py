@@ -136,7 +136,7 @@ def test_own_sequences_are_not_taken_for_other_routers_requests() -> None:
     sent_at = engine.now
     load = EngineLoad(running=8, kv_capacity_tokens=CAPACITY_TOKENS, kv_used_tokens=61_000)
     engine.memory.on_metrics(load, sent_at + 1, extra_sequences=7)
-    assert not engine.memory.has_passed(sent_at, overdue_at=sent_at)
+    assert engine.memory.admitted_at == sent_at
     assert not engine.memory.may_fit(Footprint(60_000), in_pages_tokens=60_000)
 
 

@@ -49,6 +49,9 @@ class User:
     def long_answer(self):
         return self._call([self._new_prompt(1_000, 2_000)], self.rng.randint(300, 1_500))
 
+    def slow(self):
+        return self._call([self._new_prompt(7_000, 8_000)], 400)
+
     def samples(self):
         return self._call([self._new_prompt(2_000, 4_000)], 100, samples=16)
 

@@ -8,11 +8,11 @@ import pytest
 
 from p2pkv.scheduler.engines.endpoint import ServedModel
 from p2pkv.scheduler.engines.fleet import SCRAPE_INTERVAL_S
-from p2pkv.scheduler.engines.memory import PASSES_MAX
 from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.queue import HOLD_S
 from p2pkv.scheduler.server import metrics
+from p2pkv.scheduler.server.held import PASSED_S
 from p2pkv.types import Tier
 from tests.unit.scheduler.routing.conversations import Cell, chat
 from tests.unit.scheduler.server.simulated_fleet import Fleet, in_virtual_time, new_prompt
@@ -197,7 +197,7 @@ async def test_default_queue_releases_a_request_that_never_gets_room():
 
 @pytest.mark.parametrize(
     ("settings", "within_s"),
-    [({}, 5), ({"queue_size": 100}, 5), ({"queue_size": 100, "queue_max_s": 4}, 4)],
+    [({}, PASSED_S + 1.5), ({"queue_size": 100}, PASSED_S + 1.5)],
 )
 @in_virtual_time
 async def test_small_requests_pass_a_large_one_only_for_a_limited_time(settings, within_s):
@@ -215,12 +215,12 @@ async def test_small_requests_pass_a_large_one_only_for_a_limited_time(settings,
 
 @in_virtual_time
 async def test_time_for_which_a_request_is_passed_ends_before_its_rejection():
-    fleet = Fleet(1, queue_size=10, queue_max_s=4)
+    fleet = Fleet(1, queue_size=10, queue_max_s=PASSED_S)
     await fleet.fill()
     request = await fleet.send(new_prompt(4_000))
-    await asyncio.sleep(3)
+    await asyncio.sleep(0.6 * PASSED_S)
     await fleet.send(new_prompt(100))
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(0.2 * PASSED_S)
     assert request.engine is not None
 
 
@@ -230,7 +230,7 @@ async def test_overdue_requests_enter_a_full_engine_one_at_a_time():
     fleet.foreign_tokens[fleet.engines[0]] = [8_000]
     fleet.scrape()
     held = [await fleet.send(new_prompt(2_500)) for _ in range(3)]
-    await asyncio.sleep(PASSES_MAX * SCRAPE_INTERVAL_S + 2)
+    await asyncio.sleep(PASSED_S + 2)
     assert sum(request.engine is not None for request in held) == 1
 
 
@@ -241,7 +241,7 @@ async def test_other_routers_do_not_starve_a_request():
     fleet.foreign_tokens[fleet.engines[0]] = [4_000, 4_000]
     fleet.scrape()
     request = await fleet.send(new_prompt(6_000))
-    await asyncio.sleep((PASSES_MAX - 1) * SCRAPE_INTERVAL_S)
+    await asyncio.sleep(PASSED_S / 2)
     assert request.engine is None
     await asyncio.sleep(2)
     assert request.engine is not None

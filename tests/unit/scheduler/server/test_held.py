@@ -56,7 +56,7 @@ async def test_request_is_released_before_a_gateway_times_out():
 async def test_tenant_is_charged_for_every_prompt_of_its_batches():
     fleet = Overloaded(queue_size=100, tenant_header="tenant")
     order = []
-    for tenant, prompt in [("batches", [[1] * 2_000] * 10)] * 2 + [("single", [1] * 2_000)] * 4:
+    for tenant, prompt in [("batches", [[1] * 100, *[[1] * 2_000] * 9])] * 2 + [("single", [1] * 2_000)] * 4:
         task = await fleet.send(tenant=tenant, prompt=prompt)
         task.add_done_callback(lambda _, tenant=tenant: order.append(tenant))
     for engine in fleet.engines:

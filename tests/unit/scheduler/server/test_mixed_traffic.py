@@ -35,6 +35,7 @@ MIXES = {
     "prefill backlog": with_second_model(
         Deployment(gpu_tokens=400_000), [Users(User.cached, 12, pause_s=2), Users(User.new, 32, pause_s=1)]
     ),
+    "slow turnover": Mix([Deployment(replicas=2)], [Users(User.slow, 12, pause_s=2), Users(User.long_prompt, 1, 10)]),
     "many batches": with_second_model(
         Deployment(), [Users(User.cached, 12, pause_s=1), Users(User.small_batch, 4, pause_s=0.3)]
     ),
@@ -70,6 +71,7 @@ def long(*values):
     [
         ("full memory", 1, 1, {}),
         ("prefill backlog", 1, 1, {}),
+        ("slow turnover", 1, 1, {}),
         *(long(name, seed, 1, {}) for name in MIXES for seed in (2, 3)),
         *(long(name, 4, 2, {}) for name in MIXES),
         *(long(name, 5, 1, {"queue_size": 1_000}) for name in MIXES),
