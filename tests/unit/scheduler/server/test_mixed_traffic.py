@@ -35,7 +35,9 @@ MIXES = {
     "prefill backlog": with_second_model(
         Deployment(gpu_tokens=400_000), [Users(User.cached, 12, pause_s=2), Users(User.new, 32, pause_s=1)]
     ),
-    "slow turnover": Mix([Deployment(replicas=2)], [Users(User.slow, 12, pause_s=2), Users(User.long_prompt, 1, 10)]),
+    "slow turnover": Mix(
+        [Deployment(replicas=2)], [Users(User.slow, 11, pause_s=0.2), Users(User.long_prompt, 1, pause_s=10)]
+    ),
     "many batches": with_second_model(
         Deployment(), [Users(User.cached, 12, pause_s=1), Users(User.small_batch, 4, pause_s=0.3)]
     ),
