@@ -281,11 +281,12 @@ class Assembly:
         self._record_prompt(prompt)
         self.plane.curve.on_lookup(prompt, start=len(prompt))
 
-    def _record_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
+    def _record_lookup(self, prompt: Chain, start: int, counts: bool, follows_miss: bool) -> None:
         """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
         self.plane.curve.on_lookup(prompt, start, counts=counts)
         self.plane.pool.on_lookup(prompt)
-        asyncio.get_running_loop().call_soon(self.plane.tiers.blocks.on_lookup, prompt)
+        missed_end = start if follows_miss else None
+        asyncio.get_running_loop().call_soon(self.plane.tiers.blocks.on_lookup, prompt, missed_end)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown
             self.recordings.on_lookup(prompt.namespace, prompt.hashes)
             if self.plane.tiers.blocks.disk is not None:

@@ -17,6 +17,8 @@ NEXT_BATCH_S: Final = 0.1
 """Time in seconds that the report of a lookup waits for the next batch of the same prompt."""
 LOOKUP_BLOCKS_MAX: Final = 3 * KEYS_MAX
 """Number of blocks at which a lookup in batches is reported, and its next batch starts another."""
+UNFINISHED_MAX: Final = 1_024
+"""Number of prompts per connection whose next batch is still recognized after other lookups and stores."""
 
 
 class PromptListeners(NamedTuple):
@@ -24,14 +26,15 @@ class PromptListeners(NamedTuple):
 
     Attributes:
         on_lookup: invoked once per use, with all known blocks of the prompt, the first position that was looked up,
-            and whether its tokens count. They do not if it repeats another lookup of the same request.
+            whether its tokens count, and whether an earlier batch of the same request missed. The tokens do not count
+            if it repeats another lookup of the same request.
         on_store: invoked before a store that continues a prompt.
         on_prompt: invoked with the first ``on_lookup`` of a prompt whose tokens count. Another ``on_lookup`` follows if
             the engine goes on after a miss.
         on_own_hit: invoked instead of these for a prompt that the engine has whole, and therefore does not look up.
     """
 
-    on_lookup: Callable[[Chain, int, bool], None]
+    on_lookup: Callable[[Chain, int, bool, bool], None]
     on_store: Callable[[StoreBatch], None]
     on_prompt: Callable[[Chain], None] = lambda prompt: None
     on_own_hit: Callable[[Chain], None] = lambda prompt: None
@@ -44,6 +47,8 @@ class _Lookup:
     ranges: list[Chain]
     start: int | None  # the first position that was looked up and is not yet reported
     missed: bool = False
+    follows_miss: bool = False
+    more: bool = False
     counts: bool = False
     complete: bool = False
     was_reported: bool = False
@@ -62,6 +67,7 @@ class EnginePrompts:
         self._listeners = listeners
         self._lookup: _Lookup | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._unfinished: dict[int, None] = {}  # the last keys of lookups that missed and may go on, oldest first
 
     def of_lookup(self, message: MatchKeys) -> Chain:
         """Return the blocks that a lookup asks for. The caller must then call :meth:`on_matched`."""
@@ -82,10 +88,14 @@ class EnginePrompts:
         else:
             self._order.record(blocks)
         asked = blocks[len(blocks) - len(message.keys) :]
+        if asked.predecessor in self._unfinished:
+            del self._unfinished[asked.predecessor]
+            lookup.follows_miss |= lookup.start is None
+        lookup.more = message.more and bool(asked)
         lookup.start = asked.first if lookup.start is None else max(lookup.start, lookup.ranges[0].first)
         if self._timer is not None:
             self._timer.cancel()
-        if message.more and asked and blocks.end - lookup.ranges[0].first < LOOKUP_BLOCKS_MAX:
+        if lookup.more and blocks.end - lookup.ranges[0].first < LOOKUP_BLOCKS_MAX:
             self._timer = asyncio.get_running_loop().call_later(NEXT_BATCH_S, self.finish_lookup)
         else:
             lookup.complete = True
@@ -101,19 +111,25 @@ class EnginePrompts:
         elif missed and not lookup.missed:
             lookup.missed = True
             self._report(lookup)
+            lookup.follows_miss = True
 
     def finish_lookup(self) -> None:
         """Report the prompt that is waiting for its next batch, if there is one."""
         lookup, self._lookup = self._lookup, None
-        if lookup is not None:
-            self._report(lookup)
+        if lookup is None:
+            return
+        self._report(lookup)
+        if lookup.more and lookup.follows_miss:
+            self._unfinished[lookup.ranges[-1].unpacked[-1]] = None
+            if len(self._unfinished) > UNFINISHED_MAX:
+                del self._unfinished[next(iter(self._unfinished))]
 
     def _report(self, lookup: _Lookup) -> None:
         ranges, start, lookup.start = lookup.ranges, lookup.start, None
         if start is None:
             return
         prompt = Chain.join(ranges) if len(ranges) > 1 else ranges[0]
-        self._listeners.on_lookup(prompt, start, lookup.counts)
+        self._listeners.on_lookup(prompt, start, lookup.counts, lookup.follows_miss)
         if lookup.counts and not lookup.was_reported:
             lookup.was_reported = True
             self._listeners.on_prompt(prompt)

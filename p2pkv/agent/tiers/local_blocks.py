@@ -179,10 +179,10 @@ class LocalBlocks:
         if source == ON_DISK and self.disk is not None:
             self.disk.demotion.spare_unwritten(namespace, count)
 
-    def on_lookup(self, prompt: Chain) -> None:
-        """Record the reuse that a request's lookup shows."""
+    def on_lookup(self, prompt: Chain, missed_end: int | None = None) -> None:
+        """Record the reuse that a request's lookup shows. See :meth:`ReuseHistory.on_lookup`."""
         if self.below:
-            self._on_reused(self._reuse.on_lookup(prompt))
+            self._on_reused(self._reuse.on_lookup(prompt, missed_end))
 
     def on_store(self, blocks: Chain) -> None:
         """Record that an engine is about to store the next blocks of a prompt."""

@@ -66,8 +66,16 @@ class ReuseHistory:
         self._marked.add(new.keys)
         return new
 
-    def on_lookup(self, prompt: Chain) -> Chain:
-        """Mark the hit of a request, or all its blocks if it continues a prompt. Return the newly marked blocks."""
+    def on_lookup(self, prompt: Chain, missed_end: int | None = None) -> Chain:
+        """Mark the hit of a request, or all its blocks if it continues a prompt. Return the newly marked blocks.
+
+        ``missed_end`` is the position after the request's earlier batches, if one of them missed. The request may have
+        stored them since, which is no reuse.
+        """
+        if missed_end is not None:
+            earlier_batches = prompt[: missed_end - prompt.first]
+            if not self._marked.among(earlier_batches[-1:].keys):
+                return prompt[:0]
         stored_before = Ranges.where(self._index.contains_any(prompt.keys)) | self.evicted.among(prompt.keys)
         if not stored_before:
             return prompt[:0]
@@ -88,7 +96,8 @@ class ReuseHistory:
             return
         predecessor = pack_keys([blocks.predecessor])
         includes_end = 1 in self._continued_ends.has(blocks.keys)
-        follows_end = 1 in self._continued_ends.has(predecessor) and 0 in self._hit_ends.has(predecessor)
+        is_shared_prefix = 1 in self._hit_ends.has(predecessor + blocks.keys)
+        follows_end = 1 in self._continued_ends.has(predecessor) and not is_shared_prefix
         if includes_end or follows_end:
             self._continued_ends.assign(blocks[-1:].keys, True)
             self.mark(blocks)

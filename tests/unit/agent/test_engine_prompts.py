@@ -36,7 +36,7 @@ class Node:
         put(self.store, self.namespace, keys)
         self.heads.protect_batch(batch, len(keys))
 
-    def _on_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
+    def _on_lookup(self, prompt: Chain, start: int, counts: bool, follows_miss: bool) -> None:
         self.uses.append(len(prompt))
         self.advisor.use(prompt, self.now)
         self._select()

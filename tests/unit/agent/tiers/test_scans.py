@@ -37,6 +37,14 @@ class Engine:
         cache = await asyncio.to_thread(self._client.open, layout)
         await self._run(lambda: cache.put(keys, buffers, before=before, deadline_ms=DEADLINE_MS))
 
+    async def request_part(self, keys, start, end):
+        """Look up a part of a prompt, and store it."""
+        cache = await asyncio.to_thread(self._client.open, LAYOUT)
+        part = keys[start:end]
+        more = end < len(keys)
+        await self._run(lambda: cache.match(part, before=keys[:start], more=more, deadline_ms=DEADLINE_MS))
+        await self.store(part, keys[:start], LAYOUT)
+
     async def read(self, keys):
         buffers = [bytearray(BLOCK) for _ in keys]
         cache = await asyncio.to_thread(self._client.open, LAYOUT)
@@ -117,6 +125,29 @@ async def test_every_kind_of_return_outlasts_a_batch_job_and_a_restart(start_eng
     for prompt in in_arena, in_engine, growing + question + answer:
         assert engine.on_disk(prompt) == len(prompt)
     assert engine.on_disk(sharded, looking_up) == engine.on_disk(sharded, storing) == len(sharded)
+
+
+@pytest.mark.parametrize("interleaved", [False, True])
+async def test_a_later_part_of_a_request_is_no_return(start_engine, interleaved):
+    engine = await start_engine()
+    system = new_keys(6)
+    await engine.batch(2 * PROMPT_BLOCKS, system)
+    once, growing, in_engine = (system + new_keys(10) for _ in range(3))
+    for prompt in once, growing, in_engine:
+        for start in range(0, 16, 4):
+            await engine.request_part(prompt, start, start + 4)
+            if interleaved:
+                await engine.request(new_keys(2))
+    growing += new_keys(12)
+    for start in range(0, 28, 4):
+        await engine.request_part(growing, start, start + 4)
+    in_engine += new_keys(4)
+    await engine.request_part(in_engine, 16, 20)
+
+    await engine.batch(DISK_BLOCKS + 2 * ARENA_BLOCKS, system)
+    assert engine.on_disk(once) == len(system)
+    for prompt in growing, in_engine:
+        assert engine.on_disk(prompt) == len(prompt)
 
 
 async def test_a_read_without_a_lookup_counts_as_a_return(start_engine):
