@@ -163,7 +163,7 @@ class Assembly:
                 self._record_lookup, self._record_store, self._record_prompt, self._record_own_hit
             ),
             hbm=hbm,
-            deletes=Deletes(blocks, deletions, network, absent_keys),
+            deletes=Deletes(blocks, tiers.holders, deletions, network, absent_keys),
             misses=misses,
             unreported=unreported,
             prefetcher=prefetcher,

@@ -17,6 +17,7 @@ from p2pkv.agent.pool.bundle import takes_part
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
+from p2pkv.agent.tiers.shared import READ_ONLY
 from p2pkv.clock import boot_id
 from p2pkv.config import Config
 from p2pkv.gossip.addresses import own_name
@@ -71,6 +72,7 @@ def initial_metadata(config: Config, identity: Identity, adoption: Adoption | No
             HAND_OVER,
         ]
         + SHARED * bool(config.shared.url)
+        + [READ_ONLY] * (bool(config.shared.url) and config.shared.write == "none")
         + [DISK] * bool(config.disk.path)
         + (adoption.features if adoption else [])
         + [POOL, CHECKPOINTS, CLAIMS] * takes_part(config),

@@ -226,10 +226,10 @@ class Cache:
         return held
 
     def delete(self, keys: Sequence[bytes], *, deadline_ms: int = 2 * DEADLINE_MS) -> list[bool]:
-        """Delete blocks in the whole cell. Return True for each block that existed on a node that has responded.
+        """Delete blocks in the whole cell. Return True for each block that existed.
 
         Raises:
-            Busy: shared storage failed, and may keep the blocks.
+            Busy: shared storage may keep the blocks, because it failed or a node that writes them is late.
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         return self._delete(Delete(self.namespace, block_keys(keys)), deadline_ms)

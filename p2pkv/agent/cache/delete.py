@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from itertools import compress
 from typing import Final
 
 from p2pkv.agent.deletions import legacy
 from p2pkv.agent.deletions.absent_keys import AbsentKeys, is_overwritable
+from p2pkv.agent.deletions.late_holders import LateHolders
 from p2pkv.agent.deletions.replica import APPEND_S, Deletions
 from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import FEATURE as SHARED
 from p2pkv.agent.tiers.shared import SharedTier
@@ -85,8 +87,12 @@ def shared_write_errors(blocks: LocalBlocks) -> int:
 class Deletes:
     """Handles DELETE requests from engines and from agents."""
 
-    def __init__(self, blocks: LocalBlocks, deletions: Deletions, network: PeerNetwork, absent: AbsentKeys) -> None:
+    def __init__(
+        self, blocks: LocalBlocks, holders: KnownHolders, deletions: Deletions, network: PeerNetwork, absent: AbsentKeys
+    ) -> None:
         self._blocks = blocks
+        self._holders = holders
+        self._late_holders = LateHolders(network)
         self._deletions = deletions
         self._network = network
         self._absent = absent
@@ -100,12 +106,21 @@ class Deletes:
         """
         errors_before = shared_write_errors(self._blocks)
         entry = await self._entry_for(message)
+        holders = self._holders.copies_on_peers(entry.namespace, entry.keys)  # before they withdraw the blocks
+        writers = self._late_holders.writers_among(holders)
         with self._absent.publishing(entry):
-            results = await self._deletions.publish(entry) if entry.keys else []
-        if shared_write_errors(self._blocks) > errors_before or self._peers_may_keep_objects(results):
+            results = await self._deletions.publish(entry) if entry.keys else {}
+        unconfirmed = self._late_holders.unconfirmed(entry, writers, results)
+        if shared_write_errors(self._blocks) > errors_before or self._peers_may_keep_objects(results.values()):
             hint = "Check the storage (p2pkv status), then delete again."
             raise Busy("the blocks were deleted on the nodes, but shared storage failed and may keep them", hint=hint)
-        deleted = {key for each in results if each is not None for key in each.keys}
+        if unconfirmed:
+            label = self._network.label(min(unconfirmed))
+            reason = f"node {label} held the blocks, and has not confirmed that they are gone from shared storage"
+            raise Busy(reason, hint="Delete again. If this persists, check that node (p2pkv status).")
+        deleted = set[bytes]()
+        for node, result in results.items():  # a late node deletes what it has announced when the entry arrives
+            deleted.update(holders.get(node, ()) if result is None else result.keys)
         return Deleted([key for key in message.keys if key in deleted])
 
     async def _entry_for(self, message: Delete) -> DeleteBlocks:
@@ -133,7 +148,7 @@ class Deletes:
         found.update(*await asyncio.gather(*map(found_by, requests)))
         return [key for key in message.keys if key in found]
 
-    def _peers_may_keep_objects(self, results: Sequence[Appended | None]) -> bool:
+    def _peers_may_keep_objects(self, results: Collection[Appended | None]) -> bool:
         """Return whether only peers can delete from shared storage, and none of them has confirmed that."""
         if self._blocks.shared is not None or not self._network.live_with(SHARED):
             return False

@@ -38,7 +38,7 @@ class LegacyPeers:
         self._log = deletions
         self._file = file
 
-    async def send(self, entry: Entry, deletion: DeleteBlocks, timeout_s: float) -> list[Appended | None]:
+    async def send(self, entry: Entry, deletion: DeleteBlocks, timeout_s: float) -> dict[int, Appended | None]:
         """Send a new deletion, and return the response of each older agent, or None if it must be repeated."""
 
         async def ask(node: int) -> Appended | None:
@@ -50,7 +50,8 @@ class LegacyPeers:
                 self._save()
             return None
 
-        return await asyncio.gather(*map(ask, self._nodes()))
+        nodes = list(self._nodes())
+        return dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
 
     def behind(self) -> list[int]:
         """Return the live agents that have missed deletions, and forget those that were upgraded or removed."""

@@ -246,8 +246,8 @@ class Deletions:
 
     # --- new entries
 
-    async def publish(self, deletion: Deletion) -> list[Appended | None]:
-        """Log a deletion and apply it on all live agents. Return their results, with None for those that are late.
+    async def publish(self, deletion: Deletion) -> dict[int, Appended | None]:
+        """Log a deletion and apply it on all live agents. Return the results by node, with None for late ones.
 
         Raises:
             Busy: this node is starting, too many deletions are in flight, or absent nodes may never get the entry.
@@ -263,16 +263,15 @@ class Deletions:
             self._merge(Batch(entries[-1:]), direct=True)
         entry = entries[-1]
         here = asyncio.shield(self._results[entry.origin, entry.number])
-        asked = asyncio.gather(
-            here, *(self._send(int(each.node), entries) for each in self._network.live_with(FEATURE))
-        )
-        older = await self._legacy.send(entry, deletion, APPEND_S) if isinstance(deletion, DeleteBlocks) else []
+        peers = [int(peer.node) for peer in self._network.live_with(FEATURE)]
+        asked = asyncio.gather(here, *(self._send(node, entries) for node in peers))
+        older = await self._legacy.send(entry, deletion, APPEND_S) if isinstance(deletion, DeleteBlocks) else {}
         await self.file.writer.flush()
         results = await asked
         if not any(results[1:]) and not self._roster.is_empty and not await self.file.writer.flush(SAVE_S):
             hint = "Repair the file system of state_dir, and repeat the request."
             raise Busy("the deletion took effect here, but was neither saved nor received by a peer", hint=hint)
-        return [*results, *older]
+        return older | dict(zip([self._network.card.node, *peers], results, strict=True))
 
     async def publish_again(self, deletion: DeleteBlocks) -> None:
         """Delete blocks that an agent without the log may have spread, unless they were stored again on this node."""

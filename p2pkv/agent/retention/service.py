@@ -211,7 +211,7 @@ class Retention:
                 self._deletions.publish(ReleaseLease.of(tenant, lease_id)),
                 self._revoke_on(older, Revoke(tenant, lease_id)),
             )
-        counts += (None if each is None else each.released_blocks for each in results)
+        counts += (None if each is None else each.released_blocks for each in results.values())
         return RetentionEnded(sum(filter(None, counts)), counts.count(None) + sum(map(_may_keep_leases, peers)))
 
     def release_here(self, tenant: str, lease_id: str) -> int:

@@ -113,6 +113,20 @@ class KnownHolders:
         nodes = (self.slot_node(slot) for slot in self.index.presence(keys) if slot != SELF_SLOT)
         return [int(node) for node in nodes if node is not None]
 
+    def copies_on_peers(self, namespace: int, hashes: Sequence[bytes]) -> dict[int, list[bytes]]:
+        """Return the blocks that each reachable peer announces in a tier of its own, which excludes shared storage."""
+        keys = index_keys(namespace, hashes)
+        copies = {}
+        for slot in self.index.presence(keys):
+            node = self.slot_node(slot)
+            if slot == SELF_SLOT or node is None:
+                continue
+            tiers = zip(hashes, self.index.tiers(slot, keys), strict=True)
+            held = [block for block, tier in tiers if tier not in (Tier.GONE, Tier.SHARED)]
+            if held:
+                copies[int(node)] = held
+        return copies
+
     def inferred(self, namespace: int, keys: bytes) -> Runs:
         """Return the announced and the inferred sources for the index keys of a prompt."""
         return merged(self._holders(namespace, keys).map_runs(self._sources))

@@ -56,6 +56,8 @@ log = logging.getLogger(__name__)
 FEATURE: Final = "shared"
 """The feature flag advertised by nodes that use shared storage. Only these nodes can become the shared-storage leader.
 """
+READ_ONLY: Final = "shared-read-only"
+"""The additional feature flag of a node that writes no blocks to shared storage."""
 LISTED: Final = "shared-listed:"
 """Prefix of the feature flag that a node advertises after it has enumerated the KV blocks in shared storage.
 
