@@ -26,6 +26,10 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.wire.deletions import Appended, DeleteBlocks
 from p2pkv.wire.fields import Delete, Deleted
 
+OBJECT_S: Final = 0.01
+"""Time in seconds that a peer gets for each object, besides ``APPEND_S``. Some stores need a request for each."""
+OBJECTS_MAX_S: Final = 10.0
+"""The limit for all objects together. The peer itself waits no longer for shared storage."""
 WRITE_WAIT_S: Final = 10.0
 """Maximum time in seconds that a deletion waits for an in-flight write to shared storage. A write that finishes
 after the deletion would restore the block.
@@ -109,7 +113,7 @@ class Deletes:
         holders = self._holders.copies_on_peers(entry.namespace, entry.keys)  # before they withdraw the blocks
         writers = self._late_holders.writers_among(holders)
         with self._absent.publishing(entry):
-            results = await self._deletions.publish(entry) if entry.keys else {}
+            results = await self._deletions.publish(entry, self._extra_s(entry, writers)) if entry.keys else {}
         unconfirmed = self._late_holders.unconfirmed(entry, writers, results)
         if shared_write_errors(self._blocks) > errors_before or self._peers_may_keep_objects(results.values()):
             hint = "Check the storage (p2pkv status), then delete again."
@@ -122,6 +126,14 @@ class Deletes:
         for node, result in results.items():  # a late node deletes what it has announced when the entry arrives
             deleted.update(holders.get(node, ()) if result is None else result.keys)
         return Deleted([key for key in message.keys if key in deleted])
+
+    def _extra_s(self, entry: DeleteBlocks, writers: Collection[int]) -> dict[int, float]:
+        """Return the extra time for the peers whose confirmation is needed. Each first deletes all the objects."""
+        needed = {*writers, *self._late_holders.of(entry)}
+        if self._blocks.shared is None:
+            needed.update(int(peer.node) for peer in self._network.live_with(SHARED))
+        extra_s = min(len(entry.keys) * OBJECT_S, OBJECTS_MAX_S)
+        return dict.fromkeys(needed, extra_s)
 
     async def _entry_for(self, message: Delete) -> DeleteBlocks:
         """Return the part of a request that must go into the log."""

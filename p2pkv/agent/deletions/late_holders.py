@@ -42,6 +42,11 @@ class LateHolders:
             node: keys for node, keys in holders.items() if supports(node, SHARED) and not supports(node, READ_ONLY)
         }
 
+    def of(self, deletion: DeleteBlocks) -> set[int]:
+        """Return the peers that have yet to confirm an earlier deletion of any of these blocks."""
+        records = [record for record in self._records if record.namespace == deletion.namespace]
+        return {record.node for record in records if not record.keys.isdisjoint(deletion.keys)}
+
     def unconfirmed(
         self, deletion: DeleteBlocks, writers: Mapping[int, Sequence[bytes]], results: Mapping[int, Appended | None]
     ) -> set[int]:

@@ -13,7 +13,7 @@ import logging
 import math
 import random
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
 from pathlib import Path
@@ -246,8 +246,11 @@ class Deletions:
 
     # --- new entries
 
-    async def publish(self, deletion: Deletion) -> dict[int, Appended | None]:
+    async def publish(self, deletion: Deletion, extra_s: Mapping[int, float] = {}) -> dict[int, Appended | None]:
         """Log a deletion and apply it on all live agents. Return the results by node, with None for late ones.
+
+        Args:
+            extra_s: the time to wait for some peers, besides ``APPEND_S``.
 
         Raises:
             Busy: this node is starting, too many deletions are in flight, or absent nodes may never get the entry.
@@ -264,7 +267,8 @@ class Deletions:
         entry = entries[-1]
         here = asyncio.shield(self._results[entry.origin, entry.number])
         peers = [int(peer.node) for peer in self._network.live_with(FEATURE)]
-        asked = asyncio.gather(here, *(self._send(node, entries) for node in peers))
+        sends = [self._send(node, entries, APPEND_S + extra_s.get(node, 0.0)) for node in peers]
+        asked = asyncio.gather(here, *sends)
         older = await self._legacy.send(entry, deletion, APPEND_S) if isinstance(deletion, DeleteBlocks) else {}
         await self.file.writer.flush()
         results = await asked
@@ -278,12 +282,13 @@ class Deletions:
         if self._target is not None and (left := self._target.not_stored(deletion)).keys:
             await self.publish(left)
 
-    async def _send(self, node: int, entries: Sequence[Entry]) -> Appended | None:
+    async def _send(self, node: int, entries: Sequence[Entry], timeout_s: float) -> Appended | None:
         with contextlib.suppress(P2PKVError, TimeoutError):
             for request in map(Append, entries):
-                if (response := await self._network.call(node, request, Appended, APPEND_S)).behind:
+                response = await self._network.call(node, request, Appended, timeout_s)
+                if response.behind:
                     await asyncio.wait_for(self.sync(node), APPEND_S)
-                    response = await self._network.call(node, request, Appended, APPEND_S)
+                    response = await self._network.call(node, request, Appended, timeout_s)
             return None if response.behind else response
         return None
 

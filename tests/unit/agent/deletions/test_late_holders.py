@@ -1,11 +1,15 @@
 """A deletion fails while a peer that held the blocks may still write them to shared storage, and only then."""
 
+import asyncio
+import contextlib
 import threading
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
 from p2pkv.errors import Busy
+from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import index_keys
 from p2pkv.wire.deletions import Append, Appended
 from tests.cluster.agents import until
@@ -13,7 +17,7 @@ from tests.unit.agent.deletions.actions import call, held, join, shared_blocks, 
 from tests.unit.agent.nodes import BLUE, PATIENCE_S
 
 pytestmark = pytest.mark.usefixtures("patient_agents")
-APPEND_S = "p2pkv.agent.deletions.replica.APPEND_S"
+CALL_WITH_TIMEOUT = PeerNetwork.call  # the fixture `start` replaces every timeout
 
 
 def announcers(node, keys):
@@ -32,7 +36,8 @@ async def test_deletion_and_its_repetition_fail_until_a_peers_write_has_ended(st
         return write(name, head, body, lambda: True)
 
     monkeypatch.setattr(objects, "write", slow_write)
-    monkeypatch.setattr(APPEND_S, 0.3)
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPEND_S", 0.3)
+    monkeypatch.setattr(deleter.network, "call", partial(CALL_WITH_TIMEOUT, deleter.network))
     try:
         keys = await writer.put(1)
         await until(lambda: uploading.is_set() and announcers(deleter, keys))
@@ -43,9 +48,33 @@ async def test_deletion_and_its_repetition_fail_until_a_peers_write_has_ended(st
             await call(deleter, "delete", keys)
     finally:
         resume.set()
-    monkeypatch.setattr(APPEND_S, PATIENCE_S)
-    await call(deleter, "delete", keys)
+
+    async with asyncio.timeout(PATIENCE_S):
+        while True:  # the writer is still busy with the earlier deletions
+            with contextlib.suppress(Busy):
+                await call(deleter, "delete", keys)
+                break
     assert not shared_blocks(tmp_path)
+
+
+async def test_holder_gets_more_time_for_more_objects_and_other_peers_do_not(start, tmp_path, monkeypatch):
+    deleter, holder, other = [await start(shared=shared_in(tmp_path)) for _ in range(3)]
+    await join(deleter, holder)
+    await join(deleter, other)
+    keys = await holder.put(4)
+    await deleter.sees(holder, keys)
+    timeouts_s = {}
+    patient_call = deleter.network.call
+
+    def record_timeout(node, request, response_type, timeout_s, **more):
+        if isinstance(request, Append):
+            timeouts_s[node] = timeout_s
+        return patient_call(node, request, response_type, timeout_s, **more)
+
+    monkeypatch.setattr(deleter.network, "call", record_timeout)
+    monkeypatch.setattr("p2pkv.agent.deletions.replica.APPEND_S", 1.0)
+    await call(deleter, "delete", [*keys, *(number.to_bytes(16) for number in range(396))])
+    assert timeouts_s == {holder.node: pytest.approx(5.0), other.node: 1.0}
 
 
 async def test_failure_of_a_holder_counts_until_its_writes_must_have_ended(start, tmp_path, monkeypatch):
