@@ -42,7 +42,9 @@ def test_error_of_the_http_layer(router, sent, status, named):
 
 
 def test_unexpected_exception():
-    app, sent = application(Traffic(SimpleNamespace(fleet=None), None, None, Router()), lambda: 1 / 0), asyncio.Queue()
+    traffic = Traffic(SimpleNamespace(fleet=None), None, SimpleNamespace(epoch_of=None), Router())
+    app = application(traffic, lambda: 1 / 0)
+    sent = asyncio.Queue()
     with pytest.raises(ZeroDivisionError):
         asyncio.run(app({"type": "http", "method": "GET", "path": "/readyz", "headers": []}, None, sent.put))
     assert sent.get_nowait()["status"] == json.loads(sent.get_nowait()["body"])["error"]["code"] == 500
