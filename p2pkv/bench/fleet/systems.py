@@ -100,7 +100,7 @@ class System(NamedTuple):
         if router.program == P2PKV:
             address = nodes.address(nodes.front)
             cell = cell_arguments(address, seeds_of(address, nodes.seeds)) if self.cache == P2PKV else []
-            program = scaled_cli.program("router", nodes.spec.engine.token_bytes, to_scale=nodes.spec.to_scale)
+            program = scaled_cli.program("router", nodes.spec.engine.dense_token_bytes, to_scale=nodes.spec.to_scale)
             command = [sys.executable, *program, "--port", str(port), "--set", "peer.port=0"]
             return [*command, *cell, *(f"--endpoint={url}" for url in urls)]
         flags = f"{router.flags} {FAST_FAILOVER} --host 127.0.0.1 --port {port} --prometheus-port {port + 1}"

@@ -243,7 +243,7 @@ def _p2pkv(node: Node) -> Setup:
     variables = {}
     keeper = []
     if node.to_scale:
-        settings["store.extent"] = round(EXTENT_BYTES_MAX * pace.scale(node.engine.token_bytes))
+        settings["store.extent"] = round(EXTENT_BYTES_MAX * pace.scale(node.engine.dense_token_bytes))
     if node.ssd:
         # A scaled block fills only a part of the smallest slot, and a real one all of its slot.
         padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.token_bytes))
@@ -265,7 +265,7 @@ def _p2pkv(node: Node) -> Setup:
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
     url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
     agent = agent_command(
-        socket, arguments, scaled_cli.program("agent", node.engine.token_bytes, to_scale=node.to_scale)
+        socket, arguments, scaled_cli.program("agent", node.engine.dense_token_bytes, to_scale=node.to_scale)
     )
     return Setup(config, agent, f"{url}/readyz", variables=variables, misses=f"{url}/v1/misses", keeper=keeper)
 

@@ -15,9 +15,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.bench.paced import ssd
+from p2pkv.bench.paced import pace, ssd
 from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.kv import FIRST_ID, WORDS
+from p2pkv.bench.paced.layouts import DENSE, Layout
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import REPLY_S, Child, LineReader, log_tail
 from p2pkv.launch.cluster import REPLICA_S
@@ -63,7 +64,8 @@ class EngineSizes(NamedTuple):
     Attributes:
         gpu_tokens: the capacity of the engine's own KV cache.
         step_tokens: the most tokens that one step computes.
-        token_bytes: the KV of one token: 256, 512, 1,024 or 2,048 bytes.
+        token_bytes: the KV of one token in one group, on all hosts: 256, 512, 1,024 or 2,048 bytes.
+        hosts: the hosts that the engine spans. Each has one rank, with an equal part of every token's KV.
     """
 
     context_tokens: int
@@ -71,6 +73,13 @@ class EngineSizes(NamedTuple):
     step_tokens: int = 2_048
     block_tokens: int = 64
     token_bytes: int = 256
+    layout: Layout = DENSE
+    hosts: int = 1
+
+    @property
+    def dense_token_bytes(self) -> int:
+        """The size of a dense model's token that is scaled down as much as this one. Devices are scaled by it."""
+        return self.token_bytes * pace.TOKEN_BYTES // self.layout.real_token_bytes
 
 
 class PacedEngine:
@@ -127,6 +136,8 @@ class Launcher(NamedTuple):
             "--stream-interval", STREAM_TOKENS, "--shutdown-timeout", DRAIN_S, "--enable-prompt-tokens-details",
             "--enable-scale-out", "--disable-uvicorn-access-log", *launch.arguments,
         ]  # fmt: skip
+        if sizes.layout.state_tokens:
+            arguments += ["--mamba-block-size", sizes.block_tokens]
         return PacedEngine(name, self.server, msgspec.structs.replace(launch, arguments=list(map(str, arguments))))
 
 
@@ -167,6 +178,7 @@ def write_model(directory: Path, sizes: EngineSizes) -> Path:
             "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 1,
             "hidden_size": width, "intermediate_size": width, "num_attention_heads": 1, "tie_word_embeddings": True,
             "vocab_size": len(vocabulary), "max_position_embeddings": sizes.context_tokens,
+            "paced_layout": msgspec.to_builtins(sizes.layout),
         },
         "tokenizer.json": {
             "version": "1.0", "added_tokens": [], "pre_tokenizer": {"type": "WhitespaceSplit"},

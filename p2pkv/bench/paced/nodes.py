@@ -107,7 +107,7 @@ class Nodes:
 
     def start_cache(self, host: int) -> None:
         """Limit a node's link speed, and start its cache server without waiting for it."""
-        self._network.rate(host, pace.link_bits_per_s(self._spec.engine.token_bytes, self._spec.link_gbit_s))
+        self._network.rate(host, pace.link_bits_per_s(self._spec.engine.dense_token_bytes, self._spec.link_gbit_s))
         setup = self._setup(host)
         if setup.keeper and ("keeper", host) not in self.processes:
             self.run("keeper", host, setup.keeper, {})
@@ -128,7 +128,8 @@ class Nodes:
             arguments += ["--kv-transfer-config", json.dumps(config)]
         own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self._scratch / str(host))}
         if self._spec.to_scale:
-            own[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * pace.scale(self._spec.engine.token_bytes))
+            scale = pace.scale(self._spec.engine.dense_token_bytes)
+            own[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * scale)
         launch = Launch(arguments, {**own, **setup.variables}, namespace, str(log))
         self.processes["engine", host] = self._launcher.start(f"engine {host}", self._model, self._spec.engine, launch)
         self.wait_until(lambda: responds_ok(f"{self.url(host)}/health"), f"the start of engine {host}")
@@ -228,8 +229,8 @@ class Nodes:
     def _create_ssd(self, host: int) -> Ssd:
         directory = self._ssds / str(host)
         directory.mkdir(parents=True)
-        token_bytes = self._spec.engine.token_bytes
-        return Ssd(directory, self._spec.ssd_tokens * token_bytes, token_bytes)
+        engine = self._spec.engine
+        return Ssd(directory, self._spec.ssd_tokens * engine.token_bytes, engine.dense_token_bytes)
 
 
 def _accepts(address: str, port: int) -> bool:
