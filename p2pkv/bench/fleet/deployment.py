@@ -126,6 +126,11 @@ class _Fleet:
         self._computed_before_restarts = Counter[str]()
 
     @property
+    def nodes(self) -> Nodes:
+        """The fleet's hosts and processes."""
+        return self._nodes
+
+    @property
     def gpu_tokens(self) -> int:
         return self._nodes.spec.engine.gpu_tokens * len(self._hosts)
 

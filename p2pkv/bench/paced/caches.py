@@ -29,6 +29,8 @@ COORDINATOR_PORT: Final = 7000
 PEER_PORT: Final = 7001
 CACHE_PORT: Final = 7002
 CACHE_HTTP_PORT: Final = 7003
+CACHE_URL: Final = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
+"""The HTTP server of a node's cache server, as seen from that node."""
 MOONCAKE_BUFFER_BYTES: Final = 1 << 20
 """Mooncake's staging buffer. vLLM's connector transfers from the KV cache itself, and hardly uses it."""
 MOONCAKE_SEGMENT_BYTES_MIN: Final = 16 << 20
@@ -194,7 +196,7 @@ def _mooncake(node: Node) -> Setup:
         variables |= _mooncake_ssd_variables(node.ssd)
     path.write_text(json.dumps(common | settings))
     config = _connector("MooncakeStoreConnector", {"preferred_segment": segment})
-    ready = f"http://127.0.0.1:{CACHE_HTTP_PORT}/health"
+    ready = f"{CACHE_URL}/health"
     return Setup(config, store, ready, coordinator, variables, downtime_s=MOONCAKE_DOWNTIME_S)
 
 
@@ -263,11 +265,11 @@ def _p2pkv(node: Node) -> Setup:
         settings={**settings, **node.settings},
     )
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
-    url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
     agent = agent_command(
         socket, arguments, scaled_cli.program("agent", node.engine.dense_token_bytes, to_scale=node.to_scale)
     )
-    return Setup(config, agent, f"{url}/readyz", variables=variables, misses=f"{url}/v1/misses", keeper=keeper)
+    misses = f"{CACHE_URL}/v1/misses"
+    return Setup(config, agent, f"{CACHE_URL}/readyz", variables=variables, misses=misses, keeper=keeper)
 
 
 def seeds_of(address: str, hosts: Sequence[str]) -> list[str]:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.paced import pace
-from p2pkv.bench.paced.caches import CACHES, COORDINATOR_PORT, Node, Setup
+from p2pkv.bench.paced.caches import CACHE_URL, CACHES, COORDINATOR_PORT, Node, Setup
 from p2pkv.bench.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model
 from p2pkv.bench.paced.ssd import Ssd
 from p2pkv.launch.child import Child, ProcessFailed
@@ -58,11 +58,14 @@ class NodeSpec(NamedTuple):
 class Nodes:
     """The processes on some hosts of a network. The network's last host runs the cache's coordinator, and the calling
     thread must be on it. The directory ``logs`` is emptied, and receives a log for each process.
+
+    A replica has the number of its first host. The network lists the first hosts of all replicas, then the second ones.
     """
 
     def __init__(self, launcher: Launcher, spec: NodeSpec, network: Network, hosts: Sequence[int], logs: Path) -> None:
         self._launcher, self._spec, self._network, self._logs = launcher, spec, network, logs.absolute()
         self._first_hosts, self.front = hosts, len(network.names) - 1
+        self._replicas_max = self.front // spec.engine.hosts
         self.seeds = [network.address(host) for host in hosts]
         self.processes: dict[tuple[str, int], Child | PacedEngine] = {}
         self._setups: dict[int, Setup] = {}
@@ -77,6 +80,19 @@ class Nodes:
     def spec(self) -> NodeSpec:
         """What each node runs."""
         return self._spec
+
+    @property
+    def replicas(self) -> list[int]:
+        """The numbers of the replicas whose engines run."""
+        return [replica for replica in range(self._replicas_max) if ("engine", replica) in self.processes]
+
+    def hosts_of(self, replica: int) -> Sequence[int]:
+        """Return a replica's hosts, in the order of their ranks."""
+        return range(replica, self.front, self._replicas_max)
+
+    def directory(self, host: int) -> Path:
+        """Return the directory for a host's sockets and files, which is its engine's ``VLLM_RPC_BASE_PATH``."""
+        return self._scratch / str(host)
 
     def start(self) -> None:
         """Start the coordinator and the first nodes, and wait until they serve requests."""
@@ -126,7 +142,7 @@ class Nodes:
             config = dict[str, Any](setup.transfer_config)
             config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **self._spec.options}
             arguments += ["--kv-transfer-config", json.dumps(config)]
-        own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self._scratch / str(host))}
+        own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self.directory(host))}
         if self._spec.to_scale:
             scale = pace.scale(self._spec.engine.dense_token_bytes)
             own[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * scale)
@@ -191,13 +207,21 @@ class Nodes:
         Raises:
             ProcessFailed: the agent does not respond.
         """
-        if not (url := self._setup(host).misses):
+        if not self._setup(host).misses:
             return Counter()
+        return Counter(self.query_agent(host, "misses")["computed"])
+
+    def query_agent(self, host: int, path: str) -> Any:
+        """Return the JSON with which p2pkv's agent on a host answers ``GET /v1/PATH``.
+
+        Raises:
+            ProcessFailed: the agent does not respond.
+        """
         try:
             with netns.inside(self._network.names[host]):
-                return Counter(query_agent(url, "")["computed"])
+                return query_agent(CACHE_URL, f"/v1/{path}")
         except OSError as error:
-            raise ProcessFailed(f"cannot read the misses of agent {host}", reason=error) from error
+            raise ProcessFailed(f"cannot read /v1/{path} of agent {host}", reason=error) from error
 
     def _require_alive(self) -> None:
         for process in self.processes.values():
@@ -207,7 +231,7 @@ class Nodes:
     def _setup(self, host: int) -> Setup:
         if host not in self._setups:
             spec = self._spec
-            directory = self._scratch / str(host)
+            directory = self.directory(host)
             directory.mkdir()
             node = Node(
                 python=str(self._launcher.python),
