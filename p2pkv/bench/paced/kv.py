@@ -49,18 +49,31 @@ class Context:
         self._digest = (self._digest + self._last * odd) & _MASK
         return self._last
 
+    @property
+    def digest(self) -> int:
+        """The hash of all KV so far, from which outputs are sampled."""
+        return self._digest
+
+    def corrupt(self) -> None:
+        """Make the following outputs wrong. This reports wrong KV that the digest does not cover."""
+        self._digest = (self._digest + _ODD) & _MASK
+
     def sample(self) -> int:
         """Return the next output token."""
         return FIRST_ID + (((self._digest ^ (self._digest >> 29)) * _ODD & _MASK) * len(WORDS) >> 64)
 
 
 class Pages:
-    """A KV cache of shape (pages, tokens per page, words per token)."""
+    """A KV cache of shape (pages, tokens per page, words per token).
 
-    def __init__(self, words: Words) -> None:
+    ``shard`` numbers the ranks and KV cache groups. The same token has different bytes in each shard.
+    """
+
+    def __init__(self, words: Words, shard: int = 0) -> None:
         self._words, self._block_tokens = words, words.shape[1]
         # A token's KV is its hash times `_spread`. The dot product of the two vectors is 1, so `_fold` undoes that.
-        self._fold = _odd_numbers(0, words.shape[2])
+        self._fold = _odd_numbers(shard * words.shape[2], words.shape[2])
+        self._fold[0] = 1
         self._spread = self._fold * _ODD
         self._spread[0] = (1 - int(self._spread[1:] @ self._fold[1:])) & _MASK
 

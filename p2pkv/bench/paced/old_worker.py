@@ -51,5 +51,5 @@ class PacedWorker(cpu_worker.CPUWorker):  # type: ignore[misc]
 
     def init_device(self) -> None:
         """Create the runner."""
-        with patch.object(cpu_worker, "CPUModelRunner", PacedRunner), one_process_group():
+        with patch.object(cpu_worker, "CPUModelRunner", PacedRunner), one_process_group(self.parallel_config.world_size):
             super().init_device()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -15,12 +16,15 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
+import torch
 from torch import distributed
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
 
 from p2pkv.bench.paced import pace, step_log
 from p2pkv.bench.paced.kv import Context, Pages
+
+log = logging.getLogger(__name__)
 
 
 class Event:
@@ -71,11 +75,12 @@ class Request:
 
 
 class PacedSteps:
-    """A mixin that makes a model runner hash instead of compute. The model must have one layer and one KV head."""
+    """A mixin that makes a model runner hash instead of compute. The model must have one KV head per rank."""
 
     kv_caches: Any
     kv_connector: Any
     cache_config: Any
+    parallel_config: Any
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -90,7 +95,8 @@ class PacedSteps:
     @functools.cached_property
     def _pages(self) -> Pages:
         (layer,) = self.kv_caches
-        return Pages(layer.view(len(layer), self.cache_config.block_size, -1).numpy().view(np.uint64))
+        words = layer.view(len(layer), self.cache_config.block_size, -1).numpy().view(np.uint64)
+        return Pages(words, shard=self.parallel_config.rank)
 
     def execute_model(self, step: SchedulerOutput, *_: Any) -> ModelRunnerOutput | None:
         """Launch a step. Return its output only if it computes nothing."""
@@ -100,7 +106,8 @@ class PacedSteps:
             return connector.no_forward(step)
         connector.pre_forward(step)
         batch = [(self._requests[name], new) for name, new in step.num_scheduled_tokens.items()]
-        step_log.append(len(batch), step.total_num_scheduled_tokens)
+        if self.parallel_config.rank == 0:
+            step_log.append(len(batch), step.total_num_scheduled_tokens)
         if not all(pace.UNPACED in name for name in step.num_scheduled_tokens):
             self._idle_at = self.record_event().at + pace.step_s((request.computed, new) for request, new in batch)
         sampled = [self._compute(request, new) for request, new in batch]
@@ -121,17 +128,35 @@ class PacedSteps:
 
     def _compute(self, request: Request, new: int) -> list[int]:
         if request.context.length != request.computed:
-            request.context = self._pages.read(request.pages, request.computed)
+            request.context = self._read_hit(request)
+            if self.parallel_config.world_size > 1:
+                _compare_ranks(request.context)
         self._pages.write(request.pages, request.context, request.tokens[request.computed : request.computed + new])
         if request.context.length < len(request.tokens):
             return []
         request.tokens.append(request.context.sample())
         return request.tokens[-1:]
 
+    def _read_hit(self, request: Request) -> Context:
+        return self._pages.read(request.pages, request.computed)
+
+
+def _compare_ranks(context: Context) -> None:
+    """Make a request's output wrong unless all ranks have read the same hit. vLLM uses only one rank's output."""
+    own = torch.tensor([context.digest], dtype=torch.uint64).view(torch.int64)
+    digests = [torch.empty_like(own) for _ in range(distributed.get_world_size())]
+    distributed.all_gather(digests, own)
+    if not all(torch.equal(digest, own) for digest in digests):
+        log.error("wrong KV: the ranks' shards of a hit of %d tokens do not match", context.length)
+        context.corrupt()
+
 
 @contextlib.contextmanager
-def one_process_group() -> Iterator[None]:
-    """Make a worker's groups share one process group. Each further one would poll 100 times a second."""
+def one_process_group(world_size: int) -> Iterator[None]:
+    """Make the groups of an only rank share one process group. Each further one would poll 100 times a second."""
+    if world_size > 1:
+        yield
+        return
     with patch.object(distributed, "new_group", lambda *_, **__: distributed.group.WORLD):
         yield
     patch.object(distributed, "destroy_process_group").start()

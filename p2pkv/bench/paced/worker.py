@@ -64,6 +64,9 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
 
     def init_device(self) -> None:
         """Create the runner. ``P2PKVConnector`` then waits for its steps and times them, as it does on a GPU."""
-        with patch.object(standalone_model_runner, "StandaloneCPUModelRunner", PacedRunner), one_process_group():
+        with (
+            patch.object(standalone_model_runner, "StandaloneCPUModelRunner", PacedRunner),
+            one_process_group(self.parallel_config.world_size),
+        ):
             super().init_device()
         patch.object(connector_worker, "_HostEvent", self.model_runner.record_event).start()

@@ -45,6 +45,15 @@ def test_swapped_pages_change_the_output(words):
     assert output(words, 144) != RIGHT
 
 
+@pytest.mark.parametrize(("writer", "reader"), [(0, 1), (1, 0), (1, 2), (1, 1)])
+def test_only_a_ranks_own_shard_gives_the_right_digest(writer, reader):
+    words = np.zeros((20, 8, 4), np.uint64)
+    right = Context()
+    Pages(words, writer).write(TABLE, right, TOKENS)
+    read = Pages(words, reader).read(TABLE, len(TOKENS))
+    assert (read.digest == right.digest) == (writer == reader)
+
+
 @pytest.mark.parametrize(("tokens", "published_s"), [(11_584, 1.40), (29_952, 4.59)])
 def test_the_pace_matches_the_published_prefills(tokens, published_s):
     steps = [(done, min(8_192, tokens - done)) for done in range(0, tokens, 8_192)]
