@@ -27,7 +27,7 @@ class Pool(msgspec.Struct, frozen=True):
     """The contents of some slots that hold one block each.
 
     Attributes:
-        keys: the key of each slot that has one. See :func:`block_key`.
+        keys: the key of each slot that has one. See :func:`split_key`.
         unhashed: the slots that are in use, but have no key.
     """
 
@@ -43,9 +43,9 @@ class Listing(msgspec.Struct, frozen=True):
     host: Pool | None
 
 
-def block_key(block_hash: bytes, group: int) -> bytes:
-    """Return the key under which vLLM caches a block of a KV cache group."""
-    return block_hash + group.to_bytes(GROUP_BYTES, "big")
+def split_key(key: bytes) -> tuple[bytes, int]:
+    """Return the hash and the KV cache group of the block that vLLM caches under ``key``."""
+    return key[:-GROUP_BYTES], int.from_bytes(key[-GROUP_BYTES:], "big")
 
 
 def read(directory: Path) -> Listing:

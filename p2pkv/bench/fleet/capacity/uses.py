@@ -1,0 +1,225 @@
+"""Says what the bytes of a fleet's tiers are spent on. This module performs no I/O.
+
+A session can resume at the end of a block if its attention blocks up to there exist, and so does a checkpoint there:
+the last window or state of every other group. A dense model needs no checkpoint.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from p2pkv.bench.fleet.capacity.contents import GPU, HOST, Blocks, Contents, Tier
+from p2pkv.bench.paced import kv
+from p2pkv.bench.paced.layouts import Layout
+from p2pkv.index.vllm_hashes import VllmHasher
+
+CACHED_PROMPTS: Final = 2_048
+"""The prompts whose hashes are kept from one census to the next."""
+_HASHER: Final = VllmHasher("sha256", seed="0")
+
+
+class Use(enum.Enum):
+    """What a slot is spent on. The first that applies counts."""
+
+    NEEDED = "needed"
+    """One copy of a block from which an open session resumes. A copy in a GPU's pages is preferred."""
+    DUPLICATE_OF_GPU = "duplicate_of_gpu"
+    """Another copy of a block that is needed in a GPU's pages."""
+    DUPLICATE_OF_HOST = "duplicate_of_host"
+    """Another copy of a block that is needed in host memory."""
+    SUPERSEDED = "superseded"
+    """A window or state of an open session that can resume from a later one."""
+    NO_CHECKPOINT = "no_checkpoint"
+    """A block of an open session between its last complete checkpoint and its first missing attention block."""
+    BEHIND_GAP = "behind_gap"
+    """A block of an open session from its first missing attention block on."""
+    ENDED = "ended"
+    """A block of an ended session or an abandoned branch."""
+    UNKNOWN = "unknown"
+    """A block of none of the given prompts."""
+    RUNNING = "running"
+    """A slot without a hash that a running request or a copy uses."""
+    FREE = "free"
+    """A slot without a readable block."""
+
+
+class Census(msgspec.Struct, frozen=True):
+    """What a fleet's memory is spent on.
+
+    Attributes:
+        tiers: for each tier, the share of its capacity by the value of each :class:`Use`.
+        usable: the size of the needed blocks in all tiers, over the fleet's host memory.
+    """
+
+    tiers: dict[str, dict[str, float]]
+    usable: float
+
+
+class _Reach(NamedTuple):
+    """The number of a session's leading blocks that it can hit, and of those whose attention group exists."""
+
+    hit_blocks: int
+    attention_blocks: int
+
+
+class _Domain:
+    """The memory from which one request can load: the whole fleet's, or one replica's."""
+
+    def __init__(self, blocks: Sequence[Blocks], layout: Layout, shards: int) -> None:
+        self._layout = layout
+        self._attention_group = layout.checkpoint_groups
+        groups = range(layout.checkpoint_groups + 1)
+        by_shard = [[set[bytes]() for _ in range(shards)] for _ in groups]
+        for each in blocks:
+            by_shard[each.group][each.shard].update(each.hashes)
+        self._complete = [set.intersection(*by_shard[group]) for group in groups]
+        self.needed = [set[bytes]() for _ in groups]
+        """For each group, the hashes from which the sessions that were assigned to this domain resume."""
+
+    def reach(self, hashes: Sequence[bytes]) -> _Reach:
+        """Return how far a session gets with the blocks of this domain."""
+        attention = self._complete[self._attention_group]
+        attention_blocks = next((index for index, key in enumerate(hashes) if key not in attention), len(hashes))
+        hit_blocks = attention_blocks
+        while hit_blocks and not self._has_checkpoint(hashes, hit_blocks):
+            hit_blocks -= 1
+        return _Reach(hit_blocks, attention_blocks)
+
+    def assign(self, hashes: Sequence[bytes], hit_blocks: int) -> None:
+        """Mark the blocks from which a session resumes as needed."""
+        self.needed[self._attention_group].update(hashes[:hit_blocks])
+        for needed in self.needed[: self._attention_group]:
+            needed.update(self._checkpoint(hashes, hit_blocks))
+
+    def _has_checkpoint(self, hashes: Sequence[bytes], end: int) -> bool:
+        checkpoint = self._checkpoint(hashes, end)
+        return all(group.issuperset(checkpoint) for group in self._complete[: self._attention_group])
+
+    def _checkpoint(self, hashes: Sequence[bytes], end: int) -> Sequence[bytes]:
+        return hashes[max(0, end - self._layout.checkpoint_blocks) : end]
+
+
+def count(contents: Contents, open_sessions: Sequence[bytes], past_prompts: Sequence[bytes]) -> Census:
+    """Classify every slot of a fleet. A prompt has one index into ``kv.WORDS`` per token.
+
+    Args:
+        open_sessions: for each open session, the tokens that its next prompt can hit.
+        past_prompts: the tokens of ended sessions and abandoned branches, with their answers.
+    """
+    domains = _domains_of(contents)
+    unneeded = _assign_sessions(contents, domains, open_sessions)
+    unneeded |= _find_ended(contents, unneeded, past_prompts)
+    counts = _count_slots(contents, domains, unneeded)
+    tiers = {name: _shares(tier, counts[name]) for name, tier in contents.tiers.items()}
+    needed_slots = sum(each[Use.NEEDED] for each in counts.values())
+    return Census(tiers, needed_slots / contents.tiers[HOST].slots)
+
+
+def mean(censuses: Sequence[Census]) -> Census:
+    """Return the mean of one or more censuses of a fleet."""
+    tiers = {}
+    for name, shares in censuses[0].tiers.items():
+        tiers[name] = {use: statistics.fmean(each.tiers[name][use] for each in censuses) for use in shares}
+    return Census(tiers, statistics.fmean(each.usable for each in censuses))
+
+
+def hit_tokens(contents: Contents, session: bytes) -> int:
+    """Return the tokens that a session's next prompt hits on the replica that suits it best."""
+    hashes = block_hashes(session, contents.engine.block_tokens)
+    hit_blocks = max(domain.reach(hashes).hit_blocks for domain in _domains_of(contents).values())
+    return hit_blocks * contents.engine.block_tokens
+
+
+@functools.lru_cache(CACHED_PROMPTS)
+def block_hashes(prompt: bytes, block_tokens: int) -> Sequence[bytes]:
+    """Return the hashes that a paced engine gives to a prompt's full blocks."""
+    token_ids = np.frombuffer(prompt, np.uint8).astype("<u4") + kv.FIRST_ID
+    return tuple(_HASHER.packed_hashes(token_ids.tobytes(), block_tokens).unpacked())
+
+
+def _all_blocks(contents: Contents) -> list[Blocks]:
+    return [blocks for tier in contents.tiers.values() for blocks in tier.blocks]
+
+
+def _domains_of(contents: Contents) -> dict[int, _Domain]:
+    """Return the domain of each replica. Replicas that share their memory have the same one."""
+    layout = contents.engine.layout
+    shards = contents.engine.hosts
+    everything = _all_blocks(contents)
+    by_replica = defaultdict[int, list[Blocks]](list)
+    for blocks in everything:
+        by_replica[blocks.replica].append(blocks)
+    replicas = sorted(by_replica) or [0]  # an empty fleet has one empty domain
+    if contents.is_shared:
+        return dict.fromkeys(replicas, _Domain(everything, layout, shards))
+    return {replica: _Domain(by_replica[replica], layout, shards) for replica in replicas}
+
+
+def _assign_sessions(contents: Contents, domains: Mapping[int, _Domain], sessions: Sequence[bytes]) -> dict[bytes, Use]:
+    """Assign each session to its best domain. Return for each of their hashes the use of blocks that are not needed."""
+    candidates = list(dict.fromkeys(domains.values()))
+    superseded: dict[bytes, Use] = {}
+    no_checkpoint: dict[bytes, Use] = {}
+    behind_gap: dict[bytes, Use] = {}
+    for session in sessions:
+        hashes = block_hashes(session, contents.engine.block_tokens)
+        reaches = {domain: domain.reach(hashes) for domain in candidates}
+        best = max(reaches, key=reaches.__getitem__)
+        hit_blocks, attention_blocks = reaches[best]
+        best.assign(hashes, hit_blocks)
+        superseded |= dict.fromkeys(hashes[:hit_blocks], Use.SUPERSEDED)
+        no_checkpoint |= dict.fromkeys(hashes[hit_blocks:attention_blocks], Use.NO_CHECKPOINT)
+        behind_gap |= dict.fromkeys(hashes[attention_blocks:], Use.BEHIND_GAP)
+    # Where sessions share a prefix, the one that gets furthest decides.
+    return behind_gap | no_checkpoint | superseded
+
+
+def _find_ended(contents: Contents, open_hashes: Mapping[bytes, Use], prompts: Sequence[bytes]) -> dict[bytes, Use]:
+    """Return the use of the cached blocks that only past prompts have."""
+    cached = {key for blocks in _all_blocks(contents) for key in blocks.hashes if key not in open_hashes}
+    ended: set[bytes] = set()
+    for prompt in prompts:
+        ended |= cached.intersection(block_hashes(prompt, contents.engine.block_tokens))
+    return dict.fromkeys(ended, Use.ENDED)
+
+
+def _count_slots(
+    contents: Contents, domains: Mapping[int, _Domain], unneeded: Mapping[bytes, Use]
+) -> dict[str, Counter[Use]]:
+    """Count the slots that have a hash, by tier and use."""
+    counts = {name: Counter[Use]() for name in contents.tiers}
+    # For each group and shard, the use of further copies of the needed blocks.
+    duplicates = defaultdict[tuple[int, int], dict[bytes, Use]](dict)
+    remaining: list[tuple[str, Blocks]] = []
+    for name, duplicate_use in (GPU, Use.DUPLICATE_OF_GPU), (HOST, Use.DUPLICATE_OF_HOST):
+        for blocks in contents.tiers[name].blocks:
+            needed = domains[blocks.replica].needed[blocks.group]
+            counted = duplicates[blocks.group, blocks.shard]
+            others = []
+            for key in blocks.hashes:
+                if key in needed and key not in counted:
+                    counted[key] = duplicate_use
+                else:
+                    others.append(key)
+            counts[name][Use.NEEDED] += len(blocks.hashes) - len(others)
+            remaining.append((name, blocks._replace(hashes=others)))
+    for name, blocks in remaining:
+        counted = duplicates[blocks.group, blocks.shard]
+        counts[name].update(counted.get(key) or unneeded.get(key, Use.UNKNOWN) for key in blocks.hashes)
+    return counts
+
+
+def _shares(tier: Tier, hashed: Counter[Use]) -> dict[str, float]:
+    counts = hashed.copy()
+    counts[Use.RUNNING] = tier.unhashed
+    # An arena that is listed in several parts can seem to hold more blocks than it has slots.
+    counts[Use.FREE] = max(0, tier.slots - counts.total())
+    return {use.value: counts[use] / counts.total() for use in Use}
