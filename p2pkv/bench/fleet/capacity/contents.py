@@ -100,7 +100,7 @@ def _read_arenas(nodes: Nodes, replicas: Sequence[int]) -> Tier:
     blocks = []
     slots = 0
     for host, replica in replica_of.items():
-        slots += nodes.query_agent(host, "nodes")["me"]["arena_bytes"] // shard_bytes
+        slots += nodes.query_agent(host, "nodes")["self"]["arena_bytes"] // shard_bytes
         for namespace in namespaces[host]:
             layout = namespace["layout"]
             hashes = list(map(bytes.fromhex, namespace["hashes"]))
