@@ -67,8 +67,9 @@ def _whole_blocks(tokens: float) -> int:
 DENSE: Final = Layout(Kind.DENSE)
 FULL_SIZE: Final = {
     Kind.DENSE: DENSE,
-    # Gemma 3 27B
+    # Gemma 3 27B: 52 layers with a window, and 10 with full attention, of 8 KiB per token each.
     Kind.WINDOW: Layout(Kind.WINDOW, checkpoint_groups=5, window_tokens=1_024, real_token_bytes=80 << 10),
-    # Qwen3.5-35B-A3B, whose state is as large as about 530 tokens
+    # Qwen3.5-35B-A3B: 30 recurrent layers, and 10 with full attention of 2 KiB per token each. A state in bfloat16 is
+    # as large as 536 tokens. In float32, which is the model's default, it is twice that.
     Kind.STATE: Layout(Kind.STATE, checkpoint_groups=3, state_tokens=512, real_token_bytes=20 << 10),
 }

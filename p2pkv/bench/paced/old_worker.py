@@ -12,7 +12,9 @@ from vllm.v1.worker import cpu_worker, gpu_model_runner
 from vllm.v1.worker.gpu.kv_connector import get_kv_connector
 
 from p2pkv.bench.paced.kv import Context
-from p2pkv.bench.paced.runner import PacedSteps, PendingOutput, Request, one_process_group
+from p2pkv.bench.paced.layouts import Kind
+from p2pkv.bench.paced.runner import PacedSteps, PendingOutput, Request, layout_of, one_process_group
+from p2pkv.errors import ConfigError
 
 # The paced model runs no kernels. vLLM's search for them fails on a module that the fork server has imported early.
 patch.object(CpuPlatform, "register_triton_kernel_overrides").start()
@@ -50,6 +52,17 @@ class PacedWorker(cpu_worker.CPUWorker):  # type: ignore[misc]
     """vLLM's CPU worker with a :class:`PacedRunner`."""
 
     def init_device(self) -> None:
-        """Create the runner."""
-        with patch.object(cpu_worker, "CPUModelRunner", PacedRunner), one_process_group(self.parallel_config.world_size):
+        """Create the runner.
+
+        Raises:
+            ConfigError: the model is not dense.
+        """
+        kind = layout_of(self.model_config).kind
+        if kind is not Kind.DENSE:
+            hint = "Measure this cache with the dense layout."
+            raise ConfigError("paced engines of vLLM 0.32 run only dense models", layout=kind.value, hint=hint)
+        with (
+            patch.object(cpu_worker, "CPUModelRunner", PacedRunner),
+            one_process_group(self.parallel_config.world_size),
+        ):
             super().init_device()

@@ -11,10 +11,11 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
+import msgspec
 import numpy as np
 import torch
 from torch import distributed
@@ -22,7 +23,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
 
 from p2pkv.bench.paced import pace, step_log
-from p2pkv.bench.paced.kv import Context, Pages
+from p2pkv.bench.paced.kv import Context, Pages, Words
+from p2pkv.bench.paced.layouts import Layout
 
 log = logging.getLogger(__name__)
 
@@ -66,12 +68,22 @@ class PendingOutput(AsyncModelRunnerOutput):  # type: ignore[misc]
 
 @dataclass
 class Request:
-    """A runner's state of one request."""
+    """A runner's state of one request.
+
+    Attributes:
+        pages: the block table of the group with full attention.
+        checkpoint_tables: the block tables of the other groups.
+    """
 
     tokens: list[int]
     pages: list[int]
     computed: int
     context: Context
+    checkpoint_tables: list[list[int]] = field(default_factory=list)
+
+
+Batch = list[tuple[Request, int]]
+"""The requests of a step, each with the number of its tokens that the step computes."""
 
 
 class PacedSteps:
@@ -93,10 +105,14 @@ class PacedSteps:
         return Event(max(self._idle_at, time.monotonic()))
 
     @functools.cached_property
-    def _pages(self) -> Pages:
+    def _words(self) -> Words:
         (layer,) = self.kv_caches
-        words = layer.view(len(layer), self.cache_config.block_size, -1).numpy().view(np.uint64)
-        return Pages(words, shard=self.parallel_config.rank)
+        words: Words = layer.view(len(layer), self.cache_config.block_size, -1).numpy().view(np.uint64)
+        return words
+
+    @functools.cached_property
+    def _pages(self) -> Pages:
+        return Pages(self._words, self.parallel_config.rank)
 
     def execute_model(self, step: SchedulerOutput, *_: Any) -> ModelRunnerOutput | None:
         """Launch a step. Return its output only if it computes nothing."""
@@ -110,7 +126,7 @@ class PacedSteps:
             step_log.append(len(batch), step.total_num_scheduled_tokens)
         if not all(pace.UNPACED in name for name in step.num_scheduled_tokens):
             self._idle_at = self.record_event().at + pace.step_s((request.computed, new) for request, new in batch)
-        sampled = [self._compute(request, new) for request, new in batch]
+        sampled = self._forward(step, batch)
         connector.finish_forward()
         self._launched = self._output(list(step.num_scheduled_tokens), sampled)
         self._launched.output.kv_connector_output = connector.post_forward(step.finished_req_ids)
@@ -126,6 +142,9 @@ class PacedSteps:
     def _output(self, names: list[str], sampled: list[list[int]]) -> PendingOutput:
         raise NotImplementedError
 
+    def _forward(self, step: SchedulerOutput, batch: Batch) -> list[list[int]]:
+        return [self._compute(request, new) for request, new in batch]
+
     def _compute(self, request: Request, new: int) -> list[int]:
         if request.context.length != request.computed:
             request.context = self._read_hit(request)
@@ -139,6 +158,11 @@ class PacedSteps:
 
     def _read_hit(self, request: Request) -> Context:
         return self._pages.read(request.pages, request.computed)
+
+
+def layout_of(model_config: Any) -> Layout:
+    """Return the layout that a paced model's configuration names."""
+    return msgspec.convert(model_config.hf_config.paced_layout, Layout)
 
 
 def _compare_ranks(context: Context) -> None:

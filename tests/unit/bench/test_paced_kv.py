@@ -45,6 +45,17 @@ def test_swapped_pages_change_the_output(words):
     assert output(words, 144) != RIGHT
 
 
+def test_a_corrupted_context_gives_another_output():
+    context = Context()
+    context.extend(TOKENS)
+    context.corrupt()
+    text = ""
+    for _ in RIGHT:
+        text += WORDS[context.sample() - FIRST_ID]
+        context.append(context.sample())
+    assert text != RIGHT
+
+
 @pytest.mark.parametrize(("writer", "reader"), [(0, 1), (1, 0), (1, 2), (1, 1)])
 def test_only_a_ranks_own_shard_gives_the_right_digest(writer, reader):
     words = np.zeros((20, 8, 4), np.uint64)
