@@ -83,11 +83,12 @@ def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
 
 @contextlib.contextmanager
 def start(job: Job, spec: NodeSpec, launcher: Launcher, logs: Path) -> Iterator[_Fleet]:
-    """Run a fleet, with the calling thread on its router's host. Each replica has a host, and so has one that joins."""
+    """Run a fleet, with the calling thread on its router's host. The network has room for one replica that joins."""
+    host_count = (job.replicas + 1) * spec.engine.hosts + 1
     os.environ["no_proxy"] = "*"  # the emulated hosts have no route to a proxy
     with (
         _launcher_for(job.system, launcher, logs.with_name(f"{logs.name}-fork-server.log")) as own,
-        Network(job.replicas + 2) as network,
+        Network(host_count) as network,
         netns.inside(network.names[-1]),
         contextlib.closing(Nodes(own, spec, network, range(job.replicas), logs)) as nodes,
     ):
@@ -121,7 +122,7 @@ class _Fleet:
         self._job = job
         self._nodes = nodes
         self._program = job.system.router.program
-        self._hosts = list(range(job.replicas))
+        self._hosts = list(range(job.replicas))  # each replica's first host
         self._joiner = job.replicas
         self._computed_before_restarts = Counter[str]()
 
@@ -161,14 +162,14 @@ class _Fleet:
     def crash_engine(self) -> None:
         """Kill the first engine, and start it again. Its cache server keeps running."""
         host = self._hosts[0]
-        self._nodes.stop("engine", host)
+        self._nodes.stop_on_all_hosts("engine", host)
         self._discover("remove", host)
         self._start_engine(host)
 
     def _drain_engine(self, host: int) -> None:
         self._discover("remove", host)
         time.sleep(PRE_STOP_S)
-        self._nodes.stop("engine", host, gracefully=True)
+        self._nodes.stop_on_all_hosts("engine", host, gracefully=True)
 
     def _start_engine(self, host: int) -> None:
         self._nodes.start_engine(host)
@@ -177,7 +178,7 @@ class _Fleet:
     def start_router(self, role: str) -> None:
         job, nodes, port = self._job, self._nodes, ROUTER_PORTS[role]
         hosts = self._hosts if self._program == "smg" else range(job.replicas + 1)  # the others need all at their start
-        command = job.system.router_command(nodes, hosts, port, job.node().engine.block_tokens)
+        command = job.system.router_command(nodes, hosts, port, nodes.spec.engine.block_tokens)
         nodes.run(role, nodes.front, command, {} if self._program == P2PKV else {"PYTHONPATH": ""})
         ready = f"http://127.0.0.1:{port}/{'readyz' if self._program == P2PKV else 'readiness'}"
         nodes.wait_until(lambda: responds_ok(ready), "the router's start")
@@ -238,8 +239,9 @@ class _Fleet:
             self._nodes.start_cache(self._joiner)
             self._start_engine(self._joiner)
         elif replicas < len(self._hosts):
-            self._nodes.stop("engine", dead := self._hosts.pop(0))
-            self._nodes.stop("cache", dead)
+            dead = self._hosts.pop(0)
+            self._nodes.stop_on_all_hosts("engine", dead)
+            self._nodes.stop_on_all_hosts("cache", dead)
 
     def _discover(self, action: Literal["add", "remove"], host: int, role: str = "router") -> None:
         """Add or remove an engine at a router, as its service discovery would. p2pkv's router is left to notice."""

@@ -72,6 +72,11 @@ class Node(NamedTuple):
     to_scale: bool
     keeper: bool
 
+    @property
+    def engine_memory_bytes(self) -> int:
+        """The host memory that the cache may use on all of the engine's hosts."""
+        return self.memory_bytes * self.engine.hosts
+
 
 class Setup(NamedTuple):
     """How one node runs a cache.
@@ -145,10 +150,17 @@ def _connector(name: str, options: Mapping[str, object]) -> dict[str, object]:
     return {"kv_connector": name, **common, "kv_connector_extra_config": options}
 
 
+def _require_one_host(node: Node, name: str, reason: str) -> None:
+    if node.engine.hosts > 1:
+        raise InvalidArgument(f"{name} cannot run on a replica of several hosts", reason=reason)
+
+
 def _offload(node: Node) -> Setup:
+    if node.ssd:
+        _require_one_host(node, "vLLM's offloading to an SSD", "only the scheduler's host would write its part")
     # vLLM's own copy worker needs a GPU. p2pkv's spec replaces only that worker.
     spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
-    options = {**spec, "cpu_bytes_to_use": node.memory_bytes, "self_describing_kv_events": True}
+    options = {**spec, "cpu_bytes_to_use": node.engine_memory_bytes, "self_describing_kv_events": True}
     variables = {}
     if node.ssd:
         options["secondary_tiers"] = [{"type": "fs", "root_dir": str(node.ssd.directory), "enable_kv_events": True}]
@@ -158,7 +170,8 @@ def _offload(node: Node) -> Setup:
 
 def _lazy_offload(node: Node) -> Setup:
     """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory."""
-    config = _connector("SimpleCPUOffloadConnector", {"cpu_bytes_to_use": node.memory_bytes, "lazy_offload": True})
+    options = {"cpu_bytes_to_use": node.engine_memory_bytes, "lazy_offload": True}
+    config = _connector("SimpleCPUOffloadConnector", options)
     # It saves two batches ahead, and a longer load overwrites unsaved pages. A larger batch extends that lead to the
     # longest prompt, and the second flag keeps the steps as short as those of other systems.
     batch_tokens = max(node.engine.step_tokens, node.engine.context_tokens // 2)
@@ -169,7 +182,7 @@ def _lazy_offload(node: Node) -> Setup:
 def _mooncake(node: Node) -> Setup:
     """Run the store beside the engine, so that it outlives a restart, and save to the engine's own node first."""
     if node.memory_bytes < MOONCAKE_SEGMENT_BYTES_MIN:
-        tokens_min = MOONCAKE_SEGMENT_BYTES_MIN // node.engine.token_bytes
+        tokens_min = MOONCAKE_SEGMENT_BYTES_MIN // node.engine.host_token_bytes
         raise InvalidArgument(
             f"Mooncake needs {tokens_min} tokens of host memory per node", hint="Raise --cache-tokens."
         )
@@ -217,6 +230,7 @@ def _mooncake_ssd_variables(ssd: Ssd) -> dict[str, str]:
 
 def _lmcache(node: Node) -> Setup:
     """Share over NIXL. LMCache's ``mooncake_te`` waits only for a read's first chunk, so engines load wrong KV."""
+    _require_one_host(node, "LMCache", f"it needs {OLDEST.name}, whose paced engines have one host")
     server = [
         node.python, "-m", "lmcache.v1.multiprocess.http_server", "--host", node.address, "--port", str(CACHE_PORT),
         "--http-host", node.address, "--http-port", str(CACHE_HTTP_PORT), "--supported-transfer-mode", "auto",
@@ -237,6 +251,8 @@ def _lmcache(node: Node) -> Setup:
 
 
 def _p2pkv(node: Node) -> Setup:
+    if node.connector is Connector.TIER:
+        _require_one_host(node, "P2PKVOffloadingConnector", "it reaches only the scheduler's host memory")
     socket = str(node.directory / "agent.sock")
     capacity = node.memory_bytes - (_staging_bytes(node.engine) if node.connector is Connector.TIER else 0)
     if capacity <= 0:
@@ -248,7 +264,7 @@ def _p2pkv(node: Node) -> Setup:
         settings["store.extent"] = round(EXTENT_BYTES_MAX * pace.scale(node.engine.dense_token_bytes))
     if node.ssd:
         # A scaled block fills only a part of the smallest slot, and a real one all of its slot.
-        padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.token_bytes))
+        padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.host_token_bytes))
         settings |= {"disk.path": node.ssd.directory, "disk.capacity": node.ssd.capacity_bytes * padding}
         variables = node.ssd.variables(BLOCKS)
     if node.keeper:

@@ -33,6 +33,8 @@ VARIABLES: Final = {
     "PROMETHEUS_DISABLE_CREATED_SERIES": "true",
 }
 DRAIN_S: Final = 30
+HOST_TOKEN_BYTES_MIN: Final = 256
+"""The KV of one token in vLLM's smallest attention head."""
 STREAM_TOKENS: Final = 64
 """Output tokens per event of a stream, after the first. Single tokens would keep the machine's CPUs busy."""
 
@@ -81,6 +83,17 @@ class EngineSizes(NamedTuple):
         """The size of a dense model's token that is scaled down as much as this one. Devices are scaled by it."""
         return self.token_bytes * pace.TOKEN_BYTES // self.layout.real_token_bytes
 
+    @property
+    def host_token_bytes(self) -> int:
+        """One host's part of a token's KV."""
+        return self.token_bytes // self.hosts
+
+    def with_whole_heads(self) -> EngineSizes:
+        """Return these sizes, with tokens that are large enough for an attention head on each host. Devices are scaled
+        by the size of a token, so that changes no capacity in tokens and no transfer time.
+        """
+        return self._replace(token_bytes=max(self.token_bytes, self.hosts * HOST_TOKEN_BYTES_MIN))
+
 
 class PacedEngine:
     """A starting or running engine, with the methods of a :class:`Child` that benchmarks need."""
@@ -96,7 +109,7 @@ class PacedEngine:
 
     @property
     def alive(self) -> bool:
-        """Whether the API server is running."""
+        """Whether the API server, or the headless process of a further host, is running."""
         return group_of(self.pid) == self.pid
 
     def terminate(self) -> None:
@@ -128,10 +141,11 @@ class Launcher(NamedTuple):
 
     def start(self, name: str, model: Path, sizes: EngineSizes, launch: Launch) -> PacedEngine:
         """Start an engine without waiting for it. ``launch`` needs only the arguments for its address and connector."""
+        gpu_bytes = sizes.gpu_tokens * sizes.host_token_bytes
         arguments = [
             "--model", model, "--served-model-name", MODEL_NAME, "--dtype", "float32", "--enforce-eager",
             "--worker-cls", f"{self.vllm.worker}.PacedWorker", "--kernel-config", '{"enable_jit_warmup": false}',
-            "--max-model-len", sizes.context_tokens, "--kv-cache-memory-bytes", sizes.gpu_tokens * sizes.token_bytes,
+            "--max-model-len", sizes.context_tokens, "--kv-cache-memory-bytes", gpu_bytes,
             "--block-size", sizes.block_tokens, "--max-num-batched-tokens", sizes.step_tokens,
             "--stream-interval", STREAM_TOKENS, "--shutdown-timeout", DRAIN_S, "--enable-prompt-tokens-details",
             "--enable-scale-out", "--disable-uvicorn-access-log", *launch.arguments,
@@ -176,7 +190,8 @@ def write_model(directory: Path, sizes: EngineSizes) -> Path:
     files = {
         "config.json": {
             "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 1,
-            "hidden_size": width, "intermediate_size": width, "num_attention_heads": 1, "tie_word_embeddings": True,
+            "hidden_size": width, "intermediate_size": width, "num_attention_heads": sizes.hosts,
+            "tie_word_embeddings": True,
             "vocab_size": len(vocabulary), "max_position_embeddings": sizes.context_tokens,
             "paced_layout": msgspec.to_builtins(sizes.layout),
         },

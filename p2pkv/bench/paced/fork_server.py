@@ -19,6 +19,7 @@ import socketserver
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +28,7 @@ from unittest.mock import patch
 import msgspec
 
 from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import pace
+from p2pkv.bench.paced import census, pace
 from p2pkv.bench.paced.engines import Launch
 from p2pkv.launch.engine import API_SERVER
 
@@ -62,7 +63,7 @@ class _Handler(socketserver.StreamRequestHandler):
         self.wfile.write(b"%d\n" % os.getpid())
         threading.Thread(target=self._die_with_client, daemon=True).start()
         with netns.inside(launch.namespace):
-            importlib.import_module(API_SERVER).main()
+            _run_engine(launch.arguments)
 
     def _die_with_client(self) -> None:
         try:
@@ -73,6 +74,17 @@ class _Handler(socketserver.StreamRequestHandler):
 
 class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
     max_children = request_queue_size = 1_024
+
+
+def _run_engine(arguments: Sequence[str]) -> None:
+    if "--nnodes" in arguments:
+        from p2pkv.bench.paced import multi_host  # only the newest vLLM can import it
+
+        multi_host.avoid_busy_waits()
+        if "--headless" in arguments:
+            multi_host.run_headless()
+            return
+    importlib.import_module(API_SERVER).main()
 
 
 def configure_as_on_gpus() -> None:
@@ -162,6 +174,7 @@ def main() -> None:
     configure_as_on_gpus()
     batch_decode_outputs()
     drop_histogram_buckets()
+    census.install()
     gc.freeze()  # a collection in an engine would otherwise copy every shared page
     patch.object(gc, "unfreeze").start()  # vLLM calls it when it exits
     _Server(sys.argv[1], _Handler).serve_forever()

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
-from p2pkv.bench.paced import pace
+from p2pkv.bench.paced import pace, ranks
 from p2pkv.bench.paced.caches import CACHE_URL, CACHES, COORDINATOR_PORT, Node, Setup
 from p2pkv.bench.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model
 from p2pkv.bench.paced.ssd import Ssd
@@ -29,15 +29,15 @@ POLL_S: Final = 0.1
 
 
 class NodeSpec(NamedTuple):
-    """What each node runs.
+    """What each replica runs. Its hosts have equal parts of each capacity, and each has devices of full speed.
 
     Attributes:
-        host_tokens: the capacity of the cache in the node's host memory.
+        host_tokens: the capacity of the cache in the replica's host memory.
         arguments: additional arguments of the engine.
         settings: additional settings of p2pkv's agent.
         options: additional options of the connector.
-        ssd_tokens: the capacity of the node's simulated SSD, or 0. A cache without a disk tier leaves it unused.
-        link_gbit_s: the speed of the real link that the node's link stands for.
+        ssd_tokens: the capacity of the replica's simulated SSDs, or 0. A cache without a disk tier leaves them unused.
+        link_gbit_s: the speed of the real link that a host's link stands for.
         to_scale: whether host copies and p2pkv's constants in bytes shrink with the KV, as links and SSDs always do.
         keeper: whether p2pkv's agent has a keeper and a lasting identity, as in the Helm chart.
     """
@@ -63,22 +63,27 @@ class Nodes:
     """
 
     def __init__(self, launcher: Launcher, spec: NodeSpec, network: Network, hosts: Sequence[int], logs: Path) -> None:
-        self._launcher, self._spec, self._network, self._logs = launcher, spec, network, logs.absolute()
-        self._first_hosts, self.front = hosts, len(network.names) - 1
+        self._launcher = launcher
+        self._spec = spec._replace(engine=spec.engine.with_whole_heads())
+        self._network = network
+        self._logs = logs.absolute()
+        self._first_replicas = hosts
+        self.front = len(network.names) - 1
         self._replicas_max = self.front // spec.engine.hosts
-        self.seeds = [network.address(host) for host in hosts]
+        self.seeds = [network.address(host) for replica in hosts for host in self.hosts_of(replica)]
         self.processes: dict[tuple[str, int], Child | PacedEngine] = {}
         self._setups: dict[int, Setup] = {}
+        self._connected_replicas: set[int] = set()
         self._ended_cpu_s = defaultdict[str, float](float)
         shutil.rmtree(logs, ignore_errors=True)
         logs.mkdir(parents=True)
         self._scratch = Path(tempfile.mkdtemp(prefix="p2pkv-nodes-"))
-        self._model = write_model(self._scratch / "model", spec.engine)
+        self._model = write_model(self._scratch / "model", self._spec.engine)
         self._ssds = SHM / f"{self._scratch.name}.ssds"
 
     @property
     def spec(self) -> NodeSpec:
-        """What each node runs."""
+        """What each replica runs. Its tokens may have more bytes than the caller asked for."""
         return self._spec
 
     @property
@@ -95,14 +100,19 @@ class Nodes:
         return self._scratch / str(host)
 
     def start(self) -> None:
-        """Start the coordinator and the first nodes, and wait until they serve requests."""
-        if (setup := self._setup(self._first_hosts[0])).coordinator:
+        """Start the coordinator and the first replicas, and wait until they serve requests.
+
+        Raises:
+            InvalidArgument: the cache cannot run on such replicas. No process has been started then.
+        """
+        setup = self._setup(self._first_replicas[0])
+        if setup.coordinator:
             self.run("coordinator", self.front, setup.coordinator, setup.variables)
             self.wait_until(lambda: _accepts(self.address(self.front), COORDINATOR_PORT), "the coordinator's start")
-        for host in self._first_hosts:
-            self.start_cache(host)
-        for host in self._first_hosts:  # in turn, to leave the CPUs to other measurements
-            self.start_engine(host)
+        for replica in self._first_replicas:
+            self.start_cache(replica)
+        for replica in self._first_replicas:  # in turn, to leave the CPUs to other measurements
+            self.start_engine(replica)
 
     def close(self) -> None:
         """Kill all processes, and remove their files and shared memory."""
@@ -117,48 +127,43 @@ class Nodes:
         """Return a host's IP address."""
         return self._network.address(host)
 
-    def url(self, host: int) -> str:
-        """Return the URL of a host's engine."""
-        return f"http://{self.address(host)}:{ENGINE_PORT}"
+    def url(self, replica: int) -> str:
+        """Return the URL of a replica's engine."""
+        return f"http://{self.address(replica)}:{ENGINE_PORT}"
 
-    def start_cache(self, host: int) -> None:
-        """Limit a node's link speed, and start its cache server without waiting for it."""
-        self._network.rate(host, pace.link_bits_per_s(self._spec.engine.dense_token_bytes, self._spec.link_gbit_s))
-        setup = self._setup(host)
-        if setup.keeper and ("keeper", host) not in self.processes:
-            self.run("keeper", host, setup.keeper, {})
-        if setup.daemon:
-            self.run("cache", host, setup.daemon, setup.variables)
+    def start_cache(self, replica: int) -> None:
+        """Limit the link speed of a replica's hosts, and start their cache servers without waiting for them."""
+        bits_per_s = pace.link_bits_per_s(self._spec.engine.dense_token_bytes, self._spec.link_gbit_s)
+        for host in self.hosts_of(replica):
+            self._network.rate(host, bits_per_s)
+            setup = self._setup(host)
+            if setup.keeper and ("keeper", host) not in self.processes:
+                self.run("keeper", host, setup.keeper, {})
+            if setup.daemon:
+                self.run("cache", host, setup.daemon, setup.variables)
 
-    def start_engine(self, host: int) -> None:
-        """Start a node's engine once its cache server is ready, and wait until it serves requests."""
-        setup = self._setup(host)
-        namespace = self._network.names[host]
-        log = self._logs / f"engine-{host}.log"
-        with netns.inside(namespace):
-            self.wait_until(lambda: not setup.daemon or responds_ok(setup.daemon_ready), f"the start of cache {host}")
-        arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *setup.arguments, *self._spec.arguments]
-        if setup.transfer_config:
-            config = dict[str, Any](setup.transfer_config)
-            config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **self._spec.options}
-            arguments += ["--kv-transfer-config", json.dumps(config)]
-        own = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self.directory(host))}
-        if self._spec.to_scale:
-            scale = pace.scale(self._spec.engine.dense_token_bytes)
-            own[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * scale)
-        launch = Launch(arguments, {**own, **setup.variables}, namespace, str(log))
-        self.processes["engine", host] = self._launcher.start(f"engine {host}", self._model, self._spec.engine, launch)
-        self.wait_until(lambda: responds_ok(f"{self.url(host)}/health"), f"the start of engine {host}")
+    def start_engine(self, replica: int) -> None:
+        """Start a replica's engine once its cache servers are ready, and wait until it serves requests."""
+        hosts = self.hosts_of(replica)
+        if len(hosts) > 1 and replica not in self._connected_replicas:
+            ranks.connect([self._network.names[host] for host in hosts])
+            self._connected_replicas.add(replica)
+        for rank, host in enumerate(hosts):
+            self._wait_for_cache(host)
+            launch = self._launch(replica, rank)
+            engine = self._launcher.start(f"engine {host}", self._model, self._spec.engine, launch)
+            self.processes["engine", host] = engine
+        self.wait_until(lambda: responds_ok(f"{self.url(replica)}/health"), f"the start of engine {replica}")
 
-    def restart(self, host: int) -> None:
-        """Stop a node's engine and cache server gracefully, as a rolling update does, and wait until new ones serve
-        requests. The SSD and the keeper stay, and the cache server's counters start again from 0.
+    def restart(self, replica: int) -> None:
+        """Stop a replica's engine and cache servers gracefully, as a rolling update does, and wait until new ones serve
+        requests. The SSDs and the keepers stay, and the cache servers' counters start again from 0.
         """
-        self.stop("engine", host, gracefully=True)
-        self.stop("cache", host, gracefully=True)
-        time.sleep(self._setup(host).downtime_s)
-        self.start_cache(host)
-        self.start_engine(host)
+        self.stop_on_all_hosts("engine", replica, gracefully=True)
+        self.stop_on_all_hosts("cache", replica, gracefully=True)
+        time.sleep(self._setup(replica).downtime_s)
+        self.start_cache(replica)
+        self.start_engine(replica)
 
     def run(self, role: str, host: int, command: Sequence[str], variables: Mapping[str, str]) -> None:
         """Start a program on a host."""
@@ -175,6 +180,11 @@ class Nodes:
                     self.wait_until(lambda: not process.alive, f"the exit of {process.name}")
             finally:
                 process.kill()
+
+    def stop_on_all_hosts(self, role: str, replica: int, *, gracefully: bool = False) -> None:
+        """Stop a replica's processes in the order of its hosts. An engine needs its workers while it drains."""
+        for host in self.hosts_of(replica):
+            self.stop(role, host, gracefully=gracefully)
 
     def wait_until(self, done: Callable[[], bool], what: str) -> None:
         """Poll a condition.
@@ -201,15 +211,15 @@ class Nodes:
             used[role] += cpu_seconds(process.pid)
         return used
 
-    def computed_tokens(self, host: int) -> Counter[str]:
-        """Return the prompt tokens that a node's engine has computed, by cause. Only p2pkv counts them.
+    def computed_tokens(self, replica: int) -> Counter[str]:
+        """Return the prompt tokens that a replica has computed, by cause. Only p2pkv counts them, on the first host.
 
         Raises:
             ProcessFailed: the agent does not respond.
         """
-        if not self._setup(host).misses:
+        if not self._setup(replica).misses:
             return Counter()
-        return Counter(self.query_agent(host, "misses")["computed"])
+        return Counter(self.query_agent(replica, "misses")["computed"])
 
     def query_agent(self, host: int, path: str) -> Any:
         """Return the JSON with which p2pkv's agent on a host answers ``GET /v1/PATH``.
@@ -222,6 +232,32 @@ class Nodes:
                 return query_agent(CACHE_URL, f"/v1/{path}")
         except OSError as error:
             raise ProcessFailed(f"cannot read /v1/{path} of agent {host}", reason=error) from error
+
+    def _wait_for_cache(self, host: int) -> None:
+        setup = self._setup(host)
+        if setup.daemon:
+            with netns.inside(self._network.names[host]):
+                self.wait_until(lambda: responds_ok(setup.daemon_ready), f"the start of cache {host}")
+
+    def _launch(self, replica: int, rank: int) -> Launch:
+        """Return the request that starts one host's part of an engine."""
+        spec = self._spec
+        host = self.hosts_of(replica)[rank]
+        setup = self._setup(host)
+        arguments = ["--host", self.address(host), "--port", str(ENGINE_PORT), *setup.arguments, *spec.arguments]
+        variables = {"VLLM_HOST_IP": self.address(host), "VLLM_RPC_BASE_PATH": str(self.directory(host))}
+        if setup.transfer_config:
+            config = dict[str, Any](setup.transfer_config)
+            config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **spec.options}
+            arguments += ["--kv-transfer-config", json.dumps(config)]
+        if spec.to_scale:
+            scale = pace.scale(spec.engine.dense_token_bytes)
+            variables[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * scale)
+        if spec.engine.hosts > 1:
+            arguments += ranks.arguments(rank, spec.engine.hosts)
+            variables |= ranks.VARIABLES
+        log = self._logs / f"engine-{host}.log"
+        return Launch(arguments, {**variables, **setup.variables}, self._network.names[host], str(log))
 
     def _require_alive(self) -> None:
         for process in self.processes.values():
@@ -239,7 +275,7 @@ class Nodes:
                 address=self.address(host),
                 seeds=self.seeds,
                 coordinator=self.address(self.front),
-                memory_bytes=spec.host_tokens * spec.engine.token_bytes,
+                memory_bytes=spec.host_tokens * spec.engine.host_token_bytes,
                 engine=spec.engine,
                 connector=spec.connector,
                 settings=spec.settings,
@@ -254,7 +290,7 @@ class Nodes:
         directory = self._ssds / str(host)
         directory.mkdir(parents=True)
         engine = self._spec.engine
-        return Ssd(directory, self._spec.ssd_tokens * engine.token_bytes, engine.dense_token_bytes)
+        return Ssd(directory, self._spec.ssd_tokens * engine.host_token_bytes, engine.dense_token_bytes)
 
 
 def _accepts(address: str, port: int) -> bool:
