@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
+import os
 from collections.abc import Sequence
 from typing import Any, Final
 from unittest.mock import patch
@@ -17,7 +19,11 @@ from vllm.v1.worker.gpu import kv_connector
 
 from p2pkv.bench.paced.engines import DRAIN_S
 from p2pkv.bench.paced.socket_queue import SocketQueue
+from p2pkv.errors import P2PKVError
 
+CLONE_NEWNS: Final = 0x20000  # linux/sched.h
+MS_REC: Final = 0x4000  # linux/mount.h
+MS_SLAVE: Final = 0x80000
 TRANSFER_POLL_S: Final = 0.005
 """Time between a worker's polls for finished transfers during a step. vLLM polls 2,500 times a second."""
 
@@ -34,6 +40,7 @@ def avoid_busy_waits() -> None:
 
 def run_headless() -> None:
     """Run the worker of a host other than the first, with the arguments in ``sys.argv``, until SIGTERM."""
+    _mount_own_shared_memory()
     arguments = make_arg_parser(FlexibleArgumentParser()).parse_args()
     arguments.api_server_count = 0
     try:
@@ -43,6 +50,19 @@ def run_headless() -> None:
         for worker in multiprocessing.active_children():
             worker.terminate()
             worker.join(DRAIN_S)
+
+
+def _mount_own_shared_memory() -> None:
+    """Give the calling thread and its children an empty ``/dev/shm``. Connectors tell hosts apart by it."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    _require_success(libc.unshare(CLONE_NEWNS))
+    _require_success(libc.mount(None, b"/", None, MS_REC | MS_SLAVE, None))  # or the machine would get the next mount
+    _require_success(libc.mount(b"tmpfs", b"/dev/shm", b"tmpfs", 0, None))
+
+
+def _require_success(result: int) -> None:
+    if result != 0:
+        raise P2PKVError("cannot mount a host's own /dev/shm", reason=os.strerror(ctypes.get_errno()))
 
 
 def _share_process_groups() -> None:

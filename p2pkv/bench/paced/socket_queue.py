@@ -100,12 +100,14 @@ class _Reader:
         if timeout is not None and not self._wait(timeout):
             raise TimeoutError
         try:
-            return pickle.loads(self._connection.recv_bytes())
+            pickled = self._connection.recv_bytes()
         except (EOFError, ConnectionError):
             # As with vLLM's queue, a worker outlives a scheduler on another host until it is stopped too.
             if not self._cancelled.wait(timeout):
                 raise TimeoutError from None
             raise RuntimeError("cancelled") from None
+        # vLLM's messages are Python objects. The socket is in a directory that only the benchmark's user can enter.
+        return pickle.loads(pickled)  # noqa: S301, TID251
 
     def broadcast_object(self, _message: object = None) -> Any:
         return self.dequeue()
