@@ -21,7 +21,7 @@ from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.cluster import REPLICA_S
 from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
-from p2pkv.store.base import EXTENT_BYTES_MAX
+from p2pkv.store.base import EXTENT_BYTES_MAX, EXTENTS_WANTED
 from p2pkv.store.disk_files import BLOCKS
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 
@@ -145,6 +145,14 @@ def _staging_bytes(engine: EngineSizes) -> int:
     return chunks * blocks * engine.block_tokens * engine.token_bytes
 
 
+def _extent_bytes(engine: EngineSizes, capacity_bytes: int) -> int:
+    """Return the extent size that the agent would choose if its limit shrank with the KV, in whole blocks."""
+    extent_bytes_max = round(EXTENT_BYTES_MAX * pace.scale(engine.dense_token_bytes))
+    wanted_bytes = min(extent_bytes_max, capacity_bytes // EXTENTS_WANTED)
+    block_bytes = engine.block_tokens * engine.host_token_bytes
+    return max(1, wanted_bytes // block_bytes) * block_bytes
+
+
 def _connector(name: str, options: Mapping[str, object]) -> dict[str, object]:
     common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
     return {"kv_connector": name, **common, "kv_connector_extra_config": options}
@@ -261,7 +269,7 @@ def _p2pkv(node: Node) -> Setup:
     variables = {}
     keeper = []
     if node.to_scale:
-        settings["store.extent"] = round(EXTENT_BYTES_MAX * pace.scale(node.engine.dense_token_bytes))
+        settings["store.extent"] = _extent_bytes(node.engine, capacity)
     if node.ssd:
         # A scaled block fills only a part of the smallest slot, and a real one all of its slot.
         padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.host_token_bytes))
