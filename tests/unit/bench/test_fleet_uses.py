@@ -67,6 +67,14 @@ def test_only_a_shared_cache_combines_the_blocks_of_replicas():
     assert uses.hit_tokens(fleet(gpu, host, is_shared=False), FIRST) == 4 * BLOCK_TOKENS
 
 
+def test_offloading_continues_the_gpus_hit_from_host_memory_alone():
+    gpu = [held(FIRST, [1], group=0), held(FIRST, range(6), group=1)]
+    state = held(FIRST, [9], group=0)
+    for first_offloaded, hit_blocks in (2, 10), (6, 2):
+        host = [state, held(FIRST, range(first_offloaded, 10), group=1)]
+        assert uses.hit_tokens(fleet(gpu, host, layout=STATE, is_shared=False), FIRST) == hit_blocks * BLOCK_TOKENS
+
+
 def test_the_needed_copy_is_on_the_replica_where_the_session_resumes():
     contents = fleet([held(FIRST, range(4))], [held(FIRST, replica=1)], is_shared=False)
     census = uses.count(contents, [FIRST], [])

@@ -94,7 +94,7 @@ def _tier_of(pools: Mapping[int, census.Pool], shards: int) -> Tier:
 
 def _read_arenas(nodes: Nodes, replicas: Sequence[int]) -> Tier:
     engine = nodes.spec.engine
-    shard_bytes = engine.block_tokens * engine.token_bytes // engine.hosts
+    shard_bytes = engine.block_tokens * engine.host_token_bytes
     replica_of = {host: replica for replica in replicas for host in nodes.hosts_of(replica)}
     namespaces = {host: _list_namespaces(nodes, host) for host in replica_of}
     blocks = []

@@ -10,7 +10,7 @@ import enum
 import functools
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pkv.bench.fleet.capacity.contents import GPU, HOST, Blocks, Contents, Tier
 from p2pkv.bench.paced import kv
+from p2pkv.bench.paced.engines import EngineSizes
 from p2pkv.bench.paced.layouts import Layout
 from p2pkv.index.vllm_hashes import VllmHasher
 
@@ -70,41 +71,60 @@ class _Reach(NamedTuple):
     attention_blocks: int
 
 
-class _Domain:
-    """The memory from which one request can load: the whole fleet's, or one replica's."""
+class _Source:
+    """Memory in which one lookup searches. It has a block if it has all of the block's shards."""
 
-    def __init__(self, blocks: Sequence[Blocks], layout: Layout, shards: int) -> None:
-        self._layout = layout
-        self._attention_group = layout.checkpoint_groups
-        groups = range(layout.checkpoint_groups + 1)
-        by_shard = [[set[bytes]() for _ in range(shards)] for _ in groups]
+    def __init__(self, blocks: Iterable[Blocks], engine: EngineSizes) -> None:
+        self._layout = engine.layout
+        groups = range(engine.layout.checkpoint_groups + 1)
+        by_group = [[set[bytes]() for _ in range(engine.hosts)] for _ in groups]
         for each in blocks:
-            by_shard[each.group][each.shard].update(each.hashes)
-        self._complete = [set.intersection(*by_shard[group]) for group in groups]
-        self.needed = [set[bytes]() for _ in groups]
-        """For each group, the hashes from which the sessions that were assigned to this domain resume."""
+            by_group[each.group][each.shard].update(each.hashes)
+        *self._checkpoint_groups, self._attention = (set.intersection(*shards) for shards in by_group)
+
+    def extend(self, hashes: Sequence[bytes], reach: _Reach) -> _Reach:
+        """Return how far a session gets if this source supplies everything after its hit so far."""
+        start = reach.hit_blocks
+        end = start
+        while end < len(hashes) and hashes[end] in self._attention:
+            end += 1
+        attention_blocks = max(end, reach.attention_blocks)
+        while end > start and not self._has_checkpoint(hashes, start, end):
+            end -= 1
+        return _Reach(end, attention_blocks)
+
+    def _has_checkpoint(self, hashes: Sequence[bytes], start: int, end: int) -> bool:
+        # The part of a window that lies before `start` belongs to the hit so far.
+        checkpoint = hashes[max(start, end - self._layout.checkpoint_blocks) : end]
+        return all(group.issuperset(checkpoint) for group in self._checkpoint_groups)
+
+
+class _Domain:
+    """The sources that one request searches in turn: the whole fleet's memory, or the tiers of one replica.
+
+    Attributes:
+        needed: for each group, the hashes from which the sessions that were assigned to this domain resume.
+    """
+
+    def __init__(self, sources: Sequence[_Source], layout: Layout) -> None:
+        self._sources = sources
+        self._layout = layout
+        self.needed = [set[bytes]() for _ in range(layout.checkpoint_groups + 1)]
 
     def reach(self, hashes: Sequence[bytes]) -> _Reach:
         """Return how far a session gets with the blocks of this domain."""
-        attention = self._complete[self._attention_group]
-        attention_blocks = next((index for index, key in enumerate(hashes) if key not in attention), len(hashes))
-        hit_blocks = attention_blocks
-        while hit_blocks and not self._has_checkpoint(hashes, hit_blocks):
-            hit_blocks -= 1
-        return _Reach(hit_blocks, attention_blocks)
+        reach = _Reach(0, 0)
+        for source in self._sources:
+            reach = source.extend(hashes, reach)
+        return reach
 
     def assign(self, hashes: Sequence[bytes], hit_blocks: int) -> None:
         """Mark the blocks from which a session resumes as needed."""
-        self.needed[self._attention_group].update(hashes[:hit_blocks])
-        for needed in self.needed[: self._attention_group]:
-            needed.update(self._checkpoint(hashes, hit_blocks))
-
-    def _has_checkpoint(self, hashes: Sequence[bytes], end: int) -> bool:
-        checkpoint = self._checkpoint(hashes, end)
-        return all(group.issuperset(checkpoint) for group in self._complete[: self._attention_group])
-
-    def _checkpoint(self, hashes: Sequence[bytes], end: int) -> Sequence[bytes]:
-        return hashes[max(0, end - self._layout.checkpoint_blocks) : end]
+        *checkpoint_groups, attention = self.needed
+        attention.update(hashes[:hit_blocks])
+        checkpoint = hashes[max(0, hit_blocks - self._layout.checkpoint_blocks) : hit_blocks]
+        for group in checkpoint_groups:
+            group.update(checkpoint)
 
 
 def count(contents: Contents, open_sessions: Sequence[bytes], past_prompts: Sequence[bytes]) -> Census:
@@ -151,16 +171,20 @@ def _all_blocks(contents: Contents) -> list[Blocks]:
 
 def _domains_of(contents: Contents) -> dict[int, _Domain]:
     """Return the domain of each replica. Replicas that share their memory have the same one."""
-    layout = contents.engine.layout
-    shards = contents.engine.hosts
+    engine = contents.engine
     everything = _all_blocks(contents)
-    by_replica = defaultdict[int, list[Blocks]](list)
-    for blocks in everything:
-        by_replica[blocks.replica].append(blocks)
-    replicas = sorted(by_replica) or [0]  # an empty fleet has one empty domain
+    replicas = sorted({blocks.replica for blocks in everything}) or [0]  # an empty fleet has one empty domain
     if contents.is_shared:
-        return dict.fromkeys(replicas, _Domain(everything, layout, shards))
-    return {replica: _Domain(by_replica[replica], layout, shards) for replica in replicas}
+        return dict.fromkeys(replicas, _Domain([_Source(everything, engine)], engine.layout))
+    domains = {}
+    for replica in replicas:
+        # vLLM's offloading continues the engine's own hit, and cannot use the GPU's pages after that hit.
+        sources = []
+        for name in GPU, HOST:
+            own = [blocks for blocks in contents.tiers[name].blocks if blocks.replica == replica]
+            sources.append(_Source(own, engine))
+        domains[replica] = _Domain(sources, engine.layout)
+    return domains
 
 
 def _assign_sessions(contents: Contents, domains: Mapping[int, _Domain], sessions: Sequence[bytes]) -> dict[bytes, Use]:
