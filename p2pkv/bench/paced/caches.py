@@ -180,6 +180,9 @@ def _lazy_offload(node: Node) -> Setup:
     """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory."""
     options = {"cpu_bytes_to_use": node.engine_memory_bytes, "lazy_offload": True}
     config = _connector("SimpleCPUOffloadConnector", options)
+    if node.engine.layout.window_tokens:
+        # With a larger batch, a request would need pages for two whole batches in each group with a sliding window.
+        return Setup(config)
     # It saves two batches ahead, and a longer load overwrites unsaved pages. A larger batch extends that lead to the
     # longest prompt, and the second flag keeps the steps as short as those of other systems.
     batch_tokens = max(node.engine.step_tokens, node.engine.context_tokens // 2)
