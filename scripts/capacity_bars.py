@@ -34,10 +34,17 @@ def without_policy(system: str) -> str:
     return system.partition("+")[0] if is_rival(system) else system
 
 
+def spread_of(row: Row) -> tuple[float, float]:
+    """Return a capacity's interval, or in a report without intervals, the range of its seeds."""
+    low = row.get("low") or row.get("lowest") or row["sessions"]
+    high = row.get("high") or row.get("highest") or row["sessions"]
+    return low, high
+
+
 def capacity_bars(rows: Sequence[Row]) -> str:
     """Return an SVG of capacity rows. A rival that ran with several routing policies is shown with its best."""
     best = _best_rows(rows)
-    pixels_per_session = BAR_WIDTH_MAX / max(row["highest"] for row in rows)
+    pixels_per_session = BAR_WIDTH_MAX / max(spread_of(row)[1] for row in rows)
     parts = [_text(10, LINE * (line + 2), label) for line, label in enumerate(SYSTEMS.values())]
     for panel, (scenario, title) in enumerate(PANELS.items()):
         x = LEFT + panel * PANEL_WIDTH
@@ -74,9 +81,10 @@ def _bar(x: float, y: float, row: Row | None, pixels_per_session: float) -> Iter
         return
     color = OWN_COLORS.get(row["system"], RIVAL_COLOR)
     yield f'<rect x="{x}" y="{y - 14}" width="{row["sessions"] * pixels_per_session:.1f}" height="18" fill="{color}"/>'
-    low_x = x + row["lowest"] * pixels_per_session
-    high_x = x + row["highest"] * pixels_per_session
-    if row["runs"] > 1:
+    low, high = spread_of(row)
+    low_x = x + low * pixels_per_session
+    high_x = x + high * pixels_per_session
+    if low < high:
         yield f'<path d="M{low_x:.1f} {y - 9}v8m0 -4H{high_x:.1f}m0 -4v8" fill="none" stroke="#1f2933"/>'
     bound = "" if row["relation"] == "=" else row["relation"]
     yield _text(high_x + 5, y, f"{bound}{row['sessions']:.0f}")

@@ -18,7 +18,7 @@ from typing import Any
 
 from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.single.plans import BASELINE, RAW_TCP, Source
-from scripts.capacity_bars import SYSTEMS, capacity_bars, without_policy
+from scripts.capacity_bars import SYSTEMS, capacity_bars, spread_of, without_policy
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
@@ -295,7 +295,8 @@ def capacity_tables(report: Report) -> str:
     rows = []
     for row in capacities:
         bound = "" if row["relation"] == "=" else row["relation"]
-        spread = f" ({row['lowest']:.0f}-{row['highest']:.0f})" if row["runs"] > 1 else ""
+        low, high = spread_of(row)
+        spread = f" ({low:.0f}-{high:.0f})" if low < high else ""
         sessions = f"{bound}{row['sessions']:.0f}{spread}"
         rows.append([f"`{row['capacity_in']}`", f"`{row['system']}`", sessions, *map(row.get, columns)])
     parts = [table(["Scenario", "System", "Sessions", *columns.values()], rows)]

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.bench.hit_rate import Model, Routing
+from p2pkv.bench.paced.layouts import Kind
 from p2pkv.bench.route import RouteComparison
 from p2pkv.bench.single import plans
 from p2pkv.cli.app import application
@@ -94,11 +95,24 @@ def fleet(
     ] = None,
     scenario: Annotated[
         str,
-        typer.Option(metavar="NAME,...", help="Scenarios to run, such as steady or capacity; default: the main ones."),
+        typer.Option(
+            metavar="NAME,...", help="Scenarios to run, such as steady, capacity or counts; default: the main ones."
+        ),
     ] = "",
     replicas: Annotated[
-        int | None, typer.Option(min=2, max=16, help="Replicas to start here; default: 4, or 3 for capacity.")
+        int | None, typer.Option(min=1, max=16, help="Replicas to start here; default: 4, or 3 for capacity.")
     ] = None,
+    hosts_per_replica: Annotated[
+        int, typer.Option(min=1, max=2, help="For capacity and counts: the hosts that each replica spans.")
+    ] = 1,
+    layout: Annotated[
+        Kind,
+        typer.Option(
+            case_sensitive=False,
+            help="For capacity and counts: the simulated model has only full attention, sliding windows or recurrent "
+            "state.",
+        ),
+    ] = Kind.DENSE,
     connector: Annotated[
         Connector, typer.Option(help="The connector of the p2pkv replicas that start here.")
     ] = Connector.PAGES,
@@ -130,10 +144,18 @@ def fleet(
         float, typer.Option(help="Under tight memory: all sessions' longest prompts, as a multiple of that memory.")
     ] = 1.5,
     runs: Annotated[
-        int | None, typer.Option(min=1, help="Runs of each scenario; default: 3, or 1 for capacity and with --quick.")
+        int | None,
+        typer.Option(
+            min=1,
+            help="Runs of each scenario, each with its own seed; default: 3, or 1 for single points, for capacity "
+            "with --engines, and with --quick.",
+        ),
     ] = None,
     sessions: Annotated[
-        str, typer.Option(metavar="N,...", help="For capacity: measure these numbers of sessions, without a search.")
+        str,
+        typer.Option(
+            metavar="N,...", help="For capacity and counts: measure these numbers of sessions, without a search."
+        ),
     ] = "",
     ttft_s: Annotated[
         float | None,
@@ -144,7 +166,9 @@ def fleet(
     ] = 20.0,
     window_s: Annotated[
         float | None,
-        duration_option("--window", 1, 3_600, "The measured time of a point; default: 30 s, or more for long prompts."),
+        duration_option(
+            "--window", 1, 3_600, "The measured time of a point; default: 6 s per 1,000 --prompt-tokens in a search."
+        ),
     ] = None,
     gpus: Annotated[
         int | None, typer.Option(min=1, max=4_096, help="With --engines, for capacity: the GPUs of each system.")
@@ -174,6 +198,12 @@ def fleet(
         raise InvalidArgument("--model requires --engines")
     if gpus and not engines:
         raise InvalidArgument("--gpus requires --engines", hint="Each of the --replicas has one simulated GPU.")
+    is_default_model = layout is Kind.DENSE and hosts_per_replica == 1
+    if engines and not is_default_model:
+        raise InvalidArgument(
+            "--layout and --hosts-per-replica describe simulated GPUs", hint="Omit them with --engines."
+        )
+    is_alone = replicas == 1 and not engines
     sweep_gpus = gpus or replicas or sizing.PACED_REPLICAS
     replicas = replicas or 4
     tokens = sizes(cache_tokens, prompt_tokens, paced=not engines)
@@ -181,7 +211,14 @@ def fleet(
     shape = Shape(
         *tokens, output_tokens, concurrency or 6 * replicas, runs or (1 if quick else 3), seed, traces, working_set
     )
-    chosen = selection.select(_names(scenario), shape, paced=not engines, changes=changes, quick=quick)
+    chosen = selection.select(
+        _names(scenario),
+        shape,
+        paced=not engines,
+        changes=changes and not is_alone,  # no other replica could serve the requests
+        quick=quick,
+        is_default_fleet=is_default_model and not is_alone,
+    )
     if not chosen.regimes and (sessions or ttft_s or window_s or gpus):
         raise InvalidArgument(
             "--sessions, --ttft, --window and --gpus need a capacity scenario", hint="Add --scenario capacity."
@@ -202,10 +239,13 @@ def fleet(
         ttft_s=ttft_s,
         decode_per_s=decode_speed,
         window_s=window_s,
+        layout=layout,
+        hosts_per_replica=hosts_per_replica,
     )
     counts = capacity.parse_sessions(_names(sessions), sized)
     followed = profile.from_trace(trace[0]) if trace and chosen.regimes else profile.AGENTIC
-    options = capacity.Options(shape, sized, followed, runs or 1, counts, resume, connector)
+    sweep_runs = runs or (1 if quick or engines else None)
+    options = capacity.Options(shape, sized, followed, sweep_runs, counts, resume, connector)
     started = list(dict.fromkeys(map(systems.parse, _names(system.lower()))))
     installation = find_baseline(baseline) if baseline else None
     systems.require_baseline(started, installation)

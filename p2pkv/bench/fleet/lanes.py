@@ -6,15 +6,16 @@ A paced fleet mostly waits. Systems that run concurrently also meet the same dri
 from __future__ import annotations
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import signal
 from collections import deque
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from p2pkv.bench.fleet import deployment
 from p2pkv.bench.fleet.deployment import Job
@@ -29,33 +30,60 @@ REPLICA_BYTES: Final = 3 << 29
 """The memory to allow for a replica, at the default sizes with large blocks."""
 
 
-def count(replicas: int) -> int:
+_T = TypeVar("_T")
+
+
+class Task(NamedTuple, Generic[_T]):
+    """The measurement of one fleet. ``results`` is called in a process that forks when the task's turn comes."""
+
+    system: str
+    results: Callable[[], Iterator[_T]]
+    busy_waits: bool
+
+
+def count(replicas: int, replicas_per_cpu: int = REPLICAS_PER_CPU) -> int:
     """Return the number of fleets that this machine can run at once."""
+    on_cpus = len(os.sched_getaffinity(0)) * replicas_per_cpu // replicas
+    return max(1, min(on_cpus, count_in_memory(replicas)))
+
+
+def count_in_memory(replicas: int) -> int:
+    """Return the number of fleets for which this machine has the memory."""
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return max(1, min(len(os.sched_getaffinity(0)) * REPLICAS_PER_CPU, memory_bytes // REPLICA_BYTES) // replicas)
+    return max(1, memory_bytes // REPLICA_BYTES // replicas)
 
 
 def measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> Generator[Sample]:
-    """Run up to ``lanes`` jobs at a time, and yield their samples as they arrive. A job's error ends all jobs.
+    """Run up to ``lanes`` jobs at a time, and yield their samples as they arrive."""
+    tasks = []
+    for job in jobs:
+        samples = functools.partial(deployment.measure, job, launcher, out)
+        tasks.append(Task(job.system.name, samples, CACHES[job.system.cache].busy_waits))
+    return run(tasks, lambda: lanes)
+
+
+def run(tasks: Sequence[Task[_T]], lanes: Callable[[], int]) -> Generator[_T]:
+    """Run up to ``lanes()`` tasks at a time, and yield their results as they arrive. A task's error ends all tasks.
 
     A cache that busy-waits runs last and alone, because it would take the CPUs from other fleets.
     """
-    alone = [job for job in jobs if CACHES[job.system.cache].busy_waits]
-    yield from _measure([job for job in jobs if job not in alone], lanes, launcher, out)
-    yield from _measure(alone, 1, launcher, out)
+    yield from _run([task for task in tasks if not task.busy_waits], lanes)
+    yield from _run([task for task in tasks if task.busy_waits], lambda: 1)
 
 
-def _measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> Generator[Sample]:
-    context, pending, running = multiprocessing.get_context("fork"), deque(jobs), dict[Any, BaseProcess]()
+def _run(tasks: Sequence[Task[_T]], lanes: Callable[[], int]) -> Generator[_T]:
+    context = multiprocessing.get_context("fork")
+    pending = deque(tasks)
+    running = dict[Any, BaseProcess]()
     try:
         while pending or running:
-            while pending and len(running) < lanes:
+            while pending and len(running) < lanes():
                 reader, writer = context.Pipe(duplex=False)
                 with writer:
-                    job = pending.popleft()
-                    running[reader] = context.Process(None, _work, job.system.name, (job, launcher, out, writer))
+                    task = pending.popleft()
+                    running[reader] = context.Process(None, _work, task.system, (task, writer))
                     running[reader].start()
-            ready: Any = wait(list(running))[0]  # each of a job's own waits has a timeout
+            ready: Any = wait(list(running))[0]  # each of a task's own waits has a timeout
             try:
                 message = ready.recv()
             except EOFError:
@@ -77,14 +105,14 @@ def _measure(jobs: Sequence[Job], lanes: int, launcher: Launcher, out: Path) -> 
             process.kill()
 
 
-def _work(job: Job, launcher: Launcher, out: Path, results: Connection) -> None:
+def _work(task: Task[_T], results: Connection) -> None:
     os.setsid()  # only the parent handles Ctrl-C, so that a second signal does not interrupt the cleanup
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     before_exec(0)
     with contextlib.suppress(KeyboardInterrupt):
         try:
-            for sample in deployment.measure(job, launcher, out):
-                results.send(sample)
+            for result in task.results():
+                results.send(result)
         except P2PKVError as error:
             context = {name: str(value) for name, value in error.context.items()}
-            results.send(P2PKVError(f"{job.system.name}: {error.message}", hint=error.hint, **context))
+            results.send(P2PKVError(f"{task.system}: {error.message}", hint=error.hint, **context))

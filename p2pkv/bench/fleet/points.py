@@ -2,17 +2,40 @@
 
 from __future__ import annotations
 
+import enum
 import math
-from typing import Final
+from collections import Counter
+from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.bench.fleet.capacity.uses import Census
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.harness.report import percentile, ratio
 
+LATE_SHARE_MAX: Final = 0.1
 FAILED_SHARE_MAX: Final = 0.01
-BLOCK_TOKENS: Final = 64
-"""vLLM's default block size. No cache keeps a prompt's last, partial block."""
+
+
+class Follows(enum.Enum):
+    """How a prompt relates to its user's previous one. The value names the cause if that prefix is recomputed."""
+
+    APPENDS = "history"
+    EDITS = "before_edit"
+    STARTS_SESSION = "system_prompt"
+
+
+class Tally(NamedTuple):
+    """The requests that miss one limit of the objective, and the share of all requests that may."""
+
+    late: int
+    requests: int
+    share_max: float
+
+    @property
+    def is_met(self) -> bool:
+        """Whether there were requests, and few enough of them were late."""
+        return self.requests > 0 and self.late <= self.share_max * self.requests
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -22,7 +45,8 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
         sent_at: seconds since the window's start.
         wait_s: the time until its first token, or until it failed or was given up.
         decode_s: the time from its first token to its last. None if it was not served.
-        old_tokens: the prompt tokens that the session's previous turn had.
+        old_tokens: the prompt tokens that the user's previous prompt had.
+        answer_tokens: the tokens after those that an engine has generated and computed.
     """
 
     sent_at: float
@@ -32,6 +56,8 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     cached_tokens: int
     old_tokens: int
     output_tokens: int
+    answer_tokens: int = 0
+    follows: Follows = Follows.APPENDS
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,13 +65,17 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         is_first: whether the sessions are those of the scenario's first point.
+        is_overload: whether they are twice the capacity.
+        is_scheduled: whether turns followed a fixed schedule, and only the counts of tokens matter.
+        block_tokens: the engines' block size. No cache keeps a prompt's last, partial block.
         cycle_s: the mean time between a user's requests on a fleet that keeps up.
         requests: those that were in flight at any time of the window.
-        fill: the size of the open sessions at the end, over the fleet's host memory.
+        fill: the mean size of the open sessions, over the fleet's host memory.
         gpu_tokens: the capacity of all engines' own KV caches, if the system ran here.
         cpu_busy: the busy share of this machine's CPUs, if the system ran here.
         cpu_s: the CPU time of the system's processes in the window, by role.
         causes: the computed tokens by cause, if the system counts them.
+        census: what the tiers held, if the scenario and the system can tell.
     """
 
     system: str
@@ -56,11 +86,15 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     cycle_s: float
     requests: list[Request]
     fill: float
+    block_tokens: int
     is_first: bool = False
+    is_overload: bool = False
+    is_scheduled: bool = False
     gpu_tokens: int | None = None
     cpu_busy: float | None = None
     cpu_s: dict[str, float] = {}
     causes: dict[str, int] = {}
+    census: Census | None = None
 
     @property
     def sweep(self) -> tuple[str, str, int]:
@@ -84,37 +118,35 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ttft_p90_s(self) -> float:
-        """The p90 TTFT. That of a failed request is infinite.
-
-        A waiting user sends nothing, so a system could hide any number of starved sessions in the slowest tenth. A
-        request therefore also counts for the turns that its user would have sent while it waited.
-        """
-        ttfts = []
-        for request in self.requests:
-            ttft_s = math.inf if request.decode_s is None else request.wait_s
-            ttfts += [ttft_s] * (1 + int(request.wait_s / self.cycle_s))
-        return percentile(ttfts, 90)
+        """The p90 TTFT."""
+        return percentile(self._ttfts_s(), 90)
 
     @property
     def token_p90_s(self) -> float:
         """The time per output token that nine in ten requests meet."""
-        times = [
-            math.inf if request.decode_s is None else request.decode_s / (request.output_tokens - 1)
-            for request in self.requests
-        ]
-        return percentile(times, 90)
+        return percentile(self._token_times_s(), 90)
+
+    @property
+    def reusable_tokens(self) -> int:
+        """The prompt tokens that an unlimited cache of whole blocks would have had."""
+        return sum(self._whole_blocks(request.old_tokens + request.answer_tokens) for request in self._served())
+
+    @property
+    def recomputed_tokens(self) -> Counter[str]:
+        """The reusable tokens that an engine computed again, by the part of the prompt."""
+        recomputed = Counter[str]()
+        for request in self._served():
+            answer_end = self._whole_blocks(request.old_tokens + request.answer_tokens)
+            # A hybrid model's checkpoint lies before the previous prompt's last token.
+            old_end = self._whole_blocks(request.old_tokens - 1) if request.answer_tokens else answer_end
+            recomputed[request.follows.value] += max(0, old_end - request.cached_tokens)
+            recomputed["answer"] += max(0, answer_end - max(old_end, request.cached_tokens))
+        return +recomputed
 
     @property
     def recomputed_percent(self) -> float:
-        """The share of the tokens that a session already had, and that an engine computed again."""
-        old_tokens = 0
-        recomputed = 0
-        for request in self.requests:
-            if request.decode_s is not None:
-                cacheable = request.old_tokens // BLOCK_TOKENS * BLOCK_TOKENS
-                old_tokens += cacheable
-                recomputed += max(0, cacheable - request.cached_tokens)
-        return 100 * ratio(recomputed, old_tokens)
+        """The share of the reusable tokens that an engine computed again."""
+        return 100 * ratio(self.recomputed_tokens.total(), self.reusable_tokens)
 
     @property
     def tokens_per_s(self) -> float:
@@ -132,11 +164,44 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
         token_seconds = sum(request.prompt_tokens * self._decoding_s(request) for request in self.requests)
         return ratio(token_seconds / self.window_s, self.gpu_tokens)
 
-    def strain(self, sizing: Sizing) -> float:
-        """Return the worse of TTFT and time per token, as a multiple of its limit. Up to 1 meets the objective."""
-        if not self.requests or self.has_failed:
-            return math.inf
-        return max(self.ttft_p90_s / sizing.ttft_s, self.token_p90_s * sizing.decode_per_s)
+    def tallies(self, sizing: Sizing) -> list[Tally]:
+        """Return the requests that miss the limits of TTFT, of decode speed and of failures."""
+        ttfts_s = self._ttfts_s()
+        late = sum(ttft_s > sizing.ttft_s for ttft_s in ttfts_s)
+        slow = sum(token_s * sizing.decode_per_s > 1 for token_s in self._token_times_s())
+        return [
+            Tally(late, len(ttfts_s), LATE_SHARE_MAX),
+            Tally(slow, len(self.requests), LATE_SHARE_MAX),
+            Tally(self.failed, len(self.requests), FAILED_SHARE_MAX),
+        ]
+
+    def meets_objective(self, sizing: Sizing) -> bool:
+        """Return whether the point meets every limit."""
+        return all(tally.is_met for tally in self.tallies(sizing))
+
+    def _ttfts_s(self) -> list[float]:
+        """Return the TTFTs. That of a failed request is infinite.
+
+        A waiting user sends nothing, so a system could hide any number of starved sessions in the slowest tenth. A
+        request therefore also counts for the turns that its user would have sent while it waited.
+        """
+        ttfts_s = []
+        for request in self.requests:
+            ttft_s = math.inf if request.decode_s is None else request.wait_s
+            ttfts_s += [ttft_s] * (1 + int(request.wait_s / self.cycle_s))
+        return ttfts_s
+
+    def _token_times_s(self) -> list[float]:
+        return [
+            math.inf if request.decode_s is None else request.decode_s / (request.output_tokens - 1)
+            for request in self.requests
+        ]
+
+    def _served(self) -> list[Request]:
+        return [request for request in self.requests if request.decode_s is not None]
+
+    def _whole_blocks(self, tokens: int) -> int:
+        return tokens // self.block_tokens * self.block_tokens
 
     def _decoding_s(self, request: Request) -> float:
         first_token_at = request.sent_at + request.wait_s

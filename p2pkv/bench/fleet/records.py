@@ -99,7 +99,7 @@ class ResultDirectory:
                 text = read_limited(self._file, "the measurements file", FILE_BYTES_MAX)
                 saved = msgspec.json.decode(text, type=_Saved)
         except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as error:
-            hint = "--add needs measurements by this version of p2pkv." if add else ""
+            hint = "--add and --resume need measurements by this version of p2pkv." if add or resume else ""
             raise InvalidArgument("cannot use the output directory", path=path, reason=error, hint=hint) from error
         if add and not saved.samples and not saved.points:
             raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")
@@ -127,9 +127,9 @@ class ResultDirectory:
         self.samples = list(latest.values())
         self._write()
 
-    def save_sweep(self, points: Sequence[Point]) -> None:
-        """Replace the points of one sweep."""
-        self.points = [*(point for point in self.points if point.sweep != points[0].sweep), *points]
+    def save_sweep(self, sweep: tuple[str, str, int], points: Sequence[Point]) -> None:
+        """Replace the points of one scenario, system and run."""
+        self.points = [*(point for point in self.points if point.sweep != sweep), *points]
         self._write()
 
     def _write(self) -> None:
@@ -149,4 +149,5 @@ def _as_flags(fields: dict[str, object], *, paced: bool) -> dict[str, object]:
 
 
 def _differences(saved: Shape | Sizing, given: Shape | Sizing) -> dict[str, object]:
-    return {name: value for name, value in vars(saved).items() if value != getattr(given, name)}
+    changed = {name: value for name, value in vars(saved).items() if value != getattr(given, name)}
+    return {name: "default" if value is None else msgspec.to_builtins(value) for name, value in changed.items()}

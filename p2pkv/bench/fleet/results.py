@@ -18,7 +18,7 @@ from p2pkv.bench.paced import pace
 CPU_BUSY_MAX: Final = 0.75
 """Busy share of the CPUs above which a sample shows this machine's speed rather than the system's."""
 STUDENT_T: Final = (6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833)
-"""Half the width of a 90 % confidence interval in standard errors, for 2 to 10 runs. More runs use the last."""
+"""For 2 to 10 runs. More runs use the last."""
 THROUGHPUT: Final = "requests_per_s"
 
 Runs = Sequence[Sample]
@@ -113,8 +113,15 @@ FIGURES: Final[Mapping[str, Callable[[Sample], float]]] = {
 }
 
 
+def student_t(runs: int) -> float:
+    """Return half the width of a 90 % confidence interval in standard errors, for at least two runs."""
+    return STUDENT_T[: runs - 1][-1]
+
+
 def is_valid(sample: Sample | Point) -> bool:
-    """Return whether the machine had enough idle CPU time during a sample."""
+    """Return whether the machine had enough idle CPU time during a sample. Counts on a schedule need none."""
+    if isinstance(sample, Point) and sample.is_scheduled:
+        return True
     return (sample.cpu_busy or 0.0) <= CPU_BUSY_MAX
 
 
@@ -225,7 +232,7 @@ def compare(own: Runs, other: Runs, figure: str) -> RatioRow:
     elif len(logs) == 1:
         verdict = "one run"
     else:
-        margin = STUDENT_T[: len(logs) - 1][-1] * stdev(logs) / math.sqrt(len(logs))
+        margin = student_t(len(logs)) * stdev(logs) / math.sqrt(len(logs))
         verdict = "level" if abs(mean) <= margin else "better" if (mean > 0) == (figure == THROUGHPUT) else "worse"
     middle, low, high = (rounded(math.exp(mean + each)) for each in (0.0, -margin, margin))
     names = {"scenario": own[0].scenario, "system": own[0].system, "over": other[0].system}

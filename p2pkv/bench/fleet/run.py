@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
+from p2pkv.bench.fleet.capacity import counts, schedule
 from p2pkv.bench.fleet.capacity import results as capacity
 from p2pkv.bench.fleet.capacity.run import Sweep
 from p2pkv.bench.fleet.capacity.targets import ratio_rows as capacity_ratio_rows
@@ -25,8 +26,7 @@ from p2pkv.bench.harness.report import Report, Row, Target, make_report
 from p2pkv.bench.paced import caches, engines, pace
 from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.client import Frontend
-from p2pkv.errors import P2PKVError, Unavailable
-from p2pkv.launch.child import ProcessFailed
+from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector
 
 INVALID_MAX: Final = 16
@@ -106,24 +106,12 @@ def on_paced_engines(
     (out.path / "logs").mkdir(exist_ok=True)
     with engines.launcher(out.path / "logs" / "fork-server.log", variables) as started:
         launcher = started._replace(baseline=baseline)
-        failures = _run_sweeps(sweeps, launcher)
+        failures = schedule.measure(sweeps, launcher)
         if jobs:
             run_jobs(jobs, lanes.count(jobs[0].replicas), launcher, out)
     if failures:
         Progress().say(f"sweeps that failed: {len(failures)}; the others are saved, and --resume keeps them")
         raise failures[0]
-
-
-def _run_sweeps(sweeps: Sequence[Sweep], launcher: engines.Launcher) -> list[P2PKVError]:
-    """Measure sweeps in turn, and return the errors of the fleets that broke. Overload can crash a system."""
-    failures: list[P2PKVError] = []
-    for sweep in sweeps:
-        try:
-            sweep.on_paced_engines(launcher)
-        except (ProcessFailed, Unavailable) as error:
-            Progress().say(f"error: {sweep.system}: {error}")
-            failures.append(error)
-    return failures
 
 
 def run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out: ResultDirectory) -> None:
@@ -179,8 +167,11 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
         point_rows = capacity.point_rows(out.points, out.sizing)
         capacity_rows = capacity.capacity_rows(out.points, out.sizing)
         rows += [*point_rows, *capacity_rows, *capacity_ratio_rows(out.points, out.sizing)]
+        rows += counts.rows(out.points, out.sizing)
         targets += capacity_targets(out.points, out.sizing)
-        plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
+        targets += counts.targets(out.points)
+        if point_rows:
+            plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
     for name, svg in plots.items():
         (out.path / name).write_text(svg, encoding="utf-8")
         Progress().say(f"wrote {out.path / name}. {note}")

@@ -10,6 +10,7 @@ from p2pkv.bench.fleet.capacity import regimes
 from p2pkv.bench.fleet.capacity.regimes import Regime
 from p2pkv.bench.fleet.scenarios import Hardware, Scenario
 from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.errors import InvalidArgument
 
 ONLY_BY_NAME: Final = frozenset({"no-hits", "two-routers", "join", "tight-memory", "large-blocks"})
 """Scenarios that add too little to the others to be worth their time."""
@@ -37,8 +38,10 @@ class Selection(NamedTuple):
         return [name for name, used in is_used.items() if not used]
 
 
-def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, quick: bool) -> Selection:
-    """Return the named scenarios, or the default ones.
+def select(
+    names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, quick: bool, is_default_fleet: bool = True
+) -> Selection:
+    """Return the named scenarios, or the default ones. Other fleets than the default one have only those of capacity.
 
     Raises:
         InvalidArgument: a trace cannot be read, or a scenario is not available.
@@ -50,7 +53,9 @@ def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, qu
     else:
         fixed = [scenario for scenario in known if not scenario.needs_deployment]
         swept = [regimes.ON_ENGINES]
-    if not names and quick:
+    if not names and not is_default_fleet:
+        names = [regimes.COUNTS.name if quick else regimes.ALL]
+    elif not names and quick:
         names = [known[0].name if shape.traces else "steady"]
     elif not names:
         names = [scenario.name for scenario in fixed if scenario.name not in ONLY_BY_NAME]
@@ -60,8 +65,13 @@ def select(names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, qu
         if paced and has_default_sizes and not shape.traces:
             names.append(regimes.ALL)
     capacity_names = sorted({regimes.ALL, *(regime.name for regime in swept)})
-    return Selection(
-        scenarios.choose(fixed, names, capacity_names),
-        [regime for regime in swept if regime.name in names or regimes.ALL in names],
-        [scenario.name for scenario in known],
-    )
+    chosen = scenarios.choose(fixed, names, capacity_names)
+    if chosen and not is_default_fleet:
+        raise InvalidArgument(
+            "--layout, --hosts-per-replica and --replicas 1 work only in the capacity and counts scenarios",
+            scenario=chosen[0].name,
+            hint=f"Choose from: {', '.join(capacity_names)}.",
+        )
+    in_all = [regime.name for regime in swept if regimes.ALL in names and not regime.counts]
+    chosen_regimes = [regime for regime in swept if regime.name in (*names, *in_all)]
+    return Selection(chosen, chosen_regimes, [scenario.name for scenario in known])

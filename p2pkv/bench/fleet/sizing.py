@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from p2pkv.bench.fleet.workloads import TOKENS_MAX
+from p2pkv.bench.paced.layouts import FULL_SIZE, Kind, Layout
 from p2pkv.errors import InvalidArgument
 
 PACED_PROMPT_TOKENS: Final = 20_000
@@ -20,8 +21,6 @@ FULL_TOKENS: Final = 160_000
 FULL_OUTPUT_TOKENS: Final = 4_000
 """The longest answer at full size."""
 FULL_TTFT_S: Final = 16.0
-FULL_WINDOW_S: Final = 240.0
-WINDOW_MIN_S: Final = 30.0
 SESSIONS_MAX: Final = 8_192
 
 
@@ -34,7 +33,8 @@ class Sizing:
         host_tokens: the tokens that the host memory of all nodes holds together.
         ttft_s: the TTFT that nine in ten requests must meet.
         decode_per_s: the output tokens per second that nine in ten requests must reach.
-        window_s: the measured time of a point.
+        window_s: the measured time of a point, or None for each scenario's default.
+        hosts_per_replica: the hosts that a paced replica spans.
     """
 
     prompt_tokens: int
@@ -42,7 +42,9 @@ class Sizing:
     gpus: int
     ttft_s: float
     decode_per_s: float
-    window_s: float
+    window_s: float | None
+    layout: Kind = Kind.DENSE
+    hosts_per_replica: int = 1
 
     def __post_init__(self) -> None:
         if not 0 < self.decode_per_s < math.inf:
@@ -54,14 +56,26 @@ class Sizing:
         return self.prompt_tokens / FULL_TOKENS
 
     @property
-    def settle_s(self) -> float:
-        """The time in which a fleet's queues adjust to a change."""
-        return self.window_s / 4
+    def scaled_layout(self) -> Layout:
+        """The model's KV cache groups, in proportion to the prompts."""
+        return FULL_SIZE[self.layout].scaled(self.scale)
 
     @property
-    def drain_s(self) -> float:
-        """The time that requests get to finish after a window. It allows the longest answer at the slowest speed."""
-        return max(self.window_s, self.ttft_s + FULL_OUTPUT_TOKENS * self.scale / self.decode_per_s)
+    def is_default_fleet(self) -> bool:
+        """Whether the model is dense, and runs on several replicas of one host each."""
+        return self.layout is Kind.DENSE and self.hosts_per_replica == 1 and self.gpus > 1
+
+    @property
+    def fleet(self) -> str:
+        """A description of the paced model and its replicas."""
+        replicas = "1 replica" if self.gpus == 1 else f"{self.gpus} replicas"
+        hosts = f" of {self.hosts_per_replica} hosts" if self.hosts_per_replica > 1 else ""
+        return f"{self.layout.value}, {replicas}{hosts}"
+
+    @property
+    def longest_answer_s(self) -> float:
+        """The time of the longest answer at the slowest speed that meets the objective."""
+        return self.ttft_s + FULL_OUTPUT_TOKENS * self.scale / self.decode_per_s
 
     @property
     def sessions_max(self) -> int:
@@ -77,6 +91,8 @@ def with_defaults(
     ttft_s: float | None,
     decode_per_s: float,
     window_s: float | None,
+    layout: Kind = Kind.DENSE,
+    hosts_per_replica: int = 1,
 ) -> Sizing:
     """Return the sizing for a longest prompt, with proportional defaults for the values that are None."""
     scale = prompt_tokens / FULL_TOKENS
@@ -86,5 +102,7 @@ def with_defaults(
         gpus=gpus,
         ttft_s=FULL_TTFT_S * scale if ttft_s is None else ttft_s,
         decode_per_s=decode_per_s,
-        window_s=window_s or max(WINDOW_MIN_S, FULL_WINDOW_S * scale),
+        window_s=window_s,
+        layout=layout,
+        hosts_per_replica=hosts_per_replica,
     )

@@ -1,8 +1,8 @@
 """Reads request traces, which have one JSON object per line and may be gzipped.
 
-Only the fields ``timestamp`` (ms), ``hash_ids`` and, if present, ``output_length`` are used. A hash ID identifies a
-block together with its whole prefix, so a given ID must have the same predecessor in every request. :func:`read`
-enforces this rule.
+Only the fields ``timestamp`` (ms), ``hash_ids`` and, if present, ``input_length``, ``output_length`` and ``session``
+are used. A hash ID identifies a block together with its whole prefix, so a given ID must have the same predecessor in
+every request. :func:`read` enforces this rule.
 """
 
 from __future__ import annotations
@@ -28,15 +28,24 @@ DISTINCT_BLOCKS_MAX: Final = 20_000_000
 """Limits on a whole trace, which is held in memory. Each of the three stands for 2 to 4 GB."""
 ID_CHARS_MAX: Final = 256
 OUTPUT_TOKENS_MAX: Final = 10_000_000
+PROMPT_TOKENS_MAX: Final = 100_000_000
 
 
 class Request(NamedTuple):
-    """One traced request: its arrival time, and its blocks numbered in order of first appearance in the trace."""
+    """One traced request: its arrival time, and its blocks numbered in order of first appearance in the trace.
+
+    Attributes:
+        session: the session that was inferred from the blocks.
+        named_session: the session that the trace itself names, if any.
+        prompt_tokens: the prompt's length, if the trace has it.
+    """
 
     at_s: float
     chain: list[int]
     output_tokens: int = 1
     session: int | None = None
+    named_session: int | str | None = None
+    prompt_tokens: int | None = None
 
 
 def session_of(request: Request) -> int:
@@ -48,6 +57,19 @@ class _Line(msgspec.Struct):
     timestamp: float
     hash_ids: list[int | Annotated[str, msgspec.Meta(max_length=ID_CHARS_MAX)]]
     output_length: object = None
+    input_length: object = None
+    session: object = None
+
+    @property
+    def prompt_tokens(self) -> int | None:
+        length = self.input_length
+        return length if isinstance(length, int) and 0 < length <= PROMPT_TOKENS_MAX else None
+
+    @property
+    def named_session(self) -> int | str | None:
+        if isinstance(self.session, str):
+            return self.session[:ID_CHARS_MAX] or None
+        return self.session if isinstance(self.session, int) else None
 
 
 def read(path: Path) -> list[Request]:
@@ -88,7 +110,8 @@ def read(path: Path) -> list[Request]:
                 raise _bad(path, number, f"output_length exceeds the limit of {OUTPUT_TOKENS_MAX:,}")
             _check_size(path, "blocks", blocks := blocks + len(chain), BLOCKS_MAX)
             _check_size(path, "distinct blocks", len(numbers), DISTINCT_BLOCKS_MAX)
-            requests.append(Request(line.timestamp / 1e3, chain, output_tokens))
+            at_s = line.timestamp / 1e3
+            requests.append(Request(at_s, chain, output_tokens, None, line.named_session, line.prompt_tokens))
     if not requests:
         raise InvalidArgument("the trace contains no request with a full block", path=path)
     return sorted(requests, key=lambda request: request.at_s)

@@ -1,22 +1,19 @@
-"""The capacity scenarios' users, objective, search and targets."""
+"""The capacity scenarios' objective, search and targets."""
 
 import dataclasses
-import itertools
-import json
-import math
-from statistics import fmean
 
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pkv.bench.fleet import selection, systems
-from p2pkv.bench.fleet.capacity import profile, regimes, results, run, search, targets
-from p2pkv.bench.fleet.capacity.users import Population
-from p2pkv.bench.fleet.points import Point, Request
+from p2pkv.bench.fleet.capacity import counts, profile, regimes, results, run, schedule, targets
+from p2pkv.bench.fleet.capacity.uses import Census
+from p2pkv.bench.fleet.points import Follows, Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.bench.paced.layouts import Kind
 from p2pkv.cli.app import command
 from p2pkv.errors import InvalidArgument
 
@@ -27,55 +24,27 @@ FAST = Request(
 
 
 def point(requests, system="p2pkv", sessions=100, **fields):
-    usual = {"scenario": "capacity-ssd", "run": 1, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0}
+    usual = {"scenario": "capacity-ssd", "run": 1, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0, "block_tokens": 64}
     return Point(system=system, sessions=sessions, requests=requests, **(usual | fields))
 
 
-def sweep(system, ttfts, **fields):
-    return [point([replace(FAST, wait_s=ttft_s)], system, sessions, **fields) for sessions, ttft_s in ttfts.items()]
+def sweep(system, late_percents, **fields):
+    points = []
+    for sessions, late in late_percents.items():
+        points.append(point([replace(FAST, wait_s=3.0)] * late + [FAST] * (100 - late), system, sessions, **fields))
+    return points
+
+
+def save(out, points):
+    out.save_sweep(points[0].sweep, points)
 
 
 def ratios(points):
-    return [row.value for row in targets.ratio_rows(points, SIZING)]
+    return [row.ratio for row in targets.ratio_rows(points, SIZING)]
 
 
 def claims(points):
     return {target.id.split(".", 2)[2]: target for target in targets.targets(points, SIZING)}
-
-
-@pytest.mark.parametrize("seed", "123")
-def test_users_start_in_their_steady_state_with_the_long_tails(seed):
-    population = Population(profile.AGENTIC, SIZING, seed)
-    users = [population.user(number, "a") for number in range(100)]
-    assert fmean(len(user.history.prompt) for user in users) == pytest.approx(population.session_tokens, rel=0.04)
-    assert sum(user.due_s < 1.5 for user in users) == pytest.approx(150 / population.cycle_s, rel=0.25)
-    rounds = [[next(user.turns) for user in users] for _ in range(60)]
-    later_tokens = fmean(len(turn.prompt) for turn in itertools.chain(*rounds))
-    assert later_tokens == pytest.approx(population.session_tokens, rel=0.08)
-    for turns in rounds:
-        assert 8 <= sum(turn.pause_s > 72 / 8 for turn in turns) <= 12
-        assert 8 <= sum(turn.output_tokens > 866 / 8 for turn in turns) <= 12
-        assert max(len(turn.prompt) + turn.output_tokens for turn in turns) <= SIZING.prompt_tokens
-    for before, after in itertools.pairwise(turns[0] for turns in rounds):
-        assert after.prompt.startswith(before.prompt) != before.last
-
-
-def test_only_the_seed_determines_lengths_and_pauses():
-    def drawn(seed, content):
-        user = Population(profile.AGENTIC, SIZING, seed).user(7, content)
-        return [(len(turn.prompt), turn.output_tokens, turn.pause_s) for turn in itertools.islice(user.turns, 50)]
-
-    assert drawn("1", "a") == drawn("1", "b") != drawn("2", "a")
-
-
-def test_a_traces_pauses_exclude_its_answers(tmp_path):
-    path = tmp_path / "trace.jsonl"
-    lines = [{"timestamp": 30_000 * turn, "hash_ids": list(range(5 + turn)), "output_length": 600} for turn in range(6)]
-    path.write_text("\n".join(map(json.dumps, lines)))
-    assert list(map(fmean, profile.from_trace(path))) == pytest.approx([80_000, 16_000, 600, 20, 6])
-    path.write_text(json.dumps(lines[0]))
-    with pytest.raises(InvalidArgument, match="sessions"):
-        profile.from_trace(path)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +59,7 @@ def test_a_traces_pauses_exclude_its_answers(tmp_path):
 )
 def test_late_slow_failed_and_starved_requests_count_against_the_objective(count, change, met):
     requests = [replace(FAST, **change)] * count + [FAST] * (100 - count)
-    assert (point(requests).strain(SIZING) <= 1) == met
+    assert point(requests).meets_objective(SIZING) == met
 
 
 def test_only_old_tokens_and_the_windows_outputs_count():
@@ -101,38 +70,28 @@ def test_only_old_tokens_and_the_windows_outputs_count():
     assert measured.tokens_per_s == 150 / 30
 
 
-@pytest.mark.parametrize(("true", "points_max"), [(110, 2), (90, 2), (130, 3), (7, 10), (1_500, 10)])
-def test_the_search_finds_the_capacity(true, points_max):
-    strains = {}
-    sessions = 100
-    while sessions:
-        strains[sessions] = (sessions / true) ** 4
-        sessions = search.next_sessions(strains, 8_192)
-    assert search.capacity(strains) == ("=", pytest.approx(true))
-    assert len(strains) <= points_max
-
-
-@pytest.mark.parametrize(
-    ("strains", "expected"),
-    [
-        ({50: 0.5, 60: 0.9}, (">=", 60)),
-        ({50: 0.5, 100: 9.0}, (">=", 50)),
-        ({50: 1.1, 60: 0.9}, ("<", 50)),
-        ({50: 0.5, 60: math.inf}, (">=", 50)),
-        ({50: 0.5, 55: math.inf}, ("=", 50)),
-    ],
-)
-def test_only_a_close_bracket_is_a_capacity(strains, expected):
-    assert search.capacity(strains) == expected
+def test_recomputed_tokens_are_attributed_to_the_parts_of_a_prompt():
+    answered = replace(FAST, old_tokens=6_400, answer_tokens=200)
+    requests = [
+        replace(answered, cached_tokens=6_592),
+        replace(answered, cached_tokens=6_336),  # a hybrid model resumes before the previous prompt's last token
+        replace(answered, cached_tokens=6_272),
+        replace(FAST, follows=Follows.EDITS, old_tokens=700, cached_tokens=512),
+        replace(FAST, follows=Follows.STARTS_SESSION, old_tokens=330, cached_tokens=0),
+        replace(FAST, decode_s=None, cached_tokens=0),
+    ]
+    expected = {"answer": 2 * 256, "history": 64, "before_edit": 128, "system_prompt": 320}
+    assert point(requests).recomputed_tokens == expected
 
 
 def test_a_claim_needs_valid_bounds_on_the_right_side():
-    own = sweep("p2pkv", {100: 1, 120: 4})
-    assert ratios(own + sweep("offload", {50: 1, 60: 4})) == [pytest.approx(2, rel=0.01)]
-    assert ratios(own + sweep("offload", {50: 1})) == [None]
-    assert ratios(own + sweep("offload", {50: 1, 60: 4}, cpu_busy=0.9)) == [None]
-    assert claims(own + sweep("p2pkv.again", {100: 1.5, 120: 4}))["p2pkv.repeat"].ok
-    assert not claims(own + sweep("p2pkv.again", {120: 1, 144: 4}))["p2pkv.repeat"].ok
+    own = sweep("p2pkv", {100: 5, 120: 20})
+    assert ratios(own + sweep("offload", {50: 5, 60: 20})) == [pytest.approx(2, rel=0.01)]
+    assert ratios(own + sweep("offload", {50: 5})) == [None]
+    assert ratios(own + sweep("offload", {50: 5, 60: 20}, cpu_busy=0.9)) == [None]
+    assert ratios(own + sweep("offload", {50: 5, 60: 20}, run=2)) == [None]
+    assert claims(own + sweep("p2pkv.again", {100: 7, 120: 20}))["p2pkv.repeat"].ok
+    assert not claims(own + sweep("p2pkv.again", {120: 5, 144: 20}))["p2pkv.repeat"].ok
 
 
 def test_a_failed_request_with_ssds_fails_the_check():
@@ -142,7 +101,7 @@ def test_a_failed_request_with_ssds_fails_the_check():
 
 @pytest.mark.parametrize(("resume", "cpu_busy", "expected"), [(True, 0.5, 60), (True, 0.9, 50), (False, 0.5, 50)])
 def test_a_resumed_sweep_keeps_its_valid_points(tmp_path, resume, cpu_busy, expected):
-    ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING).save_sweep(sweep("p2pkv", {50: 1}, cpu_busy=cpu_busy))
+    save(ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING), sweep("p2pkv", {50: 1}, cpu_busy=cpu_busy))
     out = ResultDirectory(tmp_path, Shape(), add=True, sizing=SIZING)
     options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[50, 60], resume=resume)
     (left,) = run.plan([regimes.SSD], ["p2pkv"], options, out)
@@ -155,7 +114,8 @@ def test_scenarios_outside_the_default_set_run_by_name():
         return [scenario.name for scenario in (*chosen.scenarios, *chosen.regimes)]
 
     assert names() == ["steady", "busy", "fan-out", "death", "restarts", *names("capacity")]
-    assert names("tight-memory", "capacity-ssd") == ["tight-memory", "capacity-ssd"]
+    assert names("tight-memory", "capacity-ssd", "counts") == ["tight-memory", "capacity-ssd", "counts"]
+    assert "counts" not in names()
     assert names(paced=False) == ["steady", "busy", "fan-out"]
     assert all(systems.parse(name).name == name for regime in regimes.PACED for name in regime.systems)
 
@@ -165,16 +125,25 @@ def test_sizes_for_the_fixed_loads_start_no_sweep():
     assert not selection.select([], small, paced=True, changes=True, quick=False).regimes
 
 
-def test_the_search_comes_closer_to_a_point_that_failed():
-    assert search.next_sessions({50: 0.5, 60: math.inf}, 8_192) == 55
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("--layout state --scenario steady", "work only in the capacity and counts"),
+        ("--replicas 1 --scenario busy", "work only in the capacity and counts"),
+        ("--layout Window --engines a=localhost:1", "describe simulated GPUs"),
+    ],
+)
+def test_other_models_and_fleets_are_rejected_where_they_would_be_ignored(tmp_path, line, message):
+    result = CliRunner().invoke(command(), ["bench", "fleet", *line.split(), "--out", str(tmp_path)])
+    assert message in f"{result.stderr} {result.exception}"
 
 
 def test_resuming_drops_an_invalid_point_beyond_the_bracket(tmp_path):
     out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
     options = run.Options(Shape(), SIZING, profile.AGENTIC, resume=True)
     first = run.Sweep(regimes.SSD, "p2pkv", 1, options, out).next_sessions()
-    valid = sweep("p2pkv", {first: 1, first + 10: 4})
-    out.save_sweep(valid + sweep("p2pkv", {2 * first: 9}, cpu_busy=0.9))
+    valid = sweep("p2pkv", {first: 5, first + 10: 20})
+    save(out, valid + sweep("p2pkv", {2 * first: 90}, cpu_busy=0.9))
     assert run.plan([regimes.SSD], ["p2pkv"], options, out) == []
     assert ResultDirectory(tmp_path, Shape(), add=True).points == valid
 
@@ -184,15 +153,15 @@ def test_an_outage_fails_the_check_and_is_measured_again(tmp_path):
     assert not results.capacity_rows(points, SIZING)[0].valid
     assert not claims(points)["a.met"].ok
     out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
-    out.save_sweep(points)
+    save(out, points)
     options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[8, 16], resume=True)
     assert run.Sweep(regimes.SSD, "a", 1, options, out).next_sessions() == 16
 
 
 def test_the_check_needs_a_point_that_meets_the_objective():
-    assert claims(sweep("a", {8: 1, 16: 4}))["a.met"].ok
-    assert not claims(sweep("a", {8: 4}))["a.met"].ok
-    assert "offload.met" not in claims(sweep("offload", {8: 4}, cpu_busy=0.1))
+    assert claims(sweep("a", {8: 1, 16: 40}))["a.met"].ok
+    assert not claims(sweep("a", {8: 40}))["a.met"].ok
+    assert "offload.met" not in claims(sweep("offload", {8: 40}, cpu_busy=0.1))
 
 
 def test_a_p90_of_few_requests_has_a_warning():
@@ -205,11 +174,12 @@ def test_a_p90_of_few_requests_has_a_warning():
     [
         ({"gpus": 1, "host_tokens": 1}, None, {"--gpus"}),
         ({"gpus": 1, "host_tokens": 1}, 0.1, {"--replicas"}),
+        ({"layout": Kind.STATE, "hosts_per_replica": 2}, 0.1, {"--layout", "--hosts-per-replica"}),
         ({"host_tokens": 1, "decode_per_s": 1}, None, {"--cache-tokens", "--decode-speed"}),
     ],
 )
 def test_a_refusal_to_resume_names_the_changed_flags(tmp_path, change, cpu_busy, named):
-    ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING).save_sweep([point([FAST], cpu_busy=cpu_busy)])
+    save(ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING), [point([FAST], cpu_busy=cpu_busy)])
     with pytest.raises(InvalidArgument) as raised:
         ResultDirectory(tmp_path, Shape(), add=False, resume=True, sizing=dataclasses.replace(SIZING, **change))
     assert set(raised.value.context) == named
@@ -226,36 +196,119 @@ def test_flags_without_an_effect_have_a_warning(tmp_path, scenario, unused):
     assert [warning.split()[1] for warning in result.stderr.splitlines()] == unused
 
 
-def host_sweep(system, capacity, *, run=1, overload_tokens=60):
+def host_sweep(system, capacity, *, run=1, overload_tokens=None):
     fields = {"scenario": "capacity-host", "run": run}
-    overload = point([replace(FAST, wait_s=9.0, output_tokens=overload_tokens)], system, 2 * capacity, **fields)
-    return [*sweep(system, {capacity: 2, capacity + 5: 4}, **fields), overload]
+    points = sweep(system, {capacity - 2: 7, capacity + 2: 14}, **fields)
+    if overload_tokens:
+        requests = [replace(FAST, wait_s=9.0, output_tokens=overload_tokens)] * 100
+        points.append(point(requests, system, 2 * capacity, is_overload=True, **fields))
+    return points
 
 
-def test_systems_are_compared_seed_by_seed():
-    own = host_sweep("p2pkv-router", 50) + host_sweep("p2pkv-router", 78, run=2)
-    rivals = host_sweep("mooncake", 40) + host_sweep("mooncake", 60, run=2) + host_sweep("offload", 55, run=2)
-    points = own + rivals + host_sweep("p2pkv-router@1.3.0", 100)
+def host_runs(system, *capacities):
+    return [each for run, sessions in enumerate(capacities, 1) for each in host_sweep(system, sessions, run=run)]
+
+
+def test_a_ratio_is_of_the_same_seeds_and_of_the_best_rival():
+    own = host_runs("p2pkv-router", 50, 55, 45, 90)
+    points = own + host_runs("mooncake", 40, 44, 36) + host_runs("offload", 30, 33, 27)
+    over_rival, over_baseline, _ = targets.ratio_rows(points + host_runs("p2pkv-router@1.3.0", 60, 66, 54), SIZING)
+    assert (over_rival.over, over_rival.verdict) == ("mooncake", "better")
+    # The seeds differ by 10 %, but both systems share that difference.
+    assert 1.2 < over_rival.low < over_rival.ratio < over_rival.high < 1.3
+    assert (over_baseline.over, over_baseline.verdict) == ("p2pkv-router@1.3.0", "worse")
     sessions = claims(points)["p2pkv-router.sessions"]
-    assert (sessions.value, sessions.goal, sessions.limit, sessions.ok) == (1.275, 1.3, 1.2, True)
-    assert sessions.what.endswith("vs. mooncake (by run: 1.25, 1.30)")
-    assert ratios(points)[:2] == [1.275, 0.5]
+    assert (sessions.value, sessions.goal) == (over_rival.ratio, 1.3)
+
+
+def test_a_ratio_whose_interval_includes_one_is_level():
+    (row,) = targets.ratio_rows(host_runs("p2pkv", 44, 40, 45) + host_runs("mooncake", 40, 43, 41), SIZING)
+    assert row.low < 1 < row.ratio
+    assert row.verdict == "level"
+
+
+def test_a_capacity_of_several_runs_has_an_interval():
+    (several,) = results.capacity_rows(host_runs("p2pkv", 44, 40, 45), SIZING)
+    assert several.low < several.sessions < several.high
+    (single,) = results.capacity_rows(host_runs("p2pkv", 44), SIZING)
+    assert (single.relation, single.low, single.high) == ("=", None, None)
+
+
+def test_the_goals_are_those_of_the_default_fleet():
+    points = host_runs("p2pkv-router", 50) + host_runs("mooncake", 50)
+    assert not claims(points)["p2pkv-router.sessions"].ok
+    assert all(target.ok for target in targets.targets(points, dataclasses.replace(SIZING, gpus=1)))
 
 
 def test_an_overload_is_compared_with_the_peak_and_with_every_rival():
     points = host_sweep("p2pkv-router", 50, overload_tokens=45) + host_sweep("offload", 40, overload_tokens=30)
     assert claims(points)["p2pkv-router.overload_share"].value == 0.75
     assert claims(points)["p2pkv-router.overload"].value == 1.5
-    without_overload = host_sweep("mooncake", 40)[:-1]
-    assert not claims(points + without_overload)["p2pkv-router.overload"].ok
-    assert "p2pkv-router.overload_share" not in claims(host_sweep("p2pkv-router", 50)[:-1])
+    assert not claims(points + host_sweep("mooncake", 40))["p2pkv-router.overload"].ok
+    assert "p2pkv-router.overload_share" not in claims(host_sweep("p2pkv-router", 50))
 
 
-def test_an_overload_ends_a_sweep_and_the_next_seed_starts_at_its_capacity(tmp_path):
+def test_only_the_first_run_overloads_and_later_ones_surround_its_capacity(tmp_path):
     out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
     options = run.Options(Shape(), SIZING, profile.AGENTIC, runs=2, resume=True)
-    host = [regime for regime in regimes.PACED if regime.name == "capacity-host"]
-    out.save_sweep(host_sweep("p2pkv", 100)[:-1])
-    assert [left.next_sessions() for left in run.plan(host, ["p2pkv"], options, out)] == [200, 91]
-    out.save_sweep(host_sweep("p2pkv", 100))
-    assert [left.next_sessions() for left in run.plan(host, ["p2pkv"], options, out)] == [91]
+    host = [regime for regime in regimes.PACED if regime.overloads]
+
+    def next_points():
+        return [left.next_sessions() for left in run.plan(host, ["p2pkv"], options, out)]
+
+    save(out, host_sweep("p2pkv", 100))
+    assert next_points() == [200, 95]
+    save(out, host_sweep("p2pkv", 100, overload_tokens=60))
+    assert next_points() == [95]
+    save(out, sweep("p2pkv", {95: 80}, scenario="capacity-host", run=2))
+    assert next_points() == [105]
+    save(out, sweep("p2pkv", {95: 80, 105: 90}, scenario="capacity-host", run=2))
+    assert next_points() == []
+
+
+def test_a_search_outlasts_the_longest_pause_and_counts_take_under_five_minutes():
+    sizing = dataclasses.replace(SIZING, window_s=None)
+    assert regimes.SSD.timing(sizing, is_new_fleet=True).window_s > max(profile.AGENTIC.pause_s) * sizing.scale
+    timing = regimes.COUNTS.timing(sizing, is_new_fleet=True)
+    assert timing.settle_s + timing.window_s + timing.drain_s <= 240
+
+
+@pytest.mark.parametrize(
+    ("busy_shares", "fleets"), [([0.3], 2), ([0.1], 3), ([0.4], 1), ([0.3, 0.7], 2), ([0.3, 0.8], 1)]
+)
+def test_fleets_share_the_machine_while_its_cpus_allow(busy_shares, fleets):
+    concurrency = schedule.Concurrency(fleets_max=3)
+    assert concurrency() == 1
+    for share in busy_shares:
+        concurrency.observe(point([FAST], cpu_busy=share))
+    assert concurrency() == fleets
+
+
+def test_a_point_on_busy_cpus_is_measured_again(tmp_path):
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
+    measured = run.Sweep(regimes.SSD, "p2pkv", 1, run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[50, 60]), out)
+    for each in sweep("p2pkv", {50: 1}, cpu_busy=0.9) + sweep("p2pkv", {60: 1}, cpu_busy=0.5):
+        measured.record(each)
+    assert measured.next_sessions() is None
+    assert measured.discard_invalid_points()
+    assert measured.next_sessions() == 50
+
+
+def test_counts_pool_their_runs_and_tolerate_busy_cpus():
+    fields = {"scenario": "counts", "is_scheduled": True, "cpu_busy": 1.0}
+    missed = replace(FAST, cached_tokens=0)
+    points = [
+        point([FAST] * 3, run=1, census=Census({"host": {"needed": 0.5, "ended": 0.5}}, 1.0), **fields),
+        point(
+            [missed],
+            run=2,
+            census=Census({"host": {"needed": 1.0, "ended": 0.0}}, 1.2),
+            causes={"evicted": 6_400},
+            **fields,
+        ),
+    ]
+    row, tier = counts.rows(points, SIZING)
+    assert (row.recomputed_percent, row.by_part, row.by_cause) == (25, {"history": 25}, {"evicted": 25})
+    assert (row.usable, tier.percent) == (1.1, {"needed": 75, "ended": 25})
+    assert all(map(results.is_conclusive, points))
+    assert not list(targets.targets(points, SIZING))

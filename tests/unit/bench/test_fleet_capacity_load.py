@@ -1,6 +1,7 @@
 """The capacity scenarios' client and command, against a server that the test scripts."""
 
 import asyncio
+import itertools
 import json
 import sys
 from subprocess import PIPE
@@ -12,13 +13,20 @@ from aiohttp.test_utils import RawTestServer
 
 from p2pkv.bench.fleet.capacity.load import Load, Signals
 from p2pkv.bench.fleet.capacity.profile import AGENTIC
+from p2pkv.bench.fleet.capacity.regimes import Timing
 from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.replay import WrongOutput
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.paced import kv
 from p2pkv.bench.paced.client import Frontend
 
 SIZING = Sizing(prompt_tokens=400, host_tokens=2_000, gpus=2, ttft_s=0.1, decode_per_s=1_000.0, window_s=0.5)
+TIMING = Timing(settle_s=0.1, window_s=0.5, recovery_s=0.1, drain_s=0.5)
+
+
+def common_length(first, second):
+    return sum(itertools.takewhile(bool, map(int.__eq__, first, second)))
 
 
 class Engine:
@@ -27,6 +35,7 @@ class Engine:
     def __init__(self):
         self.prompts = [b""]
         self.fault = ""
+        self.delay_s = 0
 
     async def handle(self, request):
         if request.method == "GET":
@@ -35,14 +44,16 @@ class Engine:
         if self.fault == "hangs":
             await asyncio.Event().wait()
         prompt = bytes(token - kv.FIRST_ID for token in body["prompt"])
-        details = {"cached_tokens": max(len(earlier) for earlier in self.prompts if prompt.startswith(earlier))}
-        self.prompts.append(prompt)
+        details = {"cached_tokens": max(common_length(prompt, earlier) for earlier in self.prompts)}
+        answer = kv.right_output(prompt, body["max_tokens"])
+        self.prompts.append(prompt + bytes(map(kv.WORDS.index, answer[:-1])))
+        await asyncio.sleep(self.delay_s)
         usage = {
             "prompt_tokens": len(prompt),
             "completion_tokens": body["max_tokens"],
             "prompt_tokens_details": details,
         }
-        text = self.fault or kv.right_output(prompt, body["max_tokens"])
+        text = self.fault or answer
         event = json.dumps({"choices": [{"text": text}], "usage": usage})
         return web.Response(text=f"data: {event}\n\n" if body.get("stream") else event)
 
@@ -69,9 +80,24 @@ async def test_caches_are_filled_once_and_sessions_continue(engine, load):
     assert len(engine.prompts) == sent + 2 * 2
 
 
+async def test_a_schedule_gives_a_slow_fleet_the_same_requests_and_each_hits_its_answer(engine):
+    timing = TIMING._replace(drain_s=60.0, is_scheduled=True)
+    windows = []
+    for engine.delay_s in (0, 0.15):
+        scheduled = Load(Frontend([engine.url], "m"), Population(AGENTIC, SIZING, "1"), SIZING, "a", paced=True)
+        await scheduled.resize(2, 0)
+        windows.append(await scheduled.play(Signals(), timing))
+        engine.prompts = [b""]
+    fast, slow = ([(each.prompt_tokens, each.answer_tokens) for each in window.requests] for window in windows)
+    assert sorted(fast) == sorted(slow)
+    assert any(answer_tokens for _, answer_tokens in fast)
+    usual = {"system": "a", "scenario": "counts", "run": 1, "sessions": 2, "window_s": 1, "cycle_s": 1, "fill": 1}
+    assert Point(requests=windows[1].requests, block_tokens=1, **usual).recomputed_percent == 0
+
+
 async def test_a_request_that_never_ends_counts_as_failed(engine, load):
     engine.fault = "hangs"
-    window = await load.play(Signals(), SIZING.settle_s)
+    window = await load.play(Signals(), TIMING)
     assert {request.decode_s for request in window.requests} == {None}
     assert window.first_error == "the request did not finish"
 
@@ -81,7 +107,7 @@ async def test_a_wrong_output_ends_a_point_and_releases_its_observer(engine, loa
     signals = Signals()
     signals.changing.set()
     with pytest.raises(WrongOutput):
-        await load.play(signals, SIZING.settle_s)
+        await load.play(signals, TIMING)
     assert signals.started.is_set() and signals.ended.is_set()
 
 

@@ -155,7 +155,8 @@ def capacity_report(directory):
     request = Request(1.0, 0.5, 1.0, prompt_tokens=700, cached_tokens=320, old_tokens=640, output_tokens=90)
     usual = {"system": "p2pkv", "run": 1, "sessions": 60, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0}
     for scenario in ("capacity-ssd", "slow-link"):
-        out.save_sweep([Point(scenario=scenario, requests=[request], **usual)])
+        point = Point(scenario=scenario, requests=[request], block_tokens=64, **usual)
+        out.save_sweep(point.sweep, [point])
     return fleet.report(out, [], quick=False)
 
 

@@ -1,5 +1,7 @@
 """The fleet benchmark's capacity scenarios: how many sessions a system serves within a latency objective.
 
 ``users`` draws sessions from a ``profile``, and ``load`` sends them to a fleet, which gives one point.
-``search`` chooses the next point. ``run`` does that in each of the ``regimes``, for ``results`` and ``targets``.
+``search`` chooses the next point, ``run`` measures a sweep of them in one of the ``regimes``, and ``schedule`` runs
+several sweeps at a time. ``fit`` estimates the capacity, for ``results`` and ``targets``. At a fixed load, ``counts``
+reports the recomputed tokens, and the ``uses`` of the tiers' ``contents``.
 """

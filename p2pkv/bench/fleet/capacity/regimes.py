@@ -7,18 +7,28 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
-from p2pkv.bench.fleet.systems import AGAIN, P2PKV, ROUTED
+from p2pkv.bench.fleet.systems import P2PKV, ROUTED
 from p2pkv.bench.paced import pace
 from p2pkv.bench.paced.engines import EngineSizes
 from p2pkv.bench.paced.nodes import NodeSpec
 
 ALL: Final = "capacity"
-"""The name of all capacity scenarios together, and of the only one on the user's engines."""
+"""The name of all scenarios together but those that count, and of the only one on the user's engines."""
 SSD_OVER_HOST: Final = 24
 """The size of an SSD, as a multiple of the host memory. No sweep fills it, because vLLM's file tier has no limit."""
 STEP_TOKENS: Final = 1_024
 """vLLM's default of 8,192, at the default scale."""
-RIVALS: Final = ("offload", "offload+sticky", "offload+admission", "mooncake")
+WINDOW_MIN_S: Final = 30.0
+FULL_SEARCH_WINDOW_S: Final = 960.0
+"""The window of a search at full size, which is longer than the longest pause."""
+FULL_EVENT_WINDOW_S: Final = 240.0
+"""That of an overload or a disruption. A longer one would dilute the disruption."""
+FULL_QUEUES_SETTLE_S: Final = 60.0
+FULL_MISSES_SETTLE_S: Final = 120.0
+"""Each miss evicts other sessions, so misses build up more slowly than queues."""
+COUNTS_PAUSE_FACTOR: Final = 2
+"""Pauses are this much longer where only counts matter, so that neither GPUs nor CPUs limit the load."""
+FULL_COUNTS_WINDOW_S: Final = 1_200.0
 
 
 class Disruption(enum.Enum):
@@ -29,6 +39,23 @@ class Disruption(enum.Enum):
     ENGINE_CRASH = enum.auto()
 
 
+class Timing(NamedTuple):
+    """The phases of one point.
+
+    Attributes:
+        settle_s: the time under load before the window.
+        recovery_s: the least time that the window lasts after a disruption.
+        drain_s: the time that requests get to finish after the window.
+        is_scheduled: whether turns follow a fixed schedule, instead of pausing after each answer.
+    """
+
+    settle_s: float
+    window_s: float
+    recovery_s: float
+    drain_s: float
+    is_scheduled: bool = False
+
+
 class Regime(NamedTuple):
     """A capacity scenario.
 
@@ -37,7 +64,8 @@ class Regime(NamedTuple):
         systems: those that run unless others are named.
         searches: whether more points follow the first.
         host_factor: the host memory, over ``Sizing.host_tokens``.
-        overloads: whether a point at twice the capacity follows the search.
+        overloads: whether a point at twice the capacity follows the first run's search.
+        counts: whether the load is fixed and light, and the report has token counts instead of latencies.
     """
 
     name: str
@@ -49,22 +77,46 @@ class Regime(NamedTuple):
     link_gbit_s: float = pace.LINK_GBIT_S
     disruption: Disruption | None = None
     overloads: bool = False
+    counts: bool = False
 
-    def settle_s(self, sizing: Sizing, *, is_new_fleet: bool) -> float:
-        """Return the time under load before a point's window."""
+    def timing(self, sizing: Sizing, *, is_new_fleet: bool, is_overload: bool = False) -> Timing:
+        """Return the phases of a point. With ``--window``, they all keep their proportions."""
         evicts_sessions = self.host_factor == 1 and not self.has_ssd
-        if not evicts_sessions:
-            return sizing.settle_s
-        # Each miss evicts other sessions, so misses build up more slowly than queues. After the first warm-up, a cache
-        # that adapts to its misses has not seen any yet.
-        return sizing.window_s if is_new_fleet else sizing.window_s / 2
+        full_settle_s = FULL_MISSES_SETTLE_S if evicts_sessions or self.counts else FULL_QUEUES_SETTLE_S
+        if is_new_fleet and (evicts_sessions or self.counts):
+            full_settle_s *= 2  # after the warm-up, a cache that adapts to its misses has not seen any yet
+        if self.counts:
+            full_settle_s *= COUNTS_PAUSE_FACTOR
+            full_window_s = FULL_COUNTS_WINDOW_S
+        elif self.disruption or is_overload:
+            full_window_s = FULL_EVENT_WINDOW_S
+        else:
+            full_window_s = FULL_SEARCH_WINDOW_S
+        window_s = sizing.window_s or max(WINDOW_MIN_S, full_window_s * sizing.scale)
+        scale = window_s / full_window_s
+        return Timing(
+            settle_s=full_settle_s * scale,
+            window_s=window_s,
+            recovery_s=FULL_QUEUES_SETTLE_S * scale,
+            drain_s=max(min(window_s, WINDOW_MIN_S), sizing.longest_answer_s),
+            is_scheduled=self.counts,
+        )
 
     def node(self, usual: NodeSpec, sizing: Sizing) -> NodeSpec:
         """Return a system's ``usual`` node with this scenario's hardware."""
         host_tokens = sizing.host_tokens // sizing.gpus
         gpu_tokens = max(round(host_tokens / HOST_OVER_GPU), 2 * sizing.prompt_tokens)
+        layout = sizing.scaled_layout
+        engine = EngineSizes(
+            context_tokens=sizing.prompt_tokens,
+            gpu_tokens=gpu_tokens,
+            step_tokens=STEP_TOKENS,
+            block_tokens=layout.block_tokens,
+            layout=layout,
+            hosts=sizing.hosts_per_replica,
+        )
         return usual._replace(
-            engine=EngineSizes(sizing.prompt_tokens, gpu_tokens, STEP_TOKENS),
+            engine=engine,
             host_tokens=self.host_factor * host_tokens,
             ssd_tokens=SSD_OVER_HOST * host_tokens if self.has_ssd else 0,
             link_gbit_s=self.link_gbit_s,
@@ -73,15 +125,20 @@ class Regime(NamedTuple):
         )
 
 
-SSD: Final = Regime("capacity-ssd", 2.0, (*RIVALS, P2PKV, ROUTED, ROUTED + AGAIN), has_ssd=True)
+# Each scenario has its two best rivals. benchmarks/README.md has the measurements that chose them.
+HOST_RIVALS: Final = ("lazy-offload+sticky", "mooncake")
+SSD_RIVALS: Final = ("offload", "offload+sticky")
+SSD: Final = Regime("capacity-ssd", 2.0, (ROUTED, P2PKV, *SSD_RIVALS), has_ssd=True)
+COUNTS: Final = Regime("counts", 1.25, (ROUTED, *HOST_RIVALS), searches=False, counts=True)
 PACED: Final = (
-    Regime("capacity-gpu", 2.4, (*RIVALS, ROUTED), host_factor=12, overloads=True),
-    # Plain vLLM uses only the GPUs, so one sweep stands for all scenarios.
-    Regime("capacity-host", 1.15, ("vllm", "lazy-offload", *RIVALS, P2PKV, ROUTED), overloads=True),
+    Regime("capacity-gpu", 2.4, (ROUTED, "offload", "mooncake"), host_factor=12),
+    Regime("capacity-host", 1.15, (ROUTED, P2PKV, *HOST_RIVALS), overloads=True),
     Regime("host-restarts", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_RESTARTS),
     Regime("host-crash", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_CRASH),
     SSD,
     Regime("ssd-restarts", 2.0, (P2PKV, ROUTED), searches=False, has_ssd=True, disruption=Disruption.NODE_RESTARTS),
     Regime("slow-link", 1.15, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
+    COUNTS,
+    Regime("counts-ssd", 2.0, (ROUTED, *SSD_RIVALS), searches=False, has_ssd=True, counts=True),
 )
 ON_ENGINES: Final = Regime(ALL, 1.0)

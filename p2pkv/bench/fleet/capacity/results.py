@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
-from typing import Final, NamedTuple
+from typing import Final
 
-from p2pkv.bench.fleet.capacity import regimes, search
+from p2pkv.bench.fleet.capacity import fit, regimes
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.results import is_valid
 from p2pkv.bench.fleet.sizing import Sizing
@@ -20,23 +21,25 @@ REQUESTS_MIN: Final = 50
 
 
 class CapacityRow(Row, frozen=True, kw_only=True):
-    """One system's capacity in one scenario, as the mean of its runs.
+    """One system's capacity in one scenario, fitted to the points of all runs.
 
     Attributes:
-        relation: ``=``, or ``>=`` or ``<`` if ``sessions`` is only a bound, or ``?`` if runs have opposite bounds.
-        lowest: the lowest capacity of a run.
-        tokens_per_s_gpu: this and the next two figures are those of the highest point that met the objective.
+        fleet: the model and its replicas, if the system ran here.
+        relation: ``=``, or ``>=`` or ``<`` if ``sessions`` is only a bound.
+        low: with ``high``, the 90 % confidence interval. It needs two runs.
+        tokens_per_s_gpu: this and the next two figures are means of each run's highest point that met the objective.
         overload_tokens_per_s_gpu: the throughput at twice the capacity. ``overload_share`` is that over the peak.
-        valid: whether the points that decide the capacity are conclusive.
+        valid: whether all points are conclusive. The others are not fitted, unless no point is conclusive.
     """
 
     capacity_in: str
+    fleet: str
     system: str
     runs: int
     relation: str
     sessions: float
-    lowest: float
-    highest: float
+    low: float | None
+    high: float | None
     sessions_per_gpu: float
     tokens_per_s_gpu: float | None
     longest_wait_s: float | None
@@ -68,27 +71,74 @@ class PointRow(Row, frozen=True, kw_only=True):
     by_cause: dict[str, int]
 
 
-class Outcome(NamedTuple):
-    """The result of one sweep. :class:`CapacityRow` describes the figures, which are NaN if they are unknown."""
+class Outcome:
+    """The points of one system in one scenario that searches, and what follows from them. Unknown figures are NaN."""
 
-    capacity: search.Capacity
-    valid: bool
-    highest_met: Point | None
-    overload_tokens_per_s: float
-    overload_share: float
+    def __init__(self, points: Sequence[Point], sizing: Sizing) -> None:
+        self.points = points
+        self._sizing = sizing
+        self.observed = observations(points, sizing)
+        self.runs = {point.run for point in self.observed}
+        self.valid = all(is_conclusive(point) for point in points if not point.is_overload)
+
+    def in_runs(self, runs: set[int]) -> Outcome:
+        """Return the outcome of some of the runs."""
+        return Outcome([point for point in self.points if point.run in runs], self._sizing)
+
+    @functools.cached_property
+    def capacity(self) -> fit.Capacity:
+        """The capacity, from the conclusive points if there are any."""
+        return fit.capacity(self.observed or [_observation(point, self._sizing) for point in self.points])
 
     @property
     def lower_bound(self) -> float:
         """The sessions that the system serves at least."""
-        return self.capacity.sessions if self.valid and self.capacity.relation != "<" else math.nan
+        return self.capacity.lower_bound if self.valid and self.observed else math.nan
 
     @property
     def upper_bound(self) -> float:
         """The sessions that the system serves at most."""
-        return self.capacity.sessions if self.valid and self.capacity.relation != ">=" else math.nan
+        return self.capacity.upper_bound if self.valid and self.observed else math.nan
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """The 90 % confidence interval of the capacity."""
+        if self.capacity.relation != "=":
+            return math.nan, math.nan
+        return fit.interval(self.capacity.sessions, self.runs, self.sessions_without)
+
+    def sessions_without(self, run: int) -> float:
+        """Return the capacity that the other runs give."""
+        return fit.crossing([point for point in self.observed if point.run != run])
+
+    @property
+    def highest_met(self) -> list[Point]:
+        """Each run's point with the most sessions among those that met the objective."""
+        met = [point for point in self.points if point.meets_objective(self._sizing) and not point.is_overload]
+        ascending = sorted(met, key=lambda point: point.sessions)
+        return list({point.run: point for point in ascending}.values())
+
+    @property
+    def overload_tokens_per_s(self) -> float:
+        """The throughput at twice the capacity."""
+        overloads = [point for point in self.points if point.is_overload and is_conclusive(point)]
+        return fmean(point.tokens_per_s for point in overloads) if overloads else math.nan
+
+    @property
+    def overload_share(self) -> float:
+        """That throughput, over the highest of its run."""
+        runs = {point.run for point in self.points if point.is_overload}
+        peak = max((point.tokens_per_s for point in self.points if point.run in runs), default=None)
+        return ratio(self.overload_tokens_per_s, peak)
 
 
-Runs = Mapping[int, Outcome]
+def observations(points: Sequence[Point], sizing: Sizing) -> list[fit.Observation]:
+    """Return the points to fit a capacity to. An overload says nothing about it."""
+    return [_observation(point, sizing) for point in points if is_conclusive(point) and not point.is_overload]
+
+
+def _observation(point: Point, sizing: Sizing) -> fit.Observation:
+    return fit.Observation(point.run, point.sessions, point.tallies(sizing))
 
 
 def is_conclusive(point: Point) -> bool:
@@ -103,7 +153,7 @@ def warnings(points: Sequence[Point]) -> Iterator[str]:
         count = len(point.requests)
         if point.may_be_outage:
             yield f"{what}: {point.failed} of {count} requests failed. Check the engines, then use --resume."
-        elif count < REQUESTS_MIN:
+        elif count < REQUESTS_MIN and not point.is_scheduled:
             yield f"{what}: a reliable p90 needs {REQUESTS_MIN} requests, but there were {count}. Raise --window."
 
 
@@ -116,14 +166,14 @@ def _longest_wait_s(point: Point) -> float:
 
 
 def point_rows(points: Sequence[Point], sizing: Sizing) -> list[PointRow]:
-    """Return a row for each point."""
+    """Return a row for each point, except those that only count tokens."""
     return [
         PointRow(
             point_of=point.scenario,
             system=point.system,
             run=point.run,
             sessions=point.sessions,
-            met=point.strain(sizing) <= 1,
+            met=point.meets_objective(sizing),
             requests=len(point.requests),
             failed=point.failed,
             ttft_p90_s=rounded(point.ttft_p90_s),
@@ -137,67 +187,51 @@ def point_rows(points: Sequence[Point], sizing: Sizing) -> list[PointRow]:
             by_cause=point.causes,
         )
         for point in _ordered(points)
+        if not point.is_scheduled
     ]
 
 
-def outcomes(points: Sequence[Point], sizing: Sizing) -> dict[str, dict[str, dict[int, Outcome]]]:
-    """Return the outcomes of the scenarios that search, by scenario, system and run."""
+def outcomes(points: Sequence[Point], sizing: Sizing) -> dict[str, dict[str, Outcome]]:
+    """Return the outcomes of the scenarios that search, by scenario and system."""
     single_points = {regime.name for regime in regimes.PACED if not regime.searches}
-    by_scenario: dict[str, dict[str, dict[int, Outcome]]] = {}
-    for (scenario, system, run), sweep in itertools.groupby(_ordered(points), lambda point: point.sweep):
+    by_scenario: dict[str, dict[str, Outcome]] = {}
+    for (scenario, system), own in itertools.groupby(_ordered(points), lambda point: (point.scenario, point.system)):
         if scenario not in single_points:
-            runs = by_scenario.setdefault(scenario, {}).setdefault(system, {})
-            runs[run] = _outcome({point.sessions: point for point in sweep}, sizing)
+            by_scenario.setdefault(scenario, {})[system] = Outcome(list(own), sizing)
     return by_scenario
-
-
-def _outcome(by_sessions: Mapping[int, Point], sizing: Sizing) -> Outcome:
-    strains = {sessions: point.strain(sizing) for sessions, point in by_sessions.items()}
-    met, missed = search.bracket(strains)
-    valid = all(is_conclusive(by_sessions[sessions]) for sessions in (met, missed) if sessions)
-    overload = by_sessions.get(search.overload_sessions(strains) or 0)
-    overload_tokens_per_s = overload.tokens_per_s if valid and overload and is_conclusive(overload) else math.nan
-    peak_tokens_per_s = max(point.tokens_per_s for point in by_sessions.values())
-    return Outcome(
-        capacity=search.capacity(strains),
-        valid=valid,
-        highest_met=by_sessions[met] if met else None,
-        overload_tokens_per_s=overload_tokens_per_s,
-        overload_share=ratio(overload_tokens_per_s, peak_tokens_per_s),
-    )
 
 
 def capacity_rows(points: Sequence[Point], sizing: Sizing) -> list[CapacityRow]:
     """Return a row for each system in each scenario that searches."""
     return [
-        _capacity_row(scenario, system, list(runs.values()), sizing)
-        for scenario, systems in outcomes(points, sizing).items()
-        for system, runs in systems.items()
+        _capacity_row(outcome, sizing) for systems in outcomes(points, sizing).values() for outcome in systems.values()
     ]
 
 
-def _capacity_row(scenario: str, system: str, runs: Sequence[Outcome], sizing: Sizing) -> CapacityRow:
-    highest_met = [run.highest_met for run in runs if run.highest_met]
+def _capacity_row(outcome: Outcome, sizing: Sizing) -> CapacityRow:
+    highest_met = outcome.highest_met
 
     def mean(figure: Callable[[Point], float]) -> float | None:
         return rounded(fmean(map(figure, highest_met))) if highest_met else None
 
-    bounds = {run.capacity.relation for run in runs} - {"="}
-    counts = [run.capacity.sessions for run in runs]
+    first = outcome.points[0]
+    capacity = outcome.capacity
+    low, high = outcome.interval
     return CapacityRow(
-        capacity_in=scenario,
-        system=system,
-        runs=len(runs),
-        relation="?" if len(bounds) > 1 else min(bounds, default="="),
-        sessions=round(fmean(counts), 1),
-        lowest=round(min(counts), 1),
-        highest=round(max(counts), 1),
-        sessions_per_gpu=round(fmean(counts) / sizing.gpus, 2),
+        capacity_in=first.scenario,
+        fleet="" if first.cpu_busy is None else sizing.fleet,
+        system=first.system,
+        runs=len({point.run for point in outcome.points}),
+        relation=capacity.relation,
+        sessions=round(capacity.sessions, 1),
+        low=rounded(low),
+        high=rounded(high),
+        sessions_per_gpu=round(capacity.sessions / sizing.gpus, 2),
         tokens_per_s_gpu=mean(lambda point: point.tokens_per_s / sizing.gpus),
         longest_wait_s=mean(_longest_wait_s),
         recomputed_percent=mean(lambda point: point.recomputed_percent),
-        overload_tokens_per_s_gpu=rounded(fmean(run.overload_tokens_per_s for run in runs) / sizing.gpus),
-        overload_share=rounded(fmean(run.overload_share for run in runs)),
+        overload_tokens_per_s_gpu=rounded(outcome.overload_tokens_per_s / sizing.gpus),
+        overload_share=rounded(outcome.overload_share),
         objective=f"{sizing.ttft_s:.3g} s, {sizing.decode_per_s:g} tokens/s",
-        valid=all(run.valid for run in runs),
+        valid=outcome.valid,
     )

@@ -1,4 +1,4 @@
-"""Measures sweeps on paced engines or on the user's, and saves each point as it ends."""
+"""Measures one sweep on paced engines or on the user's, and saves each point as it ends."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import functools
 import itertools
 import math
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from p2pkv.bench.fleet import deployment, endpoints, results, systems
-from p2pkv.bench.fleet.capacity import search
+from p2pkv.bench.fleet.capacity import contents, fit, search, uses
 from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
 from p2pkv.bench.fleet.capacity.profile import Profile
-from p2pkv.bench.fleet.capacity.regimes import Disruption, Regime
-from p2pkv.bench.fleet.capacity.results import is_conclusive, outcomes
+from p2pkv.bench.fleet.capacity.regimes import COUNTS_PAUSE_FACTOR, Disruption, Regime, Timing
+from p2pkv.bench.fleet.capacity.results import is_conclusive, observations
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
@@ -37,12 +37,17 @@ FULL_CACHES: Final = 1 + 1 / HOST_OVER_GPU
 """The tokens that fill the host and GPU memory, over the host memory."""
 WARM_UP_SSD_SHARE: Final = 0.7
 """The share of the SSDs' write speed at which a warm-up stores tokens. A faster one would make caches drop writes."""
+SEARCH_RUNS: Final = 3
+"""The default runs of a search on paced engines. An interval needs at least two."""
+SAMPLES: Final = 8
+"""How often in a window the size of the sessions and the contents of the tiers are read."""
 
 
 class Options(NamedTuple):
     """What the sweeps of one command have in common.
 
     Attributes:
+        runs: the runs of each scenario, or None for one, and ``SEARCH_RUNS`` of a search.
         sessions: the points to measure, in place of a scenario's own.
         resume: whether saved, valid points count as measured.
     """
@@ -50,7 +55,7 @@ class Options(NamedTuple):
     shape: Shape
     sizing: Sizing
     profile: Profile
-    runs: int = 1
+    runs: int | None = 1
     sessions: Sequence[int] = ()
     resume: bool = False
     connector: Connector = Connector.PAGES
@@ -77,55 +82,103 @@ class Sweep:
 
     def __init__(self, regime: Regime, system: str, run: int, options: Options, out: ResultDirectory) -> None:
         self.system = system
-        self._regime = regime
+        self.regime = regime
+        self.key = (regime.name, system, run)
         self._run = run
         self._options = options
         self._sizing = options.sizing
         self._out = out
         self._seed = f"{options.shape.seed}.{run}"
-        self._population = Population(options.profile, options.sizing, self._seed)
-        self._first_sessions = math.ceil(regime.first_fill * self._sizing.host_tokens / self._population.session_tokens)
-        saved = {point.sessions: point for point in out.points if point.sweep == (regime.name, system, run)}
+        profile = options.profile
+        if regime.counts:
+            profile = profile._replace(pause_s=[COUNTS_PAUSE_FACTOR * pause_s for pause_s in profile.pause_s])
+        self._population = Population(profile, options.sizing, self._seed)
+        # Every seed has the same first point, so that their points can be compared and pooled.
+        session_tokens = Population(profile, options.sizing, "").session_tokens
+        self._first_sessions = math.ceil(regime.first_fill * self._sizing.host_tokens / session_tokens)
+        saved = {point.sessions: point for point in out.points if point.sweep == self.key}
         self._done = {count: point for count, point in saved.items() if options.resume and is_conclusive(point)}
         # Given numbers extend a saved sweep, and a search replaces it.
         self._kept = saved if options.sessions else {}
 
+    @property
+    def hosts(self) -> int:
+        """The hosts of a paced fleet."""
+        return self._sizing.gpus * self._sizing.hosts_per_replica
+
     def next_sessions(self) -> int | None:
         """Return the number of sessions of the next point, or None if the sweep is complete."""
-        # The check for failed requests with SSDs, or a table of single points, needs the same first point in every run.
-        has_fixed_start = not self._regime.searches or self._regime.has_ssd
-        fixed = [min(self._first_sessions, self._sizing.sessions_max)] if has_fixed_start else []
+        return self._next_regular() or self._next_overload()
+
+    def _next_regular(self) -> int | None:
+        sessions_max = self._sizing.sessions_max
+        # The check for failed requests with SSDs needs the first point of the first run.
+        has_fixed_start = not self.regime.searches or (self.regime.has_ssd and self._run == 1)
+        fixed = [min(self._first_sessions, sessions_max)] if has_fixed_start else []
         for sessions in self._options.sessions or fixed:
             if sessions not in self._done:
                 return sessions
-        if self._options.sessions or not self._regime.searches:
+        if self._options.sessions or not self.regime.searches:
             return None
-        if not self._done:
-            return min(self._guess_sessions(), self._sizing.sessions_max)
-        return search.next_sessions(self._strains(), self._sizing.sessions_max) or self._missing_overload()
+        verdicts = {point.sessions: point.meets_objective(self._sizing) for point in self._regular_points()}
+        expected = self._earlier_capacity()
+        if expected and expected.relation == "=":
+            return search.next_around(expected.sessions, verdicts, sessions_max)
+        if verdicts:
+            return search.next_sessions(verdicts, sessions_max)
+        return min(round(expected.sessions) if expected else self._guess_sessions(), sessions_max)
+
+    def _next_overload(self) -> int | None:
+        is_wanted = self.regime.overloads and self._run == 1 and not self._options.sessions
+        if not is_wanted or any(point.is_overload for point in self._done.values()):
+            return None
+        found = self._capacity_of(self._regular_points())
+        if not found or found.relation != "=":
+            return None
+        sessions = round(search.OVERLOAD * found.sessions)
+        return None if sessions in self._done or sessions > self._sizing.sessions_max else sessions
+
+    def _regular_points(self) -> list[Point]:
+        return [point for point in self._done.values() if not point.is_overload]
+
+    def _earlier_capacity(self) -> fit.Capacity | None:
+        own = [point for point in self._out.points if (point.scenario, point.system) == (self.regime.name, self.system)]
+        return self._capacity_of([point for point in own if point.run < self._run])
+
+    def _capacity_of(self, points: Sequence[Point]) -> fit.Capacity | None:
+        observed = observations(points, self._sizing)
+        return fit.capacity(observed) if observed else None
 
     def _guess_sessions(self) -> int:
-        """Return the start of a search, which is just below the capacity of earlier runs if there are any."""
-        runs = outcomes(self._out.points, self._sizing).get(self._regime.name, {}).get(self.system, {})
-        earlier = [outcome.capacity.sessions for run, outcome in runs.items() if run < self._run and outcome.valid]
-        if earlier:
-            return search.first_sessions(fmean(earlier))
         if self.system.partition("+")[0] == "vllm":
             return math.ceil(self._sizing.host_tokens / HOST_OVER_GPU / self._population.session_tokens)
         return self._first_sessions
 
-    def _missing_overload(self) -> int | None:
-        sessions = search.overload_sessions(self._strains()) if self._regime.overloads else None
-        if sessions is None or sessions in self._done or sessions > self._sizing.sessions_max:
-            return None
-        return sessions
-
-    def _strains(self) -> dict[int, float]:
-        return {sessions: point.strain(self._sizing) for sessions, point in self._done.items()}
+    def record(self, point: Point) -> None:
+        """Save a measured point, and report it."""
+        self._done[point.sessions] = point
+        self.save()
+        what = self._describe(point.sessions)
+        figures = f"p90 TTFT {point.ttft_p90_s:.2f} s, recomputed {point.recomputed_percent:.1f} %"
+        if point.is_scheduled:
+            Progress().say(f"{what}: {figures}")
+        else:
+            Progress().say(f"{what}: objective {'met' if point.meets_objective(self._sizing) else 'missed'}, {figures}")
+        if not results.is_valid(point):
+            Progress().say(f"warning: {what} is invalid: the CPUs were {point.cpu_busy:.0%} busy")
 
     def save(self) -> None:
         """Replace the saved sweep with the points that count."""
-        self._out.save_sweep(list((self._kept | self._done).values()))
+        self._out.save_sweep(self.key, list((self._kept | self._done).values()))
+
+    def discard_invalid_points(self) -> bool:
+        """Forget the points that found the CPUs too busy. Return whether any must be measured again."""
+        valid = {sessions: point for sessions, point in self._done.items() if results.is_valid(point)}
+        if len(valid) == len(self._done):
+            return False
+        self._done = valid
+        self.save()
+        return self.next_sessions() is not None
 
     def on_engines(self, frontend: Frontend) -> None:
         """Measure the remaining points on the user's engines."""
@@ -134,98 +187,119 @@ class Sweep:
         frontend = endpoints.probe(self.system, frontend, self._options.shape, content)
         load = Load(frontend, self._population, self._sizing, content, paced=False)
 
-        def measure(sessions: int, settle_s: float) -> Point:
-            window = asyncio.run(load.play(Signals(), settle_s, ends_if_hopeless=self._may_end_early()))
-            return self._point(sessions, window, load)
+        def measure(sessions: int, timing: Timing, may_end_early: bool) -> Point:
+            window = asyncio.run(load.play(Signals(), timing, ends_if_hopeless=may_end_early))
+            return self._point(sessions, window, load.open_tokens)
 
-        self._measure_points(load, measure)
+        for point in self._measure_points(load, measure):
+            self.record(point)
 
-    def on_paced_engines(self, launcher: Launcher) -> None:
-        """Start a fleet, and measure the remaining points on it."""
-        name = self._regime.name
+    def on_paced_engines(self, launcher: Launcher) -> Iterator[Point]:
+        """Start a fleet, and yield the remaining points. The caller must :meth:`record` them."""
+        if self.next_sessions() is None:
+            return
+        name = self.regime.name
         replicas = self._sizing.gpus
         system = systems.parse(self.system)
         job = deployment.Job(
             system, [Scenario(name)], self._run, self._options.shape, replicas, self._options.connector
         )
-        spec = self._regime.node(job.node(), self._sizing)
+        spec = self.regime.node(job.node(), self._sizing)
         ssd_tokens_per_s = replicas * pace.SSD_WRITE_BYTES_PER_S / pace.TOKEN_BYTES
         speed = WARM_UP_SSD_SHARE * ssd_tokens_per_s if spec.ssd_tokens else math.inf
         logs = self._out.path / "logs" / f"{self.system}-{name}-{self._run}"
         with deployment.start(job, spec, launcher, logs) as fleet:
             frontend = fleet.frontend()
             load = Load(frontend, self._population, self._sizing, self._seed, paced=True, warm_tokens_per_s=speed)
-            self._measure_points(load, functools.partial(self._measure_paced, fleet, load))
+            yield from self._measure_points(load, functools.partial(self._measure_paced, fleet, load))
 
-    def _measure_points(self, load: Load, measure: Callable[[int, float], Point]) -> None:
+    def _measure_points(self, load: Load, measure: Callable[[int, Timing, bool], Point]) -> Iterator[Point]:
         while sessions := self.next_sessions():
-            what = f"{self.system}, {self._regime.name}, run {self._run}, {sessions} sessions"
-            Progress().say(f"{what}: measuring")
-            settle_s = self._regime.settle_s(self._sizing, is_new_fleet=load.open_tokens == 0)
+            Progress().say(f"{self._describe(sessions)}: measuring")
+            is_overload = self._next_regular() is None
+            timing = self.regime.timing(self._sizing, is_new_fleet=load.open_tokens == 0, is_overload=is_overload)
+            may_end_early = self._only_brackets() and not is_overload
             asyncio.run(load.resize(sessions, round(FULL_CACHES * self._sizing.host_tokens)))
-            point = measure(sessions, settle_s)
+            point = replace(measure(sessions, timing, may_end_early), is_overload=is_overload)
             self._done[sessions] = point
-            self.save()
-            verdict = "met" if point.strain(self._sizing) <= 1 else "missed"
-            figures = f"p90 TTFT {point.ttft_p90_s:.2f} s, recomputed {point.recomputed_percent:.1f} %"
-            Progress().say(f"{what}: objective {verdict}, {figures}")
-            if not results.is_valid(point):
-                Progress().say(f"warning: {what} is invalid: the CPUs were {point.cpu_busy:.0%} busy")
+            yield point
 
-    def _measure_paced(self, fleet: deployment._Fleet, load: Load, sessions: int, settle_s: float) -> Point:
+    def _only_brackets(self) -> bool:
+        """Return whether the next point only serves a search. A first point is also compared, and in later runs a bad
+        stretch must count in full.
+        """
+        is_first_search = self.regime.searches and not self._options.sessions and not self._earlier_capacity()
+        return is_first_search and bool(self._done)
+
+    def _measure_paced(
+        self, fleet: deployment._Fleet, load: Load, sessions: int, timing: Timing, may_end_early: bool
+    ) -> Point:
         signals = Signals()
         signals.changing.set()
-        playing = deployment.in_background(load.play(signals, settle_s, ends_if_hopeless=self._may_end_early()))
+        playing = deployment.in_background(load.play(signals, timing, ends_if_hopeless=may_end_early))
         signals.started.wait()
         busy = BusyMeter()
         cpu_s_before = fleet.cpu_seconds()
         causes_before = fleet.computed_tokens()
         self._disrupt(fleet)  # on this thread, because a child process ends with the thread that started it
         signals.changing.clear()
-        signals.ended.wait()
+        open_tokens = [load.open_tokens]
+        censuses = []
+        while not signals.ended.wait(timing.window_s / (SAMPLES + 0.5)):
+            open_tokens.append(load.open_tokens)
+            held = contents.read(fleet.nodes) if self.regime.counts else None
+            if held:
+                censuses.append(uses.count(held, load.open_sessions, load.past_prompts))
         cpu_busy = busy.share()
         cpu_s = {role: round(seconds - cpu_s_before[role], 2) for role, seconds in fleet.cpu_seconds().items()}
-        point = self._point(sessions, playing.result(), load)
+        point = self._point(sessions, playing.result(), fmean(open_tokens))
         causes = fleet.computed_tokens() - causes_before
         return replace(
-            point, cpu_busy=cpu_busy, cpu_s=cpu_s, causes=dict(causes.most_common()), gpu_tokens=fleet.gpu_tokens
+            point,
+            cpu_busy=cpu_busy,
+            cpu_s=cpu_s,
+            causes=dict(causes.most_common()),
+            gpu_tokens=fleet.gpu_tokens,
+            census=uses.mean(censuses) if censuses else None,
         )
 
     def _disrupt(self, fleet: deployment._Fleet) -> None:
-        if self._regime.disruption is Disruption.NODE_RESTARTS:
+        if self.regime.disruption is Disruption.NODE_RESTARTS:
             fleet.restart_nodes()
-        elif self._regime.disruption is Disruption.ENGINE_RESTARTS:
+        elif self.regime.disruption is Disruption.ENGINE_RESTARTS:
             fleet.restart_engines()
-        elif self._regime.disruption is Disruption.ENGINE_CRASH:
+        elif self.regime.disruption is Disruption.ENGINE_CRASH:
             fleet.crash_engine()
 
-    def _may_end_early(self) -> bool:
-        """Return whether the next point only serves the search. The first one and the overload are also compared."""
-        return bool(self._done) and not self._options.sessions and not self._missing_overload()
+    def _describe(self, sessions: int) -> str:
+        return f"{self.system}, {self.regime.name}, run {self._run}, {sessions} sessions"
 
-    def _point(self, sessions: int, window: Window, load: Load) -> Point:
+    def _point(self, sessions: int, window: Window, open_tokens: float) -> Point:
         if window.first_error:
-            Progress().say(f"warning: {self.system}, {self._regime.name}: a request failed: {window.first_error}")
+            Progress().say(f"warning: {self.system}, {self.regime.name}: a request failed: {window.first_error}")
         return Point(
             system=self.system,
-            scenario=self._regime.name,
+            scenario=self.regime.name,
             run=self._run,
             sessions=sessions,
             is_first=sessions == self._first_sessions,
+            is_scheduled=self.regime.counts,
+            block_tokens=self._sizing.scaled_layout.block_tokens,
             window_s=window.seconds,
             cycle_s=self._population.cycle_s,
             requests=window.requests,
-            fill=load.open_tokens / self._sizing.host_tokens / self._regime.host_factor,
+            fill=open_tokens / self._sizing.host_tokens / self.regime.host_factor,
         )
 
 
 def plan(regimes: Sequence[Regime], names: Sequence[str], options: Options, out: ResultDirectory) -> list[Sweep]:
     """Return the sweeps that have points left. Without ``names`` of systems, each scenario has its default ones."""
-    sweeps = [
-        Sweep(regime, system, run, options, out)
-        for run, regime in itertools.product(range(1, options.runs + 1), regimes)
-        for system in names or regime.systems
-    ]
+    sweeps = []
+    for regime in regimes:
+        is_search = regime.searches and not options.sessions
+        runs = options.runs or (SEARCH_RUNS if is_search else 1)
+        for run, system in itertools.product(range(1, runs + 1), names or regime.systems):
+            sweeps.append(Sweep(regime, system, run, options, out))
     unfinished = []
     for sweep in sweeps:
         if sweep.next_sessions():

@@ -4,132 +4,130 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from statistics import fmean
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
-from p2pkv.bench.fleet.capacity import regimes
-from p2pkv.bench.fleet.capacity.regimes import Regime
-from p2pkv.bench.fleet.capacity.results import Outcome, Runs, outcomes
+from p2pkv.bench.fleet.capacity import fit, regimes
+from p2pkv.bench.fleet.capacity.results import Outcome, outcomes
 from p2pkv.bench.fleet.points import Point
-from p2pkv.bench.fleet.results import CPU_BUSY_MAX
+from p2pkv.bench.fleet.results import CPU_BUSY_MAX, RatioRow
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.systems import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
 from p2pkv.bench.harness import goals
-from p2pkv.bench.harness.report import Figure, Target, at_least, at_most, ratio, rounded
+from p2pkv.bench.harness.report import Target, at_least, at_most, ratio, rounded
 
 REPEAT_PERCENT_MAX: Final = 10.0
+SESSIONS: Final = "sessions"
 
 
-class Comparison(NamedTuple):
-    """A mean ratio of two systems' figures. ``id`` is that of its target, if it has one."""
+def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[RatioRow]:
+    """Compare the sessions of each system that has a part of p2pkv with its best rival's and its other versions'."""
+    for systems in outcomes(points, sizing).values():
+        rivals = [outcome for name, outcome in systems.items() if is_rival(name)]
+        for name, own in systems.items():
+            if is_rival(name) or name.endswith(AGAIN):
+                continue
+            # An unknown ratio could be the lowest, so it decides.
+            over_rivals = [compare(own, rival) for rival in rivals]
+            yield from sorted(over_rivals, key=lambda row: row.ratio or -math.inf)[:1]
+            for other, baseline in systems.items():
+                if other.startswith(name + AT_VERSION):
+                    yield compare(own, baseline)
 
-    id: str
-    ratio: float
-    what: str
 
-
-def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[Figure]:
-    """Yield p2pkv's ratios to its best rivals and to its other versions."""
-    for comparison in _comparisons(outcomes(points, sizing)):
-        yield Figure(case=comparison.what, value=rounded(comparison.ratio), unit="x")
+def compare(own: Outcome, other: Outcome) -> RatioRow:
+    """Return the ratio of two capacities in the runs that both systems have, which had the same requests."""
+    runs = own.runs & other.runs
+    paired_own = own.in_runs(runs)
+    paired_other = other.in_runs(runs)
+    sessions_ratio = paired_own.lower_bound / paired_other.upper_bound
+    low = high = math.nan
+    if not (own.valid and other.valid):
+        sessions_ratio = math.nan
+        verdict = "invalid"
+    elif not runs:
+        verdict = "different requests"
+    elif math.isnan(sessions_ratio):
+        verdict = "unknown"
+    elif paired_own.capacity.relation != "=" or paired_other.capacity.relation != "=":
+        verdict = "lower bound"
+    elif len(runs) == 1:
+        verdict = "one run"
+    else:
+        low, high = fit.interval(
+            sessions_ratio, runs, lambda run: paired_own.sessions_without(run) / paired_other.sessions_without(run)
+        )
+        verdict = "better" if low > 1 else "worse" if high < 1 else "level"
+    return RatioRow(
+        scenario=own.points[0].scenario,
+        system=own.points[0].system,
+        over=other.points[0].system,
+        figure=SESSIONS,
+        ratio=rounded(sessions_ratio),
+        low=rounded(low),
+        high=rounded(high),
+        verdict=verdict,
+    )
 
 
 def targets(points: Sequence[Point], sizing: Sizing) -> Iterator[Target]:
     """Yield the targets that can be checked with the points that were measured."""
-    busy = [point.cpu_busy for point in points if point.cpu_busy is not None]
+    busy = [point.cpu_busy for point in points if point.cpu_busy is not None and not point.is_scheduled]
     if busy:
         yield at_most("fleet.capacity.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs at the busiest point")
     yield from _failed_requests(points)
     by_scenario = outcomes(points, sizing)
-    for regime in (*regimes.PACED, regimes.ON_ENGINES):
-        systems = by_scenario.get(regime.name, {})
-        for system, runs in systems.items():
+    for scenario, systems in by_scenario.items():
+        for system, outcome in systems.items():
             is_paced_rival = bool(busy) and is_rival(system)  # an upper bound is enough to compare with it
             if not is_paced_rival:
-                yield _objective_met(regime, system, runs)
+                what = f"{scenario}: {system} meets the objective in a valid sweep"
+                yield at_least(f"fleet.{scenario}.{system}.met", outcome.lower_bound, 1, "sessions", what)
             if system + AGAIN in systems:
-                yield _repeatability(regime, system, systems)
-    for comparison in _comparisons(by_scenario):
-        if comparison.id in goals.FLEET:
-            yield goals.FLEET[comparison.id].check(comparison.id, comparison.ratio, comparison.what)
+                yield _repeatability(outcome, systems[system + AGAIN])
+    if not sizing.is_default_fleet:
+        return
+    for row in ratio_rows(points, sizing):
+        name = f"fleet.{row.scenario}.{row.system}.{SESSIONS}"
+        if name in goals.FLEET and is_rival(row.over):
+            what = f"{row.scenario}: sessions of {row.system} vs. {row.over} ({row.verdict})"
+            yield goals.FLEET[name].check(name, row.ratio or math.nan, what)
+    for regime in regimes.PACED:
+        if regime.overloads:
+            yield from _overloads(regime.name, by_scenario.get(regime.name, {}))
 
 
 def _failed_requests(points: Sequence[Point]) -> Iterator[Target]:
     """Check that no request fails at the first point with SSDs, which hold all sessions."""
     for regime, system in itertools.product(regimes.PACED, (P2PKV, ROUTED)):
         own = [point for point in points if point.is_first and (point.scenario, point.system) == (regime.name, system)]
-        if own and regime.has_ssd:
+        if own and regime.has_ssd and not regime.counts:
             what = f"{regime.name}: {system} with sessions of {regime.first_fill:g} times the host memory, failed"
             failed = sum(point.failed for point in own)
             yield at_most(f"fleet.{regime.name}.{system}.failed", failed, 0, "requests", what)
 
 
-def _objective_met(regime: Regime, system: str, runs: Runs) -> Target:
-    what = f"{regime.name}: {system} meets the objective in a valid sweep"
-    sessions = fmean(outcome.lower_bound for outcome in runs.values())
-    return at_least(f"fleet.{regime.name}.{system}.met", sessions, 1, "sessions", what)
-
-
-def _comparisons(by_scenario: Mapping[str, Mapping[str, Runs]]) -> Iterator[Comparison]:
-    for regime in (*regimes.PACED, regimes.ON_ENGINES):
-        systems = by_scenario.get(regime.name, {})
-        for system in (P2PKV, ROUTED):
-            if system in systems:
-                yield from _compare_sessions(regime, system, systems)
-        has_overload = any(not math.isnan(outcome.overload_share) for outcome in systems.get(ROUTED, {}).values())
-        if regime.overloads and has_overload:
-            yield from _compare_overloads(regime, systems)
-
-
-def _compare_sessions(regime: Regime, system: str, systems: Mapping[str, Runs]) -> Iterator[Comparison]:
-    rivals = list(filter(is_rival, systems))
-    baselines = [name for name in systems if name.startswith(system + AT_VERSION)]
-    compared_with = {"sessions": rivals, "over_baseline": baselines}
-    for suffix, others in compared_with.items():
-        if others:
-            ratios = {name: _paired(systems[system], systems[name], _sessions_ratio) for name in others}
-            what = f"{regime.name}: sessions of {system}"
-            yield _against_best(f"fleet.{regime.name}.{system}.{suffix}", ratios, what)
-
-
-def _compare_overloads(regime: Regime, systems: Mapping[str, Runs]) -> Iterator[Comparison]:
-    name = f"fleet.{regime.name}.{ROUTED}"
-    what = f"{regime.name}, at twice each capacity: tokens/s of {ROUTED}"
-    own = systems[ROUTED]
-    shares = [outcome.overload_share for outcome in own.values()]
-    yield _against_best(f"{name}.overload_share", {"its peak": shares}, what)
-    ratios = {rival: _paired(own, systems[rival], _overload_ratio) for rival in filter(is_rival, systems)}
+def _overloads(scenario: str, systems: Mapping[str, Outcome]) -> Iterator[Target]:
+    own = systems.get(ROUTED)
+    if own is None or math.isnan(own.overload_share):
+        return
+    what = f"{scenario}, at twice each capacity: tokens/s of {ROUTED}"
+    name = f"fleet.{scenario}.{ROUTED}.overload_share"
+    yield goals.FLEET[name].check(name, own.overload_share, f"{what} vs. its peak")
+    ratios = {
+        rival: ratio(own.overload_tokens_per_s, outcome.overload_tokens_per_s)
+        for rival, outcome in systems.items()
+        if is_rival(rival)
+    }
     if ratios:
-        yield _against_best(f"{name}.overload", ratios, what)
+        best = min(ratios, key=lambda rival: -math.inf if math.isnan(ratios[rival]) else ratios[rival])
+        name = f"fleet.{scenario}.{ROUTED}.overload"
+        yield goals.FLEET[name].check(name, ratios[best], f"{what} vs. {best}")
 
 
-def _sessions_ratio(own: Outcome, other: Outcome) -> float:
-    return own.lower_bound / other.upper_bound
-
-
-def _overload_ratio(own: Outcome, other: Outcome) -> float:
-    return ratio(own.overload_tokens_per_s, other.overload_tokens_per_s)
-
-
-def _difference_percent(first: Outcome, second: Outcome) -> float:
-    ratios = [_sessions_ratio(first, second), _sessions_ratio(second, first)]
-    return math.nan if any(map(math.isnan, ratios)) else 100 * (max(ratios) - 1)
-
-
-def _paired(own: Runs, other: Runs, figure: Callable[[Outcome, Outcome], float]) -> list[float]:
-    return [figure(own[run], other[run]) for run in own if run in other] or [math.nan]
-
-
-def _against_best(name: str, ratios: Mapping[str, Sequence[float]], what: str) -> Comparison:
-    """Return the lowest of several mean ratios. An unknown one could be the lowest, so it decides."""
-    means = {other: fmean(by_run) for other, by_run in ratios.items()}
-    best = min(means, key=lambda other: -math.inf if math.isnan(means[other]) else means[other])
-    spread = ", ".join("unknown" if math.isnan(value) else f"{value:.2f}" for value in ratios[best])
-    return Comparison(name, means[best], f"{what} vs. {best} (by run: {spread})")
-
-
-def _repeatability(regime: Regime, system: str, systems: Mapping[str, Runs]) -> Target:
-    percent = fmean(_paired(systems[system], systems[system + AGAIN], _difference_percent))
-    what = f"{regime.name}: difference between two measurements of {system}"
-    return at_most(f"fleet.{regime.name}.{system}.repeat", percent, REPEAT_PERCENT_MAX, "%", what)
+def _repeatability(first: Outcome, second: Outcome) -> Target:
+    ratios = [compare(first, second).ratio or math.nan, compare(second, first).ratio or math.nan]
+    percent = math.nan if any(map(math.isnan, ratios)) else 100 * (max(ratios) - 1)
+    scenario, system, _ = first.points[0].sweep
+    what = f"{scenario}: difference between two measurements of {system}"
+    return at_most(f"fleet.{scenario}.{system}.repeat", percent, REPEAT_PERCENT_MAX, "%", what)
