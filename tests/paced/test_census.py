@@ -29,7 +29,6 @@ SESSIONS = 64
 TURNS = 40
 SYSTEM_PROMPT = client.random_prompt("system", 300)
 OUTPUT_TOKENS = 4
-EXTENT_BYTES = 64 << 10
 ALWAYS_LOAD = {"cost_aware": False, "lookup_deadline_ms": 5_000}
 
 
@@ -44,7 +43,7 @@ def launcher(tmp_path_factory):
 def fleet(launcher, logs, cache, engine, replicas=REPLICAS):
     spec = NodeSpec(cache, engine, HOST_TOKENS, to_scale=True)
     if cache == "p2pkv":
-        spec = spec._replace(options=ALWAYS_LOAD, settings={"store.extent": EXTENT_BYTES})
+        spec = spec._replace(options=ALWAYS_LOAD)
     with (
         netns.Network(replicas * engine.hosts + 1) as network,
         netns.inside(network.names[-1]),
