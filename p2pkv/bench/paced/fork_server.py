@@ -45,7 +45,12 @@ PRELOADED: Final = (
     "vllm.entrypoints.generate.structured_decisions.api_router",
     "vllm.entrypoints.openai.chat_completion.api_router",
     "vllm.entrypoints.openai.responses.api_router",
+    "vllm.entrypoints.openai.completion.api_router",
     "vllm.entrypoints.scale_out.render.api_router",
+    "vllm.entrypoints.scale_out.token_in_token_out.api_router",
+    "vllm.v1.kv_offload.tiering.spec",
+    "model_hosting_container_standards.sagemaker",
+    "transformers.modeling_layers",
 )
 
 
