@@ -80,8 +80,6 @@ class PacedRunner(PacedSteps, standalone_model_runner.StandaloneCPUModelRunner):
 class HybridRunner(PacedRunner):
     """A paced runner with one layer for each KV cache group of the model's layout. The groups share one pool."""
 
-    _checkpoints: CheckpointPages
-
     def get_kv_cache_layer_configs(self) -> dict[str, Any]:
         """Describe the layers to vLLM's planner. The last is the model's own, with full attention."""
         (full,) = super().get_kv_cache_layer_configs().values()
@@ -102,6 +100,10 @@ class HybridRunner(PacedRunner):
         if self.vllm_config.kv_transfer_config:
             self._attach_host_link(self.vllm_config.kv_transfer_config.kv_connector, {names[-1]: full})
         self.kv_connector = get_kv_connector(self.vllm_config, cache, layers, None)
+
+    @functools.cached_property
+    def _checkpoints(self) -> CheckpointPages:
+        raise NotImplementedError
 
     def _checkpoint_layer(self, full_spec: Any) -> Any:
         raise NotImplementedError
