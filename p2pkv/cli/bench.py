@@ -123,7 +123,7 @@ def fleet(
         int | None,
         typer.Option(
             help="Tokens that all nodes' host memory holds together; default: 50 longest prompts, "
-            "or for capacity 4.8 per GPU."
+            "or for capacity 4.8 per GPU, and 9.6 with a hybrid --layout."
         ),
     ] = None,
     prompt_tokens: Annotated[

@@ -16,6 +16,8 @@ HOST_OVER_GPU: Final = 1.5
 """With more host memory, running requests would fill the GPUs before an SSD has much to hold."""
 HOST_PROMPTS: Final = 4.8
 """The default host memory of a replica, in longest prompts. More would need more requests than two cores can serve."""
+HYBRID_MEMORY_FACTOR: Final = 2
+"""A hybrid model's token is smaller, so memory holds more. That is about right for Gemma 3 27B, and low for others."""
 FULL_TOKENS: Final = 160_000
 """The longest prompt at full size."""
 FULL_OUTPUT_TOKENS: Final = 4_000
@@ -96,9 +98,10 @@ def with_defaults(
 ) -> Sizing:
     """Return the sizing for a longest prompt, with proportional defaults for the values that are None."""
     scale = prompt_tokens / FULL_TOKENS
+    host_prompts = HOST_PROMPTS * (1 if layout is Kind.DENSE else HYBRID_MEMORY_FACTOR)
     return Sizing(
         prompt_tokens=prompt_tokens,
-        host_tokens=host_tokens or round(HOST_PROMPTS * prompt_tokens * gpus),
+        host_tokens=host_tokens or round(host_prompts * prompt_tokens * gpus),
         gpus=gpus,
         ttft_s=FULL_TTFT_S * scale if ttft_s is None else ttft_s,
         decode_per_s=decode_per_s,

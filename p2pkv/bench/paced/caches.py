@@ -180,14 +180,21 @@ def _lazy_offload(node: Node) -> Setup:
     """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory."""
     options = {"cpu_bytes_to_use": node.engine_memory_bytes, "lazy_offload": True}
     config = _connector("SimpleCPUOffloadConnector", options)
-    if node.engine.layout.window_tokens:
-        # With a larger batch, a request would need pages for two whole batches in each group with a sliding window.
-        return Setup(config)
     # It saves two batches ahead, and a longer load overwrites unsaved pages. A larger batch extends that lead to the
     # longest prompt, and the second flag keeps the steps as short as those of other systems.
-    batch_tokens = max(node.engine.step_tokens, node.engine.context_tokens // 2)
+    wanted_tokens = min(node.engine.context_tokens // 2, _batch_tokens_max(node.engine))
+    batch_tokens = max(node.engine.step_tokens, wanted_tokens)
     flags = f"--max-num-batched-tokens {batch_tokens} --max-num-scheduled-tokens {node.engine.step_tokens}"
     return Setup(config, arguments=flags.split())
+
+
+def _batch_tokens_max(engine: EngineSizes) -> int:
+    """Return the largest batch with which vLLM starts. Each window must have pages for two batches."""
+    layout = engine.layout
+    if not layout.window_tokens:
+        return engine.context_tokens
+    group_tokens = (engine.gpu_tokens - engine.context_tokens) // layout.checkpoint_groups
+    return (group_tokens - layout.window_tokens - 3 * engine.block_tokens) // 2
 
 
 def _mooncake(node: Node) -> Setup:
@@ -213,6 +220,9 @@ def _mooncake(node: Node) -> Setup:
     ]  # fmt: skip
     path = node.directory / "mooncake.json"
     variables = {"MOONCAKE_CONFIG_PATH": str(path), "MC_TCP_ENABLE_CONNECTION_POOL": "1"}
+    if node.engine.layout.checkpoint_groups:
+        # By default, a lookup also renews the checkpoints that the hit does not load.
+        variables["VLLM_MOONCAKE_STORE_SELECTIVE_LEASE"] = "1"
     if node.ssd:
         settings["enable_offload"] = True
         store.append("-enable_offload")

@@ -19,7 +19,7 @@ import msgspec
 
 from p2pkv.launch.child import REPLY_S, ProcessFailed
 
-SOCKET_NAME: Final = "census.sock"
+SOCKET_NAME: Final = "blocks.sock"
 GROUP_BYTES: Final = 4
 
 

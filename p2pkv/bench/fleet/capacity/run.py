@@ -245,9 +245,15 @@ class Sweep:
         signals.changing.clear()
         open_tokens = [load.open_tokens]
         censuses = []
+        takes_census = self.regime.counts
         while not signals.ended.wait(timing.window_s / (SAMPLES + 0.5)):
             open_tokens.append(load.open_tokens)
-            held = contents.read(fleet.nodes) if self.regime.counts else None
+            try:
+                held = contents.read(fleet.nodes) if takes_census else None
+            except InvalidArgument as error:
+                Progress().say(f"warning: {self.system}: the report will lack the tiers' contents: {error}")
+                held = None
+            takes_census = held is not None
             if held:
                 censuses.append(uses.count(held, load.open_sessions, load.past_prompts))
         cpu_busy = busy.share()
