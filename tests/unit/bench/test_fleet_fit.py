@@ -44,6 +44,20 @@ def test_only_close_points_on_both_sides_give_a_capacity(late, expected):
     assert fit.capacity([observation(sessions, count) for sessions, count in late.items()]) == expected
 
 
+@pytest.mark.parametrize(
+    ("met", "missed"),
+    [
+        (observation(8, 0), observation(9, 800)),
+        (observation(50, 0), observation(60, 600, failed=600)),
+        (observation(50, 0), observation(55, 105)),
+    ],
+)
+def test_a_cliff_lies_between_the_points_that_enclose_it(met, missed):
+    found = fit.capacity([met, missed])
+    assert found.relation == "="
+    assert met.sessions <= found.sessions < missed.sessions
+
+
 def test_failures_and_a_point_without_requests_limit_the_capacity():
     assert 50 < fit.capacity([observation(50, 0), observation(60, 0, failed=50)]).sessions < 58
     assert fit.capacity([observation(50, 0, requests=0)]) == ("<", 50)

@@ -76,7 +76,15 @@ def crossing(observations: Sequence[Observation]) -> float:
     """Return the sessions at which the fitted curves first miss the objective, even if no point is near."""
     log_sessions = np.log([point.sessions for point in observations])
     by_limit = zip(*(point.tallies for point in observations), strict=True)
-    return math.exp(min(_log_crossing(log_sessions, tallies) for tallies in by_limit))
+    fitted = math.exp(min(_log_crossing(log_sessions, tallies) for tallies in by_limit))
+    # At a cliff that is steeper than all SLOPES, the curve can cross just beyond the points that enclose the cliff.
+    fewest = min(point.sessions for point in observations)
+    most = max(point.sessions for point in observations)
+    if fitted < fewest and _is_met_at(fewest, observations):
+        return fewest
+    if fitted >= most and not _is_met_at(most, observations):
+        return math.nextafter(most, 0)
+    return fitted
 
 
 def interval(estimate: float, runs: Collection[int], without: Callable[[int], float]) -> tuple[float, float]:
@@ -92,6 +100,17 @@ def interval(estimate: float, runs: Collection[int], without: Callable[[int], fl
     variance = (len(runs) - 1) * fmean((value - mean) ** 2 for value in logs)
     factor = math.exp(student_t(len(runs)) * math.sqrt(variance))
     return estimate / factor, estimate * factor
+
+
+def _is_met_at(sessions: int, observations: Sequence[Observation]) -> bool:
+    """Return whether the requests of all points with this number of sessions together meet every limit."""
+    by_limit = zip(*(point.tallies for point in observations if point.sessions == sessions), strict=True)
+    for tallies in by_limit:
+        late = sum(tally.late for tally in tallies)
+        requests = sum(tally.requests for tally in tallies)
+        if not Tally(late, requests, tallies[0].share_max).is_met:
+            return False
+    return True
 
 
 def _log_crossing(log_sessions: Floats, tallies: Sequence[Tally]) -> float:
