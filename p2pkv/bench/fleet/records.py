@@ -143,6 +143,9 @@ class ResultDirectory:
 
 def _as_flags(fields: dict[str, object], *, paced: bool) -> dict[str, object]:
     flags = FLAGS | {"gpus": "--replicas" if paced else "--gpus"}
+    if "layout" in fields:
+        # The default host memory follows from the layout.
+        fields = {name: value for name, value in fields.items() if name != "host_tokens"}
     # Other defaults follow from these two, so naming the rest would blame flags that the user has not changed.
     causes = [name for name in ("prompt_tokens", "gpus") if name in fields]
     return {flags.get(name, "--" + name.replace("_", "-")): fields[name] for name in causes or fields}

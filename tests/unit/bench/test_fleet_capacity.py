@@ -175,6 +175,7 @@ def test_a_p90_of_few_requests_has_a_warning():
         ({"gpus": 1, "host_tokens": 1}, None, {"--gpus"}),
         ({"gpus": 1, "host_tokens": 1}, 0.1, {"--replicas"}),
         ({"layout": Kind.STATE, "hosts_per_replica": 2}, 0.1, {"--layout", "--hosts-per-replica"}),
+        ({"layout": Kind.STATE, "host_tokens": 1}, 0.1, {"--layout"}),
         ({"host_tokens": 1, "decode_per_s": 1}, None, {"--cache-tokens", "--decode-speed"}),
     ],
 )
@@ -271,6 +272,21 @@ def test_a_search_outlasts_the_longest_pause_and_counts_take_under_five_minutes(
     assert regimes.SSD.timing(sizing, is_new_fleet=True).window_s > max(profile.AGENTIC.pause_s) * sizing.scale
     timing = regimes.COUNTS.timing(sizing, is_new_fleet=True)
     assert timing.settle_s + timing.window_s + timing.drain_s <= 240
+
+
+@pytest.mark.parametrize(("window_s", "settle_s"), [(None, 15), (30, 15), (60, 15), (240, 30), (2, 1)])
+def test_a_shorter_window_leaves_the_misses_time_to_settle(window_s, settle_s):
+    sizing = dataclasses.replace(SIZING, window_s=window_s)
+    assert regimes.ON_ENGINES.timing(sizing, is_new_fleet=False).settle_s == pytest.approx(settle_s)
+
+
+@pytest.mark.parametrize(("decode_s", "sweeps_left"), [(1.0, 0), (None, 1)])
+def test_resuming_repeats_counts_that_did_not_keep_up_with_the_schedule(tmp_path, decode_s, sweeps_left):
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
+    requests = [FAST, replace(FAST, decode_s=decode_s)]
+    save(out, [point(requests, scenario="counts", is_scheduled=True, cpu_busy=1.0)])
+    options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[100], resume=True)
+    assert len(run.plan([regimes.COUNTS], ["p2pkv"], options, out)) == sweeps_left
 
 
 @pytest.mark.parametrize(

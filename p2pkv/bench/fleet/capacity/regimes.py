@@ -80,7 +80,7 @@ class Regime(NamedTuple):
     counts: bool = False
 
     def timing(self, sizing: Sizing, *, is_new_fleet: bool, is_overload: bool = False) -> Timing:
-        """Return the phases of a point. With ``--window``, they all keep their proportions."""
+        """Return the phases of a point. They keep their proportions, but a shortened search still settles in full."""
         evicts_sessions = self.host_factor == 1 and not self.has_ssd
         full_settle_s = FULL_MISSES_SETTLE_S if evicts_sessions or self.counts else FULL_QUEUES_SETTLE_S
         if is_new_fleet and (evicts_sessions or self.counts):
@@ -93,7 +93,9 @@ class Regime(NamedTuple):
         else:
             full_window_s = FULL_SEARCH_WINDOW_S
         window_s = sizing.window_s or max(WINDOW_MIN_S, full_window_s * sizing.scale)
-        scale = window_s / full_window_s
+        # A fleet settles no faster for a short window. Only one that is shorter than an event's shortens that too.
+        scale_min = min(sizing.scale, window_s / FULL_EVENT_WINDOW_S)
+        scale = max(scale_min, window_s / full_window_s)
         return Timing(
             settle_s=full_settle_s * scale,
             window_s=window_s,

@@ -143,7 +143,8 @@ def _observation(point: Point, sizing: Sizing) -> fit.Observation:
 
 def is_conclusive(point: Point) -> bool:
     """Return whether a point shows the effect of its load, and not that of busy CPUs or an outage."""
-    return is_valid(point) and not point.may_be_outage
+    fell_behind_schedule = point.is_scheduled and point.failed > 0
+    return is_valid(point) and not point.may_be_outage and not fell_behind_schedule
 
 
 def warnings(points: Sequence[Point]) -> Iterator[str]:
