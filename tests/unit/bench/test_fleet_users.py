@@ -32,10 +32,23 @@ def test_users_start_in_their_steady_state_with_the_long_tails(seed):
     rounds = [[next(user.turns) for user in started] for _ in range(30)]
     later_tokens = fmean(population.size_of(len(turn.tokens)) for turn in itertools.chain(*rounds))
     assert later_tokens == pytest.approx(population.session_tokens, rel=0.08)
+    assert fmean(turn.pause_s > 79 / 8 for turn in itertools.chain(*rounds)) == pytest.approx(0.1, abs=0.02)
     for turns in rounds:
-        assert 8 <= sum(turn.pause_s > 79 / 8 for turn in turns) <= 12
         assert 8 <= sum(len(turn.answer) > 866 / 8 for turn in turns) <= 12
         assert max(len(turn.tokens) for turn in turns) <= SIZING.prompt_tokens
+
+
+def test_users_send_at_their_steady_rate_from_the_start():
+    population = Population(profile.AGENTIC, SIZING, "1")
+    started = users(population, 150)
+    window_s = 60
+    sent = 0
+    for user in started:
+        due_s = user.due_s
+        while due_s < window_s:
+            sent += 1
+            due_s += next(user.turns).cycle_s
+    assert sent == pytest.approx(len(started) * window_s / population.cycle_s, rel=0.04)
 
 
 def test_turns_include_their_answers_and_change_the_history_as_often_as_the_trace():

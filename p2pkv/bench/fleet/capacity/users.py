@@ -120,15 +120,20 @@ class Population:
         """Return a user in the middle of a session. ``content`` determines its tokens, but no length or time."""
         state = self._states[int(next(self._shares("state", number)) * len(self._states))]
         steps = self._steps(number, state._replace(kept_tokens=self.system_tokens))
-        turns = self._turns(number, content, system_prompt, steps)
         # At any moment, a user is in a pause with a probability that is proportional to the pause's length.
         moment = next(self._shares("cycle", number)) * self._cycle_sums[-1]
-        cycle_s = self._cycles_s[bisect.bisect_left(self._cycle_sums, moment)]
+        stratum = bisect.bisect_left(self._cycle_sums, moment)
+        cycle_s = self._cycles_s[stratum]
         idle_s = next(self._shares("phase", number)) * cycle_s
+        # The later pauses continue from this one. Otherwise, a second long pause would follow too soon.
+        pause_shares = _shares_from("pause", (stratum + 0.5) / len(self._cycles_s))
+        pauses = (_value_at(self._profile.pause_s, share) for share in pause_shares)
+        turns = self._turns(number, content, system_prompt, steps, pauses)
         return User(next(turns), turns, idle_s, cycle_s - idle_s)
 
-    def _turns(self, number: int, content: str, system_prompt: bytes, steps: Iterator[_Step]) -> Iterator[Turn]:
-        pauses = self._values("pause", number, self._profile.pause_s)
+    def _turns(
+        self, number: int, content: str, system_prompt: bytes, steps: Iterator[_Step], pauses: Iterator[float]
+    ) -> Iterator[Turn]:
         history = system_prompt
         ended_sessions = 0
         for count, step in enumerate(steps):
@@ -188,9 +193,13 @@ class Population:
         return (_value_at(strata, share) for share in self._shares(draw, number))
 
     def _shares(self, draw: str, number: int) -> Iterator[float]:
-        index = _DRAWS.index(draw)
-        start = random.Random(f"{self._seed}/{draw}").random() + number * _STEPS[index]
-        return (position % 1 for position in itertools.count(start, _STEPS[index - 1]))
+        user_step = _STEPS[_DRAWS.index(draw)]
+        return _shares_from(draw, random.Random(f"{self._seed}/{draw}").random() + number * user_step)
+
+
+def _shares_from(draw: str, start: float) -> Iterator[float]:
+    turn_step = _STEPS[_DRAWS.index(draw) - 1]
+    return (position % 1 for position in itertools.count(start, turn_step))
 
 
 def _value_at(strata: Sequence[float], share: float) -> float:
