@@ -20,7 +20,7 @@ from p2pkv.connectors.vllm.common import sizes
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.cluster import REPLICA_S
-from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
+from p2pkv.launch.engine import Connector, kv_transfer_config
 from p2pkv.store.base import EXTENT_BYTES_MAX, EXTENTS_WANTED
 from p2pkv.store.disk_files import BLOCKS
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
@@ -138,19 +138,31 @@ def environment_for(names: Iterable[str]) -> dict[str, str]:
     return variables
 
 
+def _group_sizes(engine: EngineSizes) -> list[sizes.GroupSize]:
+    """Return an engine's KV cache groups as ``P2PKVOffloadingConnector`` describes them."""
+    layout = engine.layout
+    window_tokens = 1 if layout.state_tokens else layout.window_tokens
+    checkpoint_group = sizes.GroupSize(engine.block_tokens, window_tokens)
+    return [checkpoint_group] * layout.checkpoint_groups + [sizes.GroupSize(engine.block_tokens, 0)]
+
+
 def _staging_bytes(engine: EngineSizes) -> int:
     """Return the size of the pool that ``P2PKVOffloadingConnector`` derives for an engine."""
-    groups, blocks = [sizes.GroupSize(engine.block_tokens, 0)], max(1, CHUNK_TOKENS // engine.block_tokens)
+    groups = _group_sizes(engine)
+    blocks = sizes.blocks_per_chunk(groups)
     chunks = sizes.pool_chunks(groups, blocks, prompt_tokens=engine.context_tokens, step_tokens=engine.step_tokens)
     return chunks * blocks * engine.block_tokens * engine.token_bytes
 
 
-def _extent_bytes(engine: EngineSizes, capacity_bytes: int) -> int:
-    """Return the extent size that the agent would choose if its limit shrank with the KV, in whole blocks."""
+def _extent_bytes(node: Node, capacity_bytes: int) -> int:
+    """Return the extent size that the agent would choose if its limit shrank with the KV, in whole slots."""
+    engine = node.engine
     extent_bytes_max = round(EXTENT_BYTES_MAX * pace.scale(engine.dense_token_bytes))
     wanted_bytes = min(extent_bytes_max, capacity_bytes // EXTENTS_WANTED)
-    block_bytes = engine.block_tokens * engine.host_token_bytes
-    return max(1, wanted_bytes // block_bytes) * block_bytes
+    slot_bytes = engine.block_tokens * engine.host_token_bytes
+    if node.connector is Connector.TIER:
+        slot_bytes *= sizes.blocks_per_chunk(_group_sizes(engine))
+    return max(1, wanted_bytes // slot_bytes) * slot_bytes
 
 
 def _connector(name: str, options: Mapping[str, object]) -> dict[str, object]:
@@ -282,7 +294,7 @@ def _p2pkv(node: Node) -> Setup:
     variables = {}
     keeper = []
     if node.to_scale:
-        settings["store.extent"] = _extent_bytes(node.engine, capacity)
+        settings["store.extent"] = _extent_bytes(node, capacity)
     if node.ssd:
         # A scaled block fills only a part of the smallest slot, and a real one all of its slot.
         padding = max(1, SLOT_BYTES_MIN // (node.engine.block_tokens * node.engine.host_token_bytes))
