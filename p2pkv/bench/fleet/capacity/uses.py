@@ -2,6 +2,8 @@
 
 A session can resume at the end of a block if its attention blocks up to there exist, and so does a checkpoint there:
 the last window or state of every other group. A dense model needs no checkpoint.
+
+SSDs are not listed, so a block that only an SSD holds counts as missing.
 """
 
 from __future__ import annotations
