@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.bench.fleet.capacity.uses import Census
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.harness.report import percentile, ratio
 
@@ -58,6 +57,18 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     output_tokens: int
     answer_tokens: int = 0
     follows: Follows = Follows.APPENDS
+
+
+class Census(msgspec.Struct, frozen=True):
+    """What a fleet's memory is spent on.
+
+    Attributes:
+        tiers: for each tier, the share of its capacity by the value of each ``uses.Use``.
+        usable: the size of the needed blocks in all tiers, over the fleet's host memory.
+    """
+
+    tiers: dict[str, dict[str, float]]
+    usable: float
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
 from p2pkv.bench.fleet.capacity import uses
-from p2pkv.bench.fleet.points import Point
+from p2pkv.bench.fleet.points import Census, Point
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.systems import is_rival
 from p2pkv.bench.harness.report import Row, Target, at_most, ratio, rounded
@@ -107,7 +107,7 @@ def _tier_rows(runs: Sequence[Point]) -> Iterator[TierRow]:
         )
 
 
-def _mean_census(runs: Sequence[Point]) -> uses.Census | None:
+def _mean_census(runs: Sequence[Point]) -> Census | None:
     censuses = [point.census for point in runs if point.census]
     return uses.mean(censuses) if censuses else None
 

@@ -15,10 +15,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-import msgspec
 import numpy as np
 
 from p2pkv.bench.fleet.capacity.contents import GPU, HOST, Blocks, Contents, Tier
+from p2pkv.bench.fleet.points import Census
 from p2pkv.bench.paced import kv
 from p2pkv.bench.paced.engines import EngineSizes
 from p2pkv.bench.paced.layouts import Layout
@@ -52,18 +52,6 @@ class Use(enum.Enum):
     """A slot without a hash that a running request or a copy uses."""
     FREE = "free"
     """A slot without a readable block."""
-
-
-class Census(msgspec.Struct, frozen=True):
-    """What a fleet's memory is spent on.
-
-    Attributes:
-        tiers: for each tier, the share of its capacity by the value of each :class:`Use`.
-        usable: the size of the needed blocks in all tiers, over the fleet's host memory.
-    """
-
-    tiers: dict[str, dict[str, float]]
-    usable: float
 
 
 class _Reach(NamedTuple):
