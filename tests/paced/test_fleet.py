@@ -12,6 +12,7 @@ from p2pkv.bench.fleet.scenarios import GENERATED, choose
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
+from p2pkv.bench.paced.layouts import Kind
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.engine import Connector
 
@@ -63,6 +64,18 @@ def test_a_flipped_byte_in_a_loaded_block_fails_the_benchmark(tmp_path, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with pytest.raises(P2PKVError, match="wrong KV"):
         measured(tmp_path, "restarts", "p2pkv-router")
+
+
+def test_counts_have_the_same_requests_whichever_points_came_before(tmp_path):
+    sizing = Sizing(8_000, 76_800, gpus=1, ttft_s=60.0, decode_per_s=1.0, window_s=10.0, layout=Kind.WINDOW)
+    out = ResultDirectory(tmp_path, SHAPE, add=False, sizing=sizing)
+    for system, sessions in (("p2pkv-router", [10, 20]), ("offload", [20])):
+        options = capacity.Options(SHAPE, sizing, profile.AGENTIC, sessions=sessions)
+        run.on_paced_engines([], out, capacity.plan([regimes.COUNTS], [system], options, out))
+    _, own, rival = out.points
+    own_prompts, rival_prompts = (sorted(each.prompt_tokens for each in point.requests) for point in (own, rival))
+    assert own_prompts == rival_prompts != []
+    assert own.census.usable > 0 < rival.census.usable
 
 
 def test_sessions_beyond_host_memory_hit_only_with_an_ssd(tmp_path):

@@ -46,6 +46,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
         decode_s: the time from its first token to its last. None if it was not served.
         old_tokens: the prompt tokens that the user's previous prompt had.
         answer_tokens: the tokens after those that an engine has generated and computed.
+        is_refused: whether it failed with status 429.
     """
 
     sent_at: float
@@ -57,6 +58,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     output_tokens: int
     answer_tokens: int = 0
     follows: Follows = Follows.APPENDS
+    is_refused: bool = False
 
 
 class Census(msgspec.Struct, frozen=True):
@@ -124,8 +126,9 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_outage(self) -> bool:
-        """Whether the user's engines failed. A client cannot distinguish an overload from a dead engine."""
-        return self.cpu_busy is None and self.has_failed
+        """Whether the user's engines failed. Unless they refuse requests, an overload looks like a dead engine."""
+        unexplained = self.failed - sum(request.is_refused for request in self.requests)
+        return self.cpu_busy is None and unexplained > FAILED_SHARE_MAX * len(self.requests)
 
     @property
     def ttft_p90_s(self) -> float:

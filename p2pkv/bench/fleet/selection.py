@@ -66,6 +66,9 @@ def select(
             names.append(regimes.ALL)
     capacity_names = sorted({regimes.ALL, *(regime.name for regime in swept)})
     chosen = scenarios.choose(fixed, names, capacity_names)
+    if not is_default_fleet:
+        # A trace's scenario has the name of its file, which may also be that of a capacity scenario.
+        chosen = [scenario for scenario in chosen if scenario.name not in capacity_names]
     if chosen and not is_default_fleet:
         raise InvalidArgument(
             "--layout, --hosts-per-replica and --replicas 1 work only in the capacity and counts scenarios",

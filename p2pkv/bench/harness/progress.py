@@ -23,7 +23,8 @@ class Progress:
     def say(self, text: str) -> None:
         """Print a status line that later progress updates do not overwrite."""
         self._break_line()
-        print(text, file=self._out, flush=True)
+        # One write keeps the lines of several processes apart.
+        print(f"{text}\n", end="", file=self._out, flush=True)
 
     def step(self, what: str, done: int, total: int) -> None:
         """Show rate-limited progress as ``done`` of ``total``, and clear the terminal line when the step completes."""

@@ -50,6 +50,11 @@ class Response(NamedTuple):
     output: str = ""
     error: str = ""
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the server said that it is overloaded."""
+        return self.error.startswith("status 429")
+
 
 class _Details(msgspec.Struct):
     cached_tokens: int | None = None

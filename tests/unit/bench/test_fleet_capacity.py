@@ -87,7 +87,7 @@ def test_recomputed_tokens_are_attributed_to_the_parts_of_a_prompt():
 def test_a_claim_needs_valid_bounds_on_the_right_side():
     own = sweep("p2pkv", {100: 5, 120: 20})
     assert ratios(own + sweep("offload", {50: 5, 60: 20})) == [pytest.approx(2, rel=0.01)]
-    assert ratios(own + sweep("offload", {50: 5})) == [None]
+    assert ratios(sweep("p2pkv", {100: 5}) + sweep("offload", {50: 5})) == [None]
     assert ratios(own + sweep("offload", {50: 5, 60: 20}, cpu_busy=0.9)) == [None]
     assert ratios(own + sweep("offload", {50: 5, 60: 20}, run=2)) == [None]
     assert claims(own + sweep("p2pkv.again", {100: 7, 120: 20}))["p2pkv.repeat"].ok
@@ -233,6 +233,34 @@ def test_a_capacity_of_several_runs_has_an_interval():
     assert several.low < several.sessions < several.high
     (single,) = results.capacity_rows(host_runs("p2pkv", 44), SIZING)
     assert (single.relation, single.low, single.high) == ("=", None, None)
+
+
+@pytest.mark.parametrize("rival_sessions", [20, 100])
+def test_a_rival_that_met_all_its_points_gives_an_upper_bound_which_meets_no_goal(rival_sessions):
+    unbounded = sweep("offload", {rival_sessions: 1}, scenario="capacity-host")
+    points = host_runs("p2pkv-router", 50) + host_runs("mooncake", 30) + unbounded
+    (row,) = targets.ratio_rows(points, SIZING)
+    assert (row.over, row.verdict) == ("offload", "upper bound")
+    assert row.ratio == pytest.approx(50 / rival_sessions, rel=0.01)
+    assert not claims(points)["p2pkv-router.sessions"].ok
+
+
+def test_engines_that_refuse_an_overload_have_a_capacity():
+    refused = replace(FAST, decode_s=None, is_refused=True)
+    points = [point([FAST] * 100, "a", 11), point([FAST] * 90 + [refused] * 10, "a", 14)]
+    (row,) = results.capacity_rows(points, SIZING)
+    assert (row.valid, row.relation) == (True, "=")
+    assert 11 <= row.sessions < 14
+
+
+def test_counts_of_a_fleet_that_fell_behind_or_of_few_requests_are_not_trusted():
+    fields = {"scenario": "counts", "is_scheduled": True, "cpu_busy": 0.5}
+    behind = point([FAST] * 200 + [replace(FAST, decode_s=None)] * 9, "a", **fields)
+    few = point([FAST] * 60, "b", **fields)
+    assert [row.recomputed_percent for row in counts.rows([behind, few], SIZING)] == [None, 0]
+    fell_behind, too_few = results.warnings([behind, few])
+    assert "9 requests did not finish" in fell_behind
+    assert "there were 60" in too_few
 
 
 def test_the_goals_are_those_of_the_default_fleet():

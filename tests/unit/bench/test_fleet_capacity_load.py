@@ -43,6 +43,8 @@ class Engine:
         body = await request.json()
         if self.fault == "hangs":
             await asyncio.Event().wait()
+        if self.fault == "refuses":
+            return web.Response(status=429)
         prompt = bytes(token - kv.FIRST_ID for token in body["prompt"])
         details = {"cached_tokens": max(common_length(prompt, earlier) for earlier in self.prompts)}
         answer = kv.right_output(prompt, body["max_tokens"])
@@ -100,6 +102,12 @@ async def test_a_request_that_never_ends_counts_as_failed(engine, load):
     window = await load.play(Signals(), TIMING)
     assert {request.decode_s for request in window.requests} == {None}
     assert window.first_error == "the request did not finish"
+
+
+async def test_a_refusal_is_told_from_other_failures(engine, load):
+    engine.fault = "refuses"
+    window = await load.play(Signals(), TIMING._replace(drain_s=60.0))
+    assert {(request.decode_s, request.is_refused) for request in window.requests} == {(None, True)}
 
 
 async def test_a_wrong_output_ends_a_point_and_releases_its_observer(engine, load):

@@ -19,9 +19,11 @@ class CountsRow(Row, frozen=True, kw_only=True):
 
     Attributes:
         host_fill: the size of the open sessions, over the fleet's host memory.
-        recomputed_percent: the share of the reusable tokens that was computed again.
+        recomputed_percent: the share of the reusable tokens that was computed again. It is None if the fleet fell
+            behind, because the unfinished requests are mostly misses.
         by_part: that percentage by the part of the prompt, as the client sees it.
-        by_cause: the computed tokens as p2pkv's agents count them, which include new ones, in the same unit.
+        by_cause: the computed tokens as p2pkv's agents count them, which include new ones, in the same unit. They
+            count by time, so requests at the window's edges differ.
         usable: the size of the blocks in GPU and host memory from which open sessions can resume, over the host memory.
     """
 
@@ -79,6 +81,8 @@ def _counts_row(runs: Sequence[Point], sizing: Sizing) -> CountsRow:
     recomputed = sum((point.recomputed_tokens for point in runs), Counter[str]())
     causes = sum((Counter(point.causes) for point in runs), Counter[str]())
     census = _mean_census(runs)
+    if any(point.has_failed for point in runs):
+        reusable_tokens = 0
     return CountsRow(
         counts_of=runs[0].scenario,
         fleet=sizing.fleet,

@@ -21,6 +21,7 @@ from p2pkv.bench.fleet.capacity.users import OUTPUT_TOKENS_MIN, Population, Turn
 from p2pkv.bench.fleet.points import Follows, Request
 from p2pkv.bench.fleet.replay import require_right_output
 from p2pkv.bench.fleet.sizing import Sizing
+from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.paced import client
 from p2pkv.bench.paced.client import Frontend, Response
 from p2pkv.bench.paced.layouts import BLOCK_TOKENS_MIN
@@ -28,6 +29,7 @@ from p2pkv.errors import Unavailable
 
 PACED_WAVES: Final = 2
 """The last waves of a warm-up take GPU time. Otherwise, caches and routers would believe that prefill is free."""
+SLOW_WAVE_S: Final = 60.0
 CHECKS: Final = 10
 """How often a window checks whether it should end."""
 HOPELESS_REQUESTS_MIN: Final = 50
@@ -127,11 +129,23 @@ class Load:
     async def _warm_up(self, http: aiohttp.ClientSession, histories: Sequence[Turn]) -> None:
         # Requests go in waves, because a router spreads only those that are in flight together.
         width = self._sizing.gpus
+        progress = Progress()
         for first in range(0, len(histories), width):
             wave = histories[first : first + width]
             takes_gpu_time = not self._paced or len(histories) - first <= PACED_WAVES * width
             least_s = sum(len(turn.prompt) for turn in wave) / self._warm_tokens_per_s
-            await asyncio.gather(asyncio.sleep(least_s), *(self._cache(http, turn, takes_gpu_time) for turn in wave))
+            notice = asyncio.get_running_loop().call_later(least_s + SLOW_WAVE_S, self._report_slow_wave)
+            try:
+                await asyncio.gather(
+                    asyncio.sleep(least_s), *(self._cache(http, turn, takes_gpu_time) for turn in wave)
+                )
+            finally:
+                notice.cancel()
+            progress.step("warming up", first + len(wave), len(histories))
+
+    def _report_slow_wave(self) -> None:
+        timeout_s = self._frontend.timeout_s
+        Progress().say(f"warning: the warm-up has had no answer for {SLOW_WAVE_S:g} s; it fails after {timeout_s:g} s")
 
     async def _cache(self, http: aiohttp.ClientSession, history: Turn, takes_gpu_time: bool) -> None:
         """Send a history as two turns, because some caches treat a prompt differently once it has been continued."""
@@ -273,6 +287,7 @@ class Load:
             output_tokens=len(turn.answer),
             answer_tokens=reusable_tokens - old_tokens,
             follows=follows,
+            is_refused=response.is_refused,
         )
 
     async def _end_session(self, http: aiohttp.ClientSession, last_turn: Turn) -> None:

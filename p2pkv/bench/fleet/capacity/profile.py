@@ -83,9 +83,12 @@ def from_trace(path: Path) -> Profile:
     sessions = _group_by_session(requests)
     pairs = [pair for turns in sessions for pair in itertools.pairwise(turns)]
     continued = [(before, after) for before, after in pairs if not _changed_blocks(before, after)]
-    if not continued or all(request.output_tokens == 1 for request in requests):
-        hint = "Omit --trace, or name other scenarios with --scenario."
-        raise InvalidArgument("capacity needs a trace with sessions and output_length", path=path, hint=hint)
+    hint = "Omit --trace, or name other scenarios with --scenario."
+    if not continued:
+        message = "capacity needs a trace with sessions in which a prompt extends the previous one"
+        raise InvalidArgument(message, path=path, hint=hint)
+    if all(request.output_tokens == 1 for request in requests):
+        raise InvalidArgument("capacity needs a trace with output_length", path=path, hint=hint)
     block_tokens = FULL_TOKENS / percentile([len(request.chain) for request in requests], 90)
     firsts = [len(turns[0].chain) * block_tokens for turns in sessions]
     inputs = [_added_blocks(before, after) * block_tokens - before.output_tokens for before, after in continued]

@@ -18,6 +18,8 @@ from p2pkv.bench.harness.report import Row, ratio, rounded
 
 REQUESTS_MIN: Final = 50
 """With fewer requests in a point, fewer than five lie beyond its p90."""
+COUNTED_REQUESTS_MIN: Final = 100
+"""With fewer, a single miss changes the recomputed tokens by more than a percentage point."""
 
 
 class CapacityRow(Row, frozen=True, kw_only=True):
@@ -25,7 +27,7 @@ class CapacityRow(Row, frozen=True, kw_only=True):
 
     Attributes:
         fleet: the model and its replicas, if the system ran here.
-        relation: ``=``, or ``>=`` or ``<`` if ``sessions`` is only a bound.
+        relation: ``=``, or ``>=`` or ``<`` if ``sessions`` and ``sessions_per_gpu`` are only bounds.
         low: with ``high``, the 90 % confidence interval. It needs two runs.
         tokens_per_s_gpu: this and the next two figures are means of each run's highest point that met the objective.
         overload_tokens_per_s_gpu: the throughput at twice the capacity. ``overload_share`` is that over the peak.
@@ -154,7 +156,11 @@ def warnings(points: Sequence[Point]) -> Iterator[str]:
         count = len(point.requests)
         if point.may_be_outage:
             yield f"{what}: {point.failed} of {count} requests failed. Check the engines, then use --resume."
-        elif count < REQUESTS_MIN and not point.is_scheduled:
+        elif point.is_scheduled and point.failed:
+            yield f"{what}: the fleet fell behind, and {point.failed} requests did not finish. Lower --sessions."
+        elif point.is_scheduled and count < COUNTED_REQUESTS_MIN:
+            yield f"{what}: counts need {COUNTED_REQUESTS_MIN} requests, but there were {count}. Raise --window."
+        elif count < REQUESTS_MIN:
             yield f"{what}: a reliable p90 needs {REQUESTS_MIN} requests, but there were {count}. Raise --window."
 
 

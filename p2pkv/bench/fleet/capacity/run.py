@@ -195,9 +195,11 @@ class Sweep:
             self.record(point)
 
     def on_paced_engines(self, launcher: Launcher) -> Iterator[Point]:
-        """Start a fleet, and yield the remaining points. The caller must :meth:`record` them."""
-        if self.next_sessions() is None:
-            return
+        """Start fleets, and yield the remaining points. The caller must :meth:`record` them."""
+        while self.next_sessions():
+            yield from self._on_new_fleet(launcher)
+
+    def _on_new_fleet(self, launcher: Launcher) -> Iterator[Point]:
         name = self.regime.name
         replicas = self._sizing.gpus
         system = systems.parse(self.system)
@@ -211,7 +213,9 @@ class Sweep:
         with deployment.start(job, spec, launcher, logs) as fleet:
             frontend = fleet.frontend()
             load = Load(frontend, self._population, self._sizing, self._seed, paced=True, warm_tokens_per_s=speed)
-            yield from self._measure_points(load, functools.partial(self._measure_paced, fleet, load))
+            points = self._measure_points(load, functools.partial(self._measure_paced, fleet, load))
+            # On a used fleet, the requests would depend on which other points were measured.
+            yield from itertools.islice(points, 1) if self.regime.counts else points
 
     def _measure_points(self, load: Load, measure: Callable[[int, Timing, bool], Point]) -> Iterator[Point]:
         while sessions := self.next_sessions():

@@ -18,6 +18,7 @@ from p2pkv.bench.harness.report import Target, at_least, at_most, ratio, rounded
 
 REPEAT_PERCENT_MAX: Final = 10.0
 SESSIONS: Final = "sessions"
+UPPER_BOUND: Final = "upper bound"
 
 
 def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[RatioRow]:
@@ -27,9 +28,9 @@ def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[RatioRow]:
         for name, own in systems.items():
             if is_rival(name) or name.endswith(AGAIN):
                 continue
-            # An unknown ratio could be the lowest, so it decides.
+            # A ratio without a lower bound could be the lowest, so it decides.
             over_rivals = [compare(own, rival) for rival in rivals]
-            yield from sorted(over_rivals, key=lambda row: row.ratio or -math.inf)[:1]
+            yield from sorted(over_rivals, key=_rank)[:1]
             for other, baseline in systems.items():
                 if other.startswith(name + AT_VERSION):
                     yield compare(own, baseline)
@@ -48,7 +49,8 @@ def compare(own: Outcome, other: Outcome) -> RatioRow:
     elif not runs:
         verdict = "different requests"
     elif math.isnan(sessions_ratio):
-        verdict = "unknown"
+        sessions_ratio = paired_own.upper_bound / paired_other.lower_bound
+        verdict = "unknown" if math.isnan(sessions_ratio) else UPPER_BOUND
     elif paired_own.capacity.relation != "=" or paired_other.capacity.relation != "=":
         verdict = "lower bound"
     elif len(runs) == 1:
@@ -68,6 +70,16 @@ def compare(own: Outcome, other: Outcome) -> RatioRow:
         high=rounded(high),
         verdict=verdict,
     )
+
+
+def _at_least(row: RatioRow) -> float:
+    """Return what a ratio is known to reach, or NaN."""
+    return math.nan if row.ratio is None or row.verdict == UPPER_BOUND else row.ratio
+
+
+def _rank(row: RatioRow) -> tuple[bool, float]:
+    has_lower_bound = not math.isnan(_at_least(row))
+    return has_lower_bound, row.ratio or math.inf
 
 
 def targets(points: Sequence[Point], sizing: Sizing) -> Iterator[Target]:
@@ -91,7 +103,7 @@ def targets(points: Sequence[Point], sizing: Sizing) -> Iterator[Target]:
         name = f"fleet.{row.scenario}.{row.system}.{SESSIONS}"
         if name in goals.FLEET and is_rival(row.over):
             what = f"{row.scenario}: sessions of {row.system} vs. {row.over} ({row.verdict})"
-            yield goals.FLEET[name].check(name, row.ratio or math.nan, what)
+            yield goals.FLEET[name].check(name, _at_least(row), what)
     for regime in regimes.PACED:
         if regime.overloads:
             yield from _overloads(regime.name, by_scenario.get(regime.name, {}))
@@ -126,7 +138,7 @@ def _overloads(scenario: str, systems: Mapping[str, Outcome]) -> Iterator[Target
 
 
 def _repeatability(first: Outcome, second: Outcome) -> Target:
-    ratios = [compare(first, second).ratio or math.nan, compare(second, first).ratio or math.nan]
+    ratios = [_at_least(compare(first, second)), _at_least(compare(second, first))]
     percent = math.nan if any(map(math.isnan, ratios)) else 100 * (max(ratios) - 1)
     scenario, system, _ = first.points[0].sweep
     what = f"{scenario}: difference between two measurements of {system}"
