@@ -104,6 +104,8 @@ class ResultDirectory:
         if add and not saved.samples and not saved.points:
             raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")
         other = _differences(saved.shape, shape)
+        if not saved.samples:
+            other.pop("runs", None)  # a capacity is fitted to any number of runs
         if saved.points and saved.sizing and sizing:
             other |= _differences(saved.sizing, sizing)
         if other:

@@ -1,21 +1,21 @@
 """The capacity scenarios' objective, search and targets."""
 
 import dataclasses
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from p2pkv.bench.fleet import selection, systems
+from p2pkv.bench.fleet import deployment, selection, systems
 from p2pkv.bench.fleet.capacity import counts, profile, regimes, results, run, schedule, targets
-from p2pkv.bench.fleet.capacity.uses import Census
-from p2pkv.bench.fleet.points import Follows, Point, Request
+from p2pkv.bench.fleet.points import Census, Follows, Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.paced.layouts import Kind
 from p2pkv.cli.app import command
-from p2pkv.errors import InvalidArgument
+from p2pkv.errors import InvalidArgument, Unavailable
 
 SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)
 FAST = Request(
@@ -106,6 +106,35 @@ def test_a_resumed_sweep_keeps_its_valid_points(tmp_path, resume, cpu_busy, expe
     options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[50, 60], resume=resume)
     (left,) = run.plan([regimes.SSD], ["p2pkv"], options, out)
     assert left.next_sessions() == expected
+
+
+def test_resuming_with_more_runs_measures_only_those(tmp_path):
+    save(ResultDirectory(tmp_path, Shape(runs=1), add=False, sizing=SIZING), sweep("p2pkv", {50: 1}))
+    out = ResultDirectory(tmp_path, Shape(runs=2), add=False, resume=True, sizing=SIZING)
+    options = run.Options(Shape(runs=2), SIZING, profile.AGENTIC, runs=2, sessions=[50], resume=True)
+    assert [left.key for left in run.plan([regimes.SSD], ["p2pkv"], options, out)] == [("capacity-ssd", "p2pkv", 2)]
+
+
+@pytest.mark.parametrize(("hosts", "rivals"), [(1, list(regimes.SSD_RIVALS)), (2, ["mooncake"])])
+def test_the_default_rivals_with_ssds_can_run_on_the_fleet(tmp_path, hosts, rivals):
+    sizing = dataclasses.replace(SIZING, hosts_per_replica=hosts)
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=sizing)
+    planned = run.plan([regimes.SSD], [], run.Options(Shape(), sizing, profile.AGENTIC), out)
+    assert [each.system for each in planned] == ["p2pkv-router", "p2pkv", *rivals]
+
+
+def test_each_point_of_the_counts_keeps_its_logs(tmp_path, monkeypatch):
+    start = mock.Mock(side_effect=Unavailable("no fleet"))
+    monkeypatch.setattr(deployment, "start", start)
+    out = ResultDirectory(tmp_path, Shape(), add=False, sizing=SIZING)
+    options = run.Options(Shape(), SIZING, profile.AGENTIC, sessions=[50, 60])
+    measured = run.Sweep(regimes.COUNTS, "p2pkv", 1, options, out)
+    for sessions in options.sessions:
+        with pytest.raises(Unavailable):
+            next(measured.on_paced_engines(None))
+        measured.record(point([FAST], sessions=sessions, scenario="counts"))
+    first_logs, second_logs = (call.args[-1] for call in start.call_args_list)
+    assert first_logs != second_logs
 
 
 def test_scenarios_outside_the_default_set_run_by_name():
@@ -243,6 +272,13 @@ def test_a_rival_that_met_all_its_points_gives_an_upper_bound_which_meets_no_goa
     assert (row.over, row.verdict) == ("offload", "upper bound")
     assert row.ratio == pytest.approx(50 / rival_sessions, rel=0.01)
     assert not claims(points)["p2pkv-router.sessions"].ok
+
+
+def test_a_weak_rival_without_a_capacity_hides_no_loss():
+    unbounded = [each for run in (1, 2) for each in sweep("offload", {20: 1}, scenario="capacity-host", run=run)]
+    (row,) = targets.ratio_rows(host_runs("p2pkv", 40, 44) + host_runs("mooncake", 50, 55) + unbounded, SIZING)
+    assert (row.over, row.verdict) == ("mooncake", "upper bound")
+    assert row.ratio == pytest.approx(0.8, rel=0.01)
 
 
 def test_engines_that_refuse_an_overload_have_a_capacity():

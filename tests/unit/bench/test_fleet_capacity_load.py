@@ -23,6 +23,7 @@ from p2pkv.bench.paced.client import Frontend
 
 SIZING = Sizing(prompt_tokens=400, host_tokens=2_000, gpus=2, ttft_s=0.1, decode_per_s=1_000.0, window_s=0.5)
 TIMING = Timing(settle_s=0.1, window_s=0.5, recovery_s=0.1, drain_s=0.5)
+SCHEDULE = Timing(settle_s=0.05, window_s=0.2, recovery_s=0.1, drain_s=60.0, is_scheduled=True)
 
 
 def common_length(first, second):
@@ -83,12 +84,12 @@ async def test_caches_are_filled_once_and_sessions_continue(engine, load):
 
 
 async def test_a_schedule_gives_a_slow_fleet_the_same_requests_and_each_hits_its_answer(engine):
-    timing = TIMING._replace(drain_s=60.0, is_scheduled=True)
+    population = Population(AGENTIC, SIZING, "1")
     windows = []
-    for engine.delay_s in (0, 0.15):
-        scheduled = Load(Frontend([engine.url], "m"), Population(AGENTIC, SIZING, "1"), SIZING, "a", paced=True)
+    for engine.delay_s in (0, 0.1):
+        scheduled = Load(Frontend([engine.url], "m"), population, SIZING, "a", paced=True)
         await scheduled.resize(2, 0)
-        windows.append(await scheduled.play(Signals(), timing))
+        windows.append(await scheduled.play(Signals(), SCHEDULE))
         engine.prompts = [b""]
     fast, slow = ([(each.prompt_tokens, each.answer_tokens) for each in window.requests] for window in windows)
     assert sorted(fast) == sorted(slow)
@@ -106,7 +107,7 @@ async def test_a_request_that_never_ends_counts_as_failed(engine, load):
 
 async def test_a_refusal_is_told_from_other_failures(engine, load):
     engine.fault = "refuses"
-    window = await load.play(Signals(), TIMING._replace(drain_s=60.0))
+    window = await load.play(Signals(), SCHEDULE)
     assert {(request.decode_s, request.is_refused) for request in window.requests} == {(None, True)}
 
 

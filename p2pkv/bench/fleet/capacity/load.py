@@ -134,7 +134,7 @@ class Load:
             wave = histories[first : first + width]
             takes_gpu_time = not self._paced or len(histories) - first <= PACED_WAVES * width
             least_s = sum(len(turn.prompt) for turn in wave) / self._warm_tokens_per_s
-            notice = asyncio.get_running_loop().call_later(least_s + SLOW_WAVE_S, self._report_slow_wave)
+            notice = asyncio.get_running_loop().call_later(least_s + SLOW_WAVE_S, self._report_slow_wave, progress)
             try:
                 await asyncio.gather(
                     asyncio.sleep(least_s), *(self._cache(http, turn, takes_gpu_time) for turn in wave)
@@ -143,9 +143,9 @@ class Load:
                 notice.cancel()
             progress.step("warming up", first + len(wave), len(histories))
 
-    def _report_slow_wave(self) -> None:
+    def _report_slow_wave(self, progress: Progress) -> None:
         timeout_s = self._frontend.timeout_s
-        Progress().say(f"warning: the warm-up has had no answer for {SLOW_WAVE_S:g} s; it fails after {timeout_s:g} s")
+        progress.say(f"warning: the warm-up has had no answer for {SLOW_WAVE_S:g} s; it fails after {timeout_s:g} s")
 
     async def _cache(self, http: aiohttp.ClientSession, history: Turn, takes_gpu_time: bool) -> None:
         """Send a history as two turns, because some caches treat a prompt differently once it has been continued."""

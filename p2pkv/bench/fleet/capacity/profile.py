@@ -40,20 +40,20 @@ class Profile(NamedTuple):
     """
 
     system_tokens: float
-    first_tokens: Sequence[float]
-    input_tokens: Sequence[float]
-    output_tokens: Sequence[float]
-    pause_s: Sequence[float]
-    turns: Sequence[float]
+    first_tokens: tuple[float, ...]
+    input_tokens: tuple[float, ...]
+    output_tokens: tuple[float, ...]
+    pause_s: tuple[float, ...]
+    turns: tuple[float, ...]
     edit_rate: float
-    edited_share: Sequence[float]
+    edited_share: tuple[float, ...]
     compaction_rate: float
-    compacted_share: Sequence[float]
+    compacted_share: tuple[float, ...]
 
 
-def _interpolate(*quantiles: float) -> list[float]:
+def _interpolate(*quantiles: float) -> tuple[float, ...]:
     middles = (np.arange(STRATA) + 0.5) / STRATA
-    return list(map(float, np.exp(np.interp(middles, SHARES, np.log(quantiles)))))
+    return tuple(map(float, np.exp(np.interp(middles, SHARES, np.log(quantiles)))))
 
 
 AGENTIC: Final = Profile(
@@ -146,5 +146,5 @@ def _shared_blocks(first_turns: Sequence[trace.Request]) -> int:
     return sum(sessions > max(1, len(first_turns) / 2) for sessions in sessions_by_block.values())
 
 
-def _summarize(values: Sequence[float], least: float) -> list[float]:
+def _summarize(values: Sequence[float], least: float) -> tuple[float, ...]:
     return _interpolate(*np.maximum(least, np.quantile(values, SHARES)))

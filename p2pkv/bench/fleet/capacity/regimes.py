@@ -61,7 +61,7 @@ class Regime(NamedTuple):
 
     Attributes:
         first_fill: the size of the first point's sessions, over ``Sizing.host_tokens``.
-        systems: those that run unless others are named.
+        systems: those that run on replicas of one host, unless others are named.
         searches: whether more points follow the first.
         host_factor: the host memory, over ``Sizing.host_tokens``.
         overloads: whether a point at twice the capacity follows the first run's search.
@@ -78,6 +78,14 @@ class Regime(NamedTuple):
     disruption: Disruption | None = None
     overloads: bool = False
     counts: bool = False
+
+    def default_systems(self, sizing: Sizing) -> Sequence[str]:
+        """Return the systems that run on a fleet unless others are named."""
+        can_offload = not self.has_ssd or sizing.hosts_per_replica == 1  # vLLM's file tier cannot span hosts
+        if can_offload:
+            return self.systems
+        replaced = ("mooncake" if name.startswith("offload") else name for name in self.systems)
+        return list(dict.fromkeys(replaced))
 
     def timing(self, sizing: Sizing, *, is_new_fleet: bool, is_overload: bool = False) -> Timing:
         """Return the phases of a point. They keep their proportions, but a shortened search still settles in full."""

@@ -77,6 +77,12 @@ def parse_sessions(values: Sequence[str], sizing: Sizing) -> list[int]:
     return numbers
 
 
+@functools.lru_cache(maxsize=4)
+def _mean_session_tokens(profile: Profile, sizing: Sizing) -> float:
+    """Return the mean size of an open session, independently of a run's seed."""
+    return Population(profile, sizing, "").session_tokens
+
+
 class Sweep:
     """The points of one system in one run of one scenario."""
 
@@ -89,17 +95,20 @@ class Sweep:
         self._sizing = options.sizing
         self._out = out
         self._seed = f"{options.shape.seed}.{run}"
-        profile = options.profile
-        if regime.counts:
-            profile = profile._replace(pause_s=[COUNTS_PAUSE_FACTOR * pause_s for pause_s in profile.pause_s])
-        self._population = Population(profile, options.sizing, self._seed)
         # Every seed has the same first point, so that their points can be compared and pooled.
-        session_tokens = Population(profile, options.sizing, "").session_tokens
+        session_tokens = _mean_session_tokens(options.profile, options.sizing)
         self._first_sessions = math.ceil(regime.first_fill * self._sizing.host_tokens / session_tokens)
         saved = {point.sessions: point for point in out.points if point.sweep == self.key}
         self._done = {count: point for count, point in saved.items() if options.resume and is_conclusive(point)}
         # Given numbers extend a saved sweep, and a search replaces it.
         self._kept = saved if options.sessions else {}
+
+    @functools.cached_property
+    def _population(self) -> Population:
+        profile = self._options.profile
+        if self.regime.counts:
+            profile = profile._replace(pause_s=tuple(COUNTS_PAUSE_FACTOR * pause_s for pause_s in profile.pause_s))
+        return Population(profile, self._sizing, self._seed)
 
     @property
     def hosts(self) -> int:
@@ -210,6 +219,8 @@ class Sweep:
         ssd_tokens_per_s = replicas * pace.SSD_WRITE_BYTES_PER_S / pace.TOKEN_BYTES
         speed = WARM_UP_SSD_SHARE * ssd_tokens_per_s if spec.ssd_tokens else math.inf
         logs = self._out.path / "logs" / f"{self.system}-{name}-{self._run}"
+        if self.regime.counts:
+            logs = logs.with_name(f"{logs.name}-{self.next_sessions()}")  # each point's fleet empties its directory
         with deployment.start(job, spec, launcher, logs) as fleet:
             frontend = fleet.frontend()
             load = Load(frontend, self._population, self._sizing, self._seed, paced=True, warm_tokens_per_s=speed)
@@ -308,7 +319,7 @@ def plan(regimes: Sequence[Regime], names: Sequence[str], options: Options, out:
     for regime in regimes:
         is_search = regime.searches and not options.sessions
         runs = options.runs or (SEARCH_RUNS if is_search else 1)
-        for run, system in itertools.product(range(1, runs + 1), names or regime.systems):
+        for run, system in itertools.product(range(1, runs + 1), names or regime.default_systems(options.sizing)):
             sweeps.append(Sweep(regime, system, run, options, out))
     unfinished = []
     for sweep in sweeps:

@@ -7,6 +7,8 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from p2pkv.bench.fleet.capacity import fit, regimes
 from p2pkv.bench.fleet.capacity.results import Outcome, outcomes
 from p2pkv.bench.fleet.points import Point
@@ -28,9 +30,8 @@ def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[RatioRow]:
         for name, own in systems.items():
             if is_rival(name) or name.endswith(AGAIN):
                 continue
-            # A ratio without a lower bound could be the lowest, so it decides.
-            over_rivals = [compare(own, rival) for rival in rivals]
-            yield from sorted(over_rivals, key=_rank)[:1]
+            if rivals:
+                yield _over_best_rival([compare(own, rival) for rival in rivals])
             for other, baseline in systems.items():
                 if other.startswith(name + AT_VERSION):
                     yield compare(own, baseline)
@@ -75,6 +76,15 @@ def compare(own: Outcome, other: Outcome) -> RatioRow:
 def _at_least(row: RatioRow) -> float:
     """Return what a ratio is known to reach, or NaN."""
     return math.nan if row.ratio is None or row.verdict == UPPER_BOUND else row.ratio
+
+
+def _over_best_rival(rows: Sequence[RatioRow]) -> RatioRow:
+    """Return the lowest ratio. One without a lower bound could be the lowest, but must not hide a known loss."""
+    lowest = min(rows, key=_rank)
+    if lowest.verdict != UPPER_BOUND:
+        return lowest
+    losses = [replace(row, low=None, high=None, verdict=UPPER_BOUND) for row in rows if row.verdict == "worse"]
+    return min([lowest, *losses], key=_rank)
 
 
 def _rank(row: RatioRow) -> tuple[bool, float]:
