@@ -19,9 +19,7 @@ SYSTEMS: Final = {
     "p2pkv": "p2pkv",
     "p2pkv-router": "p2pkv with its router",
 }
-NOTE: Final = (
-    "Sessions on three simulated GPUs at a p90 TTFT of 2 s. Whiskers span the seeds; a bar without them is one run."
-)
+NOTE: Final = "Sessions on three simulated GPUs at a p90 TTFT of 2 s. Whiskers {}; a bar without them is one run."
 RIVAL_COLOR: Final = "#9aa5b1"
 LEFT: Final = 175
 PANEL_WIDTH: Final = 240
@@ -42,7 +40,7 @@ def spread_of(row: Row) -> tuple[float, float]:
 
 
 def capacity_bars(rows: Sequence[Row]) -> str:
-    """Return an SVG of capacity rows. A rival that ran with several routing policies is shown with its best."""
+    """Return an SVG of capacity rows. A rival is shown with its best routing policy and connector."""
     best = _best_rows(rows)
     pixels_per_session = BAR_WIDTH_MAX / max(spread_of(row)[1] for row in rows)
     parts = [_text(10, LINE * (line + 2), label) for line, label in enumerate(SYSTEMS.values())]
@@ -52,7 +50,8 @@ def capacity_bars(rows: Sequence[Row]) -> str:
         for line, system in enumerate(SYSTEMS):
             parts += _bar(x, LINE * (line + 2), best.get((scenario, system)), pixels_per_session)
     bottom = LINE * (len(SYSTEMS) + 2) + 6
-    parts.append(f'<g font-size="12">{_text(10, bottom, NOTE)}</g>')
+    note = NOTE.format("are 90 % intervals" if all("low" in row for row in rows) else "span the seeds")
+    parts.append(f'<g font-size="12">{_text(10, bottom, note)}</g>')
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {LEFT + len(PANELS) * PANEL_WIDTH} {bottom + 12}" '
         f'font-family="Helvetica, Arial, sans-serif" font-size="14" fill="#1f2933">'
@@ -67,7 +66,8 @@ def _best_rows(rows: Sequence[Row]) -> dict[tuple[str, str], Row]:
         most_seeds[row["capacity_in"], row["system"]] = row
     best: dict[tuple[str, str], Row] = {}
     for row in sorted(most_seeds.values(), key=lambda row: row["sessions"]):
-        best[row["capacity_in"], without_policy(row["system"])] = row
+        cache = without_policy(row["system"]).removeprefix("lazy-")
+        best[row["capacity_in"], cache] = row
     plain_vllm = best.get(("capacity-host", "vllm"))
     if plain_vllm:  # it uses only the GPUs, which are equal in all scenarios
         for scenario in PANELS:

@@ -3,7 +3,8 @@
 `make bench` writes results/NAME.json. Benchmarks without a new file keep their published result. Quick runs are
 rejected, because they have too few samples. A benchmark that runs once per trace has files named NAME.TRACE.json.
 `p2pkv bench fleet` is published as two runs, "fleet" and "capacity", each with `--out results/NAME` for its plot.
-The runs "capacity-gpu" and "capacity-other" have other fleets or fewer seeds, and no plot.
+The runs "capacity-gpu" and "capacity-other" have other fleets or fewer seeds, and no plot. "capacity-dense" has many
+seeds of few systems, and "counts" has a file counts.NAME.json for each model and fleet.
 """
 
 from __future__ import annotations
@@ -33,6 +34,12 @@ FLEET_SYSTEMS = {
     "offload+router": "Offloading, p2pkv's router",
     "p2pkv": "p2pkv, vllm-router",
     "p2pkv-router": "p2pkv, its router",
+}
+COUNTED_SYSTEMS = {
+    "offload": "Offloading",
+    "lazy-offload": "Lazy offloading",
+    "mooncake": "Mooncake",
+    "p2pkv-router": "p2pkv with its router",
 }
 HEADLINE_SCENARIOS = {
     "steady": "Steady traffic",
@@ -259,7 +266,9 @@ def headline_table(reports: dict[str, Report]) -> str:
 
 def sessions_plot(reports: dict[str, Report]) -> str:
     """Return the README's plot of all published capacities, or "" if there are none."""
-    capacities = [row for report in reports.values() for row in report["rows"] if "capacity_in" in row]
+    # The sessions of "capacity-dense" differ from those of the other published reports.
+    plotted = [report for name, report in reports.items() if name != "capacity-dense"]
+    capacities = [row for report in plotted for row in report["rows"] if "capacity_in" in row]
     return capacity_bars(capacities) if capacities else ""
 
 
@@ -309,11 +318,30 @@ def capacity_tables(report: Report) -> str:
     ]
     if points:
         parts.append(table(["Single point", "System", *single.values()], points))
+    for row in report["rows"]:
+        if row.get("over") and row["low"]:
+            interval = f"{row['low']:.2f}-{row['high']:.2f}"
+            parts.append(
+                f"`{row['system']}` serves {row['ratio']:.2f} ({interval}) times the sessions of `{row['over']}`."
+            )
     return "\n\n".join(parts)
+
+
+def counts_table(by_name: dict[str, Report]) -> str:
+    """Return the recomputed tokens of each model and fleet, with each cache's best routing policy."""
+    rows = []
+    for name, report in by_name.items():
+        counts = [row for row in report["rows"] if "counts_of" in row and row["recomputed_percent"] is not None]
+        worst_first = sorted(counts, key=lambda row: row["recomputed_percent"], reverse=True)
+        best = {without_policy(row["system"]).partition("@")[0]: row["recomputed_percent"] for row in worst_first}
+        label = counts[0]["fleet"] + (", regular pauses" if name.endswith("-regular") else "")
+        rows.append([label, *(f"{best[system]:.1f}" if system in best else None for system in COUNTED_SYSTEMS)])
+    return table(["Recomputed, %", *COUNTED_SYSTEMS.values()], sorted(rows, key=lambda row: str(row[0])))
 
 
 TABLES: dict[str, Callable[[Report], str]] = {
     "capacity": capacity_tables,
+    "capacity-dense": capacity_tables,
     "capacity-gpu": capacity_tables,
     "capacity-other": capacity_tables,
     "faults": faults_table,
@@ -327,7 +355,7 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "sim": gossip_table,
 }
 """The sections that show one report, by its name."""
-BY_TRACE = {"hit-rate": hit_rate_table, "eviction": eviction_table}
+BY_TRACE = {"counts": counts_table, "hit-rate": hit_rate_table, "eviction": eviction_table}
 FLEET_RUNS = {"fleet": "workload", "capacity": "capacity_in"}
 """The published runs of the fleet benchmark, and the field that marks the rows of each one's table."""
 

@@ -160,6 +160,19 @@ def capacity_report(directory):
     return fleet.report(out, [], quick=False)
 
 
+def test_counts_are_published_by_fleet_with_each_caches_best_policy(script):
+    out = ResultDirectory(script.RESULTS / "out", Shape(), add=False, sizing=Sizing(20_000, 96_000, 1, 2.0, 20.0, None))
+    usual = {"scenario": "counts", "run": 1, "sessions": 9, "window_s": 30.0, "cycle_s": 6.0, "fill": 1.25}
+    for system, cached_tokens in {"offload": 0, "offload+sticky": 320, "p2pkv-router@1.4.0": 576}.items():
+        request = Request(
+            1.0, 0.5, 1.0, prompt_tokens=700, cached_tokens=cached_tokens, old_tokens=640, output_tokens=9
+        )
+        point = Point(system=system, requests=[request], block_tokens=64, is_scheduled=True, **usual)
+        out.save_sweep(point.sweep, [point])
+    page = publish(script, "counts", **{"counts.one": fleet.report(out, [], quick=False)})
+    assert "| dense, 1 replica | 50.0 | - | - | 10.0 |" in page
+
+
 def test_capacity_is_published_apart_from_the_fixed_loads(script):
     page = publish(script, "capacity", capacity=capacity_report(script.RESULTS / "capacity"))
     assert "| `capacity-ssd` | `p2pkv` | >=60 | 1 | 0.5 | 50 |" in page

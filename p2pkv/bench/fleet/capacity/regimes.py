@@ -136,10 +136,11 @@ class Regime(NamedTuple):
 
 
 # Each scenario has its two best rivals. benchmarks/README.md has the measurements that chose them.
-HOST_RIVALS: Final = ("lazy-offload+sticky", "mooncake")
+HOST_RIVALS: Final = ("mooncake", "offload+sticky")
+COUNTS_RIVALS: Final = ("offload+sticky", "lazy-offload+sticky")
 SSD_RIVALS: Final = ("offload", "offload+sticky")
 SSD: Final = Regime("capacity-ssd", 2.0, (ROUTED, P2PKV, *SSD_RIVALS), has_ssd=True)
-COUNTS: Final = Regime("counts", 1.25, (ROUTED, *HOST_RIVALS), searches=False, counts=True)
+COUNTS: Final = Regime("counts", 1.25, (ROUTED, *COUNTS_RIVALS), searches=False, counts=True)
 PACED: Final = (
     Regime("capacity-gpu", 2.4, (ROUTED, "offload", "mooncake"), host_factor=12),
     Regime("capacity-host", 1.15, (ROUTED, P2PKV, *HOST_RIVALS), overloads=True),
