@@ -20,8 +20,8 @@ from p2pkv.launch.child import ProcessFailed
 
 CPU_MARGIN: Final = 1.15
 """The factor by which a fleet may need more CPU time than at the first point. Later points have more sessions."""
-SCHEDULED_HOSTS_PER_CPU: Final = 6
-"""A fixed load is light, and its counts tolerate busy CPUs."""
+SCHEDULED_HOSTS_PER_CPU: Final = 5
+"""Counts tolerate busy CPUs, unless a fleet falls behind. Six hosts of a hybrid model need almost one CPU."""
 
 
 class _Broken(NamedTuple):
