@@ -143,7 +143,7 @@ SSD: Final = Regime("capacity-ssd", 2.0, (ROUTED, P2PKV, *SSD_RIVALS), has_ssd=T
 COUNTS: Final = Regime("counts", 1.25, (ROUTED, *COUNTS_RIVALS), searches=False, counts=True)
 PACED: Final = (
     Regime("capacity-gpu", 2.4, (ROUTED, "offload", "mooncake"), host_factor=12),
-    Regime("capacity-host", 1.15, (ROUTED, P2PKV, *HOST_RIVALS), overloads=True),
+    Regime("capacity-host", 1.55, (ROUTED, P2PKV, *HOST_RIVALS), overloads=True),
     Regime("host-restarts", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_RESTARTS),
     Regime("host-crash", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_CRASH),
     SSD,
