@@ -606,8 +606,8 @@ class Store:
         """Return the stored blocks, free slots and queued victims of this namespace's slot size."""
 
     def next(self, namespace: int, most: int, queued: bool = False) -> tuple[bytes, list[bytes]]:
-        """Return the next victims, as packed index keys and as store ids. Those queued by :meth:`choose` or
-        :meth:`borrow` are included only if ``queued`` is true.
+        """Return the next victims, as packed index keys and as store ids. Those that are chosen or not
+        needed are included only if ``queued`` is true.
 
         A store id (*place*) is the namespace as 8 little-endian bytes, followed by the block hash."""
 
@@ -634,21 +634,33 @@ class Store:
         Return False, and change nothing, if the caller must touch the whole prompt instead."""
 
     def spare(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Do what :meth:`spare_owned` does, also for borrowed blocks, which become owned."""
+        """Do what :meth:`spare_needed` does, after removing all reasons but that of GPU pages."""
 
-    def spare_owned(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Move blocks that are not borrowed to the most recently used end, in reverse order, even if they are queued.
+    def spare_needed(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Move the needed blocks to the most recently used end, in reverse order, even if they are chosen.
 
         Return a byte per key: 1 if the block was moved."""
 
-    def borrow(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first."""
+    def add_reasons(self, namespace: int, keys: Sequence[bytes], reasons: int) -> None:
+        """Record where else blocks are kept, unless they are retained. A block with a reason is evicted first."""
+
+    def remove_reasons(self, namespace: int, keys: Sequence[bytes], reasons: int) -> None:
+        """Remove reasons. A block that loses its last one becomes the most recently used, in reverse key order."""
+
+    def clear_reasons(self, reasons: int) -> None:
+        """Remove reasons from all blocks."""
+
+    def reasons(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return a byte per key: its reasons, or 0 if the block is not stored."""
 
     def reused(self, namespace: int, keys: Sequence[bytes], now: float) -> bytes:
         """Return a byte per key: 1 if the block was read since it was stored, also directly by an engine."""
 
+    def needed(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return a byte per key: 1 if the block is stored, has no reason, and is not retired."""
+
     def owned(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Return a byte per key: 1 if the block is stored and not borrowed."""
+        """Return the result of :meth:`needed`, with 1 also for blocks whose only reason is a GPU page."""
 
     def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
         """Exempt blocks from eviction, or end the exemption. Return a byte per key: 1 if the block is stored."""
@@ -656,14 +668,12 @@ class Store:
     def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return a byte per key: 1 if its block is retained or pinned. Mark retained ones as most recently used."""
 
-    def keep_borrowed(self) -> None:
-        """Treat all borrowed blocks as recently used blocks of this store."""
-
     def set_retired(self, namespace: int, retired: bool) -> bool:
         """Set whether a namespace's blocks are evicted first. If this returns True, :meth:`spare` all of them."""
 
     def is_retired(self, namespace: int) -> bool: ...
-    def borrowed_bytes(self) -> int: ...
+    def unneeded_bytes(self) -> int: ...
+    def evicted_needed_bytes(self) -> int: ...
     def choose(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued."""
 

@@ -22,22 +22,25 @@ from p2pkv.agent.engine.session import EngineContext
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.pools import Pools
 from p2pkv.agent.hbm.saves import PagesTransport
-from p2pkv.agent.hbm.shortage import MemoryShortage, Totals
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kept.adoption import Adoption
+from p2pkv.agent.kept.checkpoints import FILE as CHECKPOINTS
+from p2pkv.agent.kept.checkpoints import KeptCheckpoints, Saved
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.metadata import initial_metadata, publish_metadata
 from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
-from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.shortage import Totals
+from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
-from p2pkv.agent.tiers.bundle import open_tiers
+from p2pkv.agent.tiers.bundle import Tiers, open_tiers
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.agent.tiers.retirement import Retirement
 from p2pkv.clock import Moment
@@ -50,6 +53,8 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.base import BlockRange
+from p2pkv.store.eviction.reuse import History
 from p2pkv.tracing.tracer import Tracer
 from p2pkv.wire.causes import Cause
 from p2pkv.wire.protect import Protect
@@ -98,11 +103,14 @@ class Assembly:
             network=network,
             on_layouts_changed=lambda: publish_metadata(self.plane),
             on_blocks_stored=self._on_blocks_stored,
+            on_written=self._on_written,
+            on_left_disk=lambda keys: self.plane.placement.copies.on_left_disk(keys),
             on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
         blocks = tiers.blocks
+        placement = self._build_placement(tiers, adoption)
         events = self._build_kv_events(index, blocks)
-        pages = PagesTransport(Pools(blocks.pages, blocks.on_pages_changed), blocks, tiers.io)
+        pages = PagesTransport(Pools(blocks.pages, self._on_pages_changed), blocks, tiers.io)
         boot_id = Moment.now().boot_id
         deletions = Deletions(
             network,
@@ -125,13 +133,14 @@ class Assembly:
             pages=pages,
             pull=deletions.gate.pull,
             direct_reads=lambda: (self.plane.hbm.leases.traffic, self.plane.hbm.reads.traffic),
+            on_staged=placement.on_staged,
             on_transports_changed=lambda: publish_metadata(self.plane),
         )
-        pool = join_pool(config, network=network, tiers=tiers, transfers=transfers)
+        pool = join_pool(config, network=network, tiers=tiers, placement=placement, transfers=transfers)
         retention = Retention(
             config, state=state, network=network, tiers=tiers, transfers=transfers, deletions=deletions
         )
-        retirement = Retirement(blocks, tiers.eviction, network, lambda: publish_metadata(self.plane))
+        retirement = Retirement(blocks, placement.eviction, network, lambda: publish_metadata(self.plane))
         exits.callback(retirement.stop)
         service = CacheService(
             node=node,
@@ -149,19 +158,16 @@ class Assembly:
             verifier=tiers.verifier,
             on_read_failed=unreported.on_read_failed,
         )
-        shortage = MemoryShortage(blocks.arena.capacity_bytes, self._shortage_totals, time.monotonic)
-        hbm = HbmTier(service, network, transfers, pages, tiers.eviction, pool.claims, shortage, tiers.quotas)
+        hbm = HbmTier(service, network, transfers, pages, placement, tiers.lower, pool.claims)
         exits.callback(hbm.stop)
         prefetcher = Prefetcher(service, network, transfers.intake)
-        network.on(Protect, lambda _, request: tiers.eviction.on_protect(request))
+        network.on(Protect, lambda _, request: placement.eviction.on_protect(request))
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
         context = EngineContext(
             state=state,
             service=service,
             order=tiers.prompts,
-            listeners=PromptListeners(
-                self._record_lookup, self._record_store, self._record_prompt, self._record_own_hit
-            ),
+            listeners=PromptListeners(self._on_lookup, self._on_store, self._count_prompt, self._count_own_hit),
             hbm=hbm,
             deletes=Deletes(blocks, tiers.holders, deletions, network, absent_keys),
             misses=misses,
@@ -194,11 +200,12 @@ class Assembly:
             index=index,
             store=tiers.store,
             tiers=tiers,
+            placement=placement,
             transfers=transfers,
             deletions=deletions,
             absent_keys=absent_keys,
             pool=pool,
-            curve=CurveService(network, tiers.store, hbm.late.added_bytes, learns=tiers.eviction.learns),
+            curve=CurveService(network, tiers.store, placement.pages.added_bytes, learns=placement.eviction.learns),
             retention=retention,
             retirement=retirement,
             service=service,
@@ -211,6 +218,26 @@ class Assembly:
             events=events,
         )
         return self.plane
+
+    def _build_placement(self, tiers: Tiers, adoption: Adoption | None) -> Placement:
+        history = None
+        checkpoints = None
+        if adoption is not None:
+            history = adoption.journal("eviction", list[History])
+            checkpoints = KeptCheckpoints(adoption.journal(CHECKPOINTS, list[Saved]), tiers.store)
+        return Placement(
+            tiers.store,
+            self._config.store.eviction,
+            in_pool=takes_part(self._config),
+            pages=tiers.blocks.late_pages,
+            lower=tiers.lower,
+            quotas=tiers.quotas,
+            clock=time.monotonic,
+            totals=self._shortage_totals,
+            on_chosen=tiers.blocks.publish,
+            journal=history,
+            checkpoints=checkpoints,
+        )
 
     def _build_kv_events(self, index: PrefixIndex, blocks: LocalBlocks) -> KvEvents | None:
         if not (self._config.events.publish or self._config.events.subscribe):
@@ -251,6 +278,17 @@ class Assembly:
         self.plane.retention.guard.on_blocks_stored(keys)
         self.plane.pool.on_blocks_stored(keys)
 
+    def _on_written(self, batch: BlockRange) -> None:
+        placement = self.plane.placement
+        if placement.pages.is_saved_late(batch.namespace):
+            self.plane.tiers.blocks.publish()  # shared storage knows of its new blocks only afterwards
+            placement.late_saves.review(Chain(batch.namespace, batch.hashes(), batch.index_keys()))
+
+    def _on_pages_changed(self, namespace: int, added: bytes, gone: bytes, removed_hashes: Sequence[bytes]) -> None:
+        if gone:
+            self.plane.placement.late_saves.on_left_pages(Chain(namespace, removed_hashes, gone))
+        self.plane.tiers.blocks.on_pages_changed(namespace, added, gone, removed_hashes)
+
     def _on_peer_change(self, peer: PeerView) -> None:
         self.plane.transfers.on_peer_change(peer)
         if self._roster.is_empty:  # a crash before the next tick must not make this node seem alone
@@ -267,27 +305,41 @@ class Assembly:
         else:
             self._held_events.append(partial(self.plane.events.on_blocks_changed, keys, named))
 
-    def _record_store(self, batch: StoreBatch) -> None:
-        self.plane.pool.borrower.on_store(batch)
+    def _on_lookup(self, prompt: Chain, start: int, counts: bool, follows_miss: bool) -> None:
+        """Handle an engine's lookup of a prompt from position ``start``."""
+        self._count_lookup(prompt, start, counts)
+        self._place_lookup(prompt, missed_end=start if follows_miss else None)
+
+    def _on_store(self, batch: StoreBatch) -> None:
         self.plane.curve.on_store(batch)
+        self._place_store(batch)
+
+    # --- listeners that decide where blocks live
+
+    def _place_lookup(self, prompt: Chain, missed_end: int | None) -> None:
+        loop = asyncio.get_running_loop()
+        tiers = self.plane.tiers
+        self.plane.pool.on_lookup(prompt)
+        loop.call_soon(tiers.blocks.on_lookup, prompt, missed_end)
+        if not prompt.first and tiers.blocks.disk is not None:
+            loop.call_soon(tiers.peer_disks.on_lookup, prompt)
+
+    def _place_store(self, batch: StoreBatch) -> None:
+        self.plane.pool.borrower.on_store(batch)
         self.plane.tiers.blocks.on_store(batch.blocks)
 
-    def _record_prompt(self, prompt: Chain) -> None:
+    # --- listeners that only count
+
+    def _count_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
+        self.plane.curve.on_lookup(prompt, start, counts=counts)
+        if not prompt.first:  # otherwise the prompt's first blocks are unknown
+            self.recordings.on_lookup(prompt.namespace, prompt.hashes)
+
+    def _count_prompt(self, prompt: Chain) -> None:
         """Count a prompt's prefixes, also those in the engine's own cache, which are the hottest."""
         self.prefixes.on_lookup(prompt.namespace, prompt.hashes, prompt.first)
 
-    def _record_own_hit(self, prompt: Chain) -> None:
+    def _count_own_hit(self, prompt: Chain) -> None:
         """Count a prompt that the engine has whole in its own cache."""
-        self._record_prompt(prompt)
+        self._count_prompt(prompt)
         self.plane.curve.on_lookup(prompt, start=len(prompt))
-
-    def _record_lookup(self, prompt: Chain, start: int, counts: bool, follows_miss: bool) -> None:
-        """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
-        self.plane.curve.on_lookup(prompt, start, counts=counts)
-        self.plane.pool.on_lookup(prompt)
-        missed_end = start if follows_miss else None
-        asyncio.get_running_loop().call_soon(self.plane.tiers.blocks.on_lookup, prompt, missed_end)
-        if not prompt.first:  # otherwise the prompt's first blocks are unknown
-            self.recordings.on_lookup(prompt.namespace, prompt.hashes)
-            if self.plane.tiers.blocks.disk is not None:
-                asyncio.get_running_loop().call_soon(self.plane.tiers.peer_disks.on_lookup, prompt)

@@ -177,6 +177,7 @@ class Agent:
         plane.retention.restore(plane.identity.directory)
         exits.push_async_callback(plane.retention.save, plane.identity.directory)
         plane.tiers.recover(exits)
+        plane.placement.eviction.resume()
 
         exits.push_async_callback(self.diagnostics.cluster_stats.stop)
         exits.push_async_callback(transfers.fetcher.stop)

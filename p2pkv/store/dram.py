@@ -58,8 +58,8 @@ Lower IDs are reserved for slots that C++ threads quarantine.
 BYTES_MAX: Final = 1 << 62
 """Upper bound for byte limits passed to the C++ store, which uses 64-bit counters. Effectively means unlimited."""
 
-BORROWED_KEPT_ONE_IN: Final = 256
-"""The newest borrowed blocks, up to one in this many live blocks, outlast the queued ones (``core/lru.hpp``)."""
+UNNEEDED_KEPT_ONE_IN: Final = 256
+"""The newest unneeded blocks, up to one in this many live blocks, outlast the queued ones (``core/lru.hpp``)."""
 
 _TIERS: Final = tuple(Tier)
 
@@ -138,6 +138,7 @@ class DramStore:
         self.evicts = evict
         self.quota_evictions = 0
         """Number of blocks that were deleted to enforce quotas. ``evictions_total`` does not include them."""
+        self._quota_needed_bytes = 0
         self._pinned_bytes_max = _byte_limit(pinned_bytes_max, capacity_bytes * 3 // 4)
         self.fences: dict[int, Callable[[Layout], bool]] = {}
         try:
@@ -376,6 +377,18 @@ class DramStore:
     def delete_range(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Delete blocks, and return a byte per key: 1 if it existed. A slot is freed when its leases have ended."""
         return self.core.delete_range(namespace, keys)
+
+    def evict_for_quota(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Delete blocks of a tenant that exceeds its quota, and count them unless they are retired."""
+        self._quota_needed_bytes += self.core.needed(namespace, keys).count(1) * self.block_bytes(namespace)
+        self.delete_range(namespace, keys)
+        if not self.is_retired(namespace):
+            self.quota_evictions += len(keys)
+
+    @property
+    def evicted_needed_bytes(self) -> int:
+        """The size of the blocks that were needed when the store or a quota evicted them."""
+        return self.core.evicted_needed_bytes() + self._quota_needed_bytes
 
     # ---- the ownership log
 

@@ -23,7 +23,7 @@ def _switch(socket: str) -> Path:
 
 
 def _main() -> None:
-    from p2pkv.agent.hbm.shortage import MemoryShortage
+    from p2pkv.agent.placement.shortage import MemoryShortage
 
     switch = _switch(sys.argv[sys.argv.index("--socket") + 1])
 

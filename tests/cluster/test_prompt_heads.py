@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pkv.agent.tiers.prompt_heads import PromptHeads
-from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.placement.prompt_heads import PromptHeads
+from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from tests.cluster.agents import Cluster, make_layout, visible

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from p2pkv.agent.tiers.retired_weights import KEPT_LAYOUTS_MAX
+from p2pkv.agent.placement.retired_weights import KEPT_LAYOUTS_MAX
 from tests.cluster.agents import eventually, in_arena, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.forked import run_command

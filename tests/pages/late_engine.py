@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from array import array
+from collections.abc import Sequence
 
 from p2pkv.wire.engine import Matched, MatchKeys, Ok
 from p2pkv.wire.pages import ExpirePages, PagesExpired, UpdatePages
@@ -35,8 +36,9 @@ class LateEngine(Engine):
     def flush(self) -> None:
         self.request(UpdatePages.of([], flush_ms=10_000), Ok)
 
-    def look_up(self, keys: list[bytes]) -> Matched:
-        return self.request(MatchKeys(LAYOUT.namespace, keys, detail=False), Matched)
+    def look_up(self, keys: list[bytes], own_hit: Sequence[bytes] = ()) -> Matched:
+        message = MatchKeys(LAYOUT.namespace, keys, detail=False, before=list(own_hit), first=len(own_hit))
+        return self.request(message, Matched)
 
     def prefill(self, pages, keys: list[bytes] | None = None) -> list[bytes]:
         """Fill pages with a prompt, by default a new one, and return its keys."""

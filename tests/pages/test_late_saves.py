@@ -149,10 +149,8 @@ def test_switching_off_saves_all_pages_and_switching_on_makes_the_copies_spare(a
     assert second_copies(agent) == 12
 
 
-@pytest.mark.parametrize("has_disk", [False, True])
-def test_ample_memory_or_a_disk_keeps_eager_saves(cluster, start, tmp_path, has_disk):
-    [agent] = cluster.start(settings={"disk.path": tmp_path, "disk.capacity": "128MiB"} if has_disk else {})
-    engine = start(agent, LateEngine, is_short=has_disk)
+def test_ample_memory_keeps_eager_saves(agent, start):
+    engine = start(agent, LateEngine, is_short=False)
     assert not engine.report()
     assert "memory is short" not in status_text(agent)
     assert stored(agent, engine.prefill(PAGES)) == 8

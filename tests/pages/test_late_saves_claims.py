@@ -40,7 +40,7 @@ class Replica:
         await until(lambda: other.node.node in self.node.plane.tiers.holders.peers_holding(last.keys))
 
     def owned(self, keys):
-        return sum(self.node.plane.store.core.owned(LAYOUT.namespace, keys))
+        return sum(self.node.plane.store.core.needed(LAYOUT.namespace, keys))
 
 
 @pytest.fixture

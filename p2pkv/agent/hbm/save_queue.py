@@ -13,7 +13,7 @@ import itertools
 import logging
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
@@ -92,12 +92,23 @@ class SaveQueue:
 
     Blocks are deduplicated, and the queue length is limited to twice the engine's number of GPU pages.
 
+    Args:
+        on_saved: callback invoked with the namespace and the hashes of each saved batch.
+
     Attributes:
         serves_drain: whether a drain waits for this queue. Otherwise, a draining node saves nothing.
         handled_batches: the number of batches that have made progress, unlike those that a worker did not copy.
     """
 
-    def __init__(self, pool: Pool, pools: Pools, service: CacheService, stager: Stager, dropped: DroppedSaves) -> None:
+    def __init__(
+        self,
+        pool: Pool,
+        pools: Pools,
+        service: CacheService,
+        stager: Stager,
+        dropped: DroppedSaves,
+        on_saved: Callable[[int, Sequence[bytes]], None],
+    ) -> None:
         self.serves_drain = False
         self.handled_batches = 0
         self._pool = pool
@@ -105,6 +116,7 @@ class SaveQueue:
         self._service = service
         self._stager = stager
         self._dropped = dropped
+        self._on_saved = on_saved
         self._waiting: dict[int, dict[bytes, None]] = {}  # by namespace, oldest first
         self._in_progress = 0  # blocks of the current round that have no outcome yet
         self._timeouts = 0  # consecutive fetches that timed out without saving a block
@@ -130,7 +142,6 @@ class SaveQueue:
         """Queue the KV blocks of a prompt prefix to be saved to the arena, after the prefix hit in the engine's own GPU
         prefix cache. Blocks that the engine has not yet reported to the agent are skipped.
         """
-        self._service.blocks.on_engine_hit(namespace, keys)
         if self._needs_save(namespace, keys):
             self._service.store.touch(namespace, keys, time.monotonic())  # or saving the tail would evict the head
             self._enqueue(namespace, self._pool.holding(namespace, keys))
@@ -239,6 +250,7 @@ class SaveQueue:
             service.stats.record_store(stored=len(saved))
             service.stats.record_copy(len(saved) * block_bytes)
             service.blocks.stored(namespace, saved)
+            self._on_saved(namespace, saved)
             self._in_progress = max(0, self._in_progress - fetch_blocks)
             self._on_failed(namespace, results, progress=bool(saved))
             if saved or not results or Status.NO_SPACE in results:

@@ -22,12 +22,12 @@ from p2pkv.agent.hbm.reads import PageReads
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.shared_leases import LeaseRequest, RankLeases, SharedLeases
-from p2pkv.agent.hbm.shortage import MemoryShortage
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.late_saves import Lost
 from p2pkv.agent.pool.claims import Claims
-from p2pkv.agent.tiers.eviction import Eviction
-from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
@@ -86,10 +86,9 @@ class HbmTier:
         network: PeerNetwork,
         transfers: Transfers,
         pages: PagesTransport,
-        eviction: Eviction,
+        placement: Placement,
+        lower: LowerTiers,
         claims: Claims,
-        shortage: MemoryShortage,
-        quotas: Quotas,
     ) -> None:
         transports = transfers.transports
         self._service = service
@@ -98,13 +97,12 @@ class HbmTier:
         self.save_queues: dict[Pool, SaveQueue] = {}
         self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
         self.lease_ttl_s = service.lease_ttl_s
+        self.on_engine_hit = service.blocks.on_engine_hit
         self.dropped_saves = DroppedSaves()
         self.pools = pages.pools
-        self.late_pages = service.blocks.late_pages
+        self.late_pages = placement.pages
         self.transport = pages
-        self.late = LateSaves(self.pools, service, eviction, claims, shortage, quotas, self.dropped_saves)
-        eviction.on_used = self.late.on_use
-        self._stager.on_staged.append(self.late.on_staged)
+        self.late = LateSaves(self.pools, service, placement, lower, claims, self.dropped_saves)
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
         self.reads = PageReads(
             service, network, transports.allows_direct_reads, lambda node: transports.pick(node) is transports.nixl
@@ -164,8 +162,10 @@ class HbmTier:
         """
         self.pools.all.append(pool)
         if pool.spec.save:
-            self.late_pages.namespaces[pool.number] = pool.spec.namespaces
-            self.save_queues[pool] = SaveQueue(pool, self.pools, self._service, self._stager, self.dropped_saves)
+            self.late_pages.add_pool(pool.number, pool.spec)
+            self.save_queues[pool] = SaveQueue(
+                pool, self.pools, self._service, self._stager, self.dropped_saves, self.late.on_saved
+            )
 
     def remove_pool(self, pool: Pool) -> None:
         """Stop reading from an engine's GPU page pool. The caller must remove the pool's KV blocks from the block
@@ -173,7 +173,7 @@ class HbmTier:
         """
         self.pools.all.remove(pool)
         self.late.remove(pool)
-        self.late_pages.namespaces.pop(pool.number, None)
+        self.late_pages.remove_pool(pool.number)
         queue = self.save_queues.pop(pool, None)
         if queue is not None:
             queue.close()
@@ -279,7 +279,7 @@ class PagesSession:
         for namespace, keys in filled.items():
             self._tier.late_pages.unmark(namespace, keys)
             if late.applies_to(pool):
-                late.on_filled(Chain.of(namespace, keys))
+                late.on_filled(pool, Chain.of(namespace, keys))
             else:
                 queue.add(namespace, keys)
         if update.flush_ms:
@@ -311,13 +311,18 @@ class PagesSession:
 
     def on_prefix_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Handle a hit in the engine's own GPU prefix cache. If the arena has evicted any KV blocks of the prefix,
-        queue them to be saved again, unless the engine saves late.
+        queue them to be saved again, unless the engine saves late and they need no copy.
         """
         if not keys or self._pool is None:
             return
         self._tier.late_pages.unmark(namespace, keys)
         queue = self._tier.save_queues.get(self._pool)
-        if queue is not None and not self._tier.late.applies_to(self._pool):
+        if queue is None:
+            return
+        self._tier.on_engine_hit(namespace, keys)
+        if self._tier.late.applies_to(self._pool):
+            self._tier.late.on_prefix_hit(self._pool, namespace, keys)
+        else:
             queue.add_hit(namespace, keys)
 
     async def close(self) -> None:
@@ -334,12 +339,12 @@ class PagesSession:
         self._tier.replicas = {name: each for name, each in self._tier.replicas.items() if each.holder != self._holder}
         self._tier.remove_pool(pool)
         pages = pools.table.filled_pages(pool.number)
-        unsaved_blocks = 0
+        lost = Lost()
         for at in range(0, len(pages), PAGES_MAX):
             part = pages[at : at + PAGES_MAX]
             if loses_blocks:
-                unsaved_blocks += self._tier.late.on_lost(pool, part)
+                lost += self._tier.late.on_lost(pool, part)
             pools.apply(pool, UpdatePages.of(part))
             await asyncio.sleep(0)
         pools.table.remove_pool(pool.number)
-        self._tier.late.on_engine_gone(pool, unsaved_blocks)
+        self._tier.late.on_engine_gone(pool, lost)

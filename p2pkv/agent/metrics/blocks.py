@@ -16,11 +16,11 @@ from p2pkv.agent.peers.corruption import CorruptionReports
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.transports import Transports
+from p2pkv.agent.placement.quotas import used_by_tenant
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.prefault import Prefaulter
-from p2pkv.agent.tiers.quotas import used_by_tenant
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.store.disk import DiskStats
 from p2pkv.store.dram import DramStore

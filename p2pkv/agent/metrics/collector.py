@@ -179,7 +179,7 @@ def _pool(plane: DataPlane, usage: PoolUsage) -> Iterator[Metric]:
     text = "This node's part of the cell's distinct bytes: a block in N arenas counts 1/N. Estimated from a sample."
     yield gauge("p2pkv_pool_distinct_bytes", text, usage.distinct_bytes)
     text = "Arena memory with retired blocks, or copies of those that peers or GPU pages keep. It is reused first."
-    yield gauge("p2pkv_pool_borrowed_bytes", text, plane.store.core.borrowed_bytes())
+    yield gauge("p2pkv_pool_borrowed_bytes", text, plane.store.core.unneeded_bytes())
     yield counter(
         "p2pkv_pool_borrowed_prompts", "Lookups of prompts that a peer agreed to keep.", stats.borrowed_prompts
     )

@@ -26,8 +26,8 @@ from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.diagnostics.tiers import without_block_names
+from p2pkv.agent.placement.quotas import QuotaStore
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
-from p2pkv.agent.tiers.quotas import QuotaStore
 from p2pkv.agent.tiers.retirement import retired_keys
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import P2PKVError

@@ -172,7 +172,11 @@ class OperatorEviction:
         Return the blocks that the arena lacks because they were to be saved late.
         """
         pages = self._blocks.late_pages
-        hashes = await pages.hashes(namespace)
+        listed: dict[bytes, None] = {}
+        for step in pages.hashes_in_steps(namespace):
+            listed.update(dict.fromkeys(step))
+            await asyncio.sleep(0)
+        hashes = list(listed)
         if wanted is not None and hashes:
             hashes = await asyncio.to_thread(take_wanted, namespace, hashes, set(wanted))
         only_in_pages: list[bytes] = []

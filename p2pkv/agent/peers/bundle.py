@@ -15,7 +15,6 @@ from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
-from p2pkv.agent.tiers.disk_copies import DiskCopies
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size
 from p2pkv.fetch.cost_model import CostModel
@@ -39,6 +38,7 @@ class Transfers:
     Args:
         pages: the transport that reads the GPU pages of this node's engines.
         direct_reads: returns the counters of reads between this node's GPU pages and those of peers.
+        on_staged: see :class:`Stager`.
         on_transports_changed: callback invoked when the set of transports that this node offers to peers changes.
     """
 
@@ -54,6 +54,7 @@ class Transfers:
         pages: Transport,
         pull: RunPull,
         direct_reads: Callable[[], Sequence[Traffic]],
+        on_staged: Callable[[Chain], None],
         on_transports_changed: Callable[[], None],
     ) -> None:
         node, host, lease_ttl_s = int(identity.node), config.peer.host, config.store.lease_ttl_ms / 1000
@@ -90,9 +91,9 @@ class Transfers:
         )
         exits.push_async_callback(self.corruption.stop)
         self.pull_stats = PullStats(network)
-        self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull)
-        if config.pool.enabled:
-            self.stager.on_staged.append(DiskCopies(tiers).on_staged)
+        self.stager = Stager(
+            network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers, pull, on_staged
+        )
         exits.push_async_callback(self.stager.stop)
         self.reads = LinkReads(pull, self._peer_leases, self.transports.served_bytes, direct_reads)
         self.fetcher = Fetcher(

@@ -49,6 +49,8 @@ BLOCKS_MAX: Final = 1 << 18
 Background saves from GPU memory may use half of this limit. That is enough for 128 engines to each have one full batch
 in flight.
 """
+STAGED_HOLD_S: Final = 0.1
+"""Time in seconds that a peer has to lease the blocks that were staged for it. It needs one round trip."""
 PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=50e9, spread=0.0)
 """Fixed throughput estimate for copying KV blocks from local GPU pages into the arena.
 
@@ -109,9 +111,7 @@ class Stager:
     Args:
         transport: callback that takes one of this node's storage tiers, and returns the transport that reads it.
         peers: the tracker that records the measured throughput of each tier.
-
-    Attributes:
-        on_staged: callbacks invoked with the blocks that were copied for a peer.
+        on_staged: callback invoked with the blocks that were copied for a peer, once it has had time to lease them.
     """
 
     def __init__(
@@ -122,8 +122,9 @@ class Stager:
         transport: Callable[[Source], Transport],
         peers: PeerHealth,
         pull: RunPull,
+        on_staged: Callable[[Chain], None],
     ) -> None:
-        self.on_staged: list[Callable[[Chain], None]] = []
+        self._on_staged = on_staged
         self._blocks = blocks
         self.fetcher = Fetcher(
             destination=blocks,
@@ -164,9 +165,7 @@ class Stager:
         chain = Chain.of(message.namespace, message.hashes)
         results = await self.stage(chain, message.deadline_ms / 1000)
         if Status.OK in results:
-            staged = chain.pick(results[Status.OK])
-            for callback in self.on_staged:
-                callback(staged)
+            asyncio.get_running_loop().call_later(STAGED_HOLD_S, self._on_staged, chain.pick(results[Status.OK]))
         store = self._blocks.store
         here = store.present(message.namespace, message.hashes).count(1)
         # A block without an outcome was in the arena when the request came.

@@ -1,7 +1,6 @@
 """Borrowing: a node that reads a prompt from its home keeps only a spare copy, and hands the prompt's new blocks over.
 
-A block is marked as borrowed only after the home has confirmed that it owns the block, and never while the local policy
-keeps it. Two nodes therefore cannot both treat their copy as the spare one.
+A block counts as borrowed only after the home has confirmed that it owns the block.
 """
 
 from __future__ import annotations
@@ -12,11 +11,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.homes import Borrow, Homes
 from p2pkv.agent.pool.claims import Claims
-from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
-from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
@@ -29,10 +29,6 @@ from p2pkv.store.eviction.policy import Key
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import Keep, Kept
 
-HOMES_TRIED: Final = 3
-"""Number of holders that are asked to keep a prompt. The index does not show which of them only borrowed it."""
-CACHED_FRACTION_MIN: Final = 2 / 3
-"""Fraction of a prompt, after its local prefix, that a peer must own for the prompt to be borrowed from that peer."""
 ANSWER_WAIT_S: Final = 0.1
 """Time in seconds for which a save from GPU pages waits to learn whether a peer keeps its blocks."""
 PROTECT_ARENA_S: Final = 8.0
@@ -68,28 +64,28 @@ class _Loan:
 
 
 class Borrower:
-    """Decides for each lookup whether this node keeps the prompt or borrows it. Runs on the event loop thread."""
+    """Passes each lookup to its prompt's home, and follows the loans. Runs on the event loop thread."""
 
     def __init__(
         self,
         store: DramStore,
-        eviction: Eviction,
+        placement: Placement,
+        homes: Homes,
         peers: Peers,
         mover: Mover,
         stats: PoolStats,
         spawn: Spawn,
-        has_free_memory: Callable[[int, int], bool],
         claims: Claims,
     ) -> None:
         self._claims = claims
-        self._has_free_memory = has_free_memory
+        self._homes = homes
         self._store = store
-        self._eviction = eviction
+        self._eviction = placement.eviction
+        self._copies = placement.copies
         self._peers = peers
         self._mover = mover
         self._stats = stats
         self._spawn = spawn
-        self._hot = HotPrefixes()
         self._open: dict[_Loan, None] = {}  # oldest first
         self._open_blocks = 0
         self._protection_due = 0.0
@@ -100,36 +96,29 @@ class Borrower:
         """Whether any recently looked-up prompt is borrowed."""
         return bool(self._loan_of)
 
-    def on_lookup(self, chain: Chain) -> None:
+    def place(self, chain: Chain) -> None:
         """Pass a lookup to the local eviction policy, or to the home of its prompt."""
         namespace = chain.namespace
         advisor = self._eviction.pooled(namespace)
         if advisor is None or len(chain) > KEYS_MAX:
             self._eviction.on_lookup(chain)
             return
-        own = advisor.tracked_depth(chain)
-        holders = self._peers.holders(chain.keys, infer=True)
-        cached = max(own, holders[0][1] if holders else 0)
-        capacity = advisor.room(namespace).capacity
-        hot = self._hot.on_lookup(chain, cached, capacity)
-        local = max(own, hot)
-
-        former_homes = [node for node, depth in holders if depth > local][:HOMES_TRIED]
-        is_claimed = bool(former_homes) and self._claims.is_possible(namespace, former_homes)
-        if is_claimed:
-            self._claims.after_load(chain[:cached], former_homes)
-        depth_min = local + max(int(CACHED_FRACTION_MIN * (len(chain) - local)), local - hot + 1)
-        homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
-        if is_claimed or not homes or self._has_free_memory(namespace, len(chain)):
-            self._keep(chain)
-            if cached > own and not self._has_free_memory(namespace, len(chain)):  # else the holder can forward it
-                self._protect_until_loaded(holders[0][0], chain[:cached], capacity)
+        choice = self._homes.choose(advisor, chain)
+        if isinstance(choice, Borrow):
+            self._borrow(chain, choice)
             return
-        self._eviction.on_lookup(chain[:hot])
+        self._keep(chain)
+        if choice.claim_from:
+            self._claims.after_load(chain[: choice.cached], choice.claim_from)
+        if choice.protect_at is not None:
+            self._protect_until_loaded(choice.protect_at, chain[: choice.cached], advisor.room(namespace).capacity)
+
+    def _borrow(self, chain: Chain, choice: Borrow) -> None:
+        self._eviction.on_lookup(chain[: choice.hot])
         loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
         loan.asking = asyncio.get_running_loop().create_future()
         self._open_loan(loan)
-        self._spawn(self._find_home(loan, depth_min, homes))
+        self._spawn(self._find_home(loan, choice.depth_min, choice.homes))
 
     def on_given_up(self, home: int, blocks: Chain, lacking: Ranges) -> None:
         """Treat blocks that a peer has taken over as borrowed, also for requests that have looked them up already.
@@ -198,9 +187,9 @@ class Borrower:
             self._close(loan)
 
     def on_home_lost(self, node: int) -> None:
-        """Stop relying on a node. The store does not record who owns a borrowed block, so all of them are kept."""
+        """Stop relying on a node."""
         self.close_loans(node)
-        self._store.core.keep_borrowed()
+        self._copies.on_peer_lost()
 
     def close_loans(self, node: int) -> None:
         """Stop handing new blocks to a node."""
@@ -283,4 +272,4 @@ class Borrower:
 
     def _mark(self, blocks: Chain) -> None:
         if blocks and (advisor := self._eviction.pooled(blocks.namespace)) is not None:
-            advisor.borrow(blocks)
+            self._copies.leave_to(Reason.PEER, blocks, advisor)

@@ -8,12 +8,12 @@ from typing import Any
 from p2pkv.agent.kept.adoption import ADOPTED_FEATURE as ADOPTED
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers
 from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.bundle import Tiers
-from p2pkv.agent.tiers.disk_copies import DiskCopies
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
@@ -34,26 +34,25 @@ def pool_bytes_per_s(config: Config, transfers: Transfers) -> int | None:
     return max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s))
 
 
-def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: Transfers) -> PoolMember:
+def join_pool(
+    config: Config, *, network: PeerNetwork, tiers: Tiers, placement: Placement, transfers: Transfers
+) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
     announce_s = (config.peer.hold_ms + 2 * config.peer.flush_ms) / 1000
     member: PoolMember = PoolMember(
         store=tiers.store,
-        eviction=tiers.eviction,
+        placement=placement,
         peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs, announce_s),
         intake=transfers.intake,
         order=tiers.prompts,
         enabled=takes_part(config),
         bytes_per_s=pool_bytes_per_s(config, transfers),
-        link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, tiers.eviction.clock),
+        link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, placement.eviction.clock),
         reuse=ReuseMarks(tiers.store, tiers.reuse, tiers.blocks.disk) if tiers.blocks.below else None,
-        refuses_forwards=DiskCopies(tiers).refuses_forwards,
     )
     if takes_part(config):
         for request, handler in member.handlers.items():
             network.on(request, partial(_handle, handler))
-    else:
-        tiers.store.core.keep_borrowed()  # adopted from a run that took part
     return member
 
 

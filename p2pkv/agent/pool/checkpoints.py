@@ -13,17 +13,18 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, groups_of, states_of
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.stray_checkpoints import StrayCheckpoints, present
 from p2pkv.agent.pool.borrow import Spawn
-from p2pkv.agent.pool.checkpoint_plan import CheckpointPlanner, groups_of, states_of
 from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
-from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.query.kv_groups import namespace_of
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
 from p2pkv.store.eviction.checkpoints import Checkpoint
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout
@@ -32,15 +33,6 @@ from p2pkv.wire.limits import KEYS_MAX
 
 SWEEP_FRACTION: Final = 1 / 64
 """Fraction of the arena's blocks that are stored between two sweeps. The checkpoints of that time move in batches."""
-ANNOUNCEMENT_S: Final = 1.0
-"""Time in seconds for which an anchor must be missing from the index. Its new home may not have announced it yet."""
-HOLDERS_TRIED: Final = 8
-"""Number of an anchor's holders that are asked. The index does not show which of them only borrowed it."""
-OFFERS_IN_A_ROW: Final = 4
-RETRY_SWEEPS: Final = 16
-"""A checkpoint that no peer has taken in ``OFFERS_IN_A_ROW`` sweeps is offered only once in this many."""
-UNTAKEN_FRACTION: Final = 1 / 8
-"""Maximum fraction of the arena for such checkpoints. The policy cannot evict them, so they displace its prompts."""
 RESTORE_POLL_S: Final = 0.05
 
 
@@ -54,7 +46,7 @@ class Checkpoints:
     def __init__(
         self,
         store: DramStore,
-        eviction: Eviction,
+        placement: Placement,
         peers: Peers,
         home: Home,
         mover: Mover | None,
@@ -62,7 +54,9 @@ class Checkpoints:
         spawn: Spawn,
     ) -> None:
         self._store = store
-        self._eviction = eviction
+        self._eviction = placement.eviction
+        self._copies = placement.copies
+        self._strays = StrayCheckpoints(store, peers)
         self._peers = peers
         self._home = home
         self._mover = mover
@@ -72,8 +66,6 @@ class Checkpoints:
         self._planners: dict[int, CheckpointPlanner | None] = {}  # by namespace, for these layouts
         self._stored = 0  # blocks since the last sweep
         self._sweeping = self._stopped = False
-        self._orphaned_at: dict[Checkpoint, float] = {}
-        self._offered: dict[Checkpoint, int] = {}  # the number of sweeps that found the anchor at a peer
         self._moving: set[Checkpoint] = set()  # a peer would count their branches again with each offer
 
     def on_lookup(self, lookup: Chain) -> list[Chain]:
@@ -122,7 +114,7 @@ class Checkpoints:
         The store that needs the room could evict them before the next sweep, which would make those blocks useless.
         """
         anchored = advisor.checkpoints.anchored_in(blocks)
-        await self._offer(advisor, node, [each for each in anchored if set(self._present(each)) == {1}])
+        await self._offer(advisor, node, [each for each in anchored if set(present(self._store, each)) == {1}])
 
     def stop(self) -> None:
         """Start no more sweeps."""
@@ -148,51 +140,17 @@ class Checkpoints:
     async def _sweep(self, advisor: PooledAdvisor) -> None:
         """Move or evict the checkpoints whose anchors this node does not keep."""
         try:
-            strays, offers = advisor.checkpoints.without_anchor(), defaultdict[int, list[Checkpoint]](list)
-            self._orphaned_at = {each: self._orphaned_at[each] for each in strays if each in self._orphaned_at}
-            self._offered = {each: self._offered.get(each, 0) for each in strays}
-            for number, checkpoint in enumerate(strays, start=1):
-                if (nodes := self._review(advisor, checkpoint)) and self._is_due(checkpoint):
-                    for node in nodes:
-                        offers[node].append(checkpoint)
+            offers = defaultdict[int, list[Checkpoint]](list)
+            for number, checkpoint in enumerate(self._strays.begin_sweep(advisor), start=1):
+                for node in self._strays.review(advisor, checkpoint, self._eviction.clock()):
+                    offers[node].append(checkpoint)
                 if not number % CHECKPOINTS_MAX:
                     await asyncio.sleep(0)
             for node, checkpoints in offers.items():
                 await self._offer(advisor, node, checkpoints)
-            self._limit_untaken(advisor)
+            self._strays.end_sweep(advisor)
         finally:
             self._sweeping = False
-
-    def _is_due(self, checkpoint: Checkpoint) -> bool:
-        """Count a sweep that found a checkpoint's anchor at a peer, and return whether to offer the checkpoint."""
-        self._offered[checkpoint] = sweeps = self._offered[checkpoint] + 1
-        return sweeps <= OFFERS_IN_A_ROW or not sweeps % RETRY_SWEEPS
-
-    def _limit_untaken(self, advisor: PooledAdvisor) -> None:
-        """Evict the least recently used of the checkpoints that no peer has taken, if they exceed their share."""
-        left_bytes = UNTAKEN_FRACTION * self._store.stats().capacity_bytes
-        for checkpoint, sweeps in reversed(self._offered.items()):
-            if sweeps >= OFFERS_IN_A_ROW and checkpoint in advisor.checkpoints:
-                left_bytes -= sum(len(each) * self._store.block_bytes(n) for n, each in checkpoint.windows.items())
-                if left_bytes < 0 and 0 in advisor.tracks(checkpoint.anchor):
-                    advisor.checkpoints.evict(checkpoint)
-
-    def _review(self, advisor: PooledAdvisor, checkpoint: Checkpoint) -> list[int]:
-        """Return the peers that may keep a checkpoint's anchor. Evict the checkpoint if the anchor has left memory."""
-        anchor, stored, now = checkpoint.anchor, self._present(checkpoint), self._eviction.clock()
-        if 0 in stored and now < checkpoint.used_at + ARRIVAL_TIMEOUT_S:
-            return []
-        if 1 not in stored:
-            advisor.checkpoints.remove(checkpoint)
-            return []
-        holders = self._peers.holders(anchor.keys)
-        if holders or 1 in self._store.present(anchor.namespace, anchor.hashes):
-            self._orphaned_at.pop(checkpoint, None)
-        elif not self._peers.announce_all():
-            advisor.checkpoints.remove(checkpoint)
-        elif now >= self._orphaned_at.setdefault(checkpoint, now) + ANNOUNCEMENT_S:
-            advisor.checkpoints.evict(checkpoint)
-        return [node for node, _ in holders[:HOLDERS_TRIED]]
 
     async def _offer(self, advisor: PooledAdvisor, node: int, checkpoints: Sequence[Checkpoint]) -> None:
         """Offer checkpoints to a peer in batches, except those that are moving or have moved meanwhile."""
@@ -229,10 +187,7 @@ class Checkpoints:
             if arrived or outcome == Attachment.OWNED:
                 advisor.checkpoints.remove(checkpoint)
                 for namespace, hashes in offer.windows:
-                    advisor.borrow(Chain.of(namespace, hashes))
-
-    def _present(self, checkpoint: Checkpoint) -> bytes:
-        return b"".join(self._store.present(each.namespace, each.hashes) for each in checkpoint.windows.values())
+                    self._copies.leave_to(Reason.PEER, Chain.of(namespace, hashes), advisor)
 
     def _stored_part(self, checkpoint: Checkpoint) -> OfferedCheckpoint:
         stored = (each.select(self._store.present(each.namespace, each.hashes)) for each in checkpoint.windows.values())

@@ -1,8 +1,4 @@
-"""Claims: a node that saves late becomes the home of each prompt that its engines load, instead of borrowing it.
-
-Its GPU holds the prompt in any case, so the former home's copy is the second one. A node gives up no block while its
-own claim to that block is unanswered. Nodes that claim a prompt at the same time therefore cannot all give it up.
-"""
+"""Sends and answers claims, with which a node that saves late becomes the home of each prompt that it loads."""
 
 from __future__ import annotations
 
@@ -10,13 +6,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.homes import Homes
 from p2pkv.agent.pool.moves import PoolStats
 from p2pkv.agent.pool.peers import Peers
-from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import KeyMap
-from p2pkv.wire.pool import CLAIMS_FEATURE, Claim, Claimed
+from p2pkv.wire.pool import Claim, Claimed
 
 CLAIMS_MAX: Final = 256
 """Maximum number of claims that wait for their loads, and of those in flight. A dropped claim leaves a second copy."""
@@ -40,22 +37,21 @@ class Claims:
     Args:
         borrowers: the peers that rely on this node's blocks. Each receiver of a claim is added.
         withdraw: callback that tells those peers to keep their copies.
-
-    Attributes:
-        namespaces: those for which an engine of this node saves late.
     """
 
     def __init__(
         self,
-        eviction: Eviction,
+        placement: Placement,
+        homes: Homes,
         peers: Peers,
         stats: PoolStats,
         spawn: Callable[[Coroutine[None, None, None]], None],
         borrowers: set[int],
         withdraw: Callable[[], Coroutine[None, None, None]],
     ) -> None:
-        self.namespaces: set[int] = set()
-        self._eviction = eviction
+        self._eviction = placement.eviction
+        self._pages = placement.pages
+        self._homes = homes
         self._peers = peers
         self._stats = stats
         self._spawn = spawn
@@ -66,13 +62,12 @@ class Claims:
         self._by_last_key: KeyMap[_Claim] = KeyMap()
         self._unanswered: set[_Claim] = set()
 
-    def is_possible(self, namespace: int, holders: Sequence[int]) -> bool:
-        """Return whether this node claims a prompt that these peers hold."""
-        return namespace in self.namespaces and all(self._peers.supports(node, CLAIMS_FEATURE) for node in holders)
-
     def after_load(self, prompt: Chain, holders: Sequence[int]) -> None:
         """Claim a prompt once its last block is in an engine's pages."""
         claim = _Claim(prompt, holders)
+        if self._pages.resident(prompt[-1:]):
+            self._start(claim)
+            return
         self._waiting[claim] = None
         self._waiting_blocks += len(prompt)
         self._by_last_key.assign(claim.last_key, claim)
@@ -89,9 +84,13 @@ class Claims:
             self._stop_waiting(claim)
             advisor = self._eviction.pooled(blocks.namespace)
             is_still_home = advisor is not None and advisor.tracked_depth(claim.prompt) == len(claim.prompt)
-            if is_still_home and len(self._unanswered) < CLAIMS_MAX:
-                self._unanswered.add(claim)
-                self._spawn(self._send(claim))
+            if is_still_home:
+                self._start(claim)
+
+    def _start(self, claim: _Claim) -> None:
+        if len(self._unanswered) < CLAIMS_MAX:
+            self._unanswered.add(claim)
+            self._spawn(self._send(claim))
 
     def on_pages_lost(self) -> None:
         """Tell the former homes to keep their copies, because this node has lost an engine's unsaved pages."""
@@ -120,14 +119,9 @@ class Claims:
             self._stats.failed_requests += 1
 
     def on_claim(self, node: int, claim: Claim) -> Claimed:
-        """Give up the part of a prompt that none of this node's other conversations needs."""
+        """Handle a peer's claim."""
         advisor = self._eviction.pooled(claim.namespace)
-        if advisor is None:
-            return Claimed()
-        prompt = Chain.of(claim.namespace, claim.hashes)
-        contested = [prompt.common_prefix(own.prompt) for own in self._unanswered]
-        first = max([advisor.shared_depth(prompt), *contested])
-        if first < len(prompt):
-            advisor.release(prompt, first, self._eviction.clock())
-            advisor.borrow(prompt[first:])
+        if advisor is not None:
+            own_claims = [own.prompt for own in self._unanswered]
+            self._homes.on_claim(advisor, Chain.of(claim.namespace, claim.hashes), own_claims, self._eviction.clock())
         return Claimed()

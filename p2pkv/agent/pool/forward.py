@@ -1,66 +1,37 @@
-"""Forwarding: a node moves the last copy of a prompt that it is about to evict to a peer whose memory is worth less.
-
-Asking for prices, instead of choosing a random peer, raised the hit rate from 62.1 to 65.6 % (agentic trace, random
-routing). Displacing a peer's older prompts, instead of using only its spare memory, raised it from 25.2 to 37.3 %
-(synthetic trace, half of the nodes idle). Moving all ranks together, and skipping prompts that one of them has lost,
-raised it from 44 to 50 % (simulation of four ranks, with a link for 30 % of the stores).
-"""
+"""Carries out what :mod:`p2pkv.agent.placement.forwarding` decides: asks for prices, offers prompts and moves them."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import cached_property
 from itertools import compress
 from typing import Final
 
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.forwarding import PROMPTS_PER_ROUND, Forwarding, Outgoing, worth
 from p2pkv.agent.pool.borrow import Borrower, Spawn
 from p2pkv.agent.pool.checkpoints import Checkpoints
-from p2pkv.agent.pool.home import GAIN_MIN
 from p2pkv.agent.pool.losses import Losses
 from p2pkv.agent.pool.moves import BATCH_BLOCKS, Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
-from p2pkv.agent.pool.quota import QuotaRoom
-from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import KEY_BYTES, index_keys
-from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prompt_walk import Part, side_by_side
 from p2pkv.index.siblings import siblings_of
-from p2pkv.query.engine_prompts import is_sglang
 from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.advisor import HEADROOM_FRACTION
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
-from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import AskPrice, Offer, Offered, Price
 
 PEERS_ASKED: Final = 8
-ROUNDS_PER_HEADROOM: Final = 4
-"""Number of rounds while a headroom's worth of blocks is stored. A node that stores nothing sends no requests."""
-PROMPTS_PER_ROUND: Final = 64
 SKIPS_MAX: Final = 16
 POLL_WAIT_S: Final = 0.1
 MOVE_WAIT_S: Final = 0.5
 """Times in seconds for which stores wait for a round's prices and for each of its moves, instead of evicting."""
 STRAGGLER_S: Final = POLL_WAIT_S / 4
-
-
-@dataclass
-class _Outgoing:
-    """A prompt in one rank and KV group, which this node gives up if a peer takes it."""
-
-    victim: Victim
-    prompt: Chain
-    is_kept: bool = False  # because it has been used meanwhile
-
-    @cached_property
-    def hash_set(self) -> frozenset[bytes]:
-        """Its unshared blocks. Built on demand, because a refused offer usually ends before the next lookup."""
-        return frozenset(self.prompt.hashes[self.victim.shared :])
 
 
 class Forwarder:
@@ -69,33 +40,31 @@ class Forwarder:
     def __init__(
         self,
         store: DramStore,
-        eviction: Eviction,
+        placement: Placement,
+        rules: Forwarding,
         peers: Peers,
         mover: Mover,
         borrower: Borrower,
         checkpoints: Checkpoints,
-        quota: QuotaRoom,
-        order: PromptOrder,
         stats: PoolStats,
         spawn: Spawn,
     ) -> None:
         self._store = store
-        self._eviction = eviction
+        self._eviction = placement.eviction
+        self._copies = placement.copies
+        self._rules = rules
         self._peers = peers
         self._mover = mover
         self._borrower = borrower
         self._checkpoints = checkpoints
-        self._quota = quota
-        self._order = order
         self._stats = stats
         self._spawn = spawn
         self._losses = Losses(store, mover)
         self._namespace: int | None = None  # the one used last, whose size sets the pace
-        self._demand = 0  # at the start of the last round
         self._waiting_blocks = 0  # of the stores that wait for room
         self._running: asyncio.Future[None] | None = None
         self._wait_until = -math.inf
-        self._outgoing: dict[int, _Outgoing] = {}  # by namespace
+        self._outgoing: dict[int, Outgoing] = {}  # by namespace
 
     def on_use(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were used or promised to a peer. If they are being forwarded, this node keeps them."""
@@ -106,20 +75,15 @@ class Forwarder:
 
     def count_losses(self) -> None:
         """Account for the blocks that the latest stores have evicted."""
-        if self._namespace is not None:
-            self._losses.update(self._namespace)
+        self._losses.update()
 
     def make_room(self) -> None:
-        """Start a round if the next blocks will evict owned ones, and enough have been added since the last round."""
+        """Start a round if one is due."""
         namespace = self._namespace
-        if self._running or namespace is None or (advisor := self._eviction.pooled(namespace)) is None:
+        if self._running or namespace is None:
             return
-        demand = advisor.demand(room := advisor.room(namespace))
-        headroom = min(room.headroom, HEADROOM_FRACTION * self._quota.capacity(namespace))
-        if (demand - self._demand) * ROUNDS_PER_HEADROOM < headroom:
-            return
-        if advisor.shortage(room) > 0 or self._quota.displaced(advisor, namespace):
-            self._demand = demand
+        advisor = self._eviction.pooled(namespace)
+        if advisor is not None and self._rules.starts_round(advisor, namespace):
             self._start_round(advisor, namespace)
 
     def _start_round(self, advisor: PooledAdvisor, namespace: int) -> None:
@@ -133,13 +97,11 @@ class Forwarder:
         if self._eviction.busy:  # the policy has yet to see their lookup
             await asyncio.sleep(0)
             self.make_room()
-        namespace, deadline = blocks.namespace, self._eviction.clock() + min(timeout_s, MOVE_WAIT_S)
-        if namespace == self._namespace and (advisor := self._eviction.pooled(namespace)):
-            # Lookups do not foretell a burst beyond the limit on expected blocks, or a borrowed prompt's new blocks.
-            room = advisor.room(namespace)
-            evicted = self._store.present(namespace, blocks.hashes).count(0) - advisor.spare_blocks(room)
-            if evicted * ROUNDS_PER_HEADROOM >= room.headroom and not advisor.cell_is_full:
-                self._start_round(advisor, namespace)
+        namespace = blocks.namespace
+        deadline = self._eviction.clock() + min(timeout_s, MOVE_WAIT_S)
+        advisor = self._eviction.pooled(namespace) if namespace == self._namespace else None
+        if advisor is not None and self._rules.is_burst(advisor, blocks):
+            self._start_round(advisor, namespace)
         while self._running and not self._mover.throttled and (advisor := self._eviction.pooled(namespace)):
             left_s = min(deadline, self._wait_until) - self._eviction.clock()
             missing = self._store.present(namespace, blocks.hashes).count(0)
@@ -162,7 +124,9 @@ class Forwarder:
             for _ in range(PROMPTS_PER_ROUND):
                 if len(skipped) == SKIPS_MAX:
                     return
-                victims = self._next_victims(advisor, namespace, skipped)
+                victims = self._rules.next_victims(
+                    advisor, namespace, self._waiting_blocks, skipped, self._eviction.clock()
+                )
                 if victims and nodes and all(prices.values()):  # displace nothing while a slow peer may have room
                     best = max(victims, key=lambda victim: victim.value)
                     self._wait_until = self._eviction.clock() + POLL_WAIT_S
@@ -174,30 +138,19 @@ class Forwarder:
                     continue  # the victims may have changed meanwhile
                 if not victims:
                     return
-                wanted = _worth(victims, min(prices.values())) if prices else []
+                wanted = worth(victims, min(prices.values())) if prices else []
                 self._losses.wanted_share = _own_blocks(wanted) / max(1, _own_blocks(victims))
                 # Even a congested node asks for prices, which tell whether its limit loses anything.
                 if not wanted or self._mover.congested:
                     return
-                node = min(prices, key=prices.__getitem__)
                 victim = wanted[0]
                 self._wait_until = self._eviction.clock() + MOVE_WAIT_S
-                if not await self._forward(advisor, victim, node, prices):
+                if not await self._forward(advisor, victim, prices):
                     skipped.add(victim.keys[-KEY_BYTES:])
                     await asyncio.sleep(0)  # listing a long prompt takes milliseconds
         finally:
             self._running = None
             done.set_result(None)
-
-    def _next_victims(self, advisor: PooledAdvisor, namespace: int, skipped: set[bytes]) -> list[Victim]:
-        """Return the movable prompts that the quota or the arena will evict next."""
-        now = self._eviction.clock()
-        room = advisor.room(namespace)
-        shortage = max(advisor.shortage(room), self._waiting_blocks - advisor.spare_blocks(room))
-        victims = self._quota.next_victims(advisor, namespace, PROMPTS_PER_ROUND, now)
-        if shortage > 0:
-            victims += advisor.next_victims(shortage, PROMPTS_PER_ROUND, now)
-        return [victim for victim in victims if victim.blocks <= KEYS_MAX and victim.keys[-KEY_BYTES:] not in skipped]
 
     async def _ask_prices(self, nodes: Sequence[int], ask: AskPrice) -> dict[int, float]:
         """Return the peers' prices. Once one has room, a slow peer delays the round by at most :data:`STRAGGLER_S`.
@@ -233,21 +186,19 @@ class Forwarder:
         answered.sort(key=lambda node: prices[node].is_reading)
         return {node: prices[node].value for node in answered}
 
-    async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
+    async def _forward(self, advisor: PooledAdvisor, victim: Victim, prices: dict[int, float]) -> bool:
         """Offer a prompt to a peer in all ranks and full-attention groups, and return whether this node gave it up.
 
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
-        prompt = advisor.chain_of(victim.keys)
-        if prompt is None or 1 not in self._store.core.owned(prompt.namespace, prompt.hashes[victim.shared :]):
+        first = self._rules.outgoing(advisor, victim)
+        if first is None:
             return False
-        if self._mover.binding_limit() is not None and self._is_broken(prompt, victim.shared):
+        if self._mover.binding_limit() is not None and self._rules.is_broken(first.prompt, victim.shared):
             return False
-        holders = self._peers.holders(victim.keys)
-        if holders and holders[0][1] == len(prompt) and prices.get(holders[0][0]) == prices[node]:
-            node = holders[0][0]  # its copy may be borrowed, but need not be sent again
-        first = _Outgoing(victim, prompt)
-        self._outgoing = {part.prompt.namespace: part for part in (first, *self._siblings(advisor, first))}
+        node = self._rules.receiver(victim, prices)
+        siblings = self._rules.siblings(advisor, first, self._eviction.clock())
+        self._outgoing = {part.prompt.namespace: part for part in (first, *siblings)}
         try:
             accepted = []
             for part in self._outgoing.values():
@@ -266,59 +217,8 @@ class Forwarder:
         finally:
             self._outgoing = {}
 
-    def _is_broken(self, prompt: Chain, shared: int) -> bool:
-        """Return whether the cell has lost most of a prompt's unshared blocks in another rank or KV group."""
-        leads = siblings_of(prompt.namespace, self._store.layouts()).leads
-        own = self._store.layout(prompt.namespace)
-        if own is None or len(leads) == 1 or not self._peers.announce_all():
-            return False
-        middle_tokens = (shared + len(prompt)) // 2 * own.block_tokens
-        for namespace in leads.keys() - {prompt.namespace}:
-            layout = self._store.layout(namespace)
-            # SGLang's layouts do not tell which of its other pools need every block.
-            if layout is None or layout.window_tokens or (is_sglang(layout) and layout.group != own.group):
-                continue
-            position = middle_tokens - middle_tokens % math.lcm(layout.block_tokens, own.block_tokens)
-            if not position:
-                continue
-            block = Chain.of(namespace, [prompt.hashes[position // own.block_tokens - 1]])
-            was_looked_up = block.unpacked[0] in self._order
-            if was_looked_up and 1 not in self._store.present(namespace, block.hashes) + self._peers.cached(block):
-                return True
-        return False
-
-    def _siblings(self, advisor: PooledAdvisor, first: _Outgoing) -> list[_Outgoing]:
-        """Return the same prompt in the other ranks and full-attention groups, where it is close to eviction too."""
-        prompt = first.prompt
-        leads = dict(siblings_of(prompt.namespace, self._store.layouts()).leads)
-        own_lane = leads.pop(prompt.namespace, None)
-        if own_lane is None or not leads:
-            return []
-        now = self._eviction.clock()
-        tokens = len(prompt) * own_lane.block_tokens
-        reach = len(prompt) + sum(tokens // lane.block_tokens for lane in leads.values())
-        shortage = max(0, advisor.shortage(advisor.room(prompt.namespace)))
-        in_arena = advisor.next_victims(shortage + 2 * reach, PROMPTS_PER_ROUND * len(leads), now)
-        found = []
-        for namespace, lane in leads.items():
-            # The first unshared position at which both have a hash identifies the prompt.
-            unit_tokens = math.lcm(lane.block_tokens, own_lane.block_tokens)
-            position = (first.victim.shared * own_lane.block_tokens // unit_tokens + 1) * unit_tokens
-            if position > tokens:
-                continue
-            key = index_keys(namespace, [prompt.hashes[position // own_lane.block_tokens - 1]])
-            offset = (position // lane.block_tokens - 1) * KEY_BYTES
-            candidates = in_arena + self._quota.next_victims(advisor, namespace, PROMPTS_PER_ROUND, now, reach)
-            matching = [victim for victim in candidates if victim.keys.startswith(key, offset)]
-            if matching:
-                victim = max(matching, key=lambda victim: victim.blocks)
-                chain = advisor.chain_of(victim.keys)
-                if chain is not None and chain.namespace == namespace and len(chain) <= KEYS_MAX:
-                    found.append(_Outgoing(victim, chain))
-        return found
-
     async def _hand_over(
-        self, advisor: PooledAdvisor, node: int, accepted: Sequence[_Outgoing], prices: dict[int, float]
+        self, advisor: PooledAdvisor, node: int, accepted: Sequence[Outgoing], prices: dict[int, float]
     ) -> bool:
         """Move a prompt that a peer has accepted, and return whether this node gave it up."""
         prompts = [part.prompt for part in accepted]
@@ -341,8 +241,7 @@ class Forwarder:
             namespace = part.prompt.namespace
             shared = part.victim.shared
             advisor.release(part.prompt, shared, self._eviction.clock())
-            with self._losses.marking(namespace):
-                self._borrower.on_given_up(node, part.prompt[shared:], Ranges.where(present[namespace][shared:], 0))
+            self._borrower.on_given_up(node, part.prompt[shared:], Ranges.where(present[namespace][shared:], 0))
         for part in given_up:
             await self._checkpoints.follow(advisor, node, part.prompt[part.victim.shared :])
         return bool(given_up)
@@ -358,13 +257,8 @@ class Forwarder:
     def _on_batch(self, namespace: int, batch: list[bytes]) -> None:
         outgoing = self._outgoing[namespace]
         if not outgoing.is_kept:  # new blocks then take these slots, and spare the rest of the prompt
-            with self._losses.marking(namespace):
-                self._store.core.borrow(namespace, list(outgoing.hash_set.intersection(batch)))
-
-
-def _worth(victims: Sequence[Victim], price: float) -> list[Victim]:
-    """Return the victims that are worth a price. Between two uses, a prompt displaces others at most once."""
-    return [victim for victim in victims if not price or (not victim.adopted and victim.value > GAIN_MIN * price)]
+            confirmed = list(outgoing.hash_set.intersection(batch))
+            self._copies.kept_by(Reason.PEER, Chain.of(namespace, confirmed))
 
 
 def _own_blocks(victims: Sequence[Victim]) -> int:

@@ -9,6 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.forwarding import Forwarding
+from p2pkv.agent.placement.homes import Homes
+from p2pkv.agent.placement.quota_room import QuotaRoom
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.claims import Claims
@@ -17,9 +21,7 @@ from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
-from p2pkv.agent.pool.quota import QuotaRoom
 from p2pkv.agent.pool.reuse import ReuseMarks
-from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
@@ -43,7 +45,6 @@ class PoolMember:
         enabled: if false, every lookup goes to the local policy, and no block is borrowed or forwarded.
         bytes_per_s: the maximum rate at which this node hands blocks to peers, or None for a share of ``link``.
         reuse: the node's reuse marks, or None if it has no lower tier.
-        refuses_forwards: see :class:`Home`.
 
     Attributes:
         handlers: the handler of each request type. It takes the sending node and the request.
@@ -54,7 +55,7 @@ class PoolMember:
         self,
         *,
         store: DramStore,
-        eviction: Eviction,
+        placement: Placement,
         peers: Peers,
         intake: Intake,
         order: PromptOrder,
@@ -62,9 +63,9 @@ class PoolMember:
         bytes_per_s: float | None,
         link: LinkShare,
         reuse: ReuseMarks | None = None,
-        refuses_forwards: Callable[[int], bool] = lambda namespace: False,
     ) -> None:
         self.stats = PoolStats()
+        eviction = placement.eviction
         self._eviction = eviction
         self._enabled = enabled
         self._tasks = Tasks()
@@ -78,18 +79,17 @@ class PoolMember:
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         quota = QuotaRoom(store, intake, order)
-        self._home = home = Home(
-            store, eviction, peers, intake, quota, order, reuse, link, self._on_promised, refuses_forwards
-        )
+        homes = Homes(store, placement.copies, placement.pages, placement.lower, peers, intake, quota)
+        home = Home(store, placement, peers, intake, homes, order, reuse, link, self._on_promised)
+        self._home = home
         self._checkpoints = Checkpoints(
-            store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
+            store, placement, peers, home, mover if enabled else None, self.stats, self._spawn
         )
-        self.claims = Claims(eviction, peers, self.stats, self._spawn, home.borrowers, self.withdraw)
-        self.borrower = Borrower(
-            store, eviction, peers, mover, self.stats, self._spawn, home.has_free_memory, self.claims
-        )
+        self.claims = Claims(placement, homes, peers, self.stats, self._spawn, home.borrowers, self.withdraw)
+        self.borrower = Borrower(store, placement, homes, peers, mover, self.stats, self._spawn, self.claims)
+        forwarding = Forwarding(store, peers, quota, order)
         self.forwarder = Forwarder(
-            store, eviction, peers, mover, self.borrower, self._checkpoints, quota, order, self.stats, self._spawn
+            store, placement, forwarding, peers, mover, self.borrower, self._checkpoints, self.stats, self._spawn
         )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
@@ -119,7 +119,7 @@ class PoolMember:
         asyncio.get_running_loop().call_soon(self._place, chain)
 
     def _place(self, chain: Chain) -> None:
-        self.borrower.on_lookup(chain)
+        self.borrower.place(chain)
         self._make_room_soon()
 
     def _make_room_soon(self) -> None:

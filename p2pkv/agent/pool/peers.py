@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from p2pkv.agent.placement.facts import PeerFacts
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.holders import KnownHolders
@@ -36,27 +37,8 @@ LATE_PROTECT_MS: Final = 2_000
 LOWER_TIERS: Final = frozenset({DISK, *SHARED})
 
 
-class Peers(Protocol):
+class Peers(PeerFacts, Protocol):
     """The other nodes of the pool, as seen by an agent or by a node of the simulator."""
-
-    def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
-        """Return (node, depth) for the peers that have a prompt's first blocks in memory, deepest first.
-
-        With ``infer``, a block that a peer announces as part of a sample also stands for those before it.
-        """
-        ...
-
-    def cached(self, chain: Chain) -> bytes:
-        """Return a byte per block: 1 if any node has it, including this one."""
-        ...
-
-    def announce_all(self) -> bool:
-        """Return whether the index has all blocks of all peers, and not only a sample."""
-        ...
-
-    def supports(self, node: int, feature: str) -> bool:
-        """Return whether a peer advertises a feature."""
-        ...
 
     def on_moved(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that a peer has confirmed blocks, which it may not have announced yet."""

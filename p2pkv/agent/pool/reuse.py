@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.disk import DiskTier
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.ranges import Ranges

@@ -17,8 +17,9 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.placement.admission import FREE, Admitted, Room
 from p2pkv.agent.prefetch.take_over import TakeOver
-from p2pkv.agent.tiers.intake import FREE, Admitted, Intake, Room
+from p2pkv.agent.tiers.intake import Intake
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.fetcher import wait_for_fetch

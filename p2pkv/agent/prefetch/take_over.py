@@ -6,7 +6,8 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from p2pkv.agent.tiers.intake import Admitted, Intake, Room
+from p2pkv.agent.placement.admission import Admitted, Room
+from p2pkv.agent.tiers.intake import Intake
 from p2pkv.fetch.plan import Source
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore

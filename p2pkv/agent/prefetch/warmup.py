@@ -12,10 +12,11 @@ from operator import eq
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.placement.admission import FREE
 from p2pkv.agent.prefetch.hot_keys import HotKeysClient
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warm_plan import plan_warm_up
-from p2pkv.agent.tiers.intake import FREE, Intake
+from p2pkv.agent.tiers.intake import Intake
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import is_replaced, layouts_in_use

@@ -18,9 +18,10 @@ from itertools import compress, filterfalse, islice
 from operator import not_
 from typing import Final
 
+from p2pkv.agent.placement.admission import Room
+from p2pkv.agent.placement.quotas import Quotas, slot_bytes_in
 from p2pkv.agent.tiers.bundle import Tiers
-from p2pkv.agent.tiers.intake import Intake, Room
-from p2pkv.agent.tiers.quotas import Quotas, slot_bytes_in
+from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.index.hashing import index_keys, unpack_keys

@@ -4,8 +4,9 @@
 * ``local_blocks`` announces the tiers' contents to peers.
 * ``disk`` and ``shared`` implement the tiers below DRAM.
 * ``demotion`` writes blocks to those lower tiers, and ``promotion`` reads blocks back.
-* ``write_backlog``, ``write_plan``, ``write_budget``, ``flush_order`` and ``reuse_history`` decide what is written.
-* ``eviction``, ``quotas`` and ``layouts`` decide which blocks stay in memory.
+* ``lower_tiers`` answers for both of them. :mod:`p2pkv.agent.placement` decides what is written, and what stays.
+* ``intake`` fetches admitted blocks, and ``retirement`` deletes those of old weights.
+* ``layouts`` tracks the layouts of the stored blocks.
 * ``holders`` finds the nodes and tiers that hold a block.
 * ``prefault`` allocates the arena's memory pages ahead of use.
 * ``arena_sample`` keeps a sample of the arena's blocks for statistics.

@@ -10,17 +10,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pkv.agent.kept.adoption import Adoption
-from p2pkv.agent.kept.checkpoints import FILE as CHECKPOINTS
-from p2pkv.agent.kept.checkpoints import KeptCheckpoints, Saved
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
+from p2pkv.agent.placement.eviction import NONE
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.disk import DiskTier
-from p2pkv.agent.tiers.eviction import NONE, Eviction
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks, OnPublished
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.agent.tiers.prefault import Prefaulter
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
@@ -28,10 +27,9 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import Block, LeaseLimits, Reservation
+from p2pkv.store.base import Block, BlockRange, LeaseLimits, Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.reuse import History
 from p2pkv.store.memory import available_memory, usable_cpus
 from p2pkv.store.verifier import Verifier
 from p2pkv.transport.io_workers import IoWorkers, copy_thread_count
@@ -48,7 +46,7 @@ class Tiers:
     io: IoWorkers
     blocks: LocalBlocks
     holders: KnownHolders
-    eviction: Eviction
+    lower: LowerTiers
     quotas: Quotas
     reuse: ReuseHistory
     prompts: PromptOrder
@@ -67,7 +65,6 @@ class Tiers:
         if self.adoption is not None:
             exits.callback(asyncio.create_task(self.blocks.catch_up()).cancel)
             self.blocks.publish()
-            self.eviction.resume()
         if self.blocks.disk is not None:
             self.blocks.recover_disk()
         if self.verifier is not None:
@@ -87,6 +84,8 @@ async def open_tiers(
     network: PeerNetwork,
     on_layouts_changed: Callable[[], None],
     on_blocks_stored: Callable[[Sequence[int]], None],
+    on_written: Callable[[BlockRange], None],
+    on_left_disk: Callable[[bytes], None],
     on_blocks_changed: OnPublished | None,
 ) -> Tiers:
     """Allocate the DRAM arena, and open the disk and shared storage tiers.
@@ -98,7 +97,9 @@ async def open_tiers(
         on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
             invoked before this function returns.
         on_blocks_stored: callback invoked with the index keys of blocks that were added to the arena. It must pass them
-            to ``eviction``, and is not invoked before this function returns.
+            to the eviction policy, and is not invoked before this function returns.
+        on_written: callback invoked with each batch whose write to a lower tier has ended.
+        on_left_disk: callback invoked with the packed index keys of blocks that the disk tier has lost.
         on_blocks_changed: callback invoked with the KV blocks that entered or left a tier, or None if KV events are not
             published. It is not invoked before this function returns.
 
@@ -113,7 +114,8 @@ async def open_tiers(
         store.clear_quarantine(token)
 
     copy_threads = config.store.copy_threads or copy_thread_count(os.cpu_count() or 1, usable_cpus())
-    directory, verifier, history, checkpoints = None, None, None, None
+    directory = None
+    verifier = None
     if adoption is None:
         capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
         arena = Arena.create(capacity, huge=config.store.huge_pages)
@@ -125,18 +127,7 @@ async def open_tiers(
     else:
         arena, store, directory = adoption.memory.arena, adoption.store, adoption.table.directory
         prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES], store)
-        history = adoption.journal("eviction", list[History])
-        checkpoints = KeptCheckpoints(adoption.journal(CHECKPOINTS, list[Saved]), store)
         verifier = Verifier(store, arena, on_dropped=publish, threads=copy_threads)
-    has_lower_tier = bool(config.disk.path or config.shared.url)
-    eviction = Eviction(
-        store,
-        config.store.eviction,
-        on_chosen=publish,
-        journal=history,
-        checkpoints=checkpoints,
-        has_lower_tier=has_lower_tier,
-    )
     populator = Prefaulter(arena, config.store.prefault)
     if config.store.lock_memory:
         populator.lock()
@@ -163,6 +154,7 @@ async def open_tiers(
             on_clear=clear_quarantine,
             on_changes=publish,
             on_peer_disks=peer_disks.have,
+            on_written=on_written,
         )
         exits.push_async_callback(disk.stop)
     if config.shared.url:
@@ -180,6 +172,7 @@ async def open_tiers(
             network=network,
             on_changes=publish,
             on_clear=clear_quarantine,
+            on_batch_written=on_written,
         )
         exits.push_async_callback(shared.stop)
 
@@ -196,6 +189,7 @@ async def open_tiers(
         reuse=reuse,
         on_layouts=on_layouts_changed,
         on_stored=on_blocks_stored,
+        on_left_disk=on_left_disk,
         on_published=on_blocks_changed,
     )
     if adoption is not None:
@@ -208,7 +202,7 @@ async def open_tiers(
         io=io,
         blocks=blocks,
         holders=holders,
-        eviction=eviction,
+        lower=LowerTiers(disk, shared, peer_disks),
         quotas=quotas,
         reuse=reuse,
         prompts=prompts,

@@ -14,15 +14,16 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from p2pkv._native import WriteQueue
+from p2pkv.agent.placement.flush_order import FlushOrder
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.write_backlog import FollowUp, Priority, WriteBacklog, WritePolicy
+from p2pkv.agent.placement.write_budget import WriteBudget
+from p2pkv.agent.placement.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, WritePlanner
 from p2pkv.agent.tiers.arrivals import Arrivals
-from p2pkv.agent.tiers.flush_order import FlushOrder
 from p2pkv.agent.tiers.promotion import shutdown_pool
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import TierOrder
-from p2pkv.agent.tiers.write_backlog import FollowUp, Priority, WriteBacklog, WritePolicy
-from p2pkv.agent.tiers.write_budget import WriteBudget
-from p2pkv.agent.tiers.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, WritePlanner
+from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
@@ -86,6 +87,7 @@ class Demotion:
         quotas: the per-tenant capacity quotas of the tier.
         order: the tier's prompt order, or None if the tier's eviction order cannot be changed.
         elsewhere: callback that flags, given index keys, the cold blocks that need no write because a peer has them.
+        on_written: callback invoked with each batch whose write has ended.
     """
 
     def __init__(
@@ -108,8 +110,10 @@ class Demotion:
         quotas: Quotas | None = None,
         order: TierOrder | None = None,
         elsewhere: Callable[[bytes], bytes] | None = None,
+        on_written: Callable[[BlockRange], None] = lambda blocks: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._report_written = on_written
         self._store = store
         self._arena = arena
         self._tier = tier
@@ -168,6 +172,19 @@ class Demotion:
         """Whether the write policy also selects blocks that were not reused."""
         return self._write_policy in ("all", "through")
 
+    @property
+    def writes_through(self) -> bool:
+        """Whether the write policy demands every block as soon as it is stored."""
+        return self._write_policy == "through"
+
+    def in_tier(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that the tier has."""
+        return Ranges.where(self._tier.present(blocks.namespace, blocks.hashes))
+
+    def affords_copies(self, namespace: int) -> bool:
+        """Return whether the tier is written at all, and can afford a copy of all that a namespace has in memory."""
+        return self._write_policy != "none" and self._planner.is_large(namespace)
+
     def keeps_everything(self, namespace: int) -> bool:
         """Return whether a namespace's blocks can be expected to outlast their eviction from memory in this tier."""
         has_budget = not self.budget.holds_back(self._planner.share(namespace))
@@ -218,7 +235,12 @@ class Demotion:
 
     def offer_early(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue blocks that have arrived or were found to be reused, if the tier is written early."""
-        if keys and self._is_open and self._early and self._planner.is_large(namespace):
+        if self._early:
+            self.offer_ahead(namespace, keys)
+
+    def offer_ahead(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Queue blocks that are not close to eviction, if the tier can afford that."""
+        if keys and self._is_open and self._planner.is_large(namespace):
             self._arrivals.add(namespace, keys)
 
     def _on_gathered(self, arrivals: list[BlockRange]) -> None:
@@ -376,6 +398,7 @@ class Demotion:
                 self._backlog.on_hole()
             if self._order is not None:
                 self._order.on_used(batch.namespace, batch[: len(batch) - postponed].hashes()[::-1])
+            self._report_written(batch)
         if not self._stopped:
             self._start_writes()
 

@@ -9,14 +9,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR
 from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import Returns, TierOrder
 from p2pkv.agent.tiers.write_budget_file import WriteBudgetFile
-from p2pkv.agent.tiers.write_plan import LARGE_TIER_FACTOR
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
 from p2pkv.file_threads import FileThreads, FileWriter
@@ -24,6 +24,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import TierHealth
+from p2pkv.store.base import BlockRange
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_guard import DiskGuard
 from p2pkv.store.disk_reader import DiskReader
@@ -95,6 +96,7 @@ class DiskTier:
         on_clear: Callable[[tuple[str, int]], None],
         on_peer_disks: Callable[[bytes], bytes],
         on_changes: Callable[[], None],
+        on_written: Callable[[BlockRange], None],
     ) -> DiskTier:
         """Open the disk tier's directories, and recover the blocks in them.
 
@@ -132,6 +134,7 @@ class DiskTier:
             quotas=quotas,
             order=order,
             elsewhere=on_peer_disks,
+            on_written=on_written,
         )
         budget_file = None
         if state_dir is not None and demotion.budget.bytes_per_day:

@@ -15,14 +15,14 @@ from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable, group_keys, select_keys
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.prompt_heads import PromptHeads
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.catalog import BlockCatalog
 from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, cold_blocks
-from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.agent.tiers.layouts import Layouts
-from p2pkv.agent.tiers.prompt_heads import PromptHeads
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.fetch.plan import ON_DISK, Source
 from p2pkv.index.chain import Chain
@@ -96,6 +96,7 @@ class LocalBlocks:
         reuse: the history that the write policies of the lower tiers consult.
         on_layouts: callback invoked when the set of KV-cache layouts in the block store has changed.
         on_stored: callback invoked with the index keys of blocks that were added to the arena.
+        on_left_disk: callback invoked with the packed index keys of blocks that the disk tier has lost.
         on_published: callback invoked after the storage tier announced to peers has changed for some blocks.
     """
 
@@ -114,12 +115,13 @@ class LocalBlocks:
         reuse: ReuseHistory | None = None,
         on_layouts: Callable[[], None] = lambda: None,
         on_stored: Callable[[Sequence[int]], None] = lambda keys: None,
+        on_left_disk: Callable[[bytes], None] = lambda keys: None,
         on_published: OnPublished | None = None,
     ) -> None:
         self.store = store
         self.discards = Discards()
         self._quotas = quotas
-        self.heads = PromptHeads(store, prompts or PromptOrder(), quotas, self._kept_below)
+        self.heads = PromptHeads(store, prompts or PromptOrder(), quotas, self._kept_below, time.monotonic)
         self.arena = arena
         self.layouts = Layouts(store, on_layouts, self.publish, tenants)
         self._foreign: set[int] = set()  # the namespaces on disk whose tenants are no longer allowed here
@@ -128,6 +130,7 @@ class LocalBlocks:
         self.shared = shared
         self._reuse = ReuseHistory(index) if reuse is None else reuse
         self._on_stored = on_stored
+        self._on_left_disk = on_left_disk
         self._on_published = on_published
         self._published = array("Q")
         self.pages = PageTable()
@@ -267,9 +270,7 @@ class LocalBlocks:
         """
         if self._quotas:
             for namespace, keys in self._quotas.excess(self.store, self._excess_max).items():
-                self.store.delete_range(namespace, keys)
-                if not self.store.is_retired(namespace):
-                    self.store.quota_evictions += len(keys)
+                self.store.evict_for_quota(namespace, keys)
         changes = self.store.take_changes()
         named: list[tuple[Sequence[int], Sequence[int]]] = (
             [] if changes is None else [(changes.dram, changes.namespaces)]
@@ -285,6 +286,8 @@ class LocalBlocks:
                 added, namespaces = self._without_foreign(added, namespaces)
             if gone:
                 self._advertise_next_tier(self._announced_in(gone, _SAME[each.tier]), below[n:])
+            if gone and each.tier is Tier.SSD:
+                self._on_left_disk(pack_keys(gone))
             if added:
                 self._advertise(self._announced_in(added, _SLOWER[each.tier]), each.tier)
             if namespaces:
@@ -313,7 +316,6 @@ class LocalBlocks:
         """
         self._announce(added, Tier.HBM)
         if gone:
-            self.late_pages.unmark(namespace, removed_hashes)
             in_arena = self.store.present(namespace, removed_hashes)
             with self._head_first(select_keys(gone, in_arena)) as keys:
                 self._announce(keys, Tier.DRAM)

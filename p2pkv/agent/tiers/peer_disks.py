@@ -46,6 +46,10 @@ class PeerDisks:
                 if Tier.SSD in tiers:
                     self._seen.assign(chain.keys[run.start * KEY_BYTES : run.stop * KEY_BYTES], True)
 
+    def expect(self, keys: bytes) -> None:
+        """Take it that the peers that have these blocks in memory also have them on disk, or will write them."""
+        self._seen.assign(keys, True)
+
     def have(self, keys: bytes) -> bytes:
         """Return one flag per index key, which is true if a member of this node's pool has the block on its disk."""
         flags = bytearray(len(keys) // KEY_BYTES)

@@ -1,6 +1,6 @@
 """Has the arena and the disks evict the blocks of retired layouts first, and deletes the oldest of those layouts.
 
-The stores treat such blocks like borrowed ones, which the pool does not move. A mistake can only cause a miss.
+The stores treat such blocks like unneeded copies, which the pool does not move. A mistake can only cause a miss.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from p2pkv._native import Store
-from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.placement.eviction import Eviction
+from p2pkv.agent.placement.retired_weights import RetiredWeights, Weights, can_retire, weights_of
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
-from p2pkv.agent.tiers.retired_weights import RetiredWeights, Weights, can_retire, weights_of
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import log_failure
 from p2pkv.gossip.views import PeerState, layouts_in_use

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.demotion import Demotion, Writers
 from p2pkv.agent.tiers.promotion import CALL_THREADS, SHUTDOWN_TIMEOUT_S, TierTransport
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.agent.tiers.shared_index import SharedAnnouncements
 from p2pkv.agent.tiers.shared_misses import FEATURE as CURRENT
@@ -42,6 +42,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import PAUSE_S, TierHealth
+from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
 from p2pkv.store.shared.blocks import ANNOUNCED_BLOCKS_MAX, SharedListing, SharedStore
 from p2pkv.store.shared.changes import ChangeSignals, ListingSchedule
@@ -181,6 +182,7 @@ class SharedTier:
         prompts: PromptOrder,
         on_changes: Callable[[], None],
         on_clear: Callable[[tuple[str, int]], None],
+        on_batch_written: Callable[[BlockRange], None],
     ) -> None:
         def present(namespace: int, keys: Sequence[bytes]) -> bytes:
             packed = index_keys(namespace, keys)
@@ -265,6 +267,7 @@ class SharedTier:
             exact=False,
             capacity_bytes=self.capacity_bytes,
             order=order,
+            on_written=on_batch_written,
         )
         self.leader: int | None = None
         """The node ID of the shared-storage leader, or None until this node has joined the cell."""

@@ -22,10 +22,10 @@ CONSTANTS: Final = {
         "p2pkv.agent.peers.link_watch": ["UNKNOWN_LINK_BYTES_PER_S"],
         "p2pkv.agent.peers.probes": ["DISK_ESTIMATE", "PAGES_ESTIMATE"],
         "p2pkv.agent.peers.staging": ["PAGES_ESTIMATE"],
+        "p2pkv.agent.placement.write_plan": ["BATCH_BYTES_MAX"],
         "p2pkv.agent.pool.borrow": ["WINDOW_BYTES_MAX"],
         "p2pkv.agent.pool.throughput": ["FIRST_BATCH_BYTES", "BATCH_BYTES_MIN", "SAMPLE_BYTES_MIN"],
         "p2pkv.agent.prefetch.warmup": ["STEP_BYTES_MIN"],
-        "p2pkv.agent.tiers.write_plan": ["BATCH_BYTES_MAX"],
         "p2pkv.agent.tiers.disk": ["BATCH_BYTES_MIN"],
         "p2pkv.agent.tiers.intake": ["BATCH_BYTES_MIN"],
         "p2pkv.fetch.estimates": ["WEIGHT_BYTES", "STREAM_BYTES_PER_S", "AGENT_BYTES_PER_S"],
@@ -45,10 +45,11 @@ FORMER_CONSTANTS: Final = {
         "p2pkv.agent.pool.moves": ["BATCH_BYTES"],
         "p2pkv.agent.prefetch.warmup": ["STEP_BYTES"],
         "p2pkv.agent.tiers.demotion": ["BATCH_BYTES_MAX"],
+        "p2pkv.agent.tiers.write_plan": ["BATCH_BYTES_MAX"],
         "p2pkv.fetch.schedule": ["UNSURE_BYTES", "LONG_BATCH_BYTES"],
     },
 }
-"""Those of release 1.3.0 that have since been moved or replaced."""
+"""Those of earlier releases that have since been moved or replaced."""
 
 
 def program(command: str, token_bytes: int, *, to_scale: bool) -> list[str]:

@@ -16,15 +16,19 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv._native import PageTable
 from p2pkv.agent.peers.link_reads import Traffic
+from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.eviction import LRU
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
 from p2pkv.agent.state import NodeState
-from p2pkv.agent.tiers.eviction import LRU, Eviction
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.agent.tiers.layouts import Layouts
-from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, make_report, rounded
 from p2pkv.bench.harness.trace import Request
@@ -71,13 +75,21 @@ class Node:
         self.layouts = layouts = Layouts(self.store, lambda: None, lambda: None)
         self.namespace = layouts.open(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
         self.state = NodeState()
-        self.eviction = Eviction(self.store, cell.policy, clock=cell.clock)
-        self.intake = Intake(
-            state=self.state, store=self.store, layouts=layouts, quotas=Quotas((), 0, key=""), fetch=self._fetch
+        quotas = Quotas((), 0, key="")
+        self.placement = Placement(
+            self.store,
+            cell.policy,
+            in_pool=pooled,
+            pages=LatePages(PageTable()),
+            lower=LowerTiers(),
+            quotas=quotas,
+            clock=cell.clock,
         )
+        self.eviction = self.placement.eviction
+        self.intake = Intake(state=self.state, store=self.store, layouts=layouts, quotas=quotas, fetch=self._fetch)
         self.pool = PoolMember(
             store=self.store,
-            eviction=self.eviction,
+            placement=self.placement,
             peers=self,
             intake=self.intake,
             order=PromptOrder(),

@@ -364,11 +364,25 @@ void bind_store(nb::module_& m) {
             [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare(space, Keys(keys).views(), true)); },
             "namespace"_a, "keys"_a)
         .def(
-            "spare_owned",
+            "spare_needed",
             [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare(space, Keys(keys).views(), false)); },
             "namespace"_a, "keys"_a)
         .def(
-            "borrow", [](Store& store, uint64_t space, nb::handle keys) { store.borrow(space, Keys(keys).views()); },
+            "add_reasons",
+            [](Store& store, uint64_t space, nb::handle keys, uint8_t reasons) { store.add_reasons(space, Keys(keys).views(), reasons); },
+            "namespace"_a, "keys"_a, "reasons"_a)
+        .def(
+            "remove_reasons",
+            [](Store& store, uint64_t space, nb::handle keys, uint8_t reasons) {
+                store.remove_reasons(space, Keys(keys).views(), reasons);
+            },
+            "namespace"_a, "keys"_a, "reasons"_a)
+        .def("clear_reasons", &Store::clear_reasons, "reasons"_a)
+        .def(
+            "reasons", [](const Store& store, uint64_t space, nb::handle keys) { return pack(store.reasons(space, Keys(keys).views())); },
+            "namespace"_a, "keys"_a)
+        .def(
+            "needed", [](const Store& store, uint64_t space, nb::handle keys) { return pack(store.needed(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
         .def(
             "owned", [](const Store& store, uint64_t space, nb::handle keys) { return pack(store.owned(space, Keys(keys).views())); },
@@ -387,10 +401,10 @@ void bind_store(nb::module_& m) {
             "spare_unevictable",
             [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare_unevictable(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
-        .def("keep_borrowed", &Store::keep_borrowed)
         .def("set_retired", &Store::set_retired, "namespace"_a, "retired"_a)
         .def("is_retired", &Store::is_retired, "namespace"_a)
-        .def("borrowed_bytes", &Store::borrowed_bytes)
+        .def("unneeded_bytes", &Store::unneeded_bytes)
+        .def("evicted_needed_bytes", &Store::evicted_needed_bytes)
         .def(
             "choose", [](Store& store, uint64_t space, nb::handle keys) { return pack(store.choose(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)

@@ -60,7 +60,7 @@ Store::Adopted Store::adopt(int table_fd, uint32_t run, bool keep_directory, dou
         Lru& lru = block->home->size.lru;
         lru.insert(*block);
         const auto queue = static_cast<Queue>(rank >> SlotTable::kQueueShift);
-        if (queue == Queue::borrowed) lru.borrow(*block);
+        if (queue == Queue::borrowed) lru.set_unneeded(*block, kAtPeer);
         if (queue == Queue::chosen) lru.choose(*block);
         to_verify_.push_back(slots_.occupant(*block));
     }

@@ -12,6 +12,10 @@ namespace p2pkv::store {
 
 struct Space;
 
+// The reasons for which a block's copy in this store is not needed. Mirrors agent/placement/copies.py.
+constexpr uint8_t kAtPeer = 1, kInPages = 2, kOnDisk = 4;
+constexpr uint8_t kAllReasons = kAtPeer | kInPages | kOnDisk;
+
 // A block's links in an intrusive list (list.hpp), which needs no allocation and removes a block in O(1).
 struct Links {
     Block* before = nullptr;
@@ -41,13 +45,14 @@ struct Block {
     uint8_t uses = 0;  // since commit, capped at 255
     bool cold : 1 = false;  // close to eviction; see Lru::cool
     bool chosen : 1 = false;  // queued to be evicted first; see Lru::choose
-    bool borrowed : 1 = false;  // a peer keeps this block; see Lru::borrow
+    bool unneeded : 1 = false;  // it has a reason, or its namespace is retired; see Lru::set_unneeded
     bool covered : 1 = false;  // known to be protected; see Protections::covers
     bool deferred : 1 = false;  // protected, and passed over by eviction; see Lru::defer
     bool waived : 1 = false;  // chosen in spite of its protection; see Store::choose
     bool retained : 1 = false;  // exempt from eviction; see Store::retain
     bool fenced : 1 = false;  // the slot must not be reused; see Store::adopt
     bool returned = false;  // its prompt was requested again; see Store::mark_returned
+    uint8_t reasons = 0;  // where else the block is kept
     uint32_t record = 0;  // its record in the slot table, if the store has one
     std::atomic<uint32_t> pins{0};
     char key_data[kKeyBytesMax];

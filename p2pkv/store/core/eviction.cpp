@@ -26,7 +26,7 @@ constexpr size_t kSecondChances = 64;
 // Eviction policies keep a sixteenth of the arena queued for eviction. A slot size with this share queued has a surplus.
 constexpr double kSurplusShare = 3.0 / 32;
 
-bool queued(const Block& block) { return block.chosen || block.borrowed; }
+bool queued(const Block& block) { return block.chosen || block.unneeded; }
 
 // Return whether the policy has queued nearly all evictable blocks of a slot size, as when its model has lost its traffic.
 bool abandoned(const SizeClass& size) { return 8 * size.lru.chosen() >= 7 * (size.lru.size() - size.retained); }
@@ -65,6 +65,7 @@ bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
 
 void Store::evict(Block& block) {
     if (!block.home->retired) ++counters_.evictions;  // the counter shows a lack of memory
+    if (!block.unneeded) evicted_needed_bytes_ += block.length;
     remember_victim(block, oldest_returned_at() < used_at(block));
     unlist(block);
 }
@@ -74,7 +75,7 @@ SizeClass* Store::surplus_donor(const SizeClass& size) const {
     SizeClass* donor = nullptr;
     uint64_t most_bytes = slots_.extent_bytes() - 1;
     for (const auto& other : sizes_) {
-        const size_t blocks = other->lru.chosen() + other->lru.borrowed();
+        const size_t blocks = other->lru.chosen() + other->lru.unneeded();
         if (other.get() == &size || static_cast<double>(blocks) < kSurplusShare * static_cast<double>(other->lru.size())) continue;
         if (blocks * other->slots.slot_bytes <= most_bytes) continue;
         most_bytes = blocks * other->slots.slot_bytes;

@@ -9,9 +9,9 @@
 // An eviction policy can `choose` blocks. They are evicted first, in the order chosen and regardless of later uses, unless
 // they are spared or found to be leased.
 //
-// Borrowed blocks are spare copies of blocks that a peer keeps. They wait in a queue of their own, never turn cold, and are
-// evicted before all others, except for the newest few: the other workers of a replica may be about to read those.
-// The blocks of retired namespaces wait in the same queue.
+// A block is unneeded while it has a reason (block.hpp), or while its namespace is retired. Such blocks wait in a queue of
+// their own, never turn cold, and are evicted before all others, except for the newest few: the other workers of a replica
+// may be about to read those.
 //
 // A protected block is deferred when its turn comes. It waits in a third queue, which `victim` and `search` do not scan, until
 // it is used or spared. Eviction therefore stays O(1) amortized even if every block is protected.
@@ -47,7 +47,7 @@ class Lru {
     }
     // The number of times that a block has entered the hot end.
     uint64_t moves() const { return moves_; }
-    // Move a block to be evicted directly before another, which must not be cold, chosen, borrowed or deferred.
+    // Move a block to be evicted directly before another, which must not be cold, chosen, unneeded or deferred.
     // Both must be in the same segment.
     void move_behind(Block& block, Block& hotter) {
         remove(block);
@@ -59,7 +59,7 @@ class Lru {
     // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
     void insert_coldest(Block& block) { order_.push_front(block); }
     void access(Block& block) {
-        if (!block.chosen && !block.borrowed) return move_to_hot_end(block);
+        if (!block.chosen && !block.unneeded) return move_to_hot_end(block);
         if (table_ != nullptr) table_->note_use(block);
     }
     void spare(Block& block) { move_to_hot_end(block); }
@@ -67,15 +67,16 @@ class Lru {
         clear_marks(block);
         if (first_returned_ == &block) first_returned_ = order_.after(block);
         returned_ -= in_returned_segment(block);
-        (block.borrowed ? borrowed_ : block.deferred ? deferred_ : order_).erase(block);
-        block.borrowed = block.deferred = false;
+        (block.unneeded ? unneeded_ : block.deferred ? deferred_ : order_).erase(block);
+        block.unneeded = block.deferred = false;
+        block.reasons = 0;
     }
     void set_returned(Block& block) {
         remove(block);
         block.returned = true;
         insert(block);
     }
-    static bool in_returned_segment(const Block& block) { return block.returned && !block.borrowed && !block.deferred; }
+    static bool in_returned_segment(const Block& block) { return block.returned && !block.unneeded && !block.deferred; }
     size_t returned() const { return returned_; }
     Block* first_returned() const { return first_returned_; }
     // Return the first of the returned segment's `most` coldest blocks that is not held, or null.
@@ -94,26 +95,36 @@ class Lru {
         note_queued(block, Queue::lru);
     }
     Block* first_deferred() const { return deferred_.front(); }
-    void borrow(Block& block) {
+    // Move a block to the end of the unneeded ones, and replace its reasons. A retired block needs none.
+    void set_unneeded(Block& block, uint8_t reasons) {
         remove(block);
-        block.borrowed = true;
-        borrowed_.push_back(block);
-        note_queued(block, Queue::borrowed);
+        block.unneeded = true;
+        block.reasons = reasons;
+        unneeded_.push_back(block);
+        note_unneeded(block);
     }
-    template <class Wanted>
-    void keep_borrowed(Wanted&& wanted) {
-        for (Block* next = borrowed_.front(); next != nullptr;) {
+    // Remove some of an unneeded block's reasons. It keeps its place while it has others.
+    void remove_reasons(Block& block, uint8_t reasons, bool is_retired) {
+        if ((block.reasons & reasons) == 0) return;
+        block.reasons &= static_cast<uint8_t>(~reasons);
+        if (block.reasons == 0 && !is_retired) return move_to_hot_end(block);
+        note_unneeded(block);
+    }
+    // Call `visit` on each unneeded block, oldest first. It may take that block out of the queue.
+    template <class Visit>
+    void each_unneeded(Visit&& visit) {
+        for (Block* next = unneeded_.front(); next != nullptr;) {
             Block& block = *next;
-            next = borrowed_.after(block);
-            if (wanted(block)) move_to_hot_end(block);
+            next = unneeded_.after(block);
+            visit(block);
         }
     }
-    size_t borrowed() const { return borrowed_.size(); }
-    // The number of borrowed blocks that are evicted before the chosen ones.
-    size_t borrowed_surplus() const { return borrowed_.size() - std::min(borrowed_.size(), size() / kBorrowedKeptOneIn); }
+    size_t unneeded() const { return unneeded_.size(); }
+    // The number of unneeded blocks that are evicted before the chosen ones.
+    size_t unneeded_surplus() const { return unneeded_.size() - std::min(unneeded_.size(), size() / kUnneededKeptOneIn); }
     // Queue a block to be evicted first. Returns true if that made it cold, which `cool` will not report.
     bool choose(Block& block) {
-        if (block.chosen || block.borrowed) return false;
+        if (block.chosen || block.unneeded) return false;
         const bool was_cold = block.cold;
         remove(block);
         order_.insert_after(last_chosen_, block);
@@ -142,22 +153,22 @@ class Lru {
             show(*next);
         }
     }
-    // Return the first block in eviction order that is not held, or null. `held` may defer a block that is not borrowed.
+    // Return the first block in eviction order that is not held, or null. `held` may defer a needed block.
     template <class Held>
     Block* victim(Held&& held) {
-        if (evict_ && (borrowed_surplus() != 0 || chosen_ == 0)) {
+        if (evict_ && (unneeded_surplus() != 0 || chosen_ == 0)) {
             // A full scan that finds nothing is paid for by the short ones after it.
             const bool full = short_scans_ == 0;
             short_scans_ -= !full;
-            if (Block* block = borrowed_victim(held, full ? borrowed_.size() : kBorrowedTried)) return block;
-            if (full) short_scans_ = borrowed_.size() / kBorrowedTried;
+            if (Block* block = unneeded_victim(held, full ? unneeded_.size() : kUnneededTried)) return block;
+            if (full) short_scans_ = unneeded_.size() / kUnneededTried;
         }
         for (size_t n = evict_ ? order_.size() - returned_ : 0; n != 0; --n) {
             Block* block = order_.front();
             if (!held(*block)) return block;
             if (!block->deferred) move_to_hot_end(*block);
         }
-        return evict_ ? borrowed_victim(held, borrowed_.size()) : nullptr;
+        return evict_ ? unneeded_victim(held, unneeded_.size()) : nullptr;
     }
     // Call `wanted` on up to `most` victims in eviction order, until it returns true. Starts at `first`, if given.
     template <class Held, class Wanted>
@@ -165,7 +176,7 @@ class Lru {
         std::vector<Block*> in_use;
         for (Block* block = either(first, coldest()); block != nullptr && !block->deferred && most != 0; block = hotter(*block)) {
             if (held(*block)) {
-                if (!block->borrowed) in_use.push_back(block);
+                if (!block->unneeded) in_use.push_back(block);
             } else {
                 --most;
                 if (wanted(*block)) break;
@@ -174,23 +185,23 @@ class Lru {
         for (Block* block : in_use) move_to_hot_end(*block);
     }
     // Iterate in eviction order, or in reverse. All return null at the end.
-    Block* coldest() const { return either(borrowed_.front(), either(order_.front(), deferred_.front())); }
+    Block* coldest() const { return either(unneeded_.front(), either(order_.front(), deferred_.front())); }
     Block* hotter(const Block& block) const {
         if (Block* next = order_.after(block); next != nullptr || block.deferred) return next;
-        return either(block.borrowed ? order_.front() : nullptr, deferred_.front());
+        return either(block.unneeded ? order_.front() : nullptr, deferred_.front());
     }
-    Block* hottest() const { return either(deferred_.back(), either(order_.back(), borrowed_.back())); }
+    Block* hottest() const { return either(deferred_.back(), either(order_.back(), unneeded_.back())); }
     Block* colder(const Block& block) const {
-        if (Block* next = order_.before(block); next != nullptr || block.borrowed) return next;
-        return either(block.deferred ? order_.back() : nullptr, borrowed_.back());
+        if (Block* next = order_.before(block); next != nullptr || block.unneeded) return next;
+        return either(block.deferred ? order_.back() : nullptr, unneeded_.back());
     }
-    size_t size() const { return order_.size() + borrowed_.size() + deferred_.size(); }
+    size_t size() const { return order_.size() + unneeded_.size() + deferred_.size(); }
     // Whether the chosen blocks and the cold blocks each form a prefix of the list, and the returned blocks a suffix.
     // O(size). For tests.
     bool in_order() const {
         size_t chosen = 0, cold = 0, at = 0;
         for (const Block* block = order_.front(); block != nullptr; block = order_.after(*block), ++at) {
-            if (block->borrowed || block->deferred || (block->chosen && chosen++ != at)) return false;
+            if (block->unneeded || block->reasons != 0 || block->deferred || (block->chosen && chosen++ != at)) return false;
             if (block->cold && cold++ != at) return false;
             if (block->returned != (at + returned_ >= order_.size())) return false;
             if ((block == first_returned_) != (at + returned_ == order_.size())) return false;
@@ -199,17 +210,17 @@ class Lru {
     }
 
   private:
-    static constexpr size_t kBorrowedKeptOneIn = 256;
-    static constexpr size_t kBorrowedTried = 64;  // keeps eviction O(1) while a long prompt is leased
+    static constexpr size_t kUnneededKeptOneIn = 256;
+    static constexpr size_t kUnneededTried = 64;  // keeps eviction O(1) while a long prompt is leased
 
     static Block* either(Block* first, Block* second) { return first != nullptr ? first : second; }
     template <class Held>
-    Block* borrowed_victim(Held& held, size_t most) {
-        for (size_t n = std::min(most, borrowed_.size()); n != 0; --n) {
-            Block* block = borrowed_.front();
+    Block* unneeded_victim(Held& held, size_t most) {
+        for (size_t n = std::min(most, unneeded_.size()); n != 0; --n) {
+            Block* block = unneeded_.front();
             if (!held(*block)) return block;
-            borrowed_.move_to_back(*block);
-            note_queued(*block, Queue::borrowed);
+            unneeded_.move_to_back(*block);
+            note_unneeded(*block);
         }
         return nullptr;
     }
@@ -219,6 +230,12 @@ class Lru {
     }
     void note_queued(const Block& block, Queue queue) {
         if (table_ != nullptr) table_->note_queued(block, queue);
+    }
+    // The slot table has no reasons, and the next run takes its borrowed blocks for copies of peers' blocks.
+    void note_unneeded(const Block& block) {
+        const bool is_borrowed = block.reasons == 0 || (block.reasons & kAtPeer) != 0;
+        const bool is_on_disk = (block.reasons & kOnDisk) != 0;
+        note_queued(block, is_borrowed ? Queue::borrowed : is_on_disk ? Queue::chosen : Queue::lru);
     }
     void clear_marks(Block& block) {
         if (block.chosen) {
@@ -235,7 +252,7 @@ class Lru {
     const bool evict_;
     SlotTable* table_ = nullptr;
     List<&Block::order> order_;
-    List<&Block::order> borrowed_;  // oldest first
+    List<&Block::order> unneeded_;  // oldest first
     List<&Block::order> deferred_;  // oldest first; a block is in one of the three lists
     Block* last_cold_ = nullptr;  // the last block of the cold prefix
     size_t cold_ = 0;

@@ -1,5 +1,6 @@
 // Queries on the eviction order, and the hints with which eviction policies change it.
 #include <algorithm>
+#include <stdexcept>
 #include <unordered_set>
 
 #include "../../index/core/index_key.hpp"
@@ -83,7 +84,7 @@ Store::Room Store::room(uint64_t id) const {
     const Space* space = find(id);
     if (space == nullptr) return {0, 0, 0};
     const SizeClass& size = space->size;
-    return {size.lru.size(), slots_.free_slots(size.slots), size.lru.chosen() + size.lru.borrowed_surplus()};
+    return {size.lru.size(), slots_.free_slots(size.slots), size.lru.chosen() + size.lru.unneeded_surplus()};
 }
 
 Blocks Store::next(uint64_t id, size_t most, bool queued) const {
@@ -145,14 +146,14 @@ bool Store::touch_behind(uint64_t id, KeySpan keys, std::string_view predecessor
     const Space* space = find(id);
     Block* hotter = space == nullptr ? nullptr : find_live(*space, predecessor);
     if (hotter == nullptr || hotter->deferred) return false;
-    const bool queued = hotter->chosen || hotter->borrowed;
+    const bool queued = hotter->chosen || hotter->unneeded;
     if (!queued && (hotter->cold || (table_ != nullptr && table_->ranks_below(*hotter) < keys.size()))) return false;
     std::vector<Block*> blocks = find_all(id, keys);
     if (queued) std::ranges::reverse(blocks);
     for (Block* block : blocks) {
         if (block == nullptr || block == hotter) continue;
         block->used_at.store(now, std::memory_order_relaxed);
-        if (queued || block->chosen || block->borrowed) {
+        if (queued || block->chosen || block->unneeded) {
             space->size.lru.access(*block);
         } else {
             space->size.lru.move_behind(*block, *std::exchange(hotter, block));
@@ -168,7 +169,7 @@ uint64_t Store::lru_moves(uint64_t id) const {
 }
 
 bool Store::choose_locked(Block& block) {
-    if (block.borrowed) return false;
+    if (block.unneeded) return false;
     Lru& lru = block.home->size.lru;
     if (!evictable(block)) {
         lru.spare(block);
@@ -212,20 +213,43 @@ size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps) {
     return queued;
 }
 
-std::vector<uint8_t> Store::spare(uint64_t id, KeySpan keys, bool borrowed_too) {
+std::vector<uint8_t> Store::spare(uint64_t id, KeySpan keys, bool unneeded_too) {
     return visit_backwards(id, keys, [&](Block& block) {
-        if (block.borrowed && !borrowed_too) return false;
-        block.home->size.lru.spare(block);
-        borrow_if_retired(block);
+        if (block.unneeded && !unneeded_too) return false;
+        Lru& lru = block.home->size.lru;
+        if ((block.reasons & kInPages) != 0) {
+            lru.set_unneeded(block, kInPages);
+        } else {
+            lru.spare(block);
+            queue_if_retired(block);
+        }
         return true;
     });
 }
 
-void Store::borrow(uint64_t id, const std::vector<std::string_view>& keys) {
-    visit_backwards(id, keys, [](Block& block) {
-        if (!block.retained) block.home->size.lru.borrow(block);
+void Store::add_reasons(uint64_t id, KeySpan keys, uint8_t reasons) {
+    if (reasons == 0 || (reasons & ~kAllReasons) != 0) throw std::invalid_argument("the reasons are empty or unknown");
+    visit_backwards(id, keys, [&](Block& block) {
+        if (!block.retained) block.home->size.lru.set_unneeded(block, block.reasons | reasons);
         return true;
     });
+}
+
+void Store::remove_reasons(uint64_t id, KeySpan keys, uint8_t reasons) {
+    visit_backwards(id, keys, [&](Block& block) {
+        block.home->size.lru.remove_reasons(block, reasons, block.home->retired);
+        return true;
+    });
+}
+
+void Store::clear_reasons(uint8_t reasons) {
+    const std::lock_guard lock(mutex_);
+    for (const auto& size : sizes_)
+        size->lru.each_unneeded([&](Block& block) { size->lru.remove_reasons(block, reasons, block.home->retired); });
+}
+
+std::vector<uint8_t> Store::reasons(uint64_t id, KeySpan keys) const {
+    return visit_backwards(id, keys, [](const Block& block) { return block.reasons; });
 }
 
 std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_view>& keys, bool retained) {
@@ -234,7 +258,7 @@ std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_vi
         if (retained && !block.retained) size.lru.spare(block);
         size.retained = size.retained + retained - block.retained;
         block.retained = retained;
-        borrow_if_retired(block);
+        queue_if_retired(block);
         return true;
     });
 }
@@ -256,13 +280,14 @@ std::vector<uint8_t> Store::reused(uint64_t id, const std::vector<std::string_vi
     });
 }
 
-std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_view>& keys) const {
-    return visit_backwards(id, keys, [](const Block& block) { return !block.borrowed; });
+std::vector<uint8_t> Store::needed(uint64_t id, const std::vector<std::string_view>& keys) const {
+    return visit_backwards(id, keys, [](const Block& block) { return !block.unneeded; });
 }
 
-void Store::keep_borrowed() {
-    const std::lock_guard lock(mutex_);
-    for (const auto& size : sizes_) size->lru.keep_borrowed([](const Block& block) { return !block.home->retired; });
+std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_view>& keys) const {
+    return visit_backwards(id, keys, [](const Block& block) {
+        return !block.unneeded || (block.reasons == kInPages && !block.home->retired);
+    });
 }
 
 bool Store::set_retired(uint64_t id, bool retired) {
@@ -289,17 +314,22 @@ size_t Store::retired_blocks(const SizeClass& size) const {
     size_t blocks = 0;
     for (const Space* space : retired_spaces_)
         if (&space->size == &size) blocks += space->listed.size();
-    return std::min(blocks, size.lru.borrowed_surplus());  // retained ones are not borrowed
+    return std::min(blocks, size.lru.unneeded_surplus());  // retained ones are needed
 }
 
-void Store::borrow_if_retired(Block& block) {
-    if (block.home->retired && !block.retained) block.home->size.lru.borrow(block);
+void Store::queue_if_retired(Block& block) {
+    if (block.home->retired && !block.retained) block.home->size.lru.set_unneeded(block, block.reasons);
 }
 
-uint64_t Store::borrowed_bytes() const {
+uint64_t Store::evicted_needed_bytes() const {
+    const std::lock_guard lock(mutex_);
+    return evicted_needed_bytes_;
+}
+
+uint64_t Store::unneeded_bytes() const {
     uint64_t bytes = 0;
     const std::lock_guard lock(mutex_);
-    for (const auto& size : sizes_) bytes += size->lru.borrowed() * size->slots.slot_bytes;
+    for (const auto& size : sizes_) bytes += size->lru.unneeded() * size->slots.slot_bytes;
     return bytes;
 }
 

@@ -67,7 +67,7 @@ std::string Store::record_gone(uint64_t space, std::string_view key) {
 std::string Store::mark_returned(uint64_t space, KeySpan keys, double now) {
     std::string out;
     visit_backwards(space, keys, [&](Block& block) {
-        if (block.returned || block.borrowed) return false;
+        if (block.returned || block.unneeded) return false;
         set_returned(block, now);
         Record record{};
         set_identity(record, Kind::returned, space, block.key());

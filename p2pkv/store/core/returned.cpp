@@ -39,7 +39,7 @@ void Store::set_returned(Block& block, double now) {
 // Return the next victim of a slot size, given the coldest evictable block that has not returned. Both may be null.
 Block* Store::victim_or_returned(SizeClass& size, Block* victim, bool are_exempt) {
     if (size.lru.returned() == 0) return victim;
-    if (victim != nullptr && (victim->borrowed || are_exempt)) return victim;
+    if (victim != nullptr && (victim->unneeded || are_exempt)) return victim;
     const size_t most = victim == nullptr ? size.lru.returned() : kReturnedTried;
     Block* returned = size.lru.returned_victim([this](const Block& block) { return !evictable(block); }, most);
     if (returned == nullptr) return victim;
@@ -88,7 +88,7 @@ Blocks Store::merge_victims(const Space& space, const Candidates& others, const 
 
 void Store::remember_victim(const Block& block, bool spares_older) {
     using Victim = ReturnedShare::Victim;
-    if (!returned_share_.enabled() || block.borrowed) return;
+    if (!returned_share_.enabled() || block.unneeded) return;
     const Victim victim = block.returned ? Victim::returned : spares_older ? Victim::displaced : Victim::oldest;
     const uint64_t key = index::index_key(block.space_id, block.key());
     returned_share_.on_selected(key, block.home->size.slots.slot_bytes, used_at(block), victim);

@@ -172,7 +172,7 @@ bool Store::commit_move(Block& from, Block& to) {
     unlist_quietly(from);
     to.home->blocks.insert(to);
     list(to, from.checksum, from.used_at.load(kRelaxed));
-    if (next_returned != nullptr && !to.borrowed) lru.move_behind(to, *next_returned);  // keeps its prompt in order
+    if (next_returned != nullptr && !to.unneeded) lru.move_behind(to, *next_returned);  // keeps its prompt in order
     return true;
 }
 
@@ -190,7 +190,7 @@ void Store::list(Block& block, const Digest& checksum, double used_at) {
     update_record(block);
     add_to_directory(block);
     live_bytes_ += block.length;
-    borrow_if_retired(block);
+    queue_if_retired(block);
 }
 
 void Store::add_to_directory(Block& block) {
@@ -501,7 +501,7 @@ bool Store::take_direct_read(Block& block, double now) {
 // Unlist a live block and free its slot, now or when the last lease on it ends.
 void Store::unlist(Block& block) {
     events_.add(index::index_key(block.space_id, block.key()), Tier::gone, block.space_id);
-    if (!block.borrowed) returned_share_.on_removed(block.home->size.slots.slot_bytes);
+    if (!block.unneeded) returned_share_.on_removed(block.home->size.slots.slot_bytes);
     unlist_quietly(block);
 }
 

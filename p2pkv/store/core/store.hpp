@@ -197,12 +197,12 @@ class Store {
 
     // ---- hints from eviction policies, which only change the eviction order.
 
-    // Block counts of one slot size: stored blocks, free slots, and victims queued by `choose` or `borrow`.
+    // Block counts of one slot size: stored blocks, free slots, and victims that are chosen or unneeded.
     struct Room {
         uint64_t live, free, chosen;
     };
     Room room(uint64_t space) const;
-    // Return the next victims of this slot size. Those queued by `choose` or `borrow` are included only if `queued`.
+    // Return the next victims of this slot size. Those that are chosen or unneeded are included only if `queued`.
     Blocks next(uint64_t space, size_t most, bool queued) const;
     // Return up to `most` evictable blocks of a namespace: those near the cold end in eviction order, then the oldest.
     // Retained blocks that the scan passes move to the hot end. Protected blocks are left out.
@@ -215,17 +215,25 @@ class Store {
     using Keeps = std::function<std::vector<uint8_t>(std::span<const uint64_t>)>;
     size_t choose_next(uint64_t space, size_t most, const Keeps& keeps);
     // Move blocks to the most recently used end, in reverse order. Returns one byte per key: 1 if moved.
-    std::vector<uint8_t> spare(uint64_t space, KeySpan keys, bool borrowed_too);
-    // Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first, in reverse key order.
-    void borrow(uint64_t space, const std::vector<std::string_view>& keys);
-    // Return one byte per key: 1 if the block is stored and not borrowed.
+    // With `unneeded_too`, they lose all reasons but kInPages. A block with that one moves within the unneeded blocks.
+    std::vector<uint8_t> spare(uint64_t space, KeySpan keys, bool unneeded_too);
+    // Record where else blocks are kept, unless they are retained. They are then evicted first, in reverse key order.
+    void add_reasons(uint64_t space, KeySpan keys, uint8_t reasons);
+    // Remove reasons from some blocks, or from all. A block that loses its last one becomes the most recently used.
+    void remove_reasons(uint64_t space, KeySpan keys, uint8_t reasons);
+    void clear_reasons(uint8_t reasons);
+    // Return each key's reasons, or 0 if its block is not stored.
+    std::vector<uint8_t> reasons(uint64_t space, KeySpan keys) const;
+    // Return one byte per key: 1 if the block is stored, has no reason, and is not retired.
+    std::vector<uint8_t> needed(uint64_t space, const std::vector<std::string_view>& keys) const;
+    // Return the same, with 1 also for the blocks whose only reason is kInPages. This node keeps those in memory too.
     std::vector<uint8_t> owned(uint64_t space, const std::vector<std::string_view>& keys) const;
     // Return one byte per key: 1 if the block was read since it was stored. Applies pending direct reads first.
     std::vector<uint8_t> reused(uint64_t space, const std::vector<std::string_view>& keys, double now);
-    uint64_t borrowed_bytes() const;
-    // Treat all borrowed blocks as recently used blocks of this store, unless their namespace is retired.
-    void keep_borrowed();
-    // Set whether no engine can use a namespace's blocks. If so, new and spared ones are borrowed, unless retained.
+    uint64_t unneeded_bytes() const;
+    // Return the size of the blocks that were needed when they were evicted.
+    uint64_t evicted_needed_bytes() const;
+    // Set whether no engine can use a namespace's blocks. If so, new and spared ones are unneeded, unless retained.
     // Returns whether the setting changed. The caller must then `spare` the stored blocks, which it can do in steps.
     bool set_retired(uint64_t space, bool retired);
     bool is_retired(uint64_t space) const;
@@ -240,7 +248,7 @@ class Store {
     // ---- protection (protections.cpp)
 
     // For `ttl_s`, evict the blocks with these index keys only if nothing else makes room. This includes blocks that are
-    // stored later, but not borrowed ones. Returns the number of leading keys that the table had room for.
+    // stored later, but not unneeded ones. Returns the number of leading keys that the table had room for.
     size_t protect(std::span<const uint64_t> keys, double ttl_s, double now);
     // Return up to `most` of the protected blocks that `evictable_range` has left out, in eviction order.
     BlockRange deferred_range(uint64_t space, size_t most) const;
@@ -319,7 +327,7 @@ class Store {
 
     Space* find(uint64_t space) const;
     size_t retired_blocks(const SizeClass& size) const;
-    static void borrow_if_retired(Block& block);
+    static void queue_if_retired(Block& block);
     Block* find_live(const Space& space, std::string_view key) const;
     Block* at_place(std::string_view place) const;
     // Return each key's live block, or null.
@@ -392,7 +400,7 @@ class Store {
 
     // ---- protection
     bool is_protected(Block& block) const {
-        return !protections_.empty() && !ignore_protections_ && !block.borrowed && !block.waived && protections_.covers(block);
+        return !protections_.empty() && !ignore_protections_ && !block.unneeded && !block.waived && protections_.covers(block);
     }
     // Whether a block is moved instead of evicted when another slot size takes its extent.
     bool must_move(Block& block) const {
@@ -450,6 +458,7 @@ class Store {
     ReturnedShare returned_share_;
     Counters counters_{};
     uint64_t live_bytes_ = 0;
+    uint64_t evicted_needed_bytes_ = 0;
     uint64_t pinned_bytes_ = 0;
     uint64_t quarantine_bytes_ = 0;
     uint64_t writing_ = 0;

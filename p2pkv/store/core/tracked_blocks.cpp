@@ -189,11 +189,11 @@ void TrackedBlocks::sweep_victims() {
     victims_.pop_front();
     std::vector<std::string_view> hashes;
     for (const auto& [key, entry] : oldest.blocks) hashes.push_back(entry->hash.view());
-    const std::vector<uint8_t> owned = store_.owned(oldest.space, hashes);
+    const std::vector<uint8_t> needed = store_.needed(oldest.space, hashes);
     Victims left{oldest.space, {}};
-    for (size_t i = 0; i < owned.size(); ++i) {
+    for (size_t i = 0; i < needed.size(); ++i) {
         const auto [key, entry] = oldest.blocks[i];
-        entry->listed = !entry->kept && (owned[i] || entry->rejected);
+        entry->listed = !entry->kept && (needed[i] || entry->rejected);
         if (entry->listed) left.blocks.emplace_back(key, entry);
         erase_if_unused(key, *entry);
     }
@@ -204,7 +204,7 @@ bool TrackedBlocks::is_queued(uint64_t key) const {
     const Entry* entry = find(key);
     if (entry == nullptr || entry->kept) return false;
     // The missing blocks of earlier prompts may never come, and would hide the real victims.
-    return entry->rejected ? entry->arrival == latest_ : store_.owned(entry->space, {entry->hash.view()})[0] != 0;
+    return entry->rejected ? entry->arrival == latest_ : store_.needed(entry->space, {entry->hash.view()})[0] != 0;
 }
 
 std::vector<uint8_t> TrackedBlocks::keeps(IndexKeys keys) const {

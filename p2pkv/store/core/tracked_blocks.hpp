@@ -42,7 +42,7 @@ class TrackedBlocks {
     // Return one byte per key: 1 if the block is kept.
     std::vector<uint8_t> keeps(IndexKeys keys) const;
     bool is_rejected(uint64_t key) const;
-    // Return whether a victim of the policy is still owned by the store, or has yet to arrive.
+    // Return whether a victim of the policy is still needed in the store, or has yet to arrive.
     bool is_queued(uint64_t key) const;
     // Return the hashes of kept or queued blocks and set their namespace, or return nothing unless all are known in one.
     std::vector<std::string_view> hashes(IndexKeys keys, uint64_t* space) const;

@@ -1,7 +1,7 @@
 """The part of the ``reuse`` and ``lru`` policies that lets nodes share their memory as one pool.
 
-A node *owns* a block that it stores and has not marked as *borrowed*. A *value* is a block's expected number of reuses
-per second, and a node's *price* is the value of the blocks that it would evict next.
+A stored block is *needed* unless it is known to be kept elsewhere, or is retired. A *value* is a block's expected
+number of reuses per second, and a node's *price* is the value of the blocks that it would evict next.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.dram import BORROWED_KEPT_ONE_IN, DramStore
+from p2pkv.store.dram import UNNEEDED_KEPT_ONE_IN, DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS, EvictionAdvisor, Room
 from p2pkv.store.eviction.checkpoints import CheckpointTable
 from p2pkv.store.eviction.policy import Key
@@ -35,8 +35,6 @@ SPARE_CHECKED_MAX: Final = 2 * STORE_BATCH_BLOCKS
 """Number of spare blocks up to which their count is exact in an arena with several slot sizes."""
 FORGET_STEP_BLOCKS: Final = 16_384
 """Number of retired blocks that the policy forgets in one step."""
-
-_NOT: Final = bytes([1]) + bytes(255)
 
 
 class Victim(NamedTuple):
@@ -146,30 +144,30 @@ class PooledAdvisor(EvictionAdvisor):
         return room.free - self._tracked.expected - blocks >= FREE_FRACTION * room.capacity
 
     def spare_blocks(self, room: Room) -> int:
-        """Return how many more blocks fit if only borrowed blocks are evicted."""
-        kept = room.live // BORROWED_KEPT_ONE_IN
-        spare = min(room.queued, self._store.borrowed_bytes() // room.slot_bytes - kept)
+        """Return how many more blocks fit if no needed block is evicted."""
+        kept = room.live // UNNEEDED_KEPT_ONE_IN
+        spare = min(room.queued, self._store.unneeded_bytes() // room.slot_bytes - kept)
         has_other_sizes = self._dram.stats().blocks_live > room.live
         if spare > 0 and has_other_sizes:
-            # The borrowed bytes include other sizes, but the store evicts this size's queued last copies before those.
+            # The unneeded bytes include other sizes, but the store evicts this size's queued last copies before those.
             checked = kept + min(spare, SPARE_CHECKED_MAX)
-            borrowed = self._count_borrowed(room.namespace, checked)
-            if borrowed < checked:
-                spare = borrowed - kept
+            unneeded = self._count_unneeded(room.namespace, checked)
+            if unneeded < checked:
+                spare = unneeded - kept
         return room.free + max(0, spare)
 
-    def _count_borrowed(self, namespace: int, most: int) -> int:
-        """Count up to ``most`` borrowed blocks of a namespace's slot size. They come first in the eviction order."""
+    def _count_unneeded(self, namespace: int, most: int) -> int:
+        """Count up to ``most`` unneeded blocks of a namespace's slot size. They come first in the eviction order."""
 
-        def is_owned(place: bytes) -> bool:
+        def is_needed(place: bytes) -> bool:
             block_namespace = int.from_bytes(place[:8], "little")
-            return 1 in self._store.owned(block_namespace, [place[8:]])
+            return 1 in self._store.needed(block_namespace, [place[8:]])
 
         _, places = self._store.next(namespace, most, True)
-        return bisect_left(places, True, key=is_owned)
+        return bisect_left(places, True, key=is_needed)
 
     def shortage(self, room: Room) -> int:
-        """Return how many owned blocks must go for the expected ones and the reserve. A surplus is negative."""
+        """Return how many needed blocks must go for the expected ones and the reserve. A surplus is negative."""
         return self._incoming(room) + int(self.reserve * room.capacity) - self.spare_blocks(room)
 
     def demand(self, room: Room) -> int:
@@ -239,9 +237,3 @@ class PooledAdvisor(EvictionAdvisor):
         """Give up the blocks of a prompt from position ``first``, because another node now keeps them."""
         self._leaves.release(chain.keys, first, self._advance(now))
         self._tracked.forget(chain.unpacked[first:])
-
-    def borrow(self, chain: Chain) -> None:
-        """Mark blocks as copies of a peer's blocks, except those that the policy keeps."""
-        kept = self.tracks(chain)
-        spare = list(compress(chain.hashes, kept.translate(_NOT))) if 1 in kept else chain.hashes
-        self._store.borrow(chain.namespace, spare)

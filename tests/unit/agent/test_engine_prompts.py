@@ -2,12 +2,13 @@
 
 import asyncio
 import random
+import time
 
 import pytest
 
 from p2pkv.agent.engine import prompts as prompts_module
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
-from p2pkv.agent.tiers.prompt_heads import PromptHeads
+from p2pkv.agent.placement.prompt_heads import PromptHeads
 from p2pkv.connectors import store as store_module
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
@@ -28,7 +29,7 @@ class Node:
         self.advisor = PooledAdvisor(self.store, self.namespace)
         listeners = PromptListeners(self._on_lookup, lambda batch: self.advisor.extend(batch, self.now))
         self.prompts = EnginePrompts(order := PromptOrder(), listeners)
-        self.heads = PromptHeads(self.store, order, None, lambda prompt: False)
+        self.heads = PromptHeads(self.store, order, None, lambda prompt: False, time.monotonic)
 
     def store_batch(self, keys: list[bytes], before: list[bytes]) -> None:
         batch = self.prompts.of_store(Store(self.namespace, keys, 0, [], 0, before))

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from p2pkv.agent.placement.copies import Reason
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.store_replay import StoreReplay
 from p2pkv.index.chain import Chain
@@ -68,7 +69,7 @@ def test_chosen_blocks_are_evicted_first_despite_use(small: SmallStore) -> None:
 def test_spared_blocks_are_evicted_last_tail_first(small: SmallStore) -> None:
     small.put(old := keys_of("old", 10))
     small.core.choose(small.namespace, old[:2])
-    assert small.core.spare_owned(small.namespace, [*old[:4], b"not here"]) == b"\1\1\1\1\0"
+    assert small.core.spare_needed(small.namespace, [*old[:4], b"not here"]) == b"\1\1\1\1\0"
     _, places = small.core.next(small.namespace, 100)
     assert places == small.places([*old[4:], *old[3::-1]])
 
@@ -88,7 +89,7 @@ def test_chosen_blocks_are_reported_for_demotion_once(small: SmallStore) -> None
     assert small.core.cool_ranges(0.3)[0].hashes() == old[:3]
     small.core.choose(small.namespace, [old[9], old[1], old[8]])
     assert small.core.cool_ranges(0.5)[0].hashes() == [old[9], old[8]]
-    small.core.spare_owned(small.namespace, [old[9]])
+    small.core.spare_needed(small.namespace, [old[9]])
     small.core.choose(small.namespace, [old[9], old[7]])
     small.store.delete(small.namespace, old[7])
     assert small.core.cool_ranges(0.5)[0].hashes() == [old[9]]
@@ -103,7 +104,7 @@ def test_hints_never_share_a_slot(layout: Callable[..., Layout]) -> None:
 
         def reserve(self, namespace: int, key: bytes, now: float) -> Any:
             keys, core = self.random.choices(KEY, k=4), self.core
-            self.random.choice([core.choose, core.spare_owned, lambda *_: core.cool_ranges(0.4)])(namespace, keys)
+            self.random.choice([core.choose, core.spare_needed, lambda *_: core.cool_ranges(0.4)])(namespace, keys)
             return super().reserve(namespace, key, now)
 
     for seed in range(3):
@@ -231,7 +232,7 @@ def test_kv_groups_of_different_sizes_keep_a_prompt_equally_long(layout: Callabl
 def test_borrowed_blocks_are_evicted_first_and_never_demoted(layout: Callable[..., Layout]) -> None:
     small = SmallStore(layout)
     small.put(keys := keys_of("old", 10))
-    small.core.borrow(small.namespace, keys[7:])
+    small.core.add_reasons(small.namespace, keys[7:], Reason.PEER)
     assert small.core.owned(small.namespace, keys) == b"\1" * 7 + bytes(3)
     assert set(small.core.cool_ranges(1.0)[0].hashes()) == set(keys[:7])
     small.put(keys_of("new", 2))

@@ -18,6 +18,7 @@ import pytest
 import xxhash
 
 from p2pkv import _native, fence
+from p2pkv.agent.placement.copies import Reason
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import Reservation
 from p2pkv.store.slot_table import FILES, SETTLE_S, UnreadableTable
@@ -77,7 +78,7 @@ def write_sample(kept: Kept) -> None:
     lease(kept, 1)
     kept.store.release(lease(kept, 0), 1.0)
     kept.store.core.choose(SPACE, [key(number) for number in (5, 4)])
-    kept.store.core.borrow(SPACE, [key(6)])
+    kept.store.core.add_reasons(SPACE, [key(6)], Reason.PEER)
     kept.store.delete(SPACE, key(7))
     assert in_directory(directory_reader(kept), 2)
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.demotion import Demotion
-from p2pkv.agent.tiers.late_pages import LatePages
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.file_threads import FileThreads
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder

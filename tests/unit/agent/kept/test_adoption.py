@@ -258,7 +258,7 @@ async def serve_hybrid(node, keys):
 
 
 def checkpoints(node):
-    return [each.anchor.hashes[0] for each in node.plane.tiers.eviction.pool_advisor.checkpoints if each.windows]
+    return [each.anchor.hashes[0] for each in node.plane.placement.eviction.pool_advisor.checkpoints if each.windows]
 
 
 async def test_adopted_checkpoints_stay_as_long_as_their_prompt(kept):
@@ -268,11 +268,11 @@ async def test_adopted_checkpoints_stay_as_long_as_their_prompt(kept):
     for _ in range(2):
         await node.stop()
         node = await kept()
-    await until(lambda: node.plane.tiers.eviction.pool_advisor)
+    await until(lambda: node.plane.placement.eviction.pool_advisor)
     assert checkpoints(node) == keys[-2:]
     for _ in range(20):
         await node.put(ARENA_BLOCKS // 16)
-        node.plane.tiers.eviction.on_lookup(Chain.of(BLUE.namespace, keys))
+        node.plane.placement.eviction.on_lookup(Chain.of(BLUE.namespace, keys))
     assert (node.has(keys), node.has(keys, STATE)) == (12, 2)
 
 
@@ -282,4 +282,4 @@ async def test_checkpoint_of_a_request_during_the_adoption_is_recorded(kept, mon
     with monkeypatch.context() as patch:
         patch.setattr("p2pkv.agent.kept.checkpoints.STEP_CHECKPOINTS", 0)
         await serve_hybrid(node := await kept(), [b"new" * 8])
-    await until(lambda: not node.plane.tiers.eviction.restoring and checkpoints(node) == [b"old" * 8, b"new" * 8])
+    await until(lambda: not node.plane.placement.eviction.restoring and checkpoints(node) == [b"old" * 8, b"new" * 8])

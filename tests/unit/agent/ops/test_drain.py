@@ -15,9 +15,9 @@ from p2pkv.agent.ops import drain_offers, drain_order
 from p2pkv.agent.ops.drain import Drain
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
+from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.state import NodeState
-from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.errors import Busy
 from p2pkv.fetch.plan import IN_PAGES, Source
 from p2pkv.index.chain import Chain

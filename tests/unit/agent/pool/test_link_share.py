@@ -47,7 +47,7 @@ class Rack(Cell):
             node.intake._fetch = partial(self._transfer, node.intake._fetch)
             node.pool = PoolMember(
                 store=node.store,
-                eviction=node.eviction,
+                placement=node.placement,
                 peers=node,
                 intake=node.intake,
                 order=PromptOrder(),

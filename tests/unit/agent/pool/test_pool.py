@@ -12,13 +12,14 @@ import msgspec
 import pytest
 
 from p2pkv._native import LeafPolicy
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.hot import HotPrefixes
+from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
-from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
 from p2pkv.agent.pool.peers import LATE_LOAD_S, NetworkPeers
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
@@ -217,7 +218,7 @@ def node_with_borrowed(*parts: list[bytes]) -> Node:
     node.put(hashes(prompt(1, BLOCKS - sum(map(len, parts)))))
     for part in parts:
         node.put(part)
-        node.store.core.borrow(node.namespace, part)
+        node.store.core.add_reasons(node.namespace, part, Reason.PEER)
     return node
 
 
@@ -316,7 +317,7 @@ async def test_save_of_a_hit_in_the_engine_waits_for_the_homes_answer(monkeypatc
     cell, blocks = await full_cell(2), hashes(prompt(1, 40))
     await cell.serve(Request(2.0, prompt(1, 30)), 0)
     reader = cell.nodes[1]
-    reader.pool.borrower.on_lookup(Chain.of(reader.namespace, blocks))
+    reader.pool.borrower.place(Chain.of(reader.namespace, blocks))
     assert await reader.pool.borrower.not_at_home(reader.namespace, blocks) == blocks[30:]
     await cell.settle()
 

@@ -19,7 +19,7 @@ async def prefill(cell, layouts, prompt):
     """Look up a prompt on the first node, and store it within a second."""
     node = cell.nodes[0]
     chains = [Chain.of(layout.namespace, hashes_of(layout, prompt, TOKENS)) for layout in layouts]
-    record(node.pool.forwarder._order, layouts, prompt, TOKENS)
+    record(node.pool.forwarder._rules._order, layouts, prompt, TOKENS)
     for chain in chains:
         node.pool.on_lookup(chain)
     await cell.settle()
@@ -53,4 +53,4 @@ def test_forwarded_blocks_are_usable_prefixes_whose_order_the_peer_knows(shape):
     moved = {(namespace, key) for namespace, key in blocks if 1 in peer.store.present(namespace, [key])}
     usable_prompts = sum(hit_tokens(layouts, prompt, TOKENS, moved) for prompt in range(PROMPTS)) / TOKENS
     assert usable_prompts >= 0.85 * len(moved) / prompt_blocks >= 4
-    assert all(Chain.of(namespace, [key]).unpacked[0] in peer.pool.forwarder._order for namespace, key in moved)
+    assert all(Chain.of(namespace, [key]).unpacked[0] in peer.pool.forwarder._rules._order for namespace, key in moved)

@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.prefetch.hot_keys import FEATURE
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.intake import BATCH_BYTES_MIN, Intake
 from p2pkv.agent.tiers.layouts import Layouts
-from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy
 from p2pkv.store.base import Reservation
 from p2pkv.types import Layout

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv._native import PageTable
+from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysClient, HotKeysServer, rank
-from p2pkv.agent.tiers.late_pages import LatePages
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.gossip.net.link import error_from_peer, peer_error
 from p2pkv.index.chain import Chain

@@ -11,11 +11,11 @@ import pytest
 
 from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers import demotion as demotion_module
 from p2pkv.agent.tiers.demotion import Demotion, cold_blocks
-from p2pkv.agent.tiers.late_pages import LatePages
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex

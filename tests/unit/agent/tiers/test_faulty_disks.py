@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 import xxhash
 
+from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.tiers import disk_index
 from p2pkv.agent.tiers.demotion import THREADS
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.disk_index import DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS
-from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import ConfigError
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store import disk as disk_module

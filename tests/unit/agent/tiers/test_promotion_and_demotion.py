@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers import promotion
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.promotion import TierTransport
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena

@@ -7,10 +7,11 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.write_budget import DAY_S
 from p2pkv.agent.tiers.demotion import Demotion, Writers, cold_blocks
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
-from p2pkv.agent.tiers.write_budget import DAY_S
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
@@ -181,7 +182,7 @@ async def test_borrower_leaves_new_blocks_to_the_home(make_node):
     node.demotion.suspended = True
     node.request("older")
     node.request("a")
-    node.store.core.borrow(BASE.namespace, hashes_of(BASE, "a", TOKENS)[:40])
+    node.store.core.add_reasons(BASE.namespace, hashes_of(BASE, "a", TOKENS)[:40], Reason.PEER)
     node.demotion.resume()
     await node.write()
     assert node.written() == set(blocks_of([BASE], "older", TOKENS))
@@ -193,7 +194,7 @@ async def test_write_through_does_not_copy_a_borrowed_beginning(make_node):
     node.demotion.suspended = True
     node.request("a")
     node.demotion.cancel(BASE.namespace, hashes[:40])  # as if they had been fetched
-    node.store.core.borrow(BASE.namespace, hashes)
+    node.store.core.add_reasons(BASE.namespace, hashes, Reason.PEER)
     node.demotion.resume()
     await node.write()
     assert set(node.disk.keys(BASE.namespace)) == set(hashes[40:])

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.tier_order import Returns, TierOrder
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2pkv.agent.tiers.write_budget import DAY_S, DayUse, WriteBudget
+from p2pkv.agent.placement.write_budget import DAY_S, DayUse, WriteBudget
+from p2pkv.agent.placement.write_shares import Share
 from p2pkv.agent.tiers.write_budget_file import FILE, WriteBudgetFile
-from p2pkv.agent.tiers.write_shares import Share
 from tests.cluster.agents import eventually
 
 

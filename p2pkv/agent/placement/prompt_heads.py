@@ -12,11 +12,10 @@ A prompt can still lose its beginning in these cases:
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.key_map import KeyMap
@@ -40,13 +39,19 @@ class PromptHeads:
     """
 
     def __init__(
-        self, store: DramStore, order: PromptOrder, quotas: Quotas | None, kept_below: Callable[[Chain], bool]
+        self,
+        store: DramStore,
+        order: PromptOrder,
+        quotas: Quotas | None,
+        kept_below: Callable[[Chain], bool],
+        clock: Callable[[], float],
     ) -> None:
         self._store = store
         self._capacity_bytes = store.stats().capacity_bytes
         self._order = order
         self._quotas = quotas
         self._kept_below = kept_below
+        self._clock = clock
 
     def storable(self, batch: StoreBatch) -> int:
         """Return how many blocks of a batch may be stored: those that fit beside the earlier ones.
@@ -57,7 +62,7 @@ class PromptHeads:
         most = self._blocks_max(head.namespace)
         if batch.start + count <= most or not self._order.was_looked_up(head) or self._kept_below(head):
             return count
-        earlier = self._store.core.owned(head.namespace, batch.whole().hashes[: batch.start])
+        earlier = self._store.core.needed(head.namespace, batch.whole().hashes[: batch.start])
         return max(0, min(count, most - earlier.count(1)))
 
     def protect_batch(self, batch: StoreBatch, stored: int = 0) -> None:
@@ -75,7 +80,7 @@ class PromptHeads:
             is_recent = core.lru_moves(namespace) - prompt.marked_at <= STALE_FRACTION * room
             # Reading a prompt in parts leaves its first block as the coldest.
             in_order = is_recent and 1 not in self._store.lookup_range(namespace, [batch.previous]).used()
-            if in_order and core.touch_behind(namespace, blocks.hashes, batch.previous, time.monotonic()):
+            if in_order and core.touch_behind(namespace, blocks.hashes, batch.previous, self._clock()):
                 return
         self.protect(prompt.joined(), batch.start, batch.start + len(blocks))
         prompt.marked_at = core.lru_moves(namespace)
@@ -87,12 +92,12 @@ class PromptHeads:
             if self._kept_below(prompt):  # it must leave memory in the order of writing, or it loses unwritten blocks
                 hashes = hashes[start:]
             else:  # the policy has run out of other victims, and has queued some of these
-                core.spare_owned(namespace, hashes)
-        self._store.touch(namespace, hashes, time.monotonic())
+                core.spare_needed(namespace, hashes)
+        self._store.touch(namespace, hashes, self._clock())
 
     def protect_all(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Mark new blocks of several prompts as used. A quota evicts in LRU order, so it needs their heads marked."""
-        self._store.touch(namespace, hashes, time.monotonic())
+        self._store.touch(namespace, hashes, self._clock())
         longer_than = self._blocks_max(namespace) if self._quota_bytes(namespace) is None else 0
         for prompt in self._prompts_of(namespace, hashes, longer_than):
             self.protect(prompt, len(prompt), len(prompt))
@@ -128,7 +133,7 @@ class PromptHeads:
 
     def _surplus(self, prompt: Chain, new: set[bytes]) -> set[bytes]:
         """Return the new blocks that do not fit beside the stored and new blocks before them."""
-        stored = Ranges.where(self._store.core.owned(prompt.namespace, prompt.hashes))
+        stored = Ranges.where(self._store.core.needed(prompt.namespace, prompt.hashes))
         wanted = stored | Ranges.where(bytes(map(new.__contains__, prompt.hashes)))
         return set((wanted[self._blocks_max(prompt.namespace) :] - stored).pick(prompt.hashes))
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.agent.hbm.shortage import HOLD_S, MemoryShortage, Totals
+from p2pkv.agent.placement.shortage import HOLD_S, MemoryShortage, Totals
 from p2pkv.index.chain import Chain
 from p2pkv.types import Layout
 

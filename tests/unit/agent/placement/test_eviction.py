@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from p2pkv.agent.tiers import eviction
-from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.placement import eviction
+from p2pkv.agent.placement.eviction import Eviction
 from p2pkv.errors import ConfigError
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.lru import Lru

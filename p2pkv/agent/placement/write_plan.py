@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from p2pkv.agent.tiers.quotas import Quotas
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
-from p2pkv.agent.tiers.write_shares import Share
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.write_shares import Share
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_map import RecentKeys

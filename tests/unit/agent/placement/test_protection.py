@@ -3,12 +3,14 @@
 import itertools
 import random
 from array import array
+from functools import partial
 
 import msgspec
 import pytest
 
-from p2pkv.agent.tiers.eviction import Eviction
-from p2pkv.agent.tiers.quotas import Quotas, used_by_tenant
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.eviction import Eviction
+from p2pkv.agent.placement.quotas import Quotas, used_by_tenant
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Status
@@ -133,7 +135,9 @@ def test_random_use_refuses_no_store_and_keeps_the_quota(seed, percent):
         prompts.append(node.put(node.protect(prompt, rng.choice([0, 300, 5_000]))))
         assert used_by_tenant(node.store)[""] <= node.quotas.limit("")
         node.stored(other := rng.choice(prompts[-30:]))
-        rng.choice([core.choose, core.borrow, core.spare_owned, core.present])(other.namespace, other.hashes)
+        rng.choice([core.choose, partial(core.add_reasons, reasons=Reason.PEER), core.spare_needed, core.present])(
+            other.namespace, other.hashes
+        )
         core.cool_ranges(0.25)
         assert len(node.store.hot(node.small, PAGES)) == node.store.count(node.small)
 

@@ -7,10 +7,10 @@ import itertools
 from typing import Final, Literal
 
 from p2pkv._native import WriteQueue
-from p2pkv.agent.tiers.reuse_history import ReuseHistory
-from p2pkv.agent.tiers.write_budget import WriteBudget
-from p2pkv.agent.tiers.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, STRIPE_SHARE, Rules, WritePlanner
-from p2pkv.agent.tiers.write_shares import RecentShares
+from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.write_budget import WriteBudget
+from p2pkv.agent.placement.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, STRIPE_SHARE, Rules, WritePlanner
+from p2pkv.agent.placement.write_shares import RecentShares
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from p2pkv.agent.tiers.write_plan import Rules, WritePlanner
+from p2pkv.agent.placement.write_plan import Rules, WritePlanner
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.index.prompt_walk import PromptWalk

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.agent.diagnostics import layouts as diagnostics
-from p2pkv.agent.tiers.retired_weights import ABSENCE_S, KEPT_LAYOUTS, RetiredWeights, weights_of
+from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.retired_weights import ABSENCE_S, KEPT_LAYOUTS, RetiredWeights, weights_of
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
@@ -70,7 +71,7 @@ def test_retired_blocks_are_owned_only_while_retained(store):
     store.core.retain(OLD.namespace, keys[:1], True)
     retire(store, OLD)
     keys += put(store, OLD, 1)
-    store.core.keep_borrowed()
+    store.core.clear_reasons(Reason.PEER)
     assert list(store.core.owned(OLD.namespace, keys)) == [1, 0, 0]
     store.core.retain(OLD.namespace, keys[:1], False)
     assert not any(store.core.owned(OLD.namespace, keys))

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from p2pkv.agent.tiers.write_shares import Share
+from p2pkv.agent.placement.write_shares import Share
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.agent.tiers.quotas import Quotas, used_by_tenant
+from p2pkv.agent.placement.quotas import Quotas, used_by_tenant
 from p2pkv.errors import ConfigError
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from p2pkv._native import BlockRange
-from p2pkv.agent.tiers.intake import Intake
+from p2pkv.agent.placement.admission import Admission
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
@@ -29,25 +29,25 @@ SPARE_BLOCKS_MAX: Final = 8_192
 class QuotaRoom:
     """The room that tenants' quotas leave for the pool. Runs on the event loop thread."""
 
-    def __init__(self, store: DramStore, intake: Intake, order: PromptOrder) -> None:
+    def __init__(self, store: DramStore, admission: Admission, order: PromptOrder) -> None:
         self._store = store
-        self._intake = intake
+        self._admission = admission
         self._order = order
 
     def capacity(self, namespace: int) -> float:
         """Return the number of a namespace's blocks that its quota allows, which is infinite without one."""
         layout = self._store.layout(namespace)
-        return math.inf if layout is None else self._intake.quota_bytes(layout.tenant) / _slot_bytes(layout)
+        return math.inf if layout is None else self._admission.quota_bytes(layout.tenant) / _slot_bytes(layout)
 
     def admits(self, layout: Layout, blocks: int, missing: int) -> bool:
         """Return whether this node may complete a prompt of ``blocks`` blocks, of which it lacks ``missing``."""
-        most = PROMPT_SHARE_MAX * self._intake.quota_bytes(layout.tenant) / _slot_bytes(layout)
-        return blocks <= most or self._intake.within_quota(layout, missing)
+        most = PROMPT_SHARE_MAX * self._admission.quota_bytes(layout.tenant) / _slot_bytes(layout)
+        return blocks <= most or self._admission.within_quota(layout, missing)
 
     def displaced(self, advisor: PooledAdvisor, namespace: int, more: int = 0) -> BlockRange:
-        """Return the owned blocks that must go for the expected ones, the reserve and ``more``, coldest first."""
+        """Return the needed blocks that must go for the expected ones, the reserve and ``more``, coldest first."""
         blocks = self._store.core.evictable(namespace, self._shortage(advisor, namespace, more))
-        return blocks.select(self._store.core.owned(namespace, blocks.hashes()))
+        return blocks.select(self._store.core.needed(namespace, blocks.hashes()))
 
     def price(self, advisor: PooledAdvisor, namespace: int, blocks: int, now: float) -> float:
         """Return the mean value of what the quota would evict for ``blocks`` more blocks."""
@@ -78,7 +78,7 @@ class QuotaRoom:
         if math.isinf(capacity := self.capacity(namespace)) or (layout := self._store.layout(namespace)) is None:
             return 0
         spare = min(SPARE_BLOCKS_MAX, min(advisor.expected, EXPECTED_FRACTION * capacity) + advisor.reserve * capacity)
-        free_bytes = self._intake.free_quota(layout.tenant) + self._retired_bytes(layout.tenant)
+        free_bytes = self._admission.free_quota(layout.tenant) + self._retired_bytes(layout.tenant)
         return max(0, int(more + spare - free_bytes / _slot_bytes(layout)))
 
     def _retired_bytes(self, tenant: str) -> int:

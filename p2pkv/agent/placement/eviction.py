@@ -16,6 +16,7 @@ from typing import Final
 
 from p2pkv.agent.kept.checkpoints import KeptCheckpoints
 from p2pkv.agent.kept.journal import Journal
+from p2pkv.agent.placement.late_saves import LateSaveRules
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
@@ -48,6 +49,7 @@ class Eviction:
 
     Args:
         name: the name of the eviction policy.
+        late_saves: the rules that tell which of a prompt's blocks stay in GPU pages, and so need no room.
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
         clock: function that returns monotonic time in seconds.
         journal: where ``reuse`` or ``lru`` keeps its history for the next run.
@@ -63,6 +65,7 @@ class Eviction:
         store: DramStore,
         name: str,
         *,
+        late_saves: LateSaveRules | None = None,
         on_chosen: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         journal: Journal[History] | None = None,
@@ -82,8 +85,7 @@ class Eviction:
             except InvalidArgument as error:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
-        self.on_used: Callable[[Chain], None] = lambda prompt: None
-        """Callback invoked with each prompt after the policy has seen its lookup."""
+        self._late_saves = late_saves
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
         self._waiting: deque[tuple[Chain, StoreBatch | None, float]] = deque()  # lookups and stores
         self._waiting_blocks = 0
@@ -227,11 +229,12 @@ class Eviction:
             self._waiting_blocks -= len(chain)
             if (advisor := self._advisor_for(chain.namespace)) is None:
                 continue
-            if batch is None:
-                advisor.use(chain, now)
-                self.on_used(chain)
-            else:
+            if batch is not None:
                 advisor.extend(batch, now)
+                continue
+            advisor.use(chain, now)
+            if self._late_saves is not None:
+                self._arrived.extend(self._late_saves.on_use(chain).unpacked)
 
     def _advisor_for(self, namespace: int) -> EvictionAdvisor | None:
         """Return the object that runs the eviction policy, or None if there is no policy or no such namespace."""

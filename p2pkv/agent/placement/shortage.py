@@ -78,7 +78,7 @@ class MemoryShortage:
         self._totals = totals
         self._clock = clock
         self._previous = Totals(0, 0, 0, 0)
-        self._updated_at = clock()
+        self._updated_at = -math.inf
         self._evicted_at = -math.inf
         self._evidence_at = -math.inf
         self._prompt_tokens = 0.0

@@ -1,0 +1,75 @@
+"""Builds the parts of placement that every node has. Those that concern peers belong to its pool member."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pkv.agent.kept.checkpoints import KeptCheckpoints
+from p2pkv.agent.kept.journal import Journal
+from p2pkv.agent.placement.copies import Copies, Reason
+from p2pkv.agent.placement.eviction import Eviction
+from p2pkv.agent.placement.facts import LowerTierFacts
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.late_saves import LateSaveRules
+from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.shortage import MemoryShortage, Totals
+from p2pkv.index.chain import Chain
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.reuse import History
+
+
+class Placement:
+    """The placement of one node's blocks.
+
+    Args:
+        policy: the name of the eviction policy. See :class:`Eviction` for the last three arguments.
+        in_pool: whether the node shares its memory with peers.
+        totals: returns the counters that show whether memory is short.
+
+    Raises:
+        ConfigError: no eviction policy has the given name.
+    """
+
+    def __init__(
+        self,
+        store: DramStore,
+        policy: str,
+        *,
+        in_pool: bool,
+        pages: LatePages,
+        lower: LowerTierFacts,
+        quotas: Quotas,
+        clock: Callable[[], float],
+        totals: Callable[[], Totals] = lambda: Totals(0, 0, 0, 0),
+        on_chosen: Callable[[], None] = lambda: None,
+        journal: Journal[History] | None = None,
+        checkpoints: KeptCheckpoints | None = None,
+    ) -> None:
+        self._in_pool = in_pool
+        self.pages = pages
+        self.lower = lower
+        self.copies = Copies(store)
+        self.shortage = MemoryShortage(store.stats().capacity_bytes, totals, clock)
+        self.late_saves = LateSaveRules(store, self.copies, pages, lower, quotas, self.shortage)
+        self.eviction = Eviction(
+            store,
+            policy,
+            late_saves=self.late_saves,
+            on_chosen=on_chosen,
+            clock=clock,
+            journal=journal,
+            checkpoints=checkpoints,
+            has_lower_tier=bool(lower),
+        )
+        if not in_pool:
+            self.copies.on_peer_lost()  # the blocks may be adopted from a run that took part
+
+    def on_staged(self, blocks: Chain) -> None:
+        """Handle blocks that were copied into the arena only for a peer, which has had time to lease them."""
+        self.late_saves.review(blocks)
+        if not self._in_pool:  # otherwise the peer becomes their home
+            return
+        on_disk = blocks.pick(self.lower.on_disk(blocks))
+        advisor = self.eviction.pooled(blocks.namespace) if on_disk else None
+        if advisor is not None:
+            self.copies.leave_to(Reason.DISK, on_disk, advisor)

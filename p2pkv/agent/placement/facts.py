@@ -1,0 +1,67 @@
+"""What placement must know about a node's peers and lower tiers. No method performs I/O."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
+
+
+class PeerFacts(Protocol):
+    """The other nodes of the pool, according to this node's index."""
+
+    def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
+        """Return (node, depth) for the peers that have a prompt's first blocks in memory, deepest first.
+
+        With ``infer``, a block that a peer announces as part of a sample also stands for those before it.
+        """
+        ...
+
+    def cached(self, chain: Chain) -> bytes:
+        """Return a byte per block: 1 if any node has it, including this one."""
+        ...
+
+    def announce_all(self) -> bool:
+        """Return whether the index has all blocks of all peers, and not only a sample."""
+        ...
+
+    def supports(self, node: int, feature: str) -> bool:
+        """Return whether a peer advertises a feature."""
+        ...
+
+
+class LowerTierFacts(Protocol):
+    """This node's disk tier and shared storage."""
+
+    def __bool__(self) -> bool:
+        """Return whether the node has either."""
+        ...
+
+    @property
+    def is_node_busy(self) -> bool:
+        """Whether the node has a disk tier, and its engines have looked up a prompt recently."""
+        ...
+
+    def on_disk(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that this node's disk has."""
+        ...
+
+    def written(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that need no further write to outlast a crash.
+
+        Those are in a lower tier of this node or on a disk of its pool, and in each tier with the policy ``through``.
+        """
+        ...
+
+    def can_copy_pages(self, namespace: int) -> bool:
+        """Return whether a tier is written at all, and can afford copies of blocks that are still in memory."""
+        ...
+
+    def disk_keeps_everything(self, namespace: int) -> bool:
+        """Return whether all of a namespace's blocks can be expected to outlast their eviction on the disk."""
+        ...
+
+    def leave_writes_to_peers(self, blocks: Chain) -> None:
+        """Count blocks as written while the peers that have them in memory announce them, if disks take them."""
+        ...

@@ -1,0 +1,173 @@
+"""The GPU pages that stand in for arena copies while engines save late.
+
+A block is *resident* while it is in a page of an engine that saves late, unless that page is *expiring*: about to be
+reused.
+
+A deletion cannot empty an engine's page, so it marks the block instead, and no background save copies a marked block.
+The marks are also kept while memory is ample, because the page may expire during a later shortage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import compress
+from operator import not_
+
+from p2pkv._native import PageTable
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.ranges import Ranges
+from p2pkv.types import Tier
+from p2pkv.wire.pages import UPDATE_PAGES_MAX, AttachPool
+
+
+@dataclass(eq=False)
+class _SavedPool:
+    """The pages of an engine whose blocks are saved."""
+
+    spec: AttachPool
+    can_report: bool = False
+    is_late: bool = False
+    expiring: set[int] = field(default_factory=set)
+
+
+class LatePages:
+    """Knows which blocks a late save may still bring into the arena. A pool is identified by its number in the table.
+
+    Attributes:
+        were_used: whether any engine has saved late since the agent's start.
+    """
+
+    def __init__(self, table: PageTable) -> None:
+        self.were_used = False
+        self._table = table
+        self._pools: dict[int, _SavedPool] = {}
+        self._deleted: set[int] = set()  # index keys, at most one per filled page
+
+    # --- facts from the engines
+
+    def add_pool(self, number: int, spec: AttachPool) -> None:
+        """Follow a pool whose pages are saved, at first as soon as they are filled."""
+        self._pools[number] = _SavedPool(spec)
+
+    def remove_pool(self, number: int) -> None:
+        """Forget a pool, if it is known."""
+        self._pools.pop(number, None)
+
+    def on_first_report(self, number: int) -> None:
+        """Record that a pool's engine can report its expiring pages."""
+        self._pools[number].can_report = True
+
+    def set_late(self, number: int, *, is_late: bool) -> None:
+        """Switch a pool between late and eager saves. No page is expiring afterwards."""
+        pool = self._pools[number]
+        pool.is_late = is_late
+        pool.expiring.clear()
+        self.were_used |= is_late
+
+    def on_report(self, number: int, expiring: Iterable[int], renewed: Iterable[int] = ()) -> None:
+        """Record which pages requests have hit again, and then which ones expire."""
+        pool = self._pools[number]
+        pool.expiring.difference_update(renewed)
+        pool.expiring.update(expiring)
+
+    def on_reused(self, number: int, pages: Sequence[int]) -> list[int]:
+        """Record that pages were reused, and return those that were not reported before."""
+        expiring = self._pools[number].expiring
+        unreported = [page for page in pages if page not in expiring]
+        expiring.difference_update(pages)
+        return unreported
+
+    # --- pools
+
+    def is_late(self, number: int) -> bool:
+        """Return whether a pool's pages are now saved late."""
+        return number in self._pools and self._pools[number].is_late
+
+    def is_saved_late(self, namespace: int) -> bool:
+        """Return whether any engine now saves a namespace's blocks late."""
+        return bool(self._late_pools(namespace))
+
+    def can_be_saved_late(self, namespace: int) -> bool:
+        """Return whether any engine would do so if memory were short."""
+        return any(pool.can_report and namespace in pool.spec.namespaces for pool in self._pools.values())
+
+    def expiring_pages(self, number: int) -> int:
+        """Return the number of a pool's expiring pages."""
+        return len(self._pools[number].expiring) if number in self._pools else 0
+
+    def added_bytes(self) -> int:
+        """Return the size of the pages that add to the arena when memory is short."""
+        reporting = [pool for pool in self._pools.values() if pool.can_report]
+        return sum((pool.spec.pages - len(pool.expiring)) * pool.spec.page_bytes for pool in reporting)
+
+    def _late_pools(self, namespace: int) -> list[int]:
+        return [number for number, pool in self._pools.items() if pool.is_late and namespace in pool.spec.namespaces]
+
+    # --- blocks
+
+    def resident(self, blocks: Chain) -> Ranges:
+        """Return the indices of the resident blocks, including deleted ones."""
+        resident: set[int] = set()
+        for number in self._late_pools(blocks.namespace):
+            expiring = self._pools[number].expiring
+            for _, positions, pages, _ in self._table.find([number], blocks.namespace, blocks.hashes):
+                stays = map(not_, map(expiring.__contains__, pages))
+                resident.update(compress(positions, stays))
+        if not resident:
+            return Ranges()
+        return Ranges.where(bytes(map(resident.__contains__, range(len(blocks)))))
+
+    def holding(self, namespace: int, hashes: Sequence[bytes]) -> set[bytes]:
+        """Return those of the blocks that are in pages that are saved late, unless they have been deleted."""
+        late_pools = self._late_pools(namespace)
+        if not late_pools:
+            return set()
+        found = self._table.find(late_pools, namespace, hashes)
+        held = [hashes[position] for _, positions, _, _ in found for position in positions]
+        return set(self.not_deleted(Chain.of(namespace, held)).hashes)
+
+    def hashes_in_steps(self, namespace: int) -> Iterator[Sequence[bytes]]:
+        """Yield a namespace's blocks in all pages that are saved. The pools may change between two steps."""
+        for number, pool in list(self._pools.items()):
+            if namespace not in pool.spec.namespaces or self._pools.get(number) is not pool:
+                continue
+            pages = self._table.filled_pages(number)
+            for start in range(0, len(pages), UPDATE_PAGES_MAX):
+                if self._pools.get(number) is not pool:  # its engine has disconnected
+                    break
+                hashes_by_group = self._table.contents(number, pages[start : start + UPDATE_PAGES_MAX])
+                yield hashes_by_group[pool.spec.namespaces.index(namespace)]
+
+    # --- deletions
+
+    def delete(self, keys: bytes) -> None:
+        """Mark those of the index keys that are in pages as deleted."""
+        if len(self._table):
+            in_no_page = unpack_keys(self._table.without(keys))
+            self._deleted |= set(unpack_keys(keys)).difference(in_no_page)
+
+    def not_deleted(self, blocks: Chain) -> Chain:
+        """Return the blocks without the marked ones."""
+        if not self._deleted:
+            return blocks
+        return blocks.select(bytes(map(self._deleted.__contains__, blocks.unpacked)), 0)
+
+    def deleted_among(self, namespace: int, hashes: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the marked blocks."""
+        if not self._deleted:
+            return []
+        blocks = Chain.of(namespace, hashes)
+        return blocks.select(bytes(map(self._deleted.__contains__, blocks.unpacked)), 1).hashes
+
+    def hide_deleted(self, keys: bytes, tiers: Sequence[int]) -> Sequence[int]:
+        """Return the tiers of the packed index keys, with GONE for the marked blocks."""
+        if not self._deleted:
+            return tiers
+        return [Tier.GONE if key in self._deleted else tier for key, tier in zip(unpack_keys(keys), tiers, strict=True)]
+
+    def unmark(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Forget the deletion of blocks that have left all pages, or that a new request has stored again."""
+        if self._deleted:
+            self._deleted.difference_update(unpack_keys(index_keys(namespace, hashes)))
