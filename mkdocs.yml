@@ -29,6 +29,7 @@ nav:
       - Restarts: restarts.md
       - Upgrading: upgrading.md
       - Helm chart: kubernetes.md
+      - Where a block lives: placement.md
       - Storage tiers: tiers.md
       - Sharing memory: pool.md
       - Retention: retention.md

@@ -148,7 +148,7 @@ class Disk(Section, frozen=True):
     capacity: Annotated[str, size(4 << 20, 1 << 60)] = "100GiB"
     """Size of the disk tier in each directory. The space is allocated at startup."""
     write: Literal["reused", "all", "through"] = "all"
-    """[Write policy](tiers.md#what-is-written) of the disk tier. `all` writes every prompt before its eviction from
+    """[Write policy](placement.md#writes) of the disk tier. `all` writes every prompt before its eviction from
     memory. `reused` skips prompts that occurred only once, which saves SSD wear. `through` writes every block as soon
     as an engine stores it, so that the block survives a crash.
     """
