@@ -3,7 +3,9 @@
 The rule: **while memory is short, a copy that is not needed goes before any last copy that is.**
 
 The pool, the engines' pages and the lower tiers report facts to this package, and carry out what it returns. Nothing
-here performs I/O or reads a clock of its own. Only ``eviction`` uses the event loop, to run its policy in short steps.
+here performs I/O or reads a clock of its own. The exception is ``eviction``, which runs its policy in short steps on
+the event loop, and keeps its history. The policy itself is an *advisor* of :mod:`p2pkv.store.eviction`. It *tracks* the
+blocks that it wants to keep, including *expected* ones that a lookup has missed, and selects victims in advance.
 
 =========================================  ===========================================================================
 Question                                   Module

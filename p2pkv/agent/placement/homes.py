@@ -87,9 +87,10 @@ class Homes:
         claim_from = former_homes if self._can_claim(prompt.namespace, former_homes) else []
         if claim_from and self._lower:
             self._avoid_second_writes(prompt[:cached])
-        if self.has_free_memory(advisor, prompt.namespace, len(prompt)):  # so the holder can forward the prompt
-            return KeepHere(cached, claim_from)
+        if self.has_free_memory(advisor, prompt.namespace, len(prompt)):
+            return KeepHere(cached, claim_from)  # it needs no protection: the holder would forward it to this node
 
+        # Borrowing gives up this node's part of the prompt, so the peer must add more than that.
         depth_min = local + max(int(CACHED_FRACTION_MIN * (len(prompt) - local)), local - hot + 1)
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
         if homes and not claim_from:
