@@ -136,7 +136,14 @@ class Assembly:
             on_staged=placement.on_staged,
             on_transports_changed=lambda: publish_metadata(self.plane),
         )
-        pool = join_pool(config, network=network, tiers=tiers, placement=placement, transfers=transfers)
+        pool = join_pool(
+            config,
+            network=network,
+            tiers=tiers,
+            placement=placement,
+            transfers=transfers,
+            on_claimed=lambda prompt: self.plane.hbm.late.on_claimed(prompt),
+        )
         retention = Retention(
             config, state=state, network=network, tiers=tiers, transfers=transfers, deletions=deletions
         )

@@ -112,7 +112,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claimed(msgspec.Struct, frozen=True, array_like=True):
-    """Response to CLAIM."""
+    """Response to CLAIM. ``on_disk`` is empty, or has a byte per block: 1 if the responder's disk has it."""
+
+    on_disk: Flags = b""
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True):

@@ -129,24 +129,62 @@ async def test_crash_of_an_engine_loses_no_written_block_and_is_no_warning(repli
     assert sum(home.blocks.present(NAMESPACE, keys)) == 8
 
 
-@pytest.mark.parametrize("is_written", [True, False])
-async def test_claimed_prompt_reaches_exactly_one_disk(replica, is_written):
+async def claim(home, claimant, keys, answer):
+    """Let a prompt reach its home's arena, and then serve its next turn on the other node."""
+    await to_thread(home.engine.flush)
+    last = Chain.of(NAMESPACE, keys[-1:]).keys
+    await until(lambda: claimant.node.plane.tiers.holders.peers_holding(last))
+    await claimant.serve(keys + answer)
+    assert claimant.node.plane.pool.stats.claimed_prompts == 1
+    assert home.needed(keys) == 0
+
+
+@pytest.fixture
+async def pair(replica):
     home = await replica(disk="all")
     claimant = await replica(disk="all")
     await home.node.sees(claimant.node)
+    return home, claimant
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+async def test_claimed_prompt_reaches_exactly_one_disk(pair, is_written):
+    home, claimant = pair
     keys = new_keys(8)
     answer = new_keys(2)
     with contextlib.nullcontext() if is_written else writes_held(home.blocks.disk):
         await home.serve(keys)
         await until(lambda: home.reasons(keys) == {Reason.PAGES} if is_written else home.needed(keys) == 8)
-        await to_thread(home.engine.flush)
-        last = Chain.of(NAMESPACE, keys[-1:]).keys
-        await until(lambda: claimant.node.plane.tiers.holders.peers_holding(last))
-        await claimant.serve(keys + answer)
-        assert claimant.node.plane.pool.stats.claimed_prompts == 1
-        assert home.needed(keys) == (0 if is_written else 8)
-    await until(lambda: home.written(keys, "disk") == 8 and claimant.written(answer, "disk") == 2)
-    assert claimant.written(keys, "disk") == 0
+        await claim(home, claimant, keys, answer)
+        await until(lambda: claimant.written(answer, "disk") == 2)
+        await until(lambda: claimant.written(keys, "disk") == (0 if is_written else 8))
+    await until(lambda: not home.blocks.disk.demotion.waiting and not claimant.blocks.disk.demotion.waiting)
+    assert home.written(keys, "disk") + claimant.written(keys, "disk") == 8
+
+
+async def test_claimed_prompt_is_written_again_when_its_former_home_is_gone(pair, monkeypatch):
+    monkeypatch.setattr("p2pkv.agent.hbm.late_saves.RECHECK_S", 0)
+    home, claimant = pair
+    keys = await home.serve(new_keys(8))
+    await until(lambda: home.reasons(keys) == {Reason.PAGES})
+    await to_thread(claimant.engine.report, reporting=False)
+    await to_thread(claimant.engine.report)
+    await claim(home, claimant, keys, new_keys(2))
+    await home.node.stop()
+    await until(lambda: not claimant.node.plane.placement.lower.written(Chain.of(NAMESPACE, keys)))
+    await to_thread(claimant.engine.report)
+    await until(lambda: claimant.written(keys, "disk") == 8)
+
+
+async def test_copy_of_a_page_is_needed_again_when_the_disk_loses_the_block(replica):
+    home = await replica(disk="all")
+    keys = await home.serve(new_keys(8))
+    await until(lambda: home.reasons(keys) == {Reason.PAGES})
+    with writes_held(home.blocks.disk):
+        home.blocks.disk.delete(NAMESPACE, keys)
+        await to_thread(home.engine.look_up, new_keys(2), keys)
+        await until(lambda: home.needed(keys) == 8)
+    await until(lambda: home.written(keys, "disk") == 8)
 
 
 async def test_lost_peer_leaves_the_copies_of_pages_spare(replica):

@@ -23,6 +23,7 @@ from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import DeadlineExceeded, InvalidArgument
 from p2pkv.fetch.plan import IN_PAGES, ON_DISK
+from p2pkv.gossip.tasks import log_failure
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
@@ -37,6 +38,8 @@ STOP_STALL_S: Final = 5.0
 take 1.5 s to arrive, and one batch 1 s if the arena is not registered with the GPU.
 """
 STOP_CHECK_INTERVAL_S: Final = 0.01
+RECHECK_S: Final = 60.0
+"""Interval in seconds at which a node looks for resident blocks whose written copy is gone. Peers do not tell it."""
 
 
 @dataclass(eq=False)
@@ -49,6 +52,8 @@ class _Engine:
     is_stopping: bool = False
     stop_pages: int = 0  # reported for the stop so far
     reviews: int = 0  # in progress
+    recheck_at: float = 0.0
+    rechecking: asyncio.Task[None] | None = None
 
 
 def _unpack(packed: bytes, pool: Pool) -> list[int]:
@@ -128,6 +133,7 @@ class LateSaves:
                 self._save_for_stop(engine, pages)
             else:
                 self._save(engine, pages)
+            self._recheck_if_due(engine)
         if has_switched or expiring:
             return self._respond_when_saved(engine, has_switched=has_switched)
         return PagesExpired(self._wants_reports(), engine.is_stopping)
@@ -160,6 +166,7 @@ class LateSaves:
 
     def _switch(self, engine: _Engine, *, saves_late: bool) -> None:
         engine.has_saved_late |= saves_late
+        engine.recheck_at = time.monotonic() + RECHECK_S
         self._late_pages.set_late(engine.pool.number, is_late=saves_late)
 
     def _has_unsaved_pages(self, engine: _Engine) -> bool:
@@ -242,6 +249,24 @@ class LateSaves:
         finally:
             engine.reviews -= 1
 
+    def _recheck_if_due(self, engine: _Engine) -> None:
+        is_running = engine.rechecking is not None and not engine.rechecking.done()
+        if self._lower and time.monotonic() >= engine.recheck_at and not is_running:
+            engine.recheck_at = time.monotonic() + RECHECK_S
+            engine.rechecking = asyncio.get_running_loop().create_task(self.recheck(engine.pool))
+            engine.rechecking.add_done_callback(log_failure)
+
+    async def recheck(self, pool: Pool) -> None:
+        """Save and write those resident blocks again whose written copy is gone."""
+        pages = self._pools.table.filled_pages(pool.number) if pool in self._engines else []
+        for start in range(0, len(pages), UPDATE_PAGES_MAX):
+            if pool not in self._engines:
+                return
+            for blocks in self._contents(pool, pages[start : start + UPDATE_PAGES_MAX]):
+                at_risk = self._rules.at_risk(blocks, self._eviction.pooled(blocks.namespace))
+                self._on_resident(self._engines[pool], at_risk)
+            await asyncio.sleep(0)
+
     async def _pages_in_fill_order(self, pool: Pool) -> list[int]:
         """List a pool's filled pages, oldest first. Sorting a million at once would block the event loop for 0.3 s."""
         pages = self._pools.table.filled_pages(pool.number) if pool in self._engines else []
@@ -266,9 +291,14 @@ class LateSaves:
     def on_prefix_hit(self, pool: Pool, namespace: int, hashes: Sequence[bytes]) -> None:
         """Handle a hit in those pages. A lower tier may take the blocks only now, or may have lost them."""
         if self._lower:
-            blocks = Chain.of(namespace, hashes)
-            unwritten = Ranges.span(0, len(blocks)) - self._lower.written(blocks)
-            self._on_resident(self._engines[pool], blocks.pick(unwritten))
+            self._on_resident(self._engines[pool], self._rules.at_risk(Chain.of(namespace, hashes)))
+
+    def on_claimed(self, prompt: Chain) -> None:
+        """Save and write what the former homes of a claimed prompt do not have on disk."""
+        for pool, engine in self._engines.items():
+            if self.applies_to(pool) and pool.holding(prompt.namespace, prompt.hashes[-1:]):
+                self._on_resident(engine, prompt)
+                return
 
     def on_saved(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Handle blocks that a background save has copied into the arena."""

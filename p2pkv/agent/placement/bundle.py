@@ -67,7 +67,7 @@ class Placement:
     def on_staged(self, blocks: Chain) -> None:
         """Handle blocks that were copied into the arena only for a peer, which has had time to lease them."""
         self.late_saves.review(blocks)
-        if not self._in_pool:  # otherwise the peer becomes their home
+        if not self._in_pool:  # only a member of the pool leaves them to the peer
             return
         on_disk = blocks.pick(self.lower.on_disk(blocks))
         advisor = self.eviction.pooled(blocks.namespace) if on_disk else None

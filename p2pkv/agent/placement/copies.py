@@ -7,6 +7,7 @@ Reason  Begins                                       Ends
 ======  ===========================================  ===============================================================
 PEER    A peer confirms that it keeps the block.     Any peer is lost or withdraws, or this node becomes the home.
 PAGES   An engine that saves late holds the block.   Its last such page expires or is lost, or memory is ample again.
+        With a lower tier, it must also be written.  With a lower tier, also when the written copy is lost.
 DISK    The block was read from disk only for a      The disk loses the block, or this node becomes the home.
         peer.
 ======  ===========================================  ===============================================================

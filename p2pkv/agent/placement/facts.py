@@ -62,6 +62,14 @@ class LowerTierFacts(Protocol):
         """Return whether all of a namespace's blocks can be expected to outlast their eviction on the disk."""
         ...
 
-    def leave_writes_to_peers(self, blocks: Chain) -> None:
-        """Count blocks as written while the peers that have them in memory announce them, if disks take them."""
+    def postponed(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that a peer still keeps, and of whose disk copies it has yet to tell."""
+        ...
+
+    def postpone_writes(self, prompt: Chain) -> None:
+        """Write no block of a prompt that peers keep, until they have said which ones their disks have."""
+        ...
+
+    def resume_writes(self, prompt: Chain, on_peer_disks: Ranges) -> None:
+        """End that wait, given the same object and the indices that the peers have confirmed."""
         ...

@@ -85,8 +85,6 @@ class Homes:
 
         former_homes = [node for node, depth in holders if depth > local][:HOMES_TRIED]
         claim_from = former_homes if self._can_claim(prompt.namespace, former_homes) else []
-        if claim_from and self._lower:
-            self._avoid_second_writes(prompt[:cached])
         if self.has_free_memory(advisor, prompt.namespace, len(prompt)):
             return KeepHere(cached, claim_from)  # it needs no protection: the holder would forward it to this node
 
@@ -102,26 +100,17 @@ class Homes:
         is_late = self._pages.is_saved_late(namespace)
         return is_late and all(self._peers.supports(node, CLAIMS_FEATURE) for node in holders)
 
-    def _avoid_second_writes(self, claimed: Chain) -> None:
-        """Leave it to the former homes to write a claimed prompt, except for blocks that this node has taken on."""
-        owned = self._store.core.owned(claimed.namespace, claimed.hashes)
-        self._lower.leave_writes_to_peers(claimed.select(owned, 0))
-
     def on_claim(self, advisor: PooledAdvisor, prompt: Chain, own_claims: Iterable[Chain], now: float) -> None:
         """Give up the part of a claimed prompt that none of this node's other conversations needs.
 
         Blocks in this node's own unanswered claims stay, so that nodes that claim at once cannot all give them up.
-        Blocks that still await their write stay needed, because the new home leaves that write to this node.
         """
         contested = [prompt.common_prefix(own) for own in own_claims]
         first = max([advisor.shared_depth(prompt), *contested])
         if first == len(prompt):
             return
         advisor.release(prompt, first, now)
-        given_up = prompt[first:]
-        if self._lower:
-            given_up = given_up.pick(self._lower.written(given_up))
-        self._copies.leave_to(Reason.PEER, given_up, advisor)
+        self._copies.leave_to(Reason.PEER, prompt[first:], advisor)
 
     def has_free_memory(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> bool:
         """Return whether more blocks leave so much of the arena and of their quota free that duplicates do no harm."""

@@ -37,7 +37,7 @@ class Resident(NamedTuple):
     only_in_pages: Chain
     """Those that need no copy in the arena."""
     unwritten: Chain
-    """The others, which must be saved and written to a lower tier."""
+    """Those that must be saved and written to a lower tier."""
 
 
 @dataclass(frozen=True)
@@ -96,9 +96,21 @@ class LateSaveRules:
         if resident and self._lower:
             written = self._lower.written(resident)
             only_in_pages = resident.pick(written)
-            unwritten = resident.pick(Ranges.span(0, len(resident)) - written)
+            needed = resident.pick(Ranges.span(0, len(resident)) - written)
+            self._copies.no_longer_kept_by(Reason.PAGES, needed)  # a tier may have lost them
+            unwritten = needed.pick(Ranges.span(0, len(needed)) - self._lower.postponed(needed))
         self._copies.kept_by(Reason.PAGES, only_in_pages)
         return Resident(resident, only_in_pages, unwritten)
+
+    def at_risk(self, blocks: Chain, advisor: PooledAdvisor | None = None) -> Chain:
+        """Return the blocks that are not written, which is quicker than a review of all.
+
+        With ``advisor``, leave out those that the eviction policy has given up, as it would have with eager saves.
+        """
+        indices = Ranges.span(0, len(blocks)) - self._lower.written(blocks)
+        if indices and advisor is not None:
+            indices &= Ranges.where(advisor.tracks(blocks))
+        return blocks.pick(indices)
 
     def on_expiring(self, blocks: Chain, advisor: PooledAdvisor | None, held_by_others: HeldByOthers) -> Chain:
         """Handle blocks whose pages are no longer relied on. Return those that the arena must have.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
 from p2pkv.gossip.views import PeerView
+from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.policy import ALIASES
 
 
@@ -35,7 +37,13 @@ def pool_bytes_per_s(config: Config, transfers: Transfers) -> int | None:
 
 
 def join_pool(
-    config: Config, *, network: PeerNetwork, tiers: Tiers, placement: Placement, transfers: Transfers
+    config: Config,
+    *,
+    network: PeerNetwork,
+    tiers: Tiers,
+    placement: Placement,
+    transfers: Transfers,
+    on_claimed: Callable[[Chain], None],
 ) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
     announce_s = (config.peer.hold_ms + 2 * config.peer.flush_ms) / 1000
@@ -46,6 +54,7 @@ def join_pool(
         intake=transfers.intake,
         order=tiers.prompts,
         enabled=takes_part(config),
+        on_claimed=on_claimed,
         bytes_per_s=pool_bytes_per_s(config, transfers),
         link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, placement.eviction.clock),
         reuse=ReuseMarks(tiers.store, tiers.reuse, tiers.blocks.disk) if tiers.blocks.below else None,

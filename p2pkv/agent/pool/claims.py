@@ -1,7 +1,11 @@
-"""Sends and answers claims, with which a node that saves late becomes the home of each prompt that it loads."""
+"""Sends and answers claims, with which a node that saves late becomes the home of each prompt that it loads.
+
+The answer says which blocks the former home has on disk. The new home writes the others, and none before the answer.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -13,6 +17,7 @@ from p2pkv.agent.pool.peers import Peers
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import KeyMap
+from p2pkv.ranges import Ranges
 from p2pkv.wire.pool import Claim, Claimed
 
 CLAIMS_MAX: Final = 256
@@ -37,6 +42,7 @@ class Claims:
     Args:
         borrowers: the peers that rely on this node's blocks. Each receiver of a claim is added.
         withdraw: callback that tells those peers to keep their copies.
+        on_claimed: callback invoked with each prompt whose claim has ended.
     """
 
     def __init__(
@@ -48,10 +54,13 @@ class Claims:
         spawn: Callable[[Coroutine[None, None, None]], None],
         borrowers: set[int],
         withdraw: Callable[[], Coroutine[None, None, None]],
+        on_claimed: Callable[[Chain], None],
     ) -> None:
         self._eviction = placement.eviction
         self._pages = placement.pages
+        self._lower = placement.lower
         self._homes = homes
+        self._on_claimed = on_claimed
         self._peers = peers
         self._stats = stats
         self._spawn = spawn
@@ -65,14 +74,16 @@ class Claims:
     def after_load(self, prompt: Chain, holders: Sequence[int]) -> None:
         """Claim a prompt once its last block is in an engine's pages."""
         claim = _Claim(prompt, holders)
-        if self._pages.resident(prompt[-1:]):
-            self._start(claim)
-            return
+        self._lower.postpone_writes(prompt)
         self._waiting[claim] = None
         self._waiting_blocks += len(prompt)
         self._by_last_key.assign(claim.last_key, claim)
         while len(self._waiting) > CLAIMS_MAX or self._waiting_blocks > WAITING_BLOCKS_MAX:
-            self._stop_waiting(next(iter(self._waiting)))
+            oldest = next(iter(self._waiting))
+            self._stop_waiting(oldest)
+            self._lower.resume_writes(oldest.prompt, Ranges())
+        if self._pages.resident(prompt[-1:]):  # no load follows, but the eviction policy must see the lookup first
+            asyncio.get_running_loop().call_soon(self.on_resident, prompt[-1:])
 
     def on_resident(self, blocks: Chain) -> None:
         """Send the claims that have waited for these blocks."""
@@ -84,13 +95,11 @@ class Claims:
             self._stop_waiting(claim)
             advisor = self._eviction.pooled(blocks.namespace)
             is_still_home = advisor is not None and advisor.tracked_depth(claim.prompt) == len(claim.prompt)
-            if is_still_home:
-                self._start(claim)
-
-    def _start(self, claim: _Claim) -> None:
-        if len(self._unanswered) < CLAIMS_MAX:
-            self._unanswered.add(claim)
-            self._spawn(self._send(claim))
+            if is_still_home and len(self._unanswered) < CLAIMS_MAX:
+                self._unanswered.add(claim)
+                self._spawn(self._send(claim))
+            else:
+                self._end(claim, Ranges())
 
     def on_pages_lost(self) -> None:
         """Tell the former homes to keep their copies, because this node has lost an engine's unsaved pages."""
@@ -105,23 +114,37 @@ class Claims:
         self._stats.claimed_prompts += 1
         self._peers.announce_soon()
         message = Claim(claim.prompt.namespace, list(claim.prompt.hashes))
+        on_disks = Ranges()
         try:
             for node in claim.holders:
-                await self._notify(node, message)
+                on_disks |= await self._notify(node, message)
         finally:
             self._unanswered.remove(claim)
+        self._end(claim, on_disks)
 
-    async def _notify(self, node: int, message: Claim) -> None:
+    async def _notify(self, node: int, message: Claim) -> Ranges:
+        """Send a claim, and return the indices of the blocks that the peer has on disk."""
         self._borrowers.add(node)  # a drain must tell it to keep its copy
         try:
-            await self._peers.request(node, message)
+            response = await self._peers.request(node, message)
         except P2PKVError:
             self._stats.failed_requests += 1
+            return Ranges()
+        assert isinstance(response, Claimed)  # the link pairs requests with the type of their answers
+        return Ranges.where(response.on_disk[: len(message.hashes)])
+
+    def _end(self, claim: _Claim, on_disks: Ranges) -> None:
+        if self._lower:
+            self._lower.resume_writes(claim.prompt, on_disks)
+            self._on_claimed(claim.prompt)
 
     def on_claim(self, node: int, claim: Claim) -> Claimed:
         """Handle a peer's claim."""
         advisor = self._eviction.pooled(claim.namespace)
-        if advisor is not None:
-            own_claims = [own.prompt for own in self._unanswered]
-            self._homes.on_claim(advisor, Chain.of(claim.namespace, claim.hashes), own_claims, self._eviction.clock())
-        return Claimed()
+        if advisor is None:
+            return Claimed()
+        prompt = Chain.of(claim.namespace, claim.hashes)
+        own_claims = [own.prompt for own in self._unanswered]
+        self._homes.on_claim(advisor, prompt, own_claims, self._eviction.clock())
+        on_disk = self._lower.on_disk(prompt)
+        return Claimed(on_disk.flags(len(prompt)) if on_disk else b"")

@@ -45,6 +45,7 @@ class PoolMember:
         enabled: if false, every lookup goes to the local policy, and no block is borrowed or forwarded.
         bytes_per_s: the maximum rate at which this node hands blocks to peers, or None for a share of ``link``.
         reuse: the node's reuse marks, or None if it has no lower tier.
+        on_claimed: see :class:`Claims`.
 
     Attributes:
         handlers: the handler of each request type. It takes the sending node and the request.
@@ -63,6 +64,7 @@ class PoolMember:
         bytes_per_s: float | None,
         link: LinkShare,
         reuse: ReuseMarks | None = None,
+        on_claimed: Callable[[Chain], None] = lambda prompt: None,
     ) -> None:
         self.stats = PoolStats()
         eviction = placement.eviction
@@ -85,7 +87,9 @@ class PoolMember:
         self._checkpoints = Checkpoints(
             store, placement, peers, home, mover if enabled else None, self.stats, self._spawn
         )
-        self.claims = Claims(placement, homes, peers, self.stats, self._spawn, home.borrowers, self.withdraw)
+        self.claims = Claims(
+            placement, homes, peers, self.stats, self._spawn, home.borrowers, self.withdraw, on_claimed
+        )
         self.borrower = Borrower(store, placement, homes, peers, mover, self.stats, self._spawn, self.claims)
         forwarding = Forwarding(store, peers, quota, order)
         self.forwarder = Forwarder(

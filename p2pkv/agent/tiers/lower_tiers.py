@@ -30,11 +30,11 @@ class LowerTiers:
 
     def on_disk(self, blocks: Chain) -> Ranges:
         """Return the indices of the blocks that this node's disk has."""
-        return Ranges() if self._disk is None else Ranges.where(self._disk.has(blocks.keys))
+        return Ranges() if self._disk is None else self._disk.demotion.in_tier(blocks)
 
     def written(self, blocks: Chain) -> Ranges:
         """Return the indices of the blocks that need no further write to outlast a crash."""
-        in_any = Ranges() if self._peer_disks is None else Ranges.where(self._peer_disks.have(blocks.keys))
+        in_any = Ranges() if self._peer_disks is None else self._peer_disks.written(blocks.keys)
         in_required = Ranges.span(0, len(blocks))
         for demotion in self._demotions:
             in_tier = demotion.in_tier(blocks)
@@ -51,13 +51,20 @@ class LowerTiers:
         """Return whether all of a namespace's blocks can be expected to outlast their eviction on the disk."""
         return self._disk is not None and self._disk.demotion.keeps_everything(namespace)
 
-    def leave_writes_to_peers(self, blocks: Chain) -> None:
-        """Count blocks as written while the peers that have them in memory announce them, if disks take them."""
-        if self._disk is None or self._peer_disks is None:
-            return
-        # The members of a pool have the same kinds of tiers, so this disk stands for theirs.
-        if self._disk.demotion.writable and self._disk.demotion.affords_copies(blocks.namespace):
-            self._peer_disks.expect(blocks.keys)
+    def postponed(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that a peer still keeps, and of whose disk copies it has yet to tell."""
+        return Ranges() if self._peer_disks is None else self._peer_disks.postponed(blocks.keys)
+
+    def postpone_writes(self, prompt: Chain) -> None:
+        """Write no block of a prompt that peers keep, until they have said which ones their disks have."""
+        if self._peer_disks is not None:
+            self._peer_disks.postpone_writes(prompt)
+
+    def resume_writes(self, prompt: Chain, on_peer_disks: Ranges) -> None:
+        """End that wait, given the same object and the indices that the peers have confirmed."""
+        if self._peer_disks is not None:
+            self._peer_disks.on_confirmed(prompt.pick(on_peer_disks))
+            self._peer_disks.resume_writes(prompt)
 
     def write_ahead(self, blocks: Chain) -> None:
         """Offer blocks to a tier now, instead of shortly before their eviction. Its write policy still applies."""

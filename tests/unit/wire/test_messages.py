@@ -154,7 +154,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Withdraw),
         st.builds(pool.Withdrawn),
         st.builds(pool.Claim, u64, hashes),
-        st.builds(pool.Claimed),
+        st.builds(pool.Claimed, st.binary(max_size=8)),
         st.builds(
             eviction.Evict,
             u64,

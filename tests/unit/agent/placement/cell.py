@@ -17,6 +17,7 @@ from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
+from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.bench.sim import pool as sim
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
@@ -26,6 +27,7 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.types import CHECKSUM_BYTES, Tier
 from p2pkv.wire.pages import AttachPool, ExpirePages, FilledPage, UpdatePages
+from p2pkv.wire.pool import FEATURE
 
 ARENA_BLOCKS = 96
 PAGES = 48
@@ -36,17 +38,15 @@ def flags(keys, members):
 
 
 class Disk:
-    """A large disk tier with the policy ``all``, and the view of its peers' disks. Blocks are named by index key."""
+    """A large disk tier with the policy ``all``. Blocks are named by index key."""
 
     writes_through = False
     writable = True
-    is_busy = True
 
     def __init__(self, node):
         self.demotion = self
         self.blocks = set()
         self.queued = {}  # hashes by index key
-        self.expected = set()
         self._node = node
 
     def has(self, keys):
@@ -62,16 +62,18 @@ class Disk:
 
     def offer_ahead(self, namespace, hashes):
         blocks = Chain.of(namespace, hashes)
-        unwritten = blocks.pick(Ranges.span(0, len(blocks)) - self._node.lower.written(blocks))
-        self.queued.update(zip(unwritten.unpacked, unwritten.hashes, strict=True))
+        self.queued.update(zip(blocks.unpacked, blocks.hashes, strict=True))
 
-    def expect(self, keys):
-        self.expected.update(unpack_keys(keys))
 
-    def have(self, keys):
-        tiers = [self._node.cell.index.tiers(peer.number, keys) for peer in self._node.peers()]
-        by_block = zip(unpack_keys(keys), zip(*tiers, strict=True), strict=True)
-        return bytes(Tier.SSD in held or (key in self.expected and set(held) != {Tier.GONE}) for key, held in by_block)
+class DisksOfPeers(PeerDisks):
+    """The real view of peers' disks, on the cell's common index."""
+
+    def __init__(self, node):
+        super().__init__(node.cell.index, SimpleNamespace(card=SimpleNamespace(features=[FEATURE])))
+        self._number = node.number
+
+    def _is_member(self, slot):
+        return slot != self._number
 
 
 class Engine:
@@ -93,6 +95,9 @@ class Engine:
     @property
     def blocks(self):
         return len(self.hashes())
+
+    def holding(self, namespace, hashes):
+        return list(filter(self.hashes().__contains__, hashes))
 
     def hashes(self, *, resident=False):
         return {block for page, block in self.pages.items() if block and not (resident and page in self.expiring)}
@@ -170,7 +175,8 @@ class Node(sim.Node):
         super().__init__(cell, number, ARENA_BLOCKS, pooled=True, block_bytes=PAGE_BYTES, bytes_per_s=math.inf)
         self.cell = cell
         self.disk = Disk(self) if cell.has_disks else None
-        self.lower = LowerTiers(self.disk, None, self.disk)
+        self.peer_disks = DisksOfPeers(self)
+        self.lower = LowerTiers(self.disk, None, self.peer_disks)
         table = PageTable()
         self.pools = Pools(table, self._on_pages_changed)
         self.placement = Placement(
@@ -193,6 +199,7 @@ class Node(sim.Node):
             enabled=True,
             bytes_per_s=math.inf,
             link=LinkShare(lambda: math.inf, lambda _: Traffic(), cell.clock),
+            on_claimed=lambda prompt: self.late.on_claimed(prompt),
         )
         service = SimpleNamespace(store=self.store, state=self.state, holders=SimpleNamespace(sources=self._sources))
         self.late = LateSaves(self.pools, service, self.placement, self.lower, self.pool.claims, DroppedSaves())
@@ -239,10 +246,13 @@ class Node(sim.Node):
             self.pool.on_blocks_stored(changes.dram)
 
     def write_to_disk(self):
-        """Write the queued blocks that the arena still has."""
+        """Write the queued blocks that this node still owns, and that no peer's disk has."""
+        if not self.disk.writable:
+            return
         queued = self.chain(self.disk.queued.values())
         self.disk.queued.clear()
-        written = queued.select(self.store.present(self.namespace, queued.hashes))
+        owned = queued.select(self.store.core.owned(self.namespace, queued.hashes))
+        written = owned.select(self.peer_disks.have(owned.keys), 0)
         self.disk.blocks.update(written.unpacked)
         self.placement.late_saves.review(written)
 

@@ -1,7 +1,10 @@
 """Mixes loans, claims, late saves, staging, disks, leases, deletions and lost peers, and checks the rule of placement.
 
 After each step, every copy that counts as spare must have its other copy, and must still count as spare if that other
-copy is left. During each store, no last copy may go while a spare one stays.
+copy is left. During each store, no last copy may go while a spare one stays. With disks, a block that an engine's crash
+would lose must have a needed copy in the arena.
+
+A home may later evict a prompt that others have borrowed, and does not tell them. That is the prompt's ordinary end.
 """
 
 import contextlib
@@ -11,6 +14,7 @@ from collections import Counter
 import pytest
 
 from p2pkv.agent.placement.copies import Copies, Reason
+from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.bench.sim import virtual_time
 from tests.unit.agent.placement.cell import Cell, Engine, Node
 
@@ -29,6 +33,7 @@ class Model:
         self.keepers = {}  # by node and hash, the peers that had a block in memory when it was left to them
         self.leased = set()  # nodes and hashes
         self.deleted = set()
+        self.lost_from_disks = set()
         for node in self.cell.nodes:
             self.watch_reasons(node)
 
@@ -53,15 +58,14 @@ class Model:
                 for block in stored.hashes:
                     self.keepers[node, block] = {peer for peer, held in in_memory.items() if block in held}
             if reason is Reason.PAGES and node.disk is not None:
-                assert all(map(self.will_be_on_a_disk, stored.unpacked)), "an engine's crash would lose the block"
+                assert self.written().issuperset(stored.unpacked), "an engine's crash would lose the block"
             kept_by(reason, blocks)
 
         copies.kept_by = checked_kept_by
 
-    def will_be_on_a_disk(self, key):
-        """A claimed block counts as written once its former home has taken on the write."""
-        disks = [node.disk for node in self.cell.nodes]
-        return any(key in disk.blocks or key in disk.queued or key in disk.expected for disk in disks)
+    def written(self):
+        """Return the index keys on all disks, and those that a peer's disk has lost without telling the others."""
+        return self.lost_from_disks.union(*(node.disk.blocks for node in self.cell.nodes))
 
     @contextlib.contextmanager
     def watch_evictions(self, node):
@@ -95,21 +99,36 @@ class Model:
             earlier = before.get(block, Reason(0))
             if (node, block) in self.leased:
                 continue
-            if Reason.PAGES in earlier and block in resident:
+            if Reason.PAGES in earlier and block in resident and self.may_be_spare(node, block):
                 assert Reason.PAGES in reasons, "a second copy counts as a last one"
             if Reason.DISK in earlier and 1 in node.disk.has(node.chain([block]).keys):
                 assert Reason.DISK in reasons, "a second copy counts as a last one"
+
+    def may_be_spare(self, node, block):
+        return node.disk is None or bool(node.lower.written(node.chain([block])))
 
     def check_request(self, node, prompt):
         blocks = node.chain(prompt)
         reasons = self.reasons(node)
         written = set(node.lower.written(blocks).pick(prompt)) if node.disk else set(prompt)
-        for block, key in zip(prompt, blocks.unpacked, strict=True):
+        for block in prompt:
             may_be_spare = node.engine.is_late and block in written and (node, block) not in self.leased
             if may_be_spare and block in reasons:
                 assert Reason.PAGES in reasons[block], "the arena keeps a copy of a page"
-            if node.disk is not None and node.engine.is_late:
-                assert self.will_be_on_a_disk(key), "the prompt does not reach a disk"
+        self.check_crash_loses_nothing(node, prompt)
+
+    def check_crash_loses_nothing(self, node, hashes):
+        if node.disk is None or not node.engine.is_late:
+            return
+        reasons = self.reasons(node)
+        blocks = node.chain(hashes)
+        known_on_disk = node.lower.written(blocks)
+        assert self.written().issuperset(blocks.pick(known_on_disk).unpacked), "no disk has had the block"
+        for index, block in enumerate(hashes):
+            if index not in known_on_disk:
+                assert block in reasons, "an engine's crash would lose the block"
+                assert Reason.PAGES not in reasons[block], "an unwritten block is evicted first"
+                assert blocks.unpacked[index] in node.disk.queued, "the block does not reach a disk"
 
     # --- steps
 
@@ -125,6 +144,7 @@ class Model:
         node.placement.pages.unmark(node.namespace, prompt[:own])
         if node.engine.is_late:
             node.late.on_prefix_hit(node.engine, node.namespace, prompt[:own])
+        node.peer_disks.on_lookup(node.chain(prompt))
         found = await node.look_up(prompt)
         self.stage(node, prompt[own:found])
         node.read(prompt[own:found])
@@ -165,7 +185,23 @@ class Model:
     async def lose_from_disk(self, node):
         if node.disk is not None:
             staged = [block for block, reasons in self.reasons(node).items() if Reason.DISK in reasons]
-            node.lose_from_disk(self.rng.choice(self.conversations)[3:] + staged[::2])
+            lost = self.rng.choice(self.conversations)[3:] + staged[::2]
+            self.lost_from_disks.update(node.disk.blocks.intersection(node.chain(lost).unpacked))
+            node.lose_from_disk(lost)
+
+    async def pause_disk(self, node):
+        if node.disk is not None:
+            node.disk.writable = not node.disk.writable or self.rng.random() < 0.5
+
+    async def recheck(self, node):
+        """Do what a node does once a minute."""
+        if node.disk is None or not node.engine.is_late:
+            return
+        await node.late.recheck(node.engine)
+        resident = node.chain(sorted(node.engine.hashes(resident=True) - self.deleted))
+        kept = resident.select(node.eviction.pooled(node.namespace).tracks(resident))
+        postponed = set(node.lower.postponed(kept).pick(kept.hashes))
+        self.check_crash_loses_nothing(node, [block for block in kept.hashes if block not in postponed])
 
     async def lease(self, node):
         prompt = self.rng.choice(self.conversations)
@@ -183,6 +219,7 @@ class Model:
             node.store.delete_range(node.namespace, blocks)
             self.leased.difference_update((node, block) for block in blocks)
             if node.disk is not None:
+                self.lost_from_disks.update(node.disk.blocks.intersection(node.chain(blocks).unpacked))
                 node.lose_from_disk(blocks)
             node.announce(blocks)
 
@@ -199,6 +236,7 @@ class Model:
             bool(reasons & ~Reason.PEER) for peer in node.peers() for reasons in self.reasons(peer).values()
         )
         await node.pool.stop()
+        self.lost_from_disks.update(node.disk.blocks if node.disk else ())
         self.cell.index.remove_node(node.number)
         self.cell.nodes[node.number] = Node(self.cell, node.number)
         self.watch_reasons(self.cell.nodes[node.number])
@@ -217,6 +255,8 @@ class Model:
             self.lease: 2,
             self.delete: 2,
             self.lose_from_disk: 3,
+            self.pause_disk: 3,
+            self.recheck: 5,
             self.crash_engine: 2,
             self.lose_peer: 1,
         }
@@ -252,17 +292,28 @@ def test_spare_copies_have_another_copy_and_go_first(has_disks, seeds):
     assert seen.keys() == events | reasons
 
 
-@pytest.mark.parametrize(
-    ("method", "fault", "message"),
-    [
-        ("on_peer_lost", lambda copies: copies._core.clear_reasons(~Reason(0)), "second copy counts as a last one"),
-        ("on_peer_lost", lambda copies: None, "no peer keeps the block"),
-        ("on_left_disk", lambda copies, keys: None, "the disk has lost the block"),
-        ("keep", lambda copies, blocks: None, "the page is gone or expiring"),
-    ],
-    ids=["a lost peer ends every reason", "a lost peer is ignored", "a disk's loss is ignored", "expiry is ignored"],
-)
-def test_model_notices_a_fault(monkeypatch, method, fault, message):
-    monkeypatch.setattr(Copies, method, fault)
+FAULTS = {
+    "a lost peer ends every reason": (
+        Copies,
+        "on_peer_lost",
+        lambda copies: copies._core.clear_reasons(~Reason(0)),
+        "a second copy counts as a last one",
+    ),
+    "a lost peer is ignored": (Copies, "on_peer_lost", lambda copies: None, "no peer keeps the block"),
+    "a disk's loss is ignored": (Copies, "on_left_disk", lambda copies, keys: None, "the disk has lost the block"),
+    "expiry is ignored": (Copies, "keep", lambda copies, blocks: None, "the page is gone or expiring"),
+    "a former home is trusted": (
+        PeerDisks,
+        "postpone_writes",
+        PeerDisks.on_confirmed,
+        "crash would lose the block|no disk has had the block",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_model_notices_a_fault(monkeypatch, name):
+    owner, method, fault, message = FAULTS[name]
+    monkeypatch.setattr(owner, method, fault)
     with pytest.raises(AssertionError, match=message):
         run(range(20), has_disks=True)

@@ -39,6 +39,11 @@ async def test_blocks_that_were_staged_for_a_peer_are_evicted_first(cell):
     await until(lambda: set(holder.plane.store.core.evictable(BLUE.namespace, 4).hashes()) == set(keys))
     assert holder.has(older) == 4
 
+    blocks = holder.plane.tiers.blocks
+    blocks.disk.delete(BLUE.namespace, keys[2:])
+    blocks.publish()
+    assert list(holder.plane.store.core.needed(BLUE.namespace, keys)) == [0, 0, 1, 1], "the last copies are needed"
+
 
 @pytest.mark.parametrize(
     ("write", "is_busy", "is_full", "refuses"),
