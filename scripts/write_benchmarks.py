@@ -334,7 +334,7 @@ def counts_table(by_name: dict[str, Report]) -> str:
         counts = [row for row in report["rows"] if "counts_of" in row and row["recomputed_percent"] is not None]
         worst_first = sorted(counts, key=lambda row: row["recomputed_percent"], reverse=True)
         best = {without_policy(row["system"]).partition("@")[0]: row["recomputed_percent"] for row in worst_first}
-        label = counts[0]["fleet"] + (", regular pauses" if name.endswith("-regular") else "")
+        label = counts[0]["fleet"] + (", short pauses" if name.endswith("-regular") else "")
         rows.append([label, *(f"{best[system]:.1f}" if system in best else None for system in COUNTED_SYSTEMS)])
     return table(["Recomputed, %", *COUNTED_SYSTEMS.values()], sorted(rows, key=lambda row: str(row[0])))
 
@@ -397,6 +397,9 @@ def main() -> int:
     for name, report in new.items():
         if any(each["id"].endswith(".cpu_busy") and not each["ok"] for each in report["claims"]):
             print(f"error: invalid runs are not published: {name}.json was measured on busy CPUs", file=sys.stderr)
+            return 1
+        if any("counts_of" in row and row["recomputed_percent"] is None for row in report["rows"]):
+            print(f"error: invalid runs are not published: a fleet fell behind in {name}.json", file=sys.stderr)
             return 1
     plots = {name: RESULTS / name / f"{name}.svg" for name in FLEET_RUNS if name in new}
     for name, plot in plots.items():

@@ -306,7 +306,9 @@ def test_the_goals_are_those_of_the_default_fleet():
 
 
 def test_an_overload_is_compared_with_the_peak_and_with_every_rival():
-    points = host_sweep("p2pkv-router", 50, overload_tokens=45) + host_sweep("offload", 40, overload_tokens=30)
+    points = host_sweep("p2pkv-router", 50, overload_tokens=45)
+    assert "p2pkv-router.overload" not in claims(points + host_sweep("offload", 40, overload_tokens=10))
+    points += host_sweep("offload+admission", 40, overload_tokens=30)
     assert claims(points)["p2pkv-router.overload_share"].value == 0.75
     assert claims(points)["p2pkv-router.overload"].value == 1.5
     assert not claims(points + host_sweep("mooncake", 40))["p2pkv-router.overload"].ok

@@ -21,6 +21,8 @@ from p2pkv.bench.harness.report import Target, at_least, at_most, ratio, rounded
 REPEAT_PERCENT_MAX: Final = 10.0
 SESSIONS: Final = "sessions"
 UPPER_BOUND: Final = "upper bound"
+BEST_UNDER_OVERLOAD: Final = "offload+admission"
+"""The only rival that keeps most of its throughput at twice its capacity."""
 
 
 def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[RatioRow]:
@@ -141,7 +143,7 @@ def _overloads(scenario: str, systems: Mapping[str, Outcome]) -> Iterator[Target
         for rival, outcome in systems.items()
         if is_rival(rival)
     }
-    if ratios:
+    if BEST_UNDER_OVERLOAD in ratios:  # against the others alone, the target would prove little
         best = min(ratios, key=lambda rival: -math.inf if math.isnan(ratios[rival]) else ratios[rival])
         name = f"fleet.{scenario}.{ROUTED}.overload"
         yield goals.FLEET[name].check(name, ratios[best], f"{what} vs. {best}")
