@@ -266,8 +266,8 @@ def headline_table(reports: dict[str, Report]) -> str:
 
 def sessions_plot(reports: dict[str, Report]) -> str:
     """Return the README's plot of all published capacities, or "" if there are none."""
-    # The sessions of "capacity-dense" differ from those of the other published reports.
-    plotted = [report for name, report in reports.items() if name != "capacity-dense"]
+    # The sessions of "capacity-dense" and its repeat differ from those of the other published reports.
+    plotted = [report for name, report in reports.items() if not name.endswith("capacity-dense")]
     capacities = [row for report in plotted for row in report["rows"] if "capacity_in" in row]
     return capacity_bars(capacities) if capacities else ""
 
