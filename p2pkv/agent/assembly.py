@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 
+from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import Deletes
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.curve.service import CurveService
@@ -33,6 +34,7 @@ from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.shortage import Totals
 from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
@@ -40,8 +42,8 @@ from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.bundle import Tiers, open_tiers
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.agent.tiers.retirement import Retirement
 from p2pkv.clock import Moment
 from p2pkv.config import Config, parse_size
@@ -92,6 +94,8 @@ class Assembly:
             on_data_connection=lambda sock, hello: self.plane.transfers.transports.accept(sock, hello),
             load_bytes=lambda: self.plane.transfers.bytes_leased_to_peers(),
         )
+        page_table = PageTable()
+        late_pages = LatePages(page_table)
         tiers = await open_tiers(
             config,
             exits,
@@ -101,6 +105,8 @@ class Assembly:
             index=index,
             ownership=ownership,
             network=network,
+            pages=page_table,
+            hide_deleted=late_pages.hide_deleted,
             on_layouts_changed=lambda: publish_metadata(self.plane),
             on_blocks_stored=self._on_blocks_stored,
             on_written=self._on_written,
@@ -108,9 +114,9 @@ class Assembly:
             on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
         blocks = tiers.blocks
-        placement = self._build_placement(tiers, adoption)
-        events = self._build_kv_events(index, blocks)
-        pages = PagesTransport(Pools(blocks.pages, self._on_pages_changed), blocks, tiers.io)
+        placement = self._build_placement(tiers, late_pages, adoption)
+        events = self._build_kv_events(index, tiers)
+        pages = PagesTransport(Pools(page_table, self._on_pages_changed), blocks, tiers.io)
         boot_id = Moment.now().boot_id
         deletions = Deletions(
             network,
@@ -154,6 +160,7 @@ class Assembly:
             tracer=tracer,
             state=state,
             blocks=blocks,
+            heads=placement.heads,
             index=index,
             holders=tiers.holders,
             fetcher=transfers.fetcher,
@@ -167,7 +174,7 @@ class Assembly:
         )
         hbm = HbmTier(service, network, transfers, pages, placement, tiers.lower, pool.claims)
         exits.callback(hbm.stop)
-        prefetcher = Prefetcher(service, network, transfers.intake)
+        prefetcher = Prefetcher(service, network, transfers.intake, late_pages)
         network.on(Protect, lambda _, request: placement.eviction.on_protect(request))
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
         context = EngineContext(
@@ -176,7 +183,7 @@ class Assembly:
             order=tiers.prompts,
             listeners=PromptListeners(self._on_lookup, self._on_store, self._count_prompt, self._count_own_hit),
             hbm=hbm,
-            deletes=Deletes(blocks, tiers.holders, deletions, network, absent_keys),
+            deletes=Deletes(blocks, late_pages, tiers.holders, deletions, network, absent_keys),
             misses=misses,
             unreported=unreported,
             prefetcher=prefetcher,
@@ -218,7 +225,7 @@ class Assembly:
             service=service,
             hbm=hbm,
             misses=misses,
-            hot=HotKeysServer(tiers.store, network, tiers.prompts, blocks.late_pages),
+            hot=HotKeysServer(tiers.store, network, tiers.prompts, late_pages),
             prefetcher=prefetcher,
             warmup=warmup,
             engines=engines,
@@ -226,7 +233,7 @@ class Assembly:
         )
         return self.plane
 
-    def _build_placement(self, tiers: Tiers, adoption: Adoption | None) -> Placement:
+    def _build_placement(self, tiers: Tiers, late_pages: LatePages, adoption: Adoption | None) -> Placement:
         history = None
         checkpoints = None
         if adoption is not None:
@@ -236,9 +243,11 @@ class Assembly:
             tiers.store,
             self._config.store.eviction,
             in_pool=takes_part(self._config),
-            pages=tiers.blocks.late_pages,
+            pages=late_pages,
             lower=tiers.lower,
             quotas=tiers.quotas,
+            prompts=tiers.prompts,
+            reuse=tiers.reuse,
             clock=time.monotonic,
             totals=self._shortage_totals,
             on_chosen=tiers.blocks.publish,
@@ -246,15 +255,15 @@ class Assembly:
             checkpoints=checkpoints,
         )
 
-    def _build_kv_events(self, index: PrefixIndex, blocks: LocalBlocks) -> KvEvents | None:
+    def _build_kv_events(self, index: PrefixIndex, tiers: Tiers) -> KvEvents | None:
         if not (self._config.events.publish or self._config.events.subscribe):
             return None
         loop = asyncio.get_running_loop()
         events = KvEvents(
             self._config.events,
             tiers=partial(index.tiers, SELF_SLOT),
-            layouts=blocks.layouts,
-            on_hbm=lambda removed, added: loop.call_soon_threadsafe(blocks.on_hbm_events, removed, added),
+            layouts=tiers.blocks.layouts,
+            on_hbm=lambda removed, added: loop.call_soon_threadsafe(tiers.announcer.on_hbm_events, removed, added),
             engine=self._config.engine,
         )
         self._exits.push_async_callback(asyncio.to_thread, events.stop)
@@ -294,7 +303,7 @@ class Assembly:
     def _on_pages_changed(self, namespace: int, added: bytes, gone: bytes, removed_hashes: Sequence[bytes]) -> None:
         if gone:
             self.plane.placement.late_saves.on_left_pages(Chain(namespace, removed_hashes, gone))
-        self.plane.tiers.blocks.on_pages_changed(namespace, added, gone, removed_hashes)
+        self.plane.tiers.announcer.on_pages_changed(namespace, added, gone, removed_hashes)
 
     def _on_peer_change(self, peer: PeerView) -> None:
         self.plane.transfers.on_peer_change(peer)
@@ -327,13 +336,13 @@ class Assembly:
         loop = asyncio.get_running_loop()
         tiers = self.plane.tiers
         self.plane.pool.on_lookup(prompt)
-        loop.call_soon(tiers.blocks.on_lookup, prompt, missed_end)
-        if not prompt.first and tiers.blocks.disk is not None:
+        loop.call_soon(self.plane.placement.reuse.on_lookup, prompt, missed_end)
+        if not prompt.first and tiers.lower.disk is not None:
             loop.call_soon(tiers.peer_disks.on_lookup, prompt)
 
     def _place_store(self, batch: StoreBatch) -> None:
         self.plane.pool.borrower.on_store(batch)
-        self.plane.tiers.blocks.on_store(batch.blocks)
+        self.plane.placement.reuse.on_store(batch.blocks)
 
     # --- listeners that only count
 

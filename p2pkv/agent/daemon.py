@@ -269,7 +269,8 @@ class Agent:
         Engine requests are already served during the sync.
         """
         await joining
-        if (shared := self.plane.tiers.blocks.shared) is not None:
+        shared = self.plane.tiers.lower.shared
+        if shared is not None:
             await shared.join(LISTING_S)
         self.state.finish_startup()
         if self._adoption is not None:
@@ -303,7 +304,7 @@ class Agent:
 
     async def _flush_to_disk(self) -> None:
         """Flush before leaving the cell, so that peers can read this node's blocks in the meantime."""
-        disk = self.plane.tiers.blocks.disk
+        disk = self.plane.tiers.lower.disk
         if disk is not None:
             await _wait_while(lambda: self.plane.engines.in_flight, SETTLE_S)
             await disk.demotion.stop()
@@ -312,7 +313,7 @@ class Agent:
         """Return whether a peer may be in the middle of a load from disk, whose later batches leaving would fail."""
         transfers = self.plane.transfers
         is_serving = bool(transfers.stager.fetcher.in_flight or transfers.bytes_leased_to_peers())
-        return is_serving and self.plane.tiers.blocks.disk is not None
+        return is_serving and self.plane.tiers.lower.disk is not None
 
     async def _stop_components(self) -> None:
         if self._adoption is not None and hasattr(self, "plane"):

@@ -40,7 +40,7 @@ class Replica:
         return sum(self.node.plane.store.core.needed(NAMESPACE, keys))
 
     def written(self, keys, tier):
-        return sum(getattr(self.blocks, tier).store.present(NAMESPACE, keys))
+        return sum(getattr(self.blocks.lower, tier).store.present(NAMESPACE, keys))
 
     def evict(self, keys):
         self.blocks.store.delete_range(NAMESPACE, keys)
@@ -79,7 +79,7 @@ def writes_held(tier):
 async def test_copy_of_a_page_is_needed_until_it_is_written_and_after_the_page_expires(replica, tier):
     home = await replica(**{tier: "all"})
     keys = new_keys(8)
-    with writes_held(getattr(home.blocks, tier)):
+    with writes_held(getattr(home.blocks.lower, tier)):
         await home.serve(keys)
         await until(lambda: home.needed(keys) == 8)
         await to_thread(home.engine.look_up, keys)
@@ -96,9 +96,9 @@ async def test_copy_of_a_page_is_needed_until_it_is_written_and_after_the_page_e
 async def test_tier_that_writes_through_gets_a_block_before_its_copy_goes(replica):
     home = await replica(disk="all", shared="through")
     keys = new_keys(8)
-    with writes_held(home.blocks.shared):
+    with writes_held(home.blocks.lower.shared):
         await home.serve(keys)
-        await until(lambda: home.written(keys, "disk") == 8 and not home.blocks.disk.demotion.waiting)
+        await until(lambda: home.written(keys, "disk") == 8 and not home.blocks.lower.disk.demotion.waiting)
         assert home.needed(keys) == 8
     await until(lambda: home.reasons(keys) == {Reason.PAGES})
     assert home.written(keys, "shared") == 8
@@ -108,7 +108,7 @@ async def test_tier_that_writes_through_gets_a_block_before_its_copy_goes(replic
 async def test_policy_reused_keeps_a_prompt_in_the_arena_until_its_next_turn(replica, tier):
     home = await replica(**{tier: "reused"})
     keys = await home.serve(new_keys(8))
-    await until(lambda: home.needed(keys) == 8 and not getattr(home.blocks, tier).demotion.waiting)
+    await until(lambda: home.needed(keys) == 8 and not getattr(home.blocks.lower, tier).demotion.waiting)
     assert home.written(keys, tier) == 0
     await to_thread(home.engine.look_up, new_keys(2), keys)
     await until(lambda: home.reasons(keys) == {Reason.PAGES})
@@ -152,13 +152,13 @@ async def test_claimed_prompt_reaches_exactly_one_disk(pair, is_written):
     home, claimant = pair
     keys = new_keys(8)
     answer = new_keys(2)
-    with contextlib.nullcontext() if is_written else writes_held(home.blocks.disk):
+    with contextlib.nullcontext() if is_written else writes_held(home.blocks.lower.disk):
         await home.serve(keys)
         await until(lambda: home.reasons(keys) == {Reason.PAGES} if is_written else home.needed(keys) == 8)
         await claim(home, claimant, keys, answer)
         await until(lambda: claimant.written(answer, "disk") == 2)
         await until(lambda: claimant.written(keys, "disk") == (0 if is_written else 8))
-    await until(lambda: not home.blocks.disk.demotion.waiting and not claimant.blocks.disk.demotion.waiting)
+    await until(lambda: not home.blocks.lower.disk.demotion.waiting and not claimant.blocks.lower.disk.demotion.waiting)
     assert home.written(keys, "disk") + claimant.written(keys, "disk") == 8
 
 
@@ -180,8 +180,8 @@ async def test_copy_of_a_page_is_needed_again_when_the_disk_loses_the_block(repl
     home = await replica(disk="all")
     keys = await home.serve(new_keys(8))
     await until(lambda: home.reasons(keys) == {Reason.PAGES})
-    with writes_held(home.blocks.disk):
-        home.blocks.disk.delete(NAMESPACE, keys)
+    with writes_held(home.blocks.lower.disk):
+        home.blocks.lower.disk.delete(NAMESPACE, keys)
         await to_thread(home.engine.look_up, new_keys(2), keys)
         await until(lambda: home.needed(keys) == 8)
     await until(lambda: home.written(keys, "disk") == 8)

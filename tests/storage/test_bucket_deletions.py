@@ -34,12 +34,12 @@ def shared(bucket, monkeypatch):
 
 
 async def stored(node, layout=BLUE):
-    return set(await asyncio.to_thread(node.plane.tiers.blocks.shared.store.keys, layout.namespace))
+    return set(await asyncio.to_thread(node.plane.tiers.lower.shared.store.keys, layout.namespace))
 
 
 async def put_and_write(node, count, layout=BLUE):
     keys = await node.put(count, layout)
-    await until(lambda: all(node.plane.tiers.blocks.shared.has(index_keys(layout.namespace, keys))), PATIENCE_S)
+    await until(lambda: all(node.plane.tiers.lower.shared.has(index_keys(layout.namespace, keys))), PATIENCE_S)
     return keys
 
 
@@ -65,7 +65,7 @@ async def test_three_nodes_delete_the_same_objects_at_once(bucket, shared, start
     assert await call(first, "delete", keys[1:]) == count
     assert await stored(first) == {keys[0]}
     assert await call(second, "get_into", keys[1:]) == 0
-    assert not any(node.plane.tiers.blocks.shared.store.backoff.errors for node in (first, second, third))
+    assert not any(node.plane.tiers.lower.shared.store.backoff.errors for node in (first, second, third))
 
 
 @on_stand_ins
@@ -87,7 +87,7 @@ async def test_objects_that_another_node_deletes_after_the_lookup_spare_no_other
 async def test_long_prompt_is_deleted_without_lookups(bucket, shared, start):
     keys = fill(bucket, 200)
     node = await start(shared=shared)
-    await until(lambda: all(node.plane.tiers.blocks.shared.has(index_keys(BLUE.namespace, keys))))
+    await until(lambda: all(node.plane.tiers.lower.shared.has(index_keys(BLUE.namespace, keys))))
     bucket.requests.clear()
     assert await call(node, "delete", keys) == 200 and not bucket.blocks()
     del bucket.requests["LIST"]  # the leader's
@@ -113,7 +113,7 @@ async def test_eviction_removes_the_selected_objects_without_lookups(bucket, sha
 async def test_eviction_takes_few_requests_per_thousand_objects(bucket, shared, start, count, monkeypatch):
     node = await start(shared=shared)
     await put_and_write(node, 1)
-    monkeypatch.setattr(node.plane.tiers.blocks.shared, "tick", lambda: None)  # or the leader's listings would count
+    monkeypatch.setattr(node.plane.tiers.lower.shared, "tick", lambda: None)  # or the leader's listings would count
     fill(bucket, count - 1)
     bucket.requests.clear()
     result = await evict(node, model=BLUE.model)
@@ -171,7 +171,7 @@ async def test_object_that_can_never_be_deleted_is_retried_ever_less_often(bucke
     for _ in range(30):
         eraser.tick()
         await eraser._deleting.wait(PATIENCE_S)
-    [errors] = [each for each in metrics.shared(node.plane.tiers.blocks.shared) if "eviction_errors" in each.name]
+    [errors] = [each for each in metrics.shared(node.plane.tiers.lower.shared) if "eviction_errors" in each.name]
     assert 5 <= errors.samples[0].value <= 10
 
 

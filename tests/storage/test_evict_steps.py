@@ -112,7 +112,7 @@ async def test_upload_in_flight_at_a_peer_is_evicted_too(cell, agent, monkeypatc
 
 
 async def test_shared_blocks_without_a_layout_are_reported_or_evicted(cell, agent):
-    await cell.write(agent.plane.tiers.blocks.shared, range(3))
+    await cell.write(agent.plane.tiers.lower.shared, range(3))
     [node] = (await evict(agent, tenant="blue")).unconfirmed
     assert f"by namespace: {SPACE:016x}" in node.reason
     assert ((await evict(agent)).blocks, objects(Path(cell.url))) == (3, 0)

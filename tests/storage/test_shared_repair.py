@@ -56,12 +56,10 @@ class Cell:
         self.agents[node] = agent = Agent(config)
         await agent.start()
         await until(
-            lambda: (
-                agent.state.ready and all(each.plane.tiers.blocks.shared.leader == min(self.agents) for each in self)
-            )
+            lambda: agent.state.ready and all(each.plane.tiers.lower.shared.leader == min(self.agents) for each in self)
         )
-        self._monkeypatch.setattr(agent.plane.tiers.blocks.shared.store, "_block_bytes", lambda namespace: SIZE)
-        return agent.plane.tiers.blocks.shared
+        self._monkeypatch.setattr(agent.plane.tiers.lower.shared.store, "_block_bytes", lambda namespace: SIZE)
+        return agent.plane.tiers.lower.shared
 
     def __iter__(self) -> Iterator[Agent]:
         return iter(self.agents.values())
@@ -184,7 +182,7 @@ async def test_evicting_prompts_lists_their_namespace_once(cell: Cell, monkeypat
     store, layout, listed = (await cell.start(1)).store, make_layout(SIZE), []
     assert all(put(store, i, layout.namespace) for i in range(3))
     keys = store.keys
-    monkeypatch.setattr(store, "keys", lambda namespace: listed.append(namespace) or keys(namespace))
+    monkeypatch.setattr(store, "keys", lambda namespace, limit: listed.append(namespace) or keys(namespace, limit))
     prompts = [(layout, index_keys(layout.namespace, [key(i)])) for i in range(2)]
     await OperatorEviction(cell.agents[1].plane, dry_run=False).evict(Selection(prompt=prompts))
     assert listed == [layout.namespace] and keys(layout.namespace) == [key(2)]
@@ -192,7 +190,7 @@ async def test_evicting_prompts_lists_their_namespace_once(cell: Cell, monkeypat
 
 async def test_writes_yield_while_reads_are_slow(cell) -> None:
     await cell.start(1)
-    tier = cell.agents[1].plane.tiers.blocks.shared
+    tier = cell.agents[1].plane.tiers.lower.shared
     size = 1 << 20
     writes = tier.store.write_concurrency
     for _ in range(writes.limits.blocks_min):  # their throughput justifies the largest window

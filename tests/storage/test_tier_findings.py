@@ -51,8 +51,8 @@ async def start(
         agents.append(agent := Agent(config))
         await agent.start()
         await until(lambda: agent.state.ready)
-        assert agent.plane.tiers.blocks.shared is not None
-        return agent, agent.plane.tiers.blocks.shared
+        assert agent.plane.tiers.lower.shared is not None
+        return agent, agent.plane.tiers.lower.shared
 
     yield started
     for agent in agents:
@@ -131,7 +131,7 @@ async def test_read_only_storage_is_no_fault_of_a_node_that_only_reads(
     refuse_writes(monkeypatch)
     agent, tier = await start(write="none")
     await until(lambda: tier.store.backoff.errors >= ERRORS_IN_A_ROW)
-    assert found(agent) == [("shared-storage-failing", "note")] and not failing_tiers(agent.plane.tiers.blocks)
+    assert found(agent) == [("shared-storage-failing", "note")] and not failing_tiers(agent.plane.tiers.lower)
 
 
 async def test_idle_leader_notices_that_writes_work_again(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,7 +140,7 @@ async def test_idle_leader_notices_that_writes_work_again(start: Start, monkeypa
     await until(lambda: found(agent) == [("shared-storage-failing", "error")])
     allow_writes()
     await until(lambda: found(agent, "works again"))
-    assert not failing_tiers(agent.plane.tiers.blocks)
+    assert not failing_tiers(agent.plane.tiers.lower)
 
 
 @pytest.mark.parametrize("write", ["none", "all"])

@@ -6,7 +6,6 @@ Copies in engines' GPU pages are not deleted, but they are no longer saved.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Collection, Sequence
 from itertools import compress
 from typing import Final
@@ -15,11 +14,12 @@ from p2pkv.agent.deletions import legacy
 from p2pkv.agent.deletions.absent_keys import AbsentKeys, is_overwritable
 from p2pkv.agent.deletions.late_holders import LateHolders
 from p2pkv.agent.deletions.replica import APPEND_S, Deletions
-from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.tiers.announcer import Announcer
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import FEATURE as SHARED
-from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.agent.tiers.tier_below import TierBelow
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import index_keys
@@ -30,71 +30,58 @@ OBJECT_S: Final = 0.01
 """Time in seconds that a peer gets for each object, besides ``APPEND_S``. Some stores need a request for each."""
 OBJECTS_MAX_S: Final = 10.0
 """The limit for all objects together. The peer itself waits no longer for shared storage."""
-WRITE_WAIT_S: Final = 10.0
-"""Maximum time in seconds that a deletion waits for an in-flight write to shared storage. A write that finishes
-after the deletion would restore the block.
-"""
-DISK_WAIT_S: Final = 1.0
-"""The shorter wait for a disk, which fits into a client's deadline. A disk discards a write whose block has left the
-arena, so this only has to cover the instant between that check and the commit, which involves no I/O.
-"""
-POLL_S: Final = 0.01
 ASK_S: Final = APPEND_S / 2
 """Time in seconds that agents have to say whether keys existed. The client's deadline must also cover an APPEND."""
 
 
 async def delete_local(
     blocks: LocalBlocks,
+    pages: LatePages,
     namespace: int,
     keys: Sequence[bytes],
-    tiers: Sequence[DiskTier | SharedTier] | None = None,
+    tiers: Sequence[TierBelow] | None = None,
     *,
-    disk_wait_s: float = DISK_WAIT_S,
+    wait_s: float | None = None,
     is_listed: bool = False,
 ) -> set[bytes]:
     """Delete KV blocks from the arena and from the given storage tiers, and return the hashes of the blocks that
     existed.
 
-    If ``tiers`` is None, the blocks are deleted from both the disk tier and shared storage. ``is_listed`` says that a
-    listing of shared storage has just shown them.
+    If ``tiers`` is None, the blocks are deleted from both the disk tier and shared storage.
+    :meth:`TierBelow.erase` describes the last two arguments.
     """
-    for each in blocks.disk, blocks.shared:
-        if each is not None:
-            each.demotion.cancel(namespace, keys)
+    blocks.lower.cancel_writes(namespace, keys)
     deleted = set(compress(keys, blocks.store.delete_range(namespace, keys)))
-    deleted |= blocks.late_pages.holding(namespace, keys)
-    blocks.delete_in_pages(index_keys(namespace, keys))
-    for tier in (blocks.disk, blocks.shared) if tiers is None else tiers:
-        if tier is not None and keys:
-            if isinstance(tier, DiskTier):  # a write that hangs must not keep the other blocks readable
-                deleted.update(tier.delete(namespace, keys))
-            deadline = time.monotonic() + (disk_wait_s if isinstance(tier, DiskTier) else WRITE_WAIT_S)
-            while tier.demotion.is_writing(namespace, keys) and time.monotonic() < deadline:
-                await asyncio.sleep(POLL_S)
-            if isinstance(tier, DiskTier):
-                deleted.update(tier.delete(namespace, keys))
-                tier.delete_after_writes(namespace, keys)
-                await tier.flush_deletions()
-            else:
-                delete = tier.store.delete_listed if is_listed else tier.store.delete
-                deleted.update(await tier.threads.run(delete, namespace, keys))
+    deleted |= pages.holding(namespace, keys)
+    delete_in_pages(blocks.announcer, pages, index_keys(namespace, keys))
+    if keys:
+        for tier in blocks.lower if tiers is None else tiers:
+            deleted.update(await tier.erase(namespace, keys, wait_s=wait_s, is_listed=is_listed))
     deleted.update(compress(keys, blocks.store.delete_range(namespace, keys)))  # read back from a lower tier meanwhile
     blocks.publish()
     return deleted
 
 
-def shared_write_errors(blocks: LocalBlocks) -> int:
-    """Return the number of writes and deletions that have failed in shared storage since startup."""
-    return blocks.shared.store.backoff.health.write_errors if blocks.shared else 0
+def delete_in_pages(announcer: Announcer, pages: LatePages, keys: bytes) -> None:
+    """Keep deleted blocks that remain in GPU pages out of background saves and out of the engines' KV events."""
+    pages.delete(keys)
+    announcer.on_deleted_in_pages(keys)
 
 
 class Deletes:
     """Handles DELETE requests from engines and from agents."""
 
     def __init__(
-        self, blocks: LocalBlocks, holders: KnownHolders, deletions: Deletions, network: PeerNetwork, absent: AbsentKeys
+        self,
+        blocks: LocalBlocks,
+        pages: LatePages,
+        holders: KnownHolders,
+        deletions: Deletions,
+        network: PeerNetwork,
+        absent: AbsentKeys,
     ) -> None:
         self._blocks = blocks
+        self._pages = pages
         self._holders = holders
         self._late_holders = LateHolders(network)
         self._deletions = deletions
@@ -108,14 +95,14 @@ class Deletes:
         Raises:
             Busy: shared storage may still have the blocks, or too many deletions are in flight.
         """
-        errors_before = shared_write_errors(self._blocks)
+        errors_before = self._blocks.lower.shared_write_errors()
         entry = await self._entry_for(message)
         holders = self._holders.copies_on_peers(entry.namespace, entry.keys)  # before they withdraw the blocks
         writers = self._late_holders.writers_among(holders)
         with self._absent.publishing(entry):
             results = await self._deletions.publish(entry, self._extra_s(entry, writers)) if entry.keys else {}
         unconfirmed = self._late_holders.unconfirmed(entry, writers, results)
-        if shared_write_errors(self._blocks) > errors_before or self._peers_may_keep_objects(results.values()):
+        if self._blocks.lower.shared_write_errors() > errors_before or self._peers_may_keep_objects(results.values()):
             hint = "Check the storage (p2pkv status), then delete again."
             raise Busy("the blocks were deleted on the nodes, but shared storage failed and may keep them", hint=hint)
         if unconfirmed:
@@ -130,7 +117,7 @@ class Deletes:
     def _extra_s(self, entry: DeleteBlocks, writers: Collection[int]) -> dict[int, float]:
         """Return the extra time for the peers whose confirmation is needed. Each first deletes all the objects."""
         needed = {*writers, *self._late_holders.of(entry)}
-        if self._blocks.shared is None:
+        if self._blocks.lower.shared is None:
             needed.update(int(peer.node) for peer in self._network.live_with(SHARED))
         extra_s = min(len(entry.keys) * OBJECT_S, OBJECTS_MAX_S)
         return dict.fromkeys(needed, extra_s)
@@ -162,7 +149,7 @@ class Deletes:
 
     def _peers_may_keep_objects(self, results: Collection[Appended | None]) -> bool:
         """Return whether only peers can delete from shared storage, and none of them has confirmed that."""
-        if self._blocks.shared is not None or not self._network.live_with(SHARED):
+        if self._blocks.lower.shared is not None or not self._network.live_with(SHARED):
             return False
         is_confirmed = any(each is not None and each.shared_succeeded for each in results)
         # An agent of 1.4.0 does not say, so only a failure or a late response counts.
@@ -170,4 +157,4 @@ class Deletes:
         return is_in_doubt and not is_confirmed
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
-        return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))
+        return Deleted(list(await delete_local(self._blocks, self._pages, message.namespace, message.keys)))

@@ -151,7 +151,7 @@ class BlockReader(ABC):
             self._on_fetched(Fetched(unknown, Status.MISS, False))
             positions -= unknown
         if positions:
-            heads = service.blocks.heads
+            heads = service.heads
             self._oversized = self._oversized or heads.oversized(namespace, self._keys)
             count = heads.part_blocks(namespace) if self._oversized else len(positions)
             self._fetch_part(positions, count, places or array("Q"), until)
@@ -172,7 +172,7 @@ class BlockReader(ABC):
         """Fetch the first ``count`` of the positions, and then the others in the same way."""
 
         part, rest = positions[:count], positions[count:]
-        heads, prompt = self._service.blocks.heads, self._oversized
+        heads, prompt = self._service.heads, self._oversized
         surplus = heads.prepare_fetch(prompt, part.pick(self._keys)) if prompt else None
 
         def on_fetched(fetched: Fetched) -> None:

@@ -14,11 +14,13 @@ from typing import Final
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.spans import CacheSpans
 from p2pkv.agent.cache.stats import CacheStats
+from p2pkv.agent.placement.prompt_heads import PromptHeads
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.holders import KnownHolders, Runs, Sources
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import CostModel
 from p2pkv.fetch.fetcher import Fetcher
 from p2pkv.fetch.plan import Plan, Prefill, Source
@@ -47,6 +49,7 @@ class CacheService:
     use.
 
     Args:
+        heads: the rules that keep new blocks from evicting the beginning of their prompt.
         fetcher: the component that fetches KV blocks from peers, disks and shared storage.
         cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
         loans: the component that knows which prompts are borrowed from peers.
@@ -61,6 +64,7 @@ class CacheService:
         node: int,
         state: NodeState,
         blocks: LocalBlocks,
+        heads: PromptHeads,
         index: PrefixIndex,
         holders: KnownHolders,
         fetcher: Fetcher,
@@ -76,6 +80,7 @@ class CacheService:
         self.node = node
         self.state = state
         self.blocks = blocks
+        self.heads = heads
         self.store = blocks.store
         self.holders = holders
         self.fetcher = fetcher

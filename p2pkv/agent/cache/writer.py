@@ -43,7 +43,7 @@ async def store_blocks(
     deadline = time.monotonic() + deadline_s
     wait_until = time.monotonic() + deadline_s / 4
     namespace, hashes, addresses = batch.blocks.namespace, batch.blocks.hashes, array("Q", region.addresses(slots))
-    storable = service.blocks.heads.storable(batch)
+    storable = service.heads.storable(batch)
     statuses = bytearray([Status.NO_SPACE]) * len(hashes)
     region.acquire()  # between slices, too
     try:
@@ -79,7 +79,7 @@ async def _store_slice(
     is_connected: Callable[[], bool],
 ) -> bytearray:
     namespace, hashes, store = batch.blocks.namespace, batch.blocks.hashes, service.store
-    service.blocks.heads.protect_batch(batch)
+    service.heads.protect_batch(batch)
     if store.is_fenced(namespace):
         return bytearray([Status.NO_SPACE]) * len(hashes)
     if service.state.draining:
@@ -110,5 +110,5 @@ async def _store_slice(
     finally:
         store.abort_range(slots)
         marked = statuses.count(Status.OK) + statuses.count(Status.EXISTS)
-        service.blocks.heads.protect_batch(batch, marked)  # before the quota is enforced
+        service.heads.protect_batch(batch, marked)  # before the quota is enforced
         service.blocks.stored(namespace, reserved.pick(hashes))

@@ -20,7 +20,6 @@ from p2pkv.agent.deletions.changes import Change, Gap
 from p2pkv.agent.deletions.log import DeletionLog
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.layouts import ADVERTISED_MAX
-from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.roster import Roster
@@ -117,9 +116,8 @@ class AbsentKeys:
             if len(self._unlisted) > ABSENT_MAX:
                 self._give_up(next(iter(self._unlisted)))
 
-    async def list_to_peers(self, blocks: LocalBlocks) -> None:
+    async def list_to_peers(self, stores: Sequence[DramStore | Disks]) -> None:
         """List this stopping node's keys to its peers, unless they do not fit in a message."""
-        stores: list[DramStore | Disks] = [blocks.store, blocks.disk.store] if blocks.disk else [blocks.store]
         caches = [(store, layout.namespace) for store in stores for layout in filter(is_overwritable, store.layouts())]
         count = sum(store.count(namespace) for store, namespace in caches)
         if not caches or count * KEY_BYTES > HELD_BYTES_MAX:

@@ -57,7 +57,7 @@ CLUSTER: Final = "p2pkv doctor --cluster"
 def own_findings(plane: DataPlane, history: History) -> list[Finding]:
     """Return all findings about this node, most severe first."""
     last_hour = history.last_hour().faults
-    tiers = tier_findings(plane.tiers.blocks, last_hour)
+    tiers = tier_findings(plane.tiers.lower, last_hour)
     cell = [*_membership(plane), *_rdma(plane), *_index(plane.network), *_pool(plane.network)]
     return by_level(
         [
@@ -274,11 +274,11 @@ def faults(plane: DataPlane) -> Counter[str]:
     found["refused leases"], found["lost retained"] = plane.retention.refused, plane.retention.guard.lost_blocks
     found["direct reads"] = plane.hbm.reads.failed
     found["expired pages"] = plane.hbm.late.expired_pages
-    found["omitted events"] = plane.tiers.blocks.catalog.dropped_blocks
-    found["event resyncs"] = plane.tiers.blocks.catalog.resyncs
+    found["omitted events"] = plane.tiers.announcer.catalog.dropped_blocks
+    found["event resyncs"] = plane.tiers.announcer.catalog.resyncs
     found.update(token_counts(plane.misses.totals()))
     found.update(pool_faults(plane))
-    found.update(tier_faults(plane.tiers.blocks))
+    found.update(tier_faults(plane.tiers.lower))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
     return found
 

@@ -15,7 +15,7 @@ from p2pkv.agent.diagnostics.tiers import failing_tiers
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.fetch.estimates import STALE_S
-from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
+from p2pkv.fetch.plan import Source
 from p2pkv.types import Tier
 from p2pkv.wire.causes import Cause, MissTotals
 from p2pkv.wire.peer import PULLS_MAX, NodeStats, PulledFrom, ReadRate
@@ -57,7 +57,7 @@ class LocalNodeStats:
         """Return this node's current stats."""
         store, got = self._service.store.stats(), block_outcomes(self._service.stats.totals())
         last = list(self._record.peers.items())[-PULLS_MAX:]
-        disk = self._service.blocks.disk
+        lower = self._service.blocks.lower
         hit_tokens, lookup_tokens = token_hits(self._service.stats.savings, self._misses.totals())
         return NodeStats(
             version=p2pkv.__version__,
@@ -74,10 +74,10 @@ class LocalNodeStats:
             draining=self._service.state.draining,
             link_bytes_per_s=int(self._sources.link_bytes_per_s),
             rates=self._rates([node for node, _ in last]),
-            hbm_blocks=self._service.blocks.hbm_blocks,
-            disk_bytes=0 if disk is None else disk.store.capacity_bytes,
-            disk_live_bytes=0 if disk is None else disk.store.stats().live_bytes,
-            failing_tiers=failing_tiers(self._service.blocks),
+            hbm_blocks=len(self._service.blocks.announcer.pages),
+            disk_bytes=sum(disk.store.capacity_bytes for disk in lower.local),
+            disk_live_bytes=sum(disk.store.stats().live_bytes for disk in lower.local),
+            failing_tiers=failing_tiers(lower),
             lookup_tokens=lookup_tokens,
             hit_tokens=hit_tokens,
             pool=self._pool.now(),
@@ -90,10 +90,10 @@ class LocalNodeStats:
 
         Routers use these estimates to predict the cost of fetching KV blocks.
         """
-        peers, blocks = self._sources.peers, self._service.blocks
+        peers = self._sources.peers
         sources = [Source(node, tier) for node in nodes for tier in (Tier.HBM, Tier.DRAM, Tier.SSD)]
         sources = [each for each in sources if peers.age_s(each) < STALE_S][-2 * PULLS_MAX :]
-        sources += [each for each, tier in ((ON_DISK, blocks.disk), (IN_SHARED, blocks.shared)) if tier is not None]
+        sources += [tier.source for tier in self._service.blocks.lower]
         return [
             ReadRate(source.node, source.tier, int(estimate.first_byte_s * 1e6), int(estimate.bytes_per_s))
             for source, estimate in zip(sources, map(peers.estimate, sources), strict=True)

@@ -16,7 +16,7 @@ from typing import Final
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.history import History
 from p2pkv.agent.diagnostics.pool_limits import is_throttled
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.pool_summary import FEATURE

@@ -11,6 +11,7 @@ from typing import Final
 from p2pkv.agent.diagnostics.misses import evictions_are_harmless, evictions_cause_misses
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding
 from p2pkv.store.backoff import ERRORS_IN_A_ROW, TierHealth
@@ -35,38 +36,38 @@ def without_block_names(text: str) -> str:
     return _BLOCK_NAME.sub("HASH", text)
 
 
-def tier_faults(blocks: LocalBlocks) -> Counter[str]:
+def tier_faults(lower: LowerTiers) -> Counter[str]:
     """Return the error and write counters of the disk and shared storage tiers since startup.
 
     The counters are sampled into the history that :func:`tier_findings` reads.
     """
     counts = Counter[str]()
-    for name, tier in _tiers(blocks):
+    for name, tier in _tiers(lower):
         counts.update({f"{each.name}: errors": each.read_errors + each.write_errors for each in tier.health})
         counts[f"{name}: corrupt"] = tier.store.counters.bad_blocks
         counts[f"{name}: written"] = tier.store.counters.written_blocks
         counts[f"{name}: missed"] = tier.demotion.missed_blocks
         counts[f"{name}: missed while paused"] = tier.demotion.missed_while_paused
-    for disk in blocks.disk.store.all if blocks.disk is not None else ():
+    for disk in lower.devices:
         if disk.startup_loss is not None:
             counts[f"{DISK}: corrupt"] -= disk.startup_loss.counted
             counts[LOST_AT_STARTUP] += disk.startup_loss.counted
-    if blocks.shared is not None and not blocks.shared.read_only:
-        counts[f"{SHARED}: unrenewed"] = blocks.shared.store.unrenewed_blocks
+    if lower.shared is not None and not lower.shared.read_only:
+        counts[f"{SHARED}: unrenewed"] = lower.shared.store.unrenewed_blocks
     return counts
 
 
-def failing_tiers(blocks: LocalBlocks) -> list[str]:
+def failing_tiers(lower: LowerTiers) -> list[str]:
     """Return the names ("ssd", "shared") of the tiers with a device or service that keeps failing."""
-    failing = (tier for _, tier in _tiers(blocks) if any(map(_is_failing, tier.health)) or _lacks_a_disk(tier))
+    failing = (tier for _, tier in _tiers(lower) if any(map(_is_failing, tier.health)) or _lacks_a_disk(tier))
     return [tier.tier.name.lower() for tier in failing if not _is_read_only(tier)]
 
 
-def tier_findings(blocks: LocalBlocks, last_hour: Counter[str]) -> Iterator[Finding]:
+def tier_findings(lower: LowerTiers, last_hour: Counter[str]) -> Iterator[Finding]:
     """Yield diagnostic findings for current storage tier problems and for problems within the last hour."""
-    if blocks.disk is not None:
-        yield from _unused_disks(blocks.disk)
-    for name, tier in _tiers(blocks):
+    if lower.disk is not None:
+        yield from _unused_disks(lower.disk)
+    for name, tier in _tiers(lower):
         problems = [each for health in tier.health for each in _errors(health, last_hour[f"{health.name}: errors"])]
         if _is_read_only(tier):
             problems = []
@@ -85,31 +86,29 @@ def tier_findings(blocks: LocalBlocks, last_hour: Counter[str]) -> Iterator[Find
             yield Finding(kind, WARNING, text, todo)
         if not any(map(_is_failing, tier.health)):
             yield from _not_written(name, tier, last_hour)
-    if blocks.disk is not None and last_hour[LOST_AT_STARTUP]:
+    if last_hour[LOST_AT_STARTUP]:
         todo = "Unless this was intended, exclude disk.path from cleanup jobs, and check the device: dmesg"
-        for disk in blocks.disk.store.all:
+        for disk in lower.devices:
             if disk.startup_loss is not None:
                 yield Finding("disk-failing", WARNING, disk.describe_loss(disk.startup_loss), todo)
     if unrenewed := last_hour[f"{SHARED}: unrenewed"]:
         text = f"{unrenewed} blocks in use were not renewed in {SHARED} in the last hour, so they may expire early"
         yield Finding("shared-storage-failing", WARNING, text, "Check the storage's write speed, and the agent's log.")
-    if blocks.shared is not None and blocks.shared.has_too_many_blocks:
+    if lower.shared is not None and lower.shared.has_too_many_blocks:
         text = f"{SHARED} has more blocks than can be announced, so the oldest ones are never read"
         yield Finding("shared-storage-failing", WARNING, text, "Lower shared.capacity, or use larger blocks.")
 
 
 def discard_findings(blocks: LocalBlocks) -> Iterator[Finding]:
     """Yield a finding for each recent report of blocks that a limit or a setting has taken out of use."""
-    sources = [blocks.discards, blocks.layouts.discards]
-    if blocks.disk is not None:
-        sources += [disk.discards for disk in blocks.disk.store.all]
+    sources = [blocks.discards, blocks.layouts.discards, *(disk.discards for disk in blocks.lower.devices)]
     for source in sources:
         for text in source.recent():
             yield Finding("blocks-discarded", NOTE, text, "No action, if this was intended (docs/guards.md).")
 
 
-def _tiers(blocks: LocalBlocks) -> list[tuple[str, DiskTier | SharedTier]]:
-    return [(name, tier) for name, tier in ((DISK, blocks.disk), (SHARED, blocks.shared)) if tier is not None]
+def _tiers(lower: LowerTiers) -> list[tuple[str, DiskTier | SharedTier]]:
+    return [*((DISK, tier) for tier in lower.local), *((SHARED, tier) for tier in lower.remote)]
 
 
 def _lacks_a_disk(tier: DiskTier | SharedTier) -> bool:

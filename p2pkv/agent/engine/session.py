@@ -180,7 +180,7 @@ class EngineSession:
                 return self._context.retention.release(self.check_namespace(message.namespace).tenant, message.lease_id)
             case SyncCatalog():
                 self.check_namespace(message.namespace)
-                return self._service.blocks.catalog.sync(self._holder, message, time.monotonic())
+                return self._service.blocks.announcer.catalog.sync(self._holder, message, time.monotonic())
             case Warm():
                 return self._context.warmup.warm(message)
             case PagesChanged() | UpdatePages():
@@ -306,7 +306,7 @@ class EngineSession:
     def close_caches(self) -> None:
         """Cancel a disconnected engine's LOAD requests, and close the KV-cache layouts that it had opened."""
         self._prompts.finish_lookup()
-        self._service.blocks.catalog.disconnect(self._holder)
+        self._service.blocks.announcer.catalog.disconnect(self._holder)
         for load in self.loads:
             load.cancel()
         for layout in self._in_use.values():

@@ -19,6 +19,7 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.peers.staging import Stager
+from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.index.chain import Chain
 from p2pkv.types import Status
@@ -106,6 +107,7 @@ class SaveQueue:
         pools: Pools,
         service: CacheService,
         stager: Stager,
+        late_pages: LatePages,
         dropped: DroppedSaves,
         on_saved: Callable[[int, Sequence[bytes]], None],
     ) -> None:
@@ -115,6 +117,7 @@ class SaveQueue:
         self._pools = pools
         self._service = service
         self._stager = stager
+        self._late_pages = late_pages
         self._dropped = dropped
         self._on_saved = on_saved
         self._waiting: dict[int, dict[bytes, None]] = {}  # by namespace, oldest first
@@ -227,10 +230,10 @@ class SaveQueue:
             keys = list(await service.loans.not_at_home(namespace, keys))
         block_bytes = service.store.block_bytes(namespace)
         fetch_blocks = max(1, min(PAGES_MAX, FETCH_BYTES // max(1, block_bytes)))
-        if surplus := service.blocks.heads.prepare_save(namespace, keys):
+        if surplus := service.heads.prepare_save(namespace, keys):
             self._dropped.add("no_space", len(surplus))
             keys = list(itertools.filterfalse(surplus.__contains__, keys))
-            fetch_blocks = min(fetch_blocks, service.blocks.heads.part_blocks(namespace))
+            fetch_blocks = min(fetch_blocks, service.heads.part_blocks(namespace))
         for at in range(0, len(keys), fetch_blocks):
             self._in_progress = len(keys) - at
             # After a restart of the agent the scheduler can attach long before its workers do.
@@ -239,12 +242,12 @@ class SaveQueue:
             if self._is_suspended() or service.store.is_fenced(namespace):
                 break
             if surplus:  # the arena may have fewer usable slots than its size implies
-                service.blocks.heads.protect_all(namespace, keys[:at])
-            part = service.blocks.late_pages.not_deleted(Chain.of(namespace, keys[at : at + fetch_blocks]))
+                service.heads.protect_all(namespace, keys[:at])
+            part = self._late_pages.not_deleted(Chain.of(namespace, keys[at : at + fetch_blocks]))
             staged = await self._stager.stage(part, SAVE_S, background=True)
             results = {status: list(positions.pick(part.hashes)) for status, positions in staged.items()}
             saved = results.pop(Status.OK, [])
-            deleted_meanwhile = service.blocks.late_pages.deleted_among(namespace, saved)
+            deleted_meanwhile = self._late_pages.deleted_among(namespace, saved)
             if deleted_meanwhile:
                 service.store.delete_range(namespace, deleted_meanwhile)
             service.stats.record_store(stored=len(saved))
@@ -258,7 +261,7 @@ class SaveQueue:
             if results and not saved:
                 await asyncio.sleep(BATCH_S)  # a full batch of requeued blocks would be retried without a pause
         self._in_progress = 0
-        service.blocks.heads.protect_all(namespace, keys)  # so that the tail of a chain is evicted first
+        service.heads.protect_all(namespace, keys)  # so that the tail of a chain is evicted first
         if service.loans is not None and service.loans.active:  # a home may have responded meanwhile
             service.loans.on_delivered(Chain.of(namespace, keys))
 

@@ -97,7 +97,7 @@ class HbmTier:
         self.save_queues: dict[Pool, SaveQueue] = {}
         self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
         self.lease_ttl_s = service.lease_ttl_s
-        self.on_engine_hit = service.blocks.on_engine_hit
+        self.reuse = placement.reuse
         self.dropped_saves = DroppedSaves()
         self.pools = pages.pools
         self.late_pages = placement.pages
@@ -164,7 +164,7 @@ class HbmTier:
         if pool.spec.save:
             self.late_pages.add_pool(pool.number, pool.spec)
             self.save_queues[pool] = SaveQueue(
-                pool, self.pools, self._service, self._stager, self.dropped_saves, self.late.on_saved
+                pool, self.pools, self._service, self._stager, self.late_pages, self.dropped_saves, self.late.on_saved
             )
 
     def remove_pool(self, pool: Pool) -> None:
@@ -319,7 +319,7 @@ class PagesSession:
         queue = self._tier.save_queues.get(self._pool)
         if queue is None:
             return
-        self._tier.on_engine_hit(namespace, keys)
+        self._tier.reuse.on_engine_hit(namespace, keys)
         if self._tier.late.applies_to(self._pool):
             self._tier.late.on_prefix_hit(self._pool, namespace, keys)
         else:

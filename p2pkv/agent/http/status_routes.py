@@ -88,12 +88,12 @@ def status_of(
         peers={state.value: states[state] for state in PeerState},
         findings=findings,
         memory_short=plane.hbm.late.is_memory_short,
-        shared_storage=plane.tiers.blocks.shared is not None,
+        shared_storage=plane.tiers.lower.shared is not None,
         pool=pool,
         memory=_kept(plane),
         misses=misses,
         curve=curve,
-        curve_advice=curve_advice(curve, has_lower_tier=bool(plane.tiers.blocks.below)),
+        curve_advice=curve_advice(curve, has_lower_tier=bool(plane.tiers.lower)),
     )
 
 
@@ -111,7 +111,7 @@ def _kept(plane: DataPlane) -> KeptStatus | None:
 
 
 def _disks(plane: DataPlane) -> list[DiskStatus]:
-    tier = plane.tiers.blocks.disk
+    tier = plane.tiers.lower.disk
     if tier is None:
         return []
     uptime_days = max(1.0, time.monotonic() - plane.started_at) / DAY_S
@@ -130,7 +130,8 @@ def _disks(plane: DataPlane) -> list[DiskStatus]:
 
 
 def _tiers(plane: DataPlane) -> list[TierUse]:
-    disk, shared = plane.tiers.blocks.disk, plane.tiers.blocks.shared
+    shared = plane.tiers.lower.shared
+    disk = plane.tiers.lower.disk
     stores = {"dram": plane.store.stats()} | ({} if disk is None else {"ssd": disk.store.stats()})
     uses = [
         TierUse(tier, stats.capacity_bytes, stats.live_bytes, stats.pinned_bytes, stats.blocks_live)

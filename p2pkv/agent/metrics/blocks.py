@@ -116,8 +116,9 @@ def arena(store: DramStore) -> Iterator[Metric]:
 
 def tenants(local: LocalBlocks) -> Iterator[Metric]:
     """Yield each tenant's usage of this node's memory and disks. A tenant that has left has no series."""
-    present = local.layouts.present_tenants(local.disk.store.count if local.disk else None)
-    tiers = {"dram": used_by_tenant(local.store), "ssd": used_by_tenant(local.disk.store) if local.disk else {}}
+    present = local.layouts.present_tenants(local.lower.count_on_disk)
+    disk = local.lower.disk
+    tiers = {"dram": used_by_tenant(local.store), "ssd": used_by_tenant(disk.store) if disk else {}}
     used = {
         (tenant or DEFAULT_TENANT, tier): size
         for tier, sizes in tiers.items()

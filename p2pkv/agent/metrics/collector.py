@@ -55,8 +55,8 @@ class AgentCollector(Collector):
         yield from _deletions(plane.deletions)
         yield from blocks.tenants(plane.tiers.blocks)
         yield from blocks.hbm(plane.hbm)
-        yield from blocks.disk(plane.tiers.blocks.disk)
-        yield from blocks.shared(plane.tiers.blocks.shared)
+        yield from blocks.disk(plane.tiers.lower.disk)
+        yield from blocks.shared(plane.tiers.lower.shared)
         yield from blocks.pulls(
             plane.service, plane.transfers.pull_stats, plane.transfers.sources, plane.transfers.corruption
         )
@@ -66,7 +66,7 @@ class AgentCollector(Collector):
         yield from blocks.served(plane.transfers.transports)
         yield from _fallback(plane.transfers.transports)
         yield from _events(plane.events)
-        yield from _catalog(plane.tiers.blocks.catalog)
+        yield from _catalog(plane.tiers.announcer.catalog)
         yield from _cell(plane.network, plane.index, self._diagnostics.hidden_peers)
         yield from _deprecated()
 

@@ -190,12 +190,13 @@ class Drain:
         return not run.peers <= self._live_agents()
 
     def _advice(self, run: _DrainProgress) -> list[str]:
-        left, disk, lines = +run.left_behind, self._service.blocks.disk, []
+        left = +run.left_behind
+        lines = []
         if left.keys() - {"hbm"}:
             lines = [*run.offers.advice(), *map(str, run.obstacles)]
             if run.budget_bytes <= 0:
                 lines.append(Obstacle.TOP.value)
-            if disk and any(each.paused for each in disk.store.all):
+            if any(disk.paused for disk in self._service.blocks.lower.devices):
                 lines.append(Obstacle.DISK.value)
             lines.append("To hand over more, run p2pkv drain again.")
         return [Obstacle.HBM.value] * ("hbm" in left) + lines
@@ -307,8 +308,8 @@ class Drain:
         run.budget_bytes, run.elsewhere = run.top_bytes, 0
         run.offers.begin_pass()
         order = DrainOrder(self._service, self._prompts, lambda each: run.budget_bytes > 0 and run.offers.wants(each))
-        disk = self._service.blocks.disk
-        disks: list[Pages] = [partial(next_page, each) for each in disk.store.all if not each.paused] if disk else []
+        devices = self._service.blocks.lower.devices
+        disks: list[Pages] = [partial(next_page, disk) for disk in devices if not disk.paused]
         await run.offers.offer(_only_copies(run, order.blocks([self._hot.page])))
         await run.offers.offer(_only_copies(run, order.blocks(disks)))
         if run.offers.refused:

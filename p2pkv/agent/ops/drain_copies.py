@@ -26,8 +26,7 @@ from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.diagnostics.tiers import without_block_names
-from p2pkv.agent.placement.quotas import QuotaStore
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.retirement import retired_keys
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import P2PKVError
@@ -121,7 +120,7 @@ class OtherCopies:
         """Check that shared storage is healthy. After one failed check, block copies in shared storage are ignored for
         the rest of the drain.
         """
-        shared = self._service.blocks.shared
+        shared = self._service.blocks.lower.shared
         if shared is None or self._shared_failed:
             return
         problem = "reads from it fail"
@@ -140,11 +139,10 @@ class OtherCopies:
     def _sample(self, shared: SharedTier) -> list[str]:
         """Return the object names of a few of this node's blocks that are believed to be in shared storage."""
         blocks = self._service.blocks
-        stores: list[QuotaStore] = [blocks.store] if blocks.disk is None else [blocks.store, blocks.disk.store]
         layouts = blocks.store.layouts()
         believed: list[tuple[int, bytes]] = []
         for namespace in (layout.namespace for layout in layouts):
-            for store in stores:
+            for store in blocks.stores:
                 keys = store.keys(namespace, max(PROBE_BLOCKS, STEP_BLOCKS // len(layouts)))
                 own, announced = shared.has(index_keys(namespace, keys)), shared.store.present(namespace, keys)
                 believed += [(namespace, key) for i, key in enumerate(keys) if own[i] or announced[i]]
@@ -158,6 +156,7 @@ class OtherCopies:
         found elsewhere. If the coroutine is cancelled, the total is therefore an upper bound.
         """
         blocks = self._service.blocks
+        lower = blocks.lower
         blocks.publish()  # writes to lower tiers that have just finished
         held = [(tier, keys) for tier, keys in self._service.holders.index.snapshot(SELF_SLOT) if tier != Tier.SHARED]
         counts.update({tier.name.lower(): len(keys) // KEY_BYTES for tier, keys in held})
@@ -171,10 +170,11 @@ class OtherCopies:
                 is_retired = retired.has(keys)
                 none = bytes(len(unique))
                 # A node announces only its fastest tier for each block, so the index hides its own lower ones.
-                shared = blocks.shared.has(keys) if blocks.shared is not None and self._shared_works() else none
-                on_disk = none if blocks.disk is None else blocks.disk.has(keys)
+                shared = lower.shared.has(keys) if lower.shared is not None and self._shared_works() else none
+                on_disk = none if lower.disk is None else lower.disk.has(keys)
                 # Blocks known only from KV events are private to the engine: peers could never fetch them.
-                foreign = set(memoryview(blocks.pages.without(keys)).cast("Q")) if tier == Tier.HBM else set()
+                in_no_page = blocks.announcer.pages.without(keys) if tier == Tier.HBM else b""
+                foreign = set(unpack_keys(in_no_page))
                 counts[tier.name.lower()] -= len(unique)
                 counts.update(
                     "ssd" if on_disk[i] else "dram" if key in saved else tier.name.lower()
@@ -192,7 +192,7 @@ class OtherCopies:
         return found
 
     def _shared_works(self) -> bool:
-        shared = self._service.blocks.shared
+        shared = self._service.blocks.lower.shared
         return shared is not None and not self._shared_failed and all(health.reads is None for health in shared.health)
 
     def _holders(self, keys: bytes) -> list[list[int]]:

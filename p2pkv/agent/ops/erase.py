@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.agent.cache.delete import delete_local, shared_write_errors
+from p2pkv.agent.cache.delete import delete_in_pages, delete_local
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.deletions.absent_keys import with_unlogged_stores
 from p2pkv.agent.deletions.changes import (
@@ -63,15 +63,17 @@ class Eraser:
         self.completed_jobs = deque[int](maxlen=64)
         self._plane = plane
         self._removals = plane.deletions.removals
-        self._blocks = blocks = plane.tiers.blocks
+        self._blocks = plane.tiers.blocks
+        self._lower = plane.tiers.lower
+        self._pages = plane.placement.pages
         self._cell = plane.config.peer.cell
         self._kept = plane.tiers.adoption.journal(KEPT_FILE, list[Mark]) if plane.tiers.adoption else None
         self._disk_mark = Mark(FORMAT, self._cell)
         self._disks = {
             disk: FileWriter(disk.directory / POSITION, partial(self._prepare_save, disk))
-            for disk in (blocks.disk.store.all if blocks.disk else ())
+            for disk in self._lower.devices
         }
-        self._shared = SharedEraser(plane, blocks.shared) if blocks.shared else None
+        self._shared = SharedEraser(plane, self._lower.shared) if self._lower.shared else None
         self._shared_deletes = Tasks(SHARED_DELETES_MAX)
         self._overdue: asyncio.Task[None] | None = None  # while it runs, no deletion waits for shared storage
         self._is_flushing = False
@@ -144,7 +146,7 @@ class Eraser:
     async def prepare_to_leave(self) -> None:
         """Flush to shared storage, and list this node's PrisKV keys. Call this while deletions still reach the node."""
         await self._flush_to_shared()
-        await self._plane.absent_keys.list_to_peers(self._blocks)
+        await self._plane.absent_keys.list_to_peers(self._blocks.stores)
 
     async def _flush_to_shared(self) -> None:
         if self._shared is None:
@@ -169,8 +171,8 @@ class Eraser:
         if self._is_flushing:
             return
         waits = self._plane.deletions.unconfirmed and time.monotonic() - self._plane.started_at < REMOVED_S
-        for tier in self._blocks.below:
-            if tier.demotion.suspended and not (waits and tier is self._blocks.shared):
+        for tier in self._lower:
+            if tier.demotion.suspended and not (waits and tier in self._lower.remote):
                 tier.demotion.resume()
 
     async def _erase(self, store: DramStore | DiskStore, place: str, changes: Sequence[Change]) -> None:
@@ -233,10 +235,10 @@ class Eraser:
         return released_blocks
 
     async def _apply_to_blocks(self, changes: Sequence[Change], arrival: Arrival, released_blocks: int) -> Appended:
-        errors_before = shared_write_errors(self._blocks)
+        errors_before = self._lower.shared_write_errors()
         deleting = (self._delete(namespace, keys, arrival) for namespace, keys in deleted_keys(changes))
         found = set[bytes]().union(*await asyncio.gather(*deleting))
-        shared_succeeded = None if self._shared is None else shared_write_errors(self._blocks) == errors_before
+        shared_succeeded = None if self._shared is None else self._lower.shared_write_errors() == errors_before
         evictions = evictions_in(changes)
         if evictions:
             await self._evict(evictions)
@@ -247,7 +249,7 @@ class Eraser:
     async def _delete(self, namespace: int, keys: Sequence[bytes], arrival: Arrival) -> set[bytes]:
         """Apply a client's deletion. In shared storage, a late one covers only what this node had or announces."""
         on_node = await self._delete_on_node(namespace, keys)
-        shared = self._blocks.shared
+        shared = self._lower.shared
         if shared is not None and arrival is not Arrival.DIRECT:
             announced = shared.has(index_keys(namespace, keys))
             keys = [key for key, is_announced in zip(keys, announced, strict=True) if is_announced or key in on_node]
@@ -267,9 +269,8 @@ class Eraser:
                 if evicted_keys is None:
                     await withdraw_pages(self._plane, Selection(namespace=layout.namespace))
                 else:
-                    blocks.delete_in_pages(pack_keys(evicted_keys))
-            stores: list[DramStore | Disks] = [blocks.store, blocks.disk.store] if blocks.disk else [blocks.store]
-            for store in stores:
+                    delete_in_pages(blocks.announcer, self._pages, pack_keys(evicted_keys))
+            for store in blocks.stores:
                 for layout in store.layouts():
                     await self._evict_cache(store, layout, covering(evictions, layout))
         finally:
@@ -293,8 +294,7 @@ class Eraser:
             await asyncio.sleep(0)
 
     async def _delete_on_node(self, namespace: int, keys: Sequence[bytes]) -> set[bytes]:
-        blocks = self._blocks
-        found = await delete_local(blocks, namespace, keys, [blocks.disk] if blocks.disk else [])
+        found = await delete_local(self._blocks, self._pages, namespace, keys, self._lower.local)
         self._plane.retention.guard.on_blocks_deleted(namespace, keys)
         return found
 
@@ -303,7 +303,7 @@ class Eraser:
 
         Only this node knows whether such a write has followed the deletion that the client was told of.
         """
-        shared = self._blocks.shared
+        shared = self._lower.shared
         eraser = self._shared
         found = set[bytes]()
         if shared is None or eraser is None:
@@ -311,9 +311,9 @@ class Eraser:
 
         async def delete_shared() -> None:
             unconfirmed = eraser.unconfirmed_among(namespace, keys)
-            errors_before = shared_write_errors(self._blocks)
-            found.update(await delete_local(self._blocks, namespace, keys, [shared]))
-            if shared_write_errors(self._blocks) > errors_before:
+            errors_before = self._lower.shared_write_errors()
+            found.update(await delete_local(self._blocks, self._pages, namespace, keys, [shared]))
+            if self._lower.shared_write_errors() > errors_before:
                 eraser.retry(unconfirmed)
 
         if self._shared_deletes.full:

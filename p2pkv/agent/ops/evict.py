@@ -11,12 +11,15 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from p2pkv.agent.cache.delete import POLL_S, WRITE_WAIT_S, delete_local
+from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.tiers import without_block_names
 from p2pkv.agent.ops.types import Evicted, EvictedNamespace
+from p2pkv.agent.tiers.demotion import POLL_S
+from p2pkv.agent.tiers.shared import WRITE_WAIT_S
+from p2pkv.agent.tiers.tier_below import TierBelow
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.key_recipe import is_recipe
@@ -24,14 +27,9 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.findings import abbreviate
 from p2pkv.ranges import Ranges
 from p2pkv.store.shared.blocks import DELETE_BATCH_OBJECTS
-from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.eviction import Selection
 from p2pkv.wire.pages import PAGES_MAX, UpdatePages
-
-if TYPE_CHECKING:
-    from p2pkv.agent.tiers.disk import DiskTier
-    from p2pkv.agent.tiers.shared import SharedTier
 
 STEP_BLOCKS: Final = 256
 """Number of KV blocks that an eviction request deletes per event loop iteration."""
@@ -60,8 +58,10 @@ class OperatorEviction:
     def __init__(self, plane: DataPlane, *, dry_run: bool) -> None:
         self._plane = plane
         self._dry_run = dry_run
-        self._blocks = blocks = plane.tiers.blocks
-        self._errors_before = {tier: _errors(tier) for tier in (blocks.disk, blocks.shared) if tier is not None}
+        self._blocks = plane.tiers.blocks
+        self._lower = plane.tiers.lower
+        self._pages = plane.placement.pages
+        self._errors_before = {tier: _errors(tier) for tier in self._lower}
         self._tolerated_errors = dict(self._errors_before)  # and those of deletions that have partly succeeded
         self._counts = Counter[int]()
         self._counted = PrefixIndex(max_nodes=1)
@@ -77,31 +77,27 @@ class OperatorEviction:
 
         ``with_shared`` includes shared storage, here and in the following calls of :meth:`evict`.
         """
-        self._with_shared, self._undescribed, blocks = with_shared, set(), self._blocks
+        self._with_shared = with_shared
+        self._undescribed = set()
         found = [*self.layouts, *self._own_layouts()]
-        if with_shared and (shared := blocks.shared) is not None:
+        shared = self._lower.shared
+        if with_shared and shared is not None:
             # A bucket's lifecycle rule may have deleted the description of a layout that is still in use.
             found += (layout for peer in self._plane.network.peers() for layout in peer.card.layouts)
-            try:
-                self._undescribed = await shared.threads.run(stored_namespaces, shared.store.objects)
-                found += await shared.threads.run(stored_layouts, shared.store.objects)
-            except OSError as error:
-                shared.store.backoff.record_failure("list", error)
+            self._undescribed, described = await shared.list_caches()
+            found += described
         self.layouts = _caches(found)
         self._undescribed -= {layout.namespace for layout in self.layouts}
 
     def _own_layouts(self) -> list[Layout]:
-        return [*self._blocks.store.layouts(), *(self._blocks.disk.store.layouts() if self._blocks.disk else ())]
+        return [layout for store in self._blocks.stores for layout in store.layouts()]
 
     async def spare_unused(self) -> None:
         """Exclude the caches that only shared storage has, which may be another cell's. The result names them."""
         own = {layout.namespace for layout in self._own_layouts()}
-        if (shared := self._blocks.shared) is not None:
-            for namespace in set(self.namespaces(Selection())) - own:
-                if shared not in self._tiers():
-                    break
-                if await shared.threads.run(shared.store.keys, namespace, 1):
-                    self._spared.add(namespace)
+        for namespace in set(self.namespaces(Selection())) - own:
+            if await self._keys_in(self._lower.remote, namespace, limit=1):
+                self._spared.add(namespace)
         self.layouts = [each for each in self.layouts if each.namespace in own or each.namespace in self._spared]
         self._undescribed = set()
 
@@ -127,9 +123,10 @@ class OperatorEviction:
             await self._evict_prompt(selection.prompt)
         else:
             await self.evict_namespaces(each for each in self.namespaces(selection) if each not in self._spared)
-        if not self._dry_run and self._blocks.disk is not None and self._counts.total() != self._synced_at:
+        if not self._dry_run and self._counts.total() != self._synced_at:
             self._synced_at = self._counts.total()
-            await self._blocks.disk.rewrite_journals()
+            for disk in self._lower.local:
+                await disk.rewrite_journals()
 
     async def withdraw_pages(self, selection: Selection) -> None:
         """Call :func:`withdraw_pages`, and count the blocks that were to be saved late."""
@@ -161,8 +158,8 @@ class OperatorEviction:
                     left -= len(keys)
                 if store.is_fenced(namespace):
                     await self._end_writes(namespace)
-                await self._evict(namespace, await self._keys_in(self._blocks.disk, namespace))
-                await self._evict_from_shared(namespace, await self._keys_in(self._blocks.shared, namespace))
+                await self._evict(namespace, await self._keys_in(self._lower.local, namespace))
+                await self._evict_from_shared(namespace, await self._keys_in(self._lower.remote, namespace))
             if any(namespace in pool.groups and pool.blocks for pool in self._plane.hbm.pools.all):
                 self._note(f"engines keep their blocks in HBM, where peers can read them: {RESET_HINT}")
 
@@ -171,7 +168,7 @@ class OperatorEviction:
 
         Return the blocks that the arena lacks because they were to be saved late.
         """
-        pages = self._blocks.late_pages
+        pages = self._pages
         listed: dict[bytes, None] = {}
         for step in pages.hashes_in_steps(namespace):
             listed.update(dict.fromkeys(step))
@@ -205,9 +202,7 @@ class OperatorEviction:
 
     async def _wait_for_renewals(self, namespace: int) -> None:
         """Wait for the renewals that began before the fence, which could restore objects that another node evicts."""
-        shared = self._blocks.shared
-        if shared is not None:
-            await _wait_while(lambda: shared.store.rewrites.is_rewriting(namespace))
+        await _wait_while(lambda: self._lower.is_renewing(namespace))
 
     async def _wait_for_fetches(self, namespace: int) -> None:
         """Wait for the fetches that began before the fence, whose blocks would otherwise arrive after the eviction."""
@@ -219,7 +214,7 @@ class OperatorEviction:
 
     async def _wait_for_writes(self, namespace: int, keys: Sequence[bytes] | None) -> None:
         # Without ``with_shared``, another node evicts from there. Otherwise, a failed storage must not stop the rest.
-        tiers = self._tiers() if self._with_shared else self._blocks.below
+        tiers = self._tiers() if self._with_shared else list(self._lower)
         await _wait_while(lambda: any(tier.demotion.is_writing(namespace, keys) for tier in tiers))
 
     async def _evict_prompt(self, prompt: Sequence[tuple[Layout, bytes]]) -> None:
@@ -231,7 +226,9 @@ class OperatorEviction:
         by_namespace: dict[int, set[int]] = {}  # so that each is listed once
         for layout, keys in prompt:
             by_namespace.setdefault(layout.namespace, set()).update(unpack_keys(keys))
-            if in_pages := (len(keys) - len(self._blocks.pages.without(keys))) // KEY_BYTES:
+            in_no_page = self._blocks.announcer.pages.without(keys)
+            in_pages = (len(keys) - len(in_no_page)) // KEY_BYTES
+            if in_pages:
                 self._note(f"engines keep {in_pages} of these blocks in HBM, where peers can read them: {RESET_HINT}")
         for namespace, wanted in by_namespace.items():
             self._count(namespace, await self._withhold_pages(namespace, wanted))
@@ -239,10 +236,10 @@ class OperatorEviction:
                 await self._wait_for_fetches(namespace)
                 await self._wait_for_renewals(namespace)
             not_found = set(wanted)
-            on_disk = await self._keys_in(self._blocks.disk, namespace)
+            on_disk = await self._keys_in(self._lower.local, namespace)
             await self._evict(namespace, await asyncio.to_thread(take_wanted, namespace, on_disk, not_found))
             await self._evict_from_arena(namespace, not_found)
-            in_shared = await self._keys_in(self._blocks.shared, namespace)
+            in_shared = await self._keys_in(self._lower.remote, namespace)
             await self._evict_from_shared(namespace, await asyncio.to_thread(take_wanted, namespace, in_shared, wanted))
 
     def rows(self) -> list[EvictedNamespace]:
@@ -285,37 +282,37 @@ class OperatorEviction:
         if note not in self.notes:
             self.notes.append(note)
 
-    def _tiers(self) -> list[DiskTier | SharedTier]:
+    def _tiers(self) -> list[TierBelow]:
         """Return the disk and shared storage tiers to evict from. Shared storage is omitted once it has failed, because
         every further request to it could block until its timeout.
         """
-        shared = self._blocks.shared
         return [
             tier
             for tier, tolerated in self._tolerated_errors.items()
-            if tier is not shared or (self._with_shared and _errors(tier) == tolerated)
+            if tier in self._lower.local or (self._with_shared and _errors(tier) == tolerated)
         ]
 
-    async def _keys_in(self, tier: DiskTier | SharedTier | None, namespace: int) -> list[bytes]:
-        """List a namespace's blocks in a tier, unless that tier is absent or omitted."""
-        if tier is None or tier not in self._tiers():
-            return []
-        return await tier.threads.run(tier.store.keys, namespace)
+    async def _keys_in(self, tiers: Iterable[TierBelow], namespace: int, limit: int | None = None) -> list[bytes]:
+        """List up to ``limit`` of a namespace's blocks in each of the tiers that are not omitted."""
+        keys: list[bytes] = []
+        for tier in tiers:
+            if tier in self._tiers():
+                keys += await tier.list_blocks(namespace, limit)
+        return keys
 
     async def _lower_tier_keys(self, namespace: int) -> list[bytes]:
-        on_disk = await self._keys_in(self._blocks.disk, namespace)
-        in_shared = await self._keys_in(self._blocks.shared, namespace)
-        return list(dict.fromkeys(on_disk + in_shared))
+        return list(dict.fromkeys(await self._keys_in(self._lower, namespace)))
 
     async def _evict(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Evict blocks from memory and disks, and wait for their writes, so that a later listing has their objects."""
-        disks = [self._blocks.disk] if self._blocks.disk else []
         for start in range(0, len(keys), STEP_BLOCKS):
             batch = keys[start : start + STEP_BLOCKS]
             if self._dry_run:
                 self._count(namespace, batch)
             else:
-                deleted = await delete_local(self._blocks, namespace, batch, disks, disk_wait_s=WRITE_WAIT_S)
+                deleted = await delete_local(
+                    self._blocks, self._pages, namespace, batch, self._lower.local, wait_s=WRITE_WAIT_S
+                )
                 self._plane.retention.guard.on_blocks_deleted(namespace, batch)
                 self._count(namespace, list(deleted))
                 await self._wait_for_writes(namespace, batch)
@@ -323,13 +320,13 @@ class OperatorEviction:
 
     async def _evict_from_shared(self, namespace: int, listed: Sequence[bytes]) -> None:
         """Evict blocks that a listing of shared storage has shown, and the copies that were read from there."""
-        shared = self._blocks.shared
+        shared = self._lower.shared
         for start in range(0, len(listed), DELETE_BATCH_OBJECTS):
             batch = listed[start : start + DELETE_BATCH_OBJECTS]
             await self._evict(namespace, batch)
             if self._dry_run or shared is None or shared not in self._tiers():
                 continue
-            deleted = await delete_local(self._blocks, namespace, batch, [shared], is_listed=True)
+            deleted = await delete_local(self._blocks, self._pages, namespace, batch, [shared], is_listed=True)
             self._count(namespace, list(deleted))
             shared.report_deleted(namespace, deleted)
             if deleted:  # an object that cannot be deleted must not protect the following ones
@@ -377,7 +374,7 @@ def _caches(layouts: Iterable[Layout]) -> list[Layout]:
     return [layout for layout in dict.fromkeys(layouts) if not is_recipe(layout)]
 
 
-def _errors(tier: DiskTier | SharedTier) -> int:
+def _errors(tier: TierBelow) -> int:
     return sum(health.read_errors + health.write_errors for health in tier.health)
 
 

@@ -141,5 +141,6 @@ class EvictionSteps:
                 self._on_evicted(request.job)
         except P2PKVError as error:
             job.error = job.error or error.message
-        if request.step is Step.FINISH and not request.dry_run and (shared := self._plane.tiers.blocks.shared):
+        shared = self._plane.tiers.lower.shared
+        if request.step is Step.FINISH and not request.dry_run and shared is not None:
             shared.on_vanished()

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT
-from p2pkv.fetch.plan import IN_ARENA, IN_SHARED, ON_DISK, SHARED_NODE, Plan, PlanLimit, Prefill, Source, source_runs
+from p2pkv.agent.tiers.announcer import SELF_SLOT
+from p2pkv.fetch.plan import IN_ARENA, SHARED_NODE, Plan, PlanLimit, Prefill, Source, source_runs
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.query.coverage import Coverage
 from p2pkv.query.kv_groups import PromptKeys, leading, needed_range, usable_tokens
@@ -190,9 +190,7 @@ def _source(service: CacheService, source: Source, blocks: int) -> PlanSource:
 
 
 def _is_usable(service: CacheService, source: Source) -> bool:
-    blocks = service.blocks
-    tier = blocks.disk if source == ON_DISK else blocks.shared if source == IN_SHARED else None
-    if tier is not None and tier.store.paused:
+    if any(tier.source == source and tier.paused for tier in service.blocks.lower):
         return False
     return source.node == 0 or service.fetcher.peers.usable(source.node)
 

@@ -98,7 +98,7 @@ class Transfers:
         self.reads = LinkReads(pull, self._peer_leases, self.transports.served_bytes, direct_reads)
         self.fetcher = Fetcher(
             destination=tiers.blocks,
-            make_room=tiers.blocks.make_room,
+            make_room=tiers.lower.make_room,
             holders=tiers.holders.sources,
             lower_sources=self._lower_sources,
             transport=self.transports.for_source,
@@ -176,7 +176,7 @@ class Transfers:
 
         The block may have just been demoted, and gossip may not have announced its new tier yet.
         """
-        peer, shared = self._network.peer(source.node), self._tiers.blocks.shared
+        peer, shared = self._network.peer(source.node), self._tiers.lower.shared
         if peer is not None and source.tier is Tier.DRAM and DISK in peer.card.features:
             return [Source(source.node, Tier.SSD)]
         if shared is not None and (shared.is_leader if source == ON_DISK else source.node == shared.leader):

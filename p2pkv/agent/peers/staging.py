@@ -128,7 +128,7 @@ class Stager:
         self._blocks = blocks
         self.fetcher = Fetcher(
             destination=blocks,
-            make_room=blocks.make_room,
+            make_room=blocks.lower.make_room,
             holders=holders.own_sources,
             transport=transport,
             peers=peers,

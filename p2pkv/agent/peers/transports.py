@@ -174,8 +174,7 @@ class Transports:
             arena_ready=arena_ready,
         )
         self._pages = pages
-        self._disk = None if blocks.disk is None else blocks.disk.transport
-        self._shared = None if blocks.shared is None else blocks.shared.transport
+        self._lower = {tier.source.node: tier.transport for tier in blocks.lower}
         self._staged: dict[Transport, Transport] = {}
         self.nixl: NixlTransport | None = None
         """The NIXL transport, or None if this agent does not use NIXL. The NIXL helper process may not be ready yet."""
@@ -297,10 +296,8 @@ class Transports:
         """Return the transport for a pull from a source: a local tier, shared storage or a peer."""
         if source == IN_PAGES:
             return self._pages
-        if source.node == 0 and self._disk is not None:
-            return self._disk
-        if source.node == SHARED_NODE and self._shared is not None:
-            return self._shared
+        if source.node in self._lower:
+            return self._lower[source.node]
         transport = self.pick(source.node)
         if source.tier is Tier.DRAM:
             return transport

@@ -12,13 +12,15 @@ Question                                   Module
 =========================================  ===========================================================================
 Which arena copies are not needed?         ``copies``, the only module that records that
 In which order do the others go?           ``eviction``, ``quotas``, ``prompt_heads``, ``retired_weights``
+Which exceed a quota, or go soon?          ``arena_pressure``
+Which make room for a read from disk?      ``read_room``
 When is a GPU page saved?                  ``late_saves``, with ``late_pages`` and ``shortage``
 Which node keeps a prompt?                 ``homes``, with ``hot``
 Which prompts move before their eviction?  ``forwarding``, with ``quota_room``
 Where does a checkpoint go?                ``checkpoint_plan``, ``stray_checkpoints``
 Which blocks may arrive unasked?           ``admission``
 What is written to a lower tier?           ``write_backlog``, with ``write_plan``, ``write_budget``, ``write_shares``,
-                                           ``reuse_history`` and ``flush_order``
+                                           ``reuse_history``, ``reuse_listener`` and ``flush_order``
 =========================================  ===========================================================================
 
 ``facts`` lists what these modules must be told, and ``bundle`` builds them.

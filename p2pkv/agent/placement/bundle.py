@@ -11,9 +11,13 @@ from p2pkv.agent.placement.eviction import Eviction
 from p2pkv.agent.placement.facts import LowerTierFacts
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.late_saves import LateSaveRules
+from p2pkv.agent.placement.prompt_heads import PromptHeads
 from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.reuse_listener import ReuseListener
 from p2pkv.agent.placement.shortage import MemoryShortage, Totals
 from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.reuse import History
 
@@ -24,6 +28,7 @@ class Placement:
     Args:
         policy: the name of the eviction policy. See :class:`Eviction` for the last three arguments.
         in_pool: whether the node shares its memory with peers.
+        reuse: the history that the lower tiers' write policies consult.
         totals: returns the counters that show whether memory is short.
 
     Raises:
@@ -39,6 +44,8 @@ class Placement:
         pages: LatePages,
         lower: LowerTierFacts,
         quotas: Quotas,
+        prompts: PromptOrder,
+        reuse: ReuseHistory,
         clock: Callable[[], float],
         totals: Callable[[], Totals] = lambda: Totals(0, 0, 0, 0),
         on_chosen: Callable[[], None] = lambda: None,
@@ -48,6 +55,8 @@ class Placement:
         self._in_pool = in_pool
         self.pages = pages
         self.lower = lower
+        self.heads = PromptHeads(store, prompts, quotas, lower.keeps_beginning, clock)
+        self.reuse = ReuseListener(reuse, lower)
         self.copies = Copies(store)
         self.shortage = MemoryShortage(store.stats().capacity_bytes, totals, clock)
         self.late_saves = LateSaveRules(store, self.copies, pages, lower, quotas, self.shortage)

@@ -54,6 +54,14 @@ class LowerTierFacts(Protocol):
         """
         ...
 
+    def keeps_beginning(self, prompt: Chain) -> bool:
+        """Return whether a tier has a prompt's first blocks, or will write them."""
+        ...
+
+    def on_reused(self, blocks: Chain) -> None:
+        """Mark the disk's copies of reused blocks as used, and offer it the others."""
+        ...
+
     def can_copy_pages(self, namespace: int) -> bool:
         """Return whether a tier is written at all, and can afford copies of blocks that are still in memory."""
         ...

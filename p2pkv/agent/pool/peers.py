@@ -13,9 +13,9 @@ import msgspec
 
 from p2pkv.agent.placement.facts import PeerFacts
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from p2pkv.agent.placement.reuse_history import ReuseHistory
-from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.ranges import Ranges
@@ -18,20 +18,19 @@ class ReuseMarks:
 
     Args:
         history: the blocks that count as reused when they are stored.
-        disk: the node's disk tier, if it has one.
     """
 
-    def __init__(self, store: DramStore, history: ReuseHistory, disk: DiskTier | None) -> None:
+    def __init__(self, store: DramStore, history: ReuseHistory, lower: LowerTiers) -> None:
         self._store = store
         self._history = history
-        self._disk = disk
+        self._lower = lower
 
     def unwritten(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
         """Return a byte per block: 1 if it was reused and is not on this node's disk. A peer's pull counts as a use, so
         call this before the pull.
         """
         marked = self._history.reused(index_keys(namespace, hashes))
-        written = self._disk.store.present(namespace, hashes) if self._disk is not None else bytes(len(hashes))
+        written = self._lower.present_on_disk(namespace, hashes)
         read = self._store.core.reused(namespace, hashes, time.monotonic())
         return ((marked | Ranges.where(read)) - Ranges.where(written)).flags(len(hashes))
 
@@ -41,5 +40,4 @@ class ReuseMarks:
 
     def on_arrived(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Offer the disk the marked blocks that this node has taken over."""
-        if self._disk is not None:
-            self._disk.demotion.offer_early(namespace, hashes)
+        self._lower.offer_early(namespace, hashes)

@@ -18,6 +18,7 @@ import msgspec
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.placement.admission import FREE, Admitted, Room
+from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.prefetch.take_over import TakeOver
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.errors import Busy, P2PKVError
@@ -69,10 +70,11 @@ class WarmStats(msgspec.Struct):
 class Prefetcher:
     """Handles prefetch and replication requests from engines, routers and peers. Runs on the event loop thread."""
 
-    def __init__(self, service: CacheService, network: PeerNetwork, intake: Intake) -> None:
+    def __init__(self, service: CacheService, network: PeerNetwork, intake: Intake, late_pages: LatePages) -> None:
         self._service = service
         self._network = network
         self._intake = intake
+        self._late_pages = late_pages
         self._take_over = TakeOver(service.store, intake)
         self._replicating = Tasks(REPLICATING_MAX)
         self.stats = WarmStats()
@@ -125,7 +127,7 @@ class Prefetcher:
         namespace, most_bytes = self._intake.accept(layout), int(ROUTER_PREFETCH_SHARE * self._intake.capacity_bytes)
         holders.locate(chain := Chain.of(namespace, request.keys))
         keys = list(itertools.compress(request.keys, flags_of(holders.nearest(chain))))
-        in_pages = self._service.blocks.late_pages.holding(namespace, keys)  # second copies would evict last ones
+        in_pages = self._late_pages.holding(namespace, keys)  # second copies would evict last ones
         keys = list(itertools.filterfalse(in_pages.__contains__, keys))
         del keys[most_bytes // slot_bytes_for(layout.block_bytes) :]
         admitted = self._intake.admit(layout, keys, Room(most_bytes, ROUTER_PREFETCH_SHARE))

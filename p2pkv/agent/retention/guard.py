@@ -77,7 +77,7 @@ class Guard:
         self._tiers = tiers
         self._store = tiers.store
         self._intake = intake
-        disk, arena_bytes = tiers.blocks.disk, tiers.arena.capacity_bytes
+        disk, arena_bytes = tiers.lower.disk, tiers.arena.capacity_bytes
         usable = disk is not None and disk.store.capacity_bytes >= arena_bytes
         self._disk = disk if usable else None
         share = config.retention.share
@@ -113,8 +113,7 @@ class Guard:
         limit = self._configured_limit(tenant)
         if self._quotas.limit(tenant) is not None:
             return limit
-        local = self._tiers.blocks
-        present = local.layouts.present_tenants(local.disk.store.count if local.disk else None)
+        present = self._tiers.blocks.layouts.present_tenants(self._tiers.lower.count_on_disk)
         retaining = (blocks.layout.tenant for blocks in self._spaces.values())
         equal_share = self.capacity_bytes // len({tenant, *present, *retaining})
         return min(limit, equal_share)

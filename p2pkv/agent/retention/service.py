@@ -241,9 +241,9 @@ class Retention:
                 depths[int(node)] = depth
         peers = sorted(depths, key=depths.__getitem__, reverse=True)[:HOLDERS_TRIED]
         # A borrowed copy does not count, because its home keeps another. Blocks that no peer has will be stored here.
-        deepest, disk = max(depths.values(), default=0), self._tiers.blocks.disk
+        deepest = max(depths.values(), default=0)
         owned = self._tiers.store.core.owned(namespace, hashes[:deepest])
-        on_disk = disk.store.present(namespace, hashes[:deepest]) if disk is not None else owned
+        on_disk = self._tiers.lower.present_on_disk(namespace, hashes[:deepest])
         depths[self._node] = sum(map(max, owned, on_disk)) + len(hashes) - deepest
         return sorted([self._node, *peers], key=depths.__getitem__, reverse=True)
 

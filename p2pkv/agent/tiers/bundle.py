@@ -9,17 +9,21 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pkv._native import PageTable
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
+from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.eviction import NONE
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.tiers.announcer import SELF_SLOT, Announcer, OnPublished
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks, OnPublished
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.agent.tiers.prefault import Prefaulter
+from p2pkv.agent.tiers.recovery import recover_arena, recover_disk
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
@@ -38,16 +42,18 @@ from p2pkv.wire.limits import HOLD_S
 
 @dataclass(frozen=True, kw_only=True)
 class Tiers:
-    """This node's storage tiers. The disk tier and shared storage are ``blocks.disk`` and ``blocks.shared``."""
+    """This node's storage tiers. ``lower`` has the disk tier and shared storage."""
 
     arena: Arena
     prefaulter: Prefaulter
     store: DramStore
     io: IoWorkers
     blocks: LocalBlocks
+    announcer: Announcer
     holders: KnownHolders
     lower: LowerTiers
     quotas: Quotas
+    pressure: ArenaPressure
     reuse: ReuseHistory
     prompts: PromptOrder
     peer_disks: PeerDisks
@@ -60,13 +66,14 @@ class Tiers:
 
         The caller must resume the lower tiers' demotion once the node has caught up with the deletion log.
         """
-        for tier in self.blocks.below:
+        for tier in self.lower:
             tier.demotion.suspended = True
         if self.adoption is not None:
-            exits.callback(asyncio.create_task(self.blocks.catch_up()).cancel)
+            catching_up = asyncio.create_task(recover_arena(self.blocks, self.quotas, self.pressure))
+            exits.callback(catching_up.cancel)
             self.blocks.publish()
-        if self.blocks.disk is not None:
-            self.blocks.recover_disk()
+        if self.lower.disk is not None:
+            recover_disk(self.blocks, self.lower.disk)
         if self.verifier is not None:
             self.verifier.start()
             exits.push_async_callback(self.verifier.stop)
@@ -82,6 +89,8 @@ async def open_tiers(
     index: PrefixIndex,
     ownership: OwnershipLog,
     network: PeerNetwork,
+    pages: PageTable,
+    hide_deleted: Callable[[bytes, Sequence[int]], Sequence[int]],
     on_layouts_changed: Callable[[], None],
     on_blocks_stored: Callable[[Sequence[int]], None],
     on_written: Callable[[BlockRange], None],
@@ -94,6 +103,7 @@ async def open_tiers(
         exits: the exit stack on which the tiers' cleanup is registered.
         adoption: the open kept memory, or None to allocate an arena.
         tenants: the tenants that ``engine.tenants`` names, if any.
+        pages, hide_deleted: see :class:`Announcer`.
         on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
             invoked before this function returns.
         on_blocks_stored: callback invoked with the index keys of blocks that were added to the arena. It must pass them
@@ -176,34 +186,44 @@ async def open_tiers(
         )
         exits.push_async_callback(shared.stop)
 
+    lower = LowerTiers(disk, shared, peer_disks)
+    announcer = Announcer(
+        store,
+        arena.capacity_bytes,
+        index,
+        ownership,
+        pages,
+        list(lower),
+        hide_deleted=hide_deleted,
+        on_left_disk=on_left_disk,
+        on_left_tiers=reuse.evicted.add,
+        on_published=on_blocks_changed,
+    )
+    pressure = ArenaPressure(store, quotas)
     blocks = LocalBlocks(
         store,
         arena,
-        index,
-        ownership,
-        quotas=quotas,
+        lower,
+        announcer,
+        pressure,
         tenants=tenants,
-        prompts=prompts,
-        disk=disk,
-        shared=shared,
-        reuse=reuse,
         on_layouts=on_layouts_changed,
         on_stored=on_blocks_stored,
-        on_left_disk=on_left_disk,
-        on_published=on_blocks_changed,
     )
     if adoption is not None:
         blocks.layouts.resume(adoption.layouts, adoption.layout_journal)
-    holders = KnownHolders(index, store, network.slot_node, blocks.below)
+    holders = KnownHolders(index, store, network.slot_node, list(lower))
     return Tiers(
         arena=arena,
         prefaulter=populator,
         store=store,
         io=io,
         blocks=blocks,
+        announcer=announcer,
         holders=holders,
-        lower=LowerTiers(disk, shared, peer_disks),
+        lower=lower,
         quotas=quotas,
+        pressure=pressure,
         reuse=reuse,
         prompts=prompts,
         peer_disks=peer_disks,

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from p2pkv._native import WriteQueue
 from p2pkv.agent.placement.flush_order import FlushOrder
 from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.read_room import ReadRoom
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_backlog import FollowUp, Priority, WriteBacklog, WritePolicy
 from p2pkv.agent.placement.write_budget import WriteBudget
@@ -33,10 +34,6 @@ from p2pkv.store.tier import LowerTier, WriteOutcome
 
 log = logging.getLogger(__name__)
 
-COLD_SHARE: Final = 0.25
-"""Fraction of the arena whose KV blocks are written to a lower storage tier ahead of eviction. The fraction covers the
-blocks that are next in the eviction order.
-"""
 BATCH_S: Final = 0.1
 """Seconds after which a thread returns the rest of its batch to the queue. Deletions and shutdown wait for batches."""
 THREADS: Final = 4
@@ -46,11 +43,9 @@ WARN_S: Final = 600.0
 SWEEP_S: Final = 0.5
 """Minimum interval in seconds between sweeps that remove evicted KV blocks from the demotion queue and its bookkeeping.
 """
+POLL_S: Final = 0.01
 PLAN_S: Final = 0.002
 """Seconds after which the search for blocks to write yields to the event loop."""
-SEARCH_FACTOR: Final = 8
-SEARCH_BLOCKS_MIN: Final = 1_024
-"""A read looks for written blocks among ``SEARCH_FACTOR`` times as many victims as it needs, but at least this many."""
 _NOT: Final = bytes([1]) + bytes(255)
 
 
@@ -59,13 +54,6 @@ class Writers(NamedTuple):
 
     threads_max: int
     limit: Callable[[int], int]
-
-
-def cold_blocks(store: DramStore, share: float = COLD_SHARE) -> list[BlockRange]:
-    """Return the KV blocks that have become demotion candidates since the last call, by namespace. A block becomes a
-    candidate when it reaches the cold end of the arena's eviction order.
-    """
-    return store.core.cool_ranges(share)
 
 
 class Demotion:
@@ -135,6 +123,7 @@ class Demotion:
         self._batch_bytes_min = batch_bytes_min
         self._queue = WriteQueue()
         self._backlog = WriteBacklog(self._queue, self._planner, history, write, self.budget)
+        self._read_room = ReadRoom(store, tier, self._planner, self._backlog)
         self._next_step: asyncio.Handle | None = None
         self._sweep_at = clock()
         self._backlog_paused = False  # writes have been paused since the queue was last empty
@@ -194,6 +183,12 @@ class Demotion:
         """Return whether any of the given KV blocks, or by default any of the namespace, is being written."""
         batches = [batch for batch in self._writing.values() if batch.namespace == namespace]
         return bool(batches) and (keys is None or not set(keys).isdisjoint(BlockRange.join(batches).hashes()))
+
+    async def wait_for_writes(self, namespace: int, keys: Sequence[bytes], timeout_s: float) -> None:
+        """Wait until none of the given blocks is being written, but no longer than the timeout."""
+        deadline = time.monotonic() + timeout_s
+        while self.is_writing(namespace, keys) and time.monotonic() < deadline:
+            await asyncio.sleep(POLL_S)
 
     def keys_in_flight(self, namespace: int) -> set[bytes]:
         """Return the hashes of a namespace's blocks that are being written."""
@@ -266,29 +261,12 @@ class Demotion:
         self._start_writes()
 
     def spare_unwritten(self, namespace: int, count: int) -> None:
-        """Free slots for ``count`` blocks from the tier, if they would otherwise evict blocks that await their write.
-
-        Reads are faster than writes, so reading one prompt would destroy others. Blocks that the tier already has leave
-        memory instead, coldest first. Recent ones stay until their first use, because they may have been prefetched.
-        """
-        outlasts_memory = self._planner.tenant_capacity(namespace) > self._planner.memory_bytes
-        if not self.waiting or not self.writable or not outlasts_memory:
+        """Free slots for ``count`` blocks from the tier, if they would otherwise evict blocks that await a write."""
+        if not self.waiting or not self.writable:
             return
-        core = self._store.core
-        live, free, _ = core.room(namespace)
-        if count <= free:
+        hashes = self._read_room.written_victims(namespace, count)
+        if not hashes:
             return
-        victims = core.evictable(namespace, count - free)
-        owned = victims.select(core.owned(namespace, victims.hashes()))
-        if not owned:
-            return
-        unwritten = owned.select(self._tier.has_copies(owned).translate(_NOT))
-        if not unwritten or not any(self._backlog.select(unwritten)):
-            return
-        coldest = core.evictable(namespace, max(SEARCH_BLOCKS_MIN, SEARCH_FACTOR * count))
-        expendable = Ranges.span(0, int(COLD_SHARE * live)) | Ranges.where(coldest.used())
-        written = (Ranges.where(self._tier.has_copies(coldest)) & expendable)[: len(owned)]
-        hashes = coldest.select(written.flags(len(coldest))).hashes()
         self._store.delete_range(namespace, hashes)
         if self._order is not None:
             self._order.on_used(namespace, hashes[::-1])

@@ -9,16 +9,18 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from p2pkv.agent.placement.arena_pressure import COLD_SHARE
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR
-from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion
+from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
 from p2pkv.agent.tiers.tier_order import Returns, TierOrder
 from p2pkv.agent.tiers.write_budget_file import WriteBudgetFile
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
+from p2pkv.fetch.plan import ON_DISK
 from p2pkv.file_threads import FileThreads, FileWriter
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
@@ -45,16 +47,21 @@ STALLED_S: Final = 0.5
 """Seconds without a finished write after which the other disks take over the batches that a disk holds up."""
 REWRITE_S: Final = 30.0
 """Seconds that an eviction waits for a disk's new journal, which has 128 MB per million blocks."""
+WRITE_WAIT_S: Final = 1.0
+"""Seconds that a deletion waits for a write, which fit into a client's deadline. A disk discards a write whose block
+has left the arena, so this only has to cover the instant between that check and the commit, which involves no I/O.
+"""
 RETURNED_SHARE_MAX: Final = 0.75
 """Largest fraction of a disk in which returned prompts outlast newer ones. The rest gives new prompts their chance."""
 
 
 class DiskTier:
-    """The local disk tier. Implements :class:`~.local_blocks.TierBelow`. Create instances with :meth:`open`, on the
+    """The local disk tier. Implements :class:`~.tier_below.TierBelow`. Create instances with :meth:`open`, on the
     event loop.
     """
 
     tier = Tier.SSD
+    source = ON_DISK
 
     def __init__(
         self,
@@ -147,6 +154,11 @@ class DiskTier:
         """The error state of each disk."""
         return [disk.backoff.health for disk in self.store.all]
 
+    @property
+    def paused(self) -> bool:
+        """Whether all disks are out of use after consecutive errors."""
+        return self.store.paused
+
     def states(self) -> dict[str, str]:
         """Return the state of each configured disk by path: ok, avoided (for writes), withdrawn or absent."""
         states = {}
@@ -199,6 +211,21 @@ class DiskTier:
         working = [disk for disk in self.store.all if disk not in stalled and not disk.paused and not disk.full]
         if stalled and working:
             self.demotion.retry_stalled(STALLED_S)
+
+    async def list_blocks(self, namespace: int, limit: int | None = None) -> list[bytes]:
+        """Return the hashes of a namespace's blocks."""
+        return await self.threads.run(self.store.keys, namespace, limit)
+
+    async def erase(
+        self, namespace: int, keys: Sequence[bytes], *, wait_s: float | None = None, is_listed: bool = False
+    ) -> list[bytes]:
+        """Delete blocks, including those that are being written, and return the hashes of those that existed."""
+        deleted = self.delete(namespace, keys)  # a write that hangs must not keep the other blocks readable
+        await self.demotion.wait_for_writes(namespace, keys, WRITE_WAIT_S if wait_s is None else wait_s)
+        deleted += self.delete(namespace, keys)
+        self.delete_after_writes(namespace, keys)
+        await self.flush_deletions()
+        return deleted
 
     def delete_after_writes(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Delete those of the blocks that are being written once more, when their writes have ended."""

@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.handed_over import HandedOver
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT, TierBelow
+from p2pkv.agent.tiers.tier_below import TierBelow
 from p2pkv.fetch.plan import IN_ARENA, IN_PAGES, IN_SHARED, ON_DISK, Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES, index_keys
@@ -176,8 +177,7 @@ class KnownHolders:
         listed = Ranges.where(tiers, Tier.DRAM)
         for each in self._below:
             copied = listed & Ranges.where(bytes(each.can_read(chain)))
-            source = ON_DISK if each.tier is Tier.SSD else IN_SHARED
-            runs = combined(runs, equal_runs(copied.flags(len(tiers))), partial(_with_source, source))
+            runs = combined(runs, equal_runs(copied.flags(len(tiers))), partial(_with_source, each.source))
             listed -= copied
         return runs
 

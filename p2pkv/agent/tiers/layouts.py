@@ -105,12 +105,12 @@ class Layouts:
         """The KV-cache layouts that are in use by running engines on this node."""
         return self._open.keys()
 
-    def present_tenants(self, count_on_disk: Callable[[int], int] | None) -> set[str]:
+    def present_tenants(self, count_on_disk: Callable[[int], int]) -> set[str]:
         """Return the tenants that have a running engine or a block on this node. A tenant's layouts outlast both."""
         return {layout.tenant for layout in self._open} | {
             layout.tenant
             for namespace, layout in self._registered.items()
-            if self._store.count(namespace) or (count_on_disk and count_on_disk(namespace))
+            if self._store.count(namespace) or count_on_disk(namespace)
         }
 
     def idle_among(self, layouts: Sequence[Layout]) -> list[int]:

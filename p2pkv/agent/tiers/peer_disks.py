@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from p2pkv.agent.placement.reuse_history import RecentBlocks
-from p2pkv.agent.tiers.local_blocks import SELF_SLOT
+from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES

@@ -65,10 +65,8 @@ class Retirement:
             await self._set_retired(namespace_of(layout), is_retired=layout in retired)
         for layout in self._weights.surplus:
             await self._delete_blocks(layout)
-        disk = self._blocks.disk
-        not_on_disk = [
-            layout for layout in self._weights.surplus if disk is None or not disk.store.count(namespace_of(layout))
-        ]
+        lower = self._blocks.lower
+        not_on_disk = [layout for layout in self._weights.surplus if not lower.count_on_disk(namespace_of(layout))]
         self._blocks.layouts.drop_unused(not_on_disk)
 
     def _weights_in_use(self) -> set[Weights]:
@@ -102,9 +100,9 @@ class Retirement:
         blocks = self._blocks
         while layout not in blocks.layouts.in_use:
             deleted = blocks.store.delete_range(namespace, blocks.store.evictable(namespace, STEP_BLOCKS)).count(1)
-            if blocks.disk is not None:
-                for disk in blocks.disk.store.all:
-                    deleted += len(blocks.disk.delete(namespace, disk.evictable(namespace, STEP_BLOCKS)))
+            for tier in blocks.lower.local:
+                for disk in tier.store.all:
+                    deleted += len(tier.delete(namespace, disk.evictable(namespace, STEP_BLOCKS)))
             if deleted:
                 blocks.publish()
             await asyncio.sleep(0)
@@ -124,8 +122,7 @@ async def retired_keys(blocks: LocalBlocks) -> KeyMap[bool]:
 
 
 def _stores(blocks: LocalBlocks) -> list[Store]:
-    disks = [] if blocks.disk is None else blocks.disk.store.all
-    return [blocks.store.core, *(disk.core for disk in disks)]
+    return [blocks.store.core, *(disk.core for disk in blocks.lower.devices)]
 
 
 def _pages(store: Store, namespace: int) -> Iterator[BlockRange]:

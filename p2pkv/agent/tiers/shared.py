@@ -32,6 +32,7 @@ from p2pkv.agent.tiers.shared_misses import MissReports, RecentWrites
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Shared as SharedSettings
 from p2pkv.config import parse_size
+from p2pkv.fetch.plan import IN_SHARED
 from p2pkv.file_threads import FileThreads
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
@@ -46,6 +47,7 @@ from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
 from p2pkv.store.shared.blocks import ANNOUNCED_BLOCKS_MAX, SharedListing, SharedStore
 from p2pkv.store.shared.changes import ChangeSignals, ListingSchedule
+from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
 from p2pkv.store.shared.objects import Rewritable
 from p2pkv.store.shared.reader import SharedReader
 from p2pkv.store.shared.urls import open_backend
@@ -112,6 +114,10 @@ RENEW_SHARE: Final = 1 / 4
 """Share of ``shared.keep_hours`` after which a block in use is rewritten at the latest."""
 REORDER_S: Final = 1.0
 """Minimum interval in seconds between updates of the timestamps of recently written or read prompts."""
+WRITE_WAIT_S: Final = 10.0
+"""Maximum time in seconds that a deletion waits for an in-flight write to shared storage. A write that finishes
+after the deletion would restore the block.
+"""
 
 OnWriting = Callable[[Layout, list[bytes]], None]
 OnRead = Callable[[int, Sequence[bytes]], None]
@@ -149,7 +155,7 @@ def _listing_received(peer: PeerView) -> bool:
 
 
 class SharedTier:
-    """The cache tier backed by shared storage. Implements :class:`~.local_blocks.TierBelow` and runs on the event loop
+    """The cache tier backed by shared storage. Implements :class:`~.tier_below.TierBelow` and runs on the event loop
     thread.
 
     The constructor does not access the storage.
@@ -165,6 +171,7 @@ class SharedTier:
     """
 
     tier = Tier.SHARED
+    source = IN_SHARED
 
     def __init__(
         self,
@@ -301,6 +308,11 @@ class SharedTier:
         return [self.store.backoff.health]
 
     @property
+    def paused(self) -> bool:
+        """Whether the storage is out of use after consecutive errors."""
+        return self.store.paused
+
+    @property
     def is_full(self) -> bool:
         """Whether the latest scan of the shared storage found too little free space to accept new KV blocks. Only the
         leader node scans the storage, so the value is always False on other nodes.
@@ -360,6 +372,29 @@ class SharedTier:
     def _on_read(self, namespace: int, keys: Sequence[bytes]) -> None:
         for watcher in self._read_watchers:
             watcher(namespace, keys)
+
+    async def list_caches(self) -> tuple[set[int], list[Layout]]:
+        """Return the storage's namespaces and layouts. After a failure, which is recorded, either may be empty."""
+        namespaces: set[int] = set()
+        layouts: list[Layout] = []
+        try:
+            namespaces = await self.threads.run(stored_namespaces, self.store.objects)
+            layouts += await self.threads.run(stored_layouts, self.store.objects)
+        except OSError as error:
+            self.store.backoff.record_failure("list", error)
+        return namespaces, layouts
+
+    async def list_blocks(self, namespace: int, limit: int | None = None) -> list[bytes]:
+        """Return the hashes of a namespace's blocks."""
+        return await self.threads.run(self.store.keys, namespace, limit)
+
+    async def erase(
+        self, namespace: int, keys: Sequence[bytes], *, wait_s: float | None = None, is_listed: bool = False
+    ) -> list[bytes]:
+        """Delete blocks, including those that are being written, and return the hashes of those that existed."""
+        await self.demotion.wait_for_writes(namespace, keys, WRITE_WAIT_S if wait_s is None else wait_s)
+        delete = self.store.delete_listed if is_listed else self.store.delete
+        return await self.threads.run(delete, namespace, keys)
 
     def report_deleted(self, namespace: int, keys: Iterable[bytes]) -> None:
         """Report blocks deleted from shared storage to the peers that announce them, so that those peers withdraw their

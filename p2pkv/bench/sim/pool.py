@@ -22,6 +22,7 @@ from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.eviction import LRU
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
@@ -83,6 +84,8 @@ class Node:
             pages=LatePages(PageTable()),
             lower=LowerTiers(),
             quotas=quotas,
+            prompts=PromptOrder(),
+            reuse=ReuseHistory(PrefixIndex(max_nodes=1)),
             clock=cell.clock,
         )
         self.eviction = self.placement.eviction

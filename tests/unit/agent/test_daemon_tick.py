@@ -11,6 +11,7 @@ import pytest
 
 from p2pkv.agent import daemon
 from p2pkv.agent.daemon import Agent
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.config import Config
 
 PARTS = 3
@@ -48,8 +49,7 @@ async def test_stop_waits_for_a_drain_in_progress() -> None:
     agent.state.begin_drain()
     agent.ops, agent.plane, agent._roster = mock.AsyncMock(), mock.Mock(), mock.Mock()
     agent.plane.engines.in_flight, agent.plane.hbm.leases = 0, []
-    agent.plane.tiers.blocks.shared = None
-    agent.plane.tiers.blocks.disk = None
+    agent.plane.tiers.lower = LowerTiers()
     agent.plane.transfers.estimates_file = mock.AsyncMock()
     agent.plane.store.stats.return_value.leases = 0
     await agent.stop()

@@ -141,7 +141,7 @@ async def test_blocks_of_a_former_tenant_stay_on_disk(start: Start, tmp_path: Pa
     keys = await (before := await start(disk=disk)).put(4)
     await before.stop()
     after, reader = await start(disk=disk, tenants=["red"]), await start()
-    assert after.plane.tiers.blocks.disk.store.count(BLUE.namespace) == 4
+    assert after.plane.tiers.lower.disk.store.count(BLUE.namespace) == 4
     await reader.sees(after)
     await reader.network.call(after.node, Prepare(BLUE.namespace, keys, 60_000), Prepared, PATIENCE_S)
     assert not after.has(keys)

@@ -17,15 +17,14 @@ from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.index.chain import Chain
-from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store import verifier
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done, MapRegion
+from tests.unit.agent.cache.parts import local_blocks, prompt_heads
 from tests.unit.store.kept_memory import PAGE, SMALL, Kept, content, key
 
 KEYS = [key(number) for number in (1, 2, 3)]
@@ -45,7 +44,8 @@ class Restarted:
         self.service = CacheService(
             node=1,
             state=NodeState(),
-            blocks=LocalBlocks(kept.store, kept.arena, index, OwnershipLog(1, hold_ms=0)),
+            blocks=local_blocks(kept.store, kept.arena, index),
+            heads=prompt_heads(kept.store),
             index=index,
             holders=KnownHolders(index, kept.store, lambda slot: None),
             fetcher=cast(Any, None),

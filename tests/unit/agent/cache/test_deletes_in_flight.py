@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +14,8 @@ from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.demotion import Demotion
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
+from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.file_threads import FileThreads
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
@@ -68,19 +71,19 @@ async def test_a_deletion_outlasts_transfers_in_flight() -> None:
     demotion = Demotion(
         store, arena, tier, ReuseHistory(PrefixIndex(max_nodes=1)), PromptOrder(), write="through", stop_s=0.0
     )
+    shared: Any = SimpleNamespace(store=tier, demotion=demotion, threads=FileThreads("test"))
+    shared.erase = partial(SharedTier.erase, shared)
     blocks: Any = SimpleNamespace(
         store=store,
-        disk=None,
-        shared=SimpleNamespace(store=tier, demotion=demotion, threads=FileThreads("test")),
-        late_pages=LatePages(PageTable()),
-        delete_in_pages=lambda keys: None,
+        lower=LowerTiers(shared=shared),
+        announcer=SimpleNamespace(on_deleted_in_pages=lambda keys: None),
         publish=lambda: None,
     )
     put(store)
     demotion.stored(LAYOUT.namespace, [KEY])
     assert await asyncio.to_thread(tier.uploading.wait, 30)
     tier.on_delete = lambda: put(store)  # a read from the tier lands in memory
-    deleting = asyncio.create_task(delete_local(blocks, LAYOUT.namespace, [KEY]))
+    deleting = asyncio.create_task(delete_local(blocks, LatePages(PageTable()), LAYOUT.namespace, [KEY]))
     await asyncio.wait([deleting], timeout=0.1)
     tier.finish.set()
     assert await deleting == {KEY}

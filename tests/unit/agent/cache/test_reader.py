@@ -23,14 +23,12 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import SLICE_BLOCKS, store_blocks
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.destination import Fetched, OnFetched
 from p2pkv.fetch.single_flight import Flights
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys
-from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
@@ -39,6 +37,7 @@ from p2pkv.transport.io_workers import CopyResult, IoWorkers, _uncancelled
 from p2pkv.types import Layout, Status, Tier
 from p2pkv.wire.engine import Done, MapRegion
 from p2pkv.wire.engine_types import BlockOrigin
+from tests.unit.agent.cache.parts import local_blocks, prompt_heads
 
 SLOTS = 4
 SIZE = 262_144
@@ -91,12 +90,13 @@ class Bench:
         self.store = DramStore(self.arena.capacity_bytes)
         self.io = IoWorkers(self.store.core, self.arena.base_address, copy_threads=1, io_threads=1)
         index = PrefixIndex()
-        blocks = LocalBlocks(self.store, self.arena, index, OwnershipLog(1, hold_ms=0))
+        blocks = local_blocks(self.store, self.arena, index)
         self.fetcher = FakeFetcher()
         self.service = CacheService(
             node=1,
             state=NodeState(),
             blocks=blocks,
+            heads=prompt_heads(self.store),
             index=index,
             holders=KnownHolders(index, self.store, lambda slot: None),
             fetcher=cast(Any, self.fetcher),

@@ -26,6 +26,6 @@ async def test_recomputed_blocks_get_the_slots_of_the_failed_read(start, monkeyp
 
     monkeypatch.setattr(TcpTransport, "pull", hang)
     monkeypatch.setattr(writer, "FETCH_WAIT_S", PATIENCE_S)
-    monkeypatch.setattr(node.plane.tiers.blocks.heads, "storable", lambda batch: storing.set() or len(keys))
+    monkeypatch.setattr(node.plane.placement.heads, "storable", lambda batch: storing.set() or len(keys))
     node.plane.transfers.fetcher.fetch(Chain.of(BLUE.namespace, keys), PATIENCE_S, lambda fetched: None)
     assert all(await asyncio.to_thread(put))

@@ -27,7 +27,7 @@ def announcers(node, keys):
 async def test_deletion_and_its_repetition_fail_until_a_peers_write_has_ended(start, tmp_path, monkeypatch):
     deleter, writer = await start(shared=shared_in(tmp_path)), await start(shared=shared_in(tmp_path))
     await join(deleter, writer)
-    objects = writer.plane.tiers.blocks.shared.store.objects
+    objects = writer.plane.tiers.lower.shared.store.objects
     write, uploading, resume = objects.write, threading.Event(), threading.Event()
 
     def slow_write(name, head, body, still_good):
@@ -95,7 +95,7 @@ async def test_late_peer_that_announces_only_the_objects_does_not_fail_a_deletio
     await join(deleter, peer)
     keys = await peer.put(2)
     blocks = peer.plane.tiers.blocks
-    await until(lambda: all(blocks.shared.has(index_keys(BLUE.namespace, keys))))
+    await until(lambda: all(blocks.lower.shared.has(index_keys(BLUE.namespace, keys))))
     blocks.store.delete_range(BLUE.namespace, keys)
     blocks.publish()
     holders = deleter.plane.tiers.holders

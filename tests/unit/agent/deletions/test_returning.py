@@ -104,7 +104,7 @@ async def test_disk_that_is_put_back_catches_up_alone(start, tmp_path):
         await call(node, "put", blue[:1])
         await node.stop()
         node = await restart(disk=disk_in(tmp_path / "disk"))
-        assert (held(node, blue), node.plane.tiers.blocks.disk.store.count(RED.namespace)) == (1, len(red))
+        assert (held(node, blue), node.plane.tiers.lower.disk.store.count(RED.namespace)) == (1, len(red))
 
 
 async def test_node_that_returns_alone_says_so_and_catches_up_later(start, returning, tmp_path, monkeypatch):
@@ -244,7 +244,7 @@ async def test_stopping_node_flushes_to_shared_storage_while_it_is_a_member(star
 async def test_delete_reports_a_failure_of_shared_storage(start, tmp_path, monkeypatch):
     node = await start(shared=Shared(url=str(tmp_path), capacity=""))
     keys = await node.put(1)
-    monkeypatch.setattr(node.plane.tiers.blocks.shared.store.objects, "delete", Mock(side_effect=OSError("down")))
+    monkeypatch.setattr(node.plane.tiers.lower.shared.store.objects, "delete", Mock(side_effect=OSError("down")))
     with pytest.raises(Busy, match="shared storage failed"):
         await call(node, "delete", keys)
     assert not held(node, keys)
@@ -252,9 +252,9 @@ async def test_delete_reports_a_failure_of_shared_storage(start, tmp_path, monke
 
 async def test_hung_disk_and_state_directory_do_not_stop_deletions(start, tmp_path, monkeypatch):
     node, resume = await start(disk=disk_in(tmp_path / "disk"), state_dir=str(tmp_path / "state")), threading.Event()
-    keys, [disk] = await node.put(4), node.plane.tiers.blocks.disk.store.all
+    keys, [disk] = await node.put(4), node.plane.tiers.lower.disk.store.all
     await until(
-        lambda: disk.count(BLUE.namespace) == 4 and not node.plane.tiers.blocks.disk.demotion.is_writing(BLUE.namespace)
+        lambda: disk.count(BLUE.namespace) == 4 and not node.plane.tiers.lower.disk.demotion.is_writing(BLUE.namespace)
     )
     monkeypatch.setattr(disk, "_journal_deletions", resume.wait)
     monkeypatch.setattr("os.fdatasync", lambda fd: resume.wait())

@@ -44,9 +44,9 @@ async def node(start, tmp_path):
 
 async def move_to_disk(node, keys):
     blocks = node.plane.tiers.blocks
-    blocks.disk.demotion.write_now(BLUE.namespace, keys)
-    await until(lambda: not blocks.disk.demotion.is_writing(BLUE.namespace))
-    assert all(blocks.disk.store.present(BLUE.namespace, keys))
+    blocks.lower.disk.demotion.write_now(BLUE.namespace, keys)
+    await until(lambda: not blocks.lower.disk.demotion.is_writing(BLUE.namespace))
+    assert all(blocks.lower.disk.store.present(BLUE.namespace, keys))
     blocks.store.delete_range(BLUE.namespace, keys)
     blocks.publish()
 
@@ -123,7 +123,7 @@ async def test_object_that_a_slower_peer_writes_after_the_deletion_is_not_read(s
     await until(lambda: not reader.plane.deletions._applying)
 
     blocks = writer.plane.tiers.blocks
-    blocks.shared.demotion.write_now(BLUE.namespace, keys)
+    blocks.lower.shared.demotion.write_now(BLUE.namespace, keys)
     await until(lambda: shared_blocks(storage) == 2)
     blocks.store.delete_range(BLUE.namespace, keys)
     blocks.publish()

@@ -11,7 +11,7 @@ import pytest
 from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.kept.runs import CRASHES_MAX, Cause
 from p2pkv.agent.peers.transports import Transports
-from p2pkv.agent.tiers import local_blocks
+from p2pkv.agent.placement import arena_pressure
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.client import AgentClient
 from p2pkv.config.settings import Disk, Peer, Retention
@@ -140,7 +140,7 @@ async def test_layouts_tenants_and_prompt_order_are_resumed(kept):
 
 
 async def test_lowered_quota_evicts_the_oldest_blocks_that_are_not_retained(kept, monkeypatch):
-    monkeypatch.setattr(local_blocks, "CATCH_UP_BLOCKS", 8)
+    monkeypatch.setattr(arena_pressure, "CATCH_UP_BLOCKS", 8)
     node = await kept()
     other, retained = await node.put(20, RED), await node.put(10)
     await node.plane.retention.retain(BLUE, retained, "lease", HOUR_MS)
@@ -195,7 +195,7 @@ async def test_adopted_blocks_are_demoted_and_retained_on_a_new_disk(kept, tmp_p
     await node.stop()
     disk = Disk(path=(str(tmp_path / "disk"),), capacity="64MiB", write="all", stop_s=0)
     node = await kept(disk=disk)
-    await until(lambda: all(node.plane.tiers.blocks.disk.store.present(BLUE.namespace, cold + retained)))
+    await until(lambda: all(node.plane.tiers.lower.disk.store.present(BLUE.namespace, cold + retained)))
     await node.stop()
     node = await kept(disk=disk, tenants=["blue"])
     assert cause(node) is Cause.SETTINGS

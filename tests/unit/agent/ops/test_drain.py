@@ -18,6 +18,7 @@ from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import Busy
 from p2pkv.fetch.plan import IN_PAGES, Source
 from p2pkv.index.chain import Chain
@@ -74,8 +75,7 @@ class Leaving:
                 publish=lambda: None,
                 store=self.store,
                 layouts=SimpleNamespace(in_use=self.in_use),
-                disk=None,
-                shared=None,
+                lower=LowerTiers(),
                 present=self.store.present,
             ),
         )

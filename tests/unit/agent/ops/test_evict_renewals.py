@@ -19,6 +19,6 @@ async def test_eviction_waits_for_a_running_renewal(start, tmp_path, monkeypatch
     node.plane.store.fences[1] = lambda layout: True
     eviction = evict.OperatorEviction(node.plane, dry_run=False)
     await eviction.find_layouts(with_shared=False)
-    with node.plane.tiers.blocks.shared.store.rewrites.rewriting(BLUE.namespace, keys[0]), pytest.raises(Busy):
+    with node.plane.tiers.lower.shared.store.rewrites.rewriting(BLUE.namespace, keys[0]), pytest.raises(Busy):
         await eviction.evict(selection)
     await eviction.evict(selection)

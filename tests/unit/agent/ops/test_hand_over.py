@@ -43,7 +43,7 @@ async def test_count_follows_the_peers_replies_without_gossip(
             peer.plane.store.delete_range(BLUE.namespace, [key])
         return False
 
-    monkeypatch.setattr(peer.plane.tiers.blocks, "_announce", lambda *_: None)
+    monkeypatch.setattr(peer.plane.tiers.announcer, "_announce", lambda *_: None)
     monkeypatch.setattr(OtherCopies, "recheck", evict)
     state = await leaving.drain()
     assert (state.asked, state.came, state.left_behind.get("dram", 0)) == (32, 32 - evicted, evicted)
@@ -154,7 +154,7 @@ async def test_beginning_on_disk_goes_before_the_end_in_memory(start: Start, tmp
     peer = await start(tenants=["blue"], quotas=[f"blue={20 * BLOCK}"])
     leaving = await start(disk=Disk(path=(str(tmp_path),), capacity="64MiB", write="through"))
     keys, blocks = await leaving.put(32), leaving.plane.tiers.blocks
-    await until(lambda: all(blocks.disk.store.present(BLUE.namespace, keys)))
+    await until(lambda: all(blocks.lower.disk.store.present(BLUE.namespace, keys)))
     for key in keys[:16]:
         leaving.plane.store.delete_range(BLUE.namespace, [key])
     blocks.publish()

@@ -14,6 +14,7 @@ from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
@@ -22,6 +23,7 @@ from p2pkv.bench.sim import pool as sim
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import PAGE_BYTES
@@ -186,6 +188,8 @@ class Node(sim.Node):
             pages=LatePages(table),
             lower=self.lower,
             quotas=Quotas((), 0, key=""),
+            prompts=PromptOrder(),
+            reuse=ReuseHistory(PrefixIndex(max_nodes=1)),
             clock=cell.clock,
         )
         self.placement.shortage.update = lambda: None

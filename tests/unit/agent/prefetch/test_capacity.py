@@ -10,6 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from p2pkv._native import PageTable
+from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.prefetch.hot_keys import FEATURE
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -87,7 +89,7 @@ class Scene:
             quotas=Quotas(quotas, 0, key=""),
             fetch=self.fetches.fetch,
         )
-        self.ahead = Prefetcher(service, network, intake)
+        self.ahead = Prefetcher(service, network, intake, LatePages(PageTable()))
         self.warmup = WarmUp(service, network, self.ahead, intake, usable=lambda node: True)
 
     async def _call(self, node: int, hot: HotKeysRequest, response: type, timeout_s: float) -> HotKeys:

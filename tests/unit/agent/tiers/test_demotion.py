@@ -11,11 +11,13 @@ import pytest
 
 from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers import demotion as demotion_module
-from p2pkv.agent.tiers.demotion import Demotion, cold_blocks
+from p2pkv.agent.tiers.demotion import Demotion
+from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
@@ -77,7 +79,7 @@ class Node:
     async def put(self, keys: Sequence[bytes]) -> None:
         for key in keys:
             self.commit([key])
-            self.demotion.offer(cold_blocks(self.store))
+            self.demotion.offer(ArenaPressure(self.store).take_cold_blocks())
             self.demotion.stored(LAYOUT.namespace, [key])
             await until(lambda: self.full or not self.demotion.waiting)
 
@@ -131,13 +133,11 @@ async def test_deleted_blocks_are_not_missed() -> None:
     await node.put(KEYS[:4])
     blocks: Any = SimpleNamespace(
         store=node.store,
-        disk=node,
-        shared=None,
-        late_pages=LatePages(PageTable()),
-        delete_in_pages=lambda keys: None,
+        lower=LowerTiers(node),
+        announcer=SimpleNamespace(on_deleted_in_pages=lambda keys: None),
         publish=lambda: None,
     )
-    await delete_local(blocks, LAYOUT.namespace, KEYS[:4], [])
+    await delete_local(blocks, LatePages(PageTable()), LAYOUT.namespace, KEYS[:4], [])
     await node.resume()
     assert node.demotion.missed_blocks == 0 and not node.writes
 

@@ -24,7 +24,7 @@ async def cell(start, tmp_path):
     holder = await start(disk=disk_in(tmp_path / "holder"))
     keys = await holder.put(4)
     blocks = holder.plane.tiers.blocks
-    await until(lambda: all(blocks.disk.store.present(BLUE.namespace, keys)))
+    await until(lambda: all(blocks.lower.disk.store.present(BLUE.namespace, keys)))
     blocks.store.delete_range(BLUE.namespace, keys)
     blocks.publish()
     reader = await start(disk=disk_in(tmp_path / "reader"))
@@ -40,7 +40,7 @@ async def test_blocks_that_were_staged_for_a_peer_are_evicted_first(cell):
     assert holder.has(older) == 4
 
     blocks = holder.plane.tiers.blocks
-    blocks.disk.delete(BLUE.namespace, keys[2:])
+    blocks.lower.disk.delete(BLUE.namespace, keys[2:])
     blocks.publish()
     assert list(holder.plane.store.core.needed(BLUE.namespace, keys)) == [0, 0, 1, 1], "the last copies are needed"
 
@@ -76,7 +76,7 @@ async def test_stopping_agent_serves_peers_during_its_flush(cell, monkeypatch):
     async def flush(until):
         loaded.append(await call(reader, "get_into", keys))
 
-    monkeypatch.setattr(holder.plane.tiers.blocks.disk.demotion, "_flush", flush)
+    monkeypatch.setattr(holder.plane.tiers.lower.disk.demotion, "_flush", flush)
     await holder.stop()
     assert loaded == [4]
 

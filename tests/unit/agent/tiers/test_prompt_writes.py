@@ -7,11 +7,12 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_budget import DAY_S
-from p2pkv.agent.tiers.demotion import Demotion, Writers, cold_blocks
+from p2pkv.agent.tiers.demotion import Demotion, Writers
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
@@ -75,7 +76,7 @@ class Node:
         self.index.apply(0, changes.gone, Tier.GONE)
         self.index.apply(0, changes.dram, Tier.DRAM)
         self.history.evicted.add(changes.gone.tobytes())
-        self.demotion.offer(cold_blocks(self.store))
+        self.demotion.offer(ArenaPressure(self.store).take_cold_blocks())
 
     async def write(self, blocks=1 << 20):
         while blocks and (self.thread.job or self.demotion._next_step):

@@ -26,6 +26,7 @@ class Engine:
     def __init__(self, node, client):
         self.node = node
         self.blocks = node.plane.tiers.blocks
+        self.reuse = node.plane.placement.reuse
         self._client = client
 
     async def request(self, keys, answer=(), layout=LAYOUT):
@@ -55,7 +56,7 @@ class Engine:
             await self.request([*system, *new_keys(PROMPT_BLOCKS)])
 
     def on_disk(self, keys, layout=LAYOUT):
-        return self.blocks.disk.store.present(layout.namespace, keys).count(1)
+        return self.blocks.lower.disk.store.present(layout.namespace, keys).count(1)
 
     def _request(self, keys, answer, layout):
         cache = self._client.open(layout)
@@ -68,7 +69,7 @@ class Engine:
 
     async def _run(self, *call):
         result = await asyncio.to_thread(*call)
-        await until(lambda: not self.blocks.disk.demotion.waiting)
+        await until(lambda: not self.blocks.lower.disk.demotion.waiting)
         return result
 
 
@@ -109,7 +110,7 @@ async def test_every_kind_of_return_outlasts_a_batch_job_and_a_restart(start_eng
     for prompt in once, in_arena, in_engine, growing:
         await engine.request(prompt)
     await engine.request(in_arena)
-    engine.blocks.on_engine_hit(LAYOUT.namespace, in_engine)
+    engine.reuse.on_engine_hit(LAYOUT.namespace, in_engine)
     question = new_keys(4)
     answer = new_keys(4)
     await engine.request(growing + question, answer)

@@ -40,7 +40,7 @@ def read(node, keys):
 @pytest.mark.parametrize("quotas", [(), (f"blue={ARENA_BLOCKS * BLOCK * 7 // 4}",)], ids=["early", "late"])
 @pytest.mark.parametrize("by_peer", [False, True])
 async def test_reads_from_disk_do_not_evict_unwritten_blocks(owner, start, monkeypatch, by_peer):
-    disk, prompts = owner.plane.tiers.blocks.disk, []
+    disk, prompts = owner.plane.tiers.lower.disk, []
     for _ in range(24):
         prompts.append(await owner.put(PROMPT_BLOCKS))
         await until(lambda: not disk.demotion.waiting)
@@ -60,7 +60,7 @@ async def test_reads_from_disk_do_not_evict_unwritten_blocks(owner, start, monke
 @pytest.mark.parametrize("published", [False, True])
 async def test_block_that_is_evicted_right_after_its_write_is_found(owner, published):
     chain, tiers = Chain.of(BLUE.namespace, await owner.put(1)), owner.plane.tiers
-    tiers.blocks.disk.demotion._write(tiers.store.lookup_range(chain.namespace, chain.hashes))
+    tiers.lower.disk.demotion._write(tiers.store.lookup_range(chain.namespace, chain.hashes))
     tiers.store.delete_range(chain.namespace, chain.hashes)
     if published:
         tiers.blocks.publish()
@@ -70,8 +70,8 @@ async def test_block_that_is_evicted_right_after_its_write_is_found(owner, publi
 
 async def test_staged_blocks_are_released_at_once(owner, start, monkeypatch):
     keys, blocks = await owner.put(PROMPT_BLOCKS), owner.plane.tiers.blocks
-    blocks.disk.demotion.write_now(BLUE.namespace, keys)
-    await until(lambda: not blocks.disk.demotion.waiting)
+    blocks.lower.disk.demotion.write_now(BLUE.namespace, keys)
+    await until(lambda: not blocks.lower.disk.demotion.waiting)
     blocks.store.delete_range(BLUE.namespace, keys)
     blocks.publish()
     reader, packed = await start(), Chain.of(BLUE.namespace, keys).keys

@@ -26,11 +26,11 @@ async def request(node, cached, new, answer=()):
             cache.put(stored, [bytes(BLOCK)] * len(stored), before=cached, deadline_ms=PATIENCE_S * 1000)
 
     await asyncio.to_thread(run)
-    await until(lambda: not node.plane.tiers.blocks.disk.demotion.waiting)
+    await until(lambda: not node.plane.tiers.lower.disk.demotion.waiting)
 
 
 def on_disk(node, keys):
-    return node.plane.tiers.blocks.disk.store.present(BLUE.namespace, keys).count(1)
+    return node.plane.tiers.lower.disk.store.present(BLUE.namespace, keys).count(1)
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ async def test_reused_counts_a_hit_that_needs_no_lookup(with_disk):
     keys = new_keys(8)
     await request(node, [], keys)
     assert not on_disk(node, keys)
-    node.plane.tiers.blocks.on_engine_hit(BLUE.namespace, keys)
+    node.plane.placement.reuse.on_engine_hit(BLUE.namespace, keys)
     await until(lambda: on_disk(node, keys) == len(keys))
 
 
