@@ -288,7 +288,9 @@ class Assembly:
         stats = self.plane.store.stats()
         evicted_blocks = stats.evictions_total + self.plane.store.quota_evictions
         deleted_blocks = stats.commits_total - stats.blocks_live - evicted_blocks
-        return Totals(misses.prompt_tokens, misses.computed[Cause.EVICTED], evicted_blocks, deleted_blocks)
+        prompt_tokens = misses.prompt_tokens + self.plane.misses.shard_prompt_tokens
+        missed_tokens = misses.computed[Cause.EVICTED] + self.plane.misses.shard_evicted_tokens
+        return Totals(prompt_tokens, missed_tokens, evicted_blocks, deleted_blocks)
 
     def _on_blocks_stored(self, keys: Sequence[int]) -> None:
         self.plane.retention.guard.on_blocks_stored(keys)

@@ -210,6 +210,9 @@ class EngineSession:
             self._service.stats.mark_synthetic(chain)
         elif counted and (kind is not LookupKind.POLL or message.more):  # a repeated batch may start a new prompt
             self._service.stats.record_lookup(message.namespace, found)
+        if counts and message.reported and layout.rank and not layout.window_tokens:
+            prompt_blocks = len(message.before) + len(chain)
+            self._context.misses.add_shard_lookup(prompt_blocks, chain[found.anywhere :].keys, layout.block_tokens)
         self._prompts.on_matched(missed=counted and found.anywhere < len(chain), counts=counts)
         is_own_hit = message.for_peer and message.before and not message.keys and not message.covered
         if is_own_hit and not layout.window_tokens and self._stands_for_engine(message.namespace, layout):

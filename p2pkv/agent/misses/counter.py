@@ -27,10 +27,16 @@ class MissCounter:
     Args:
         index: the cell's index, which starts to keep a history.
         clock: callback that returns monotonic time in seconds.
+
+    Attributes:
+        shard_prompt_tokens: the tokens that :meth:`add_shard_lookup` has counted. :meth:`totals` omits them.
+        shard_evicted_tokens: those of them whose blocks had been evicted.
     """
 
     def __init__(self, index: PrefixIndex, clock: Callable[[], float], records: int = HISTORY_RECORDS) -> None:
         index.keep_history(records, EVICTION_AGES_S)
+        self.shard_prompt_tokens = 0
+        self.shard_evicted_tokens = 0
         self._index = index
         self._clock = clock
         self._began_at = clock()
@@ -102,6 +108,14 @@ class MissCounter:
                 share = tokens * count // sampled
                 self._by_fate[fate] += share
                 tokens, sampled = tokens - share, sampled - count
+
+    def add_shard_lookup(self, prompt_blocks: int, missing_keys: bytes, block_tokens: int) -> None:
+        """Count a lookup of any shard but an engine's first. The engine reports its prefills only to that one."""
+        self.shard_prompt_tokens += prompt_blocks * block_tokens
+        counts, _ = self._index.explain_misses(missing_keys, self._clock() - self._began_at)
+        if any(counts):
+            missing_tokens = len(missing_keys) // KEY_BYTES * block_tokens
+            self.shard_evicted_tokens += missing_tokens * sum(counts[len(_FATES) :]) // sum(counts)
 
     def tick(self) -> None:
         """Update the history's clock and sampling. Called about once a second."""
