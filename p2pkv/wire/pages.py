@@ -118,7 +118,7 @@ class AttachPool(msgspec.Struct, frozen=True, array_like=True):
     for each page. The scheduler changes a page's counter before the page can be overwritten. If ``save`` is true, every
     block is also copied into the agent's arena.
 
-    In a replica on several hosts, the first worker of each other shard sends this request and UPDATE_PAGES.
+    In a replica on several hosts, the first worker of each other shard takes the scheduler's part.
     """
 
     files: ClassVar[int] = 1

@@ -103,7 +103,7 @@ class Executor:
                     self.runners.append(make_runner(config, cache, layers))
         self.processes = [make_process(runner) for runner in self.runners]
 
-    def collective_rpc(self, method, args=()):
+    def collective_rpc(self, method, timeout=None, args=()):
         if method is inspect_worker or isinstance(method, str):
             return [(inspect_worker(None, False)[0], str(self.weights))] * len(self.workers)
         answers = []

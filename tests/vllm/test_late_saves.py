@@ -1,9 +1,10 @@
 """Late saves under vLLM's own scheduler, with a real agent. The model checks every byte that it attends to."""
 
 import itertools
-import random
+import threading
 import warnings
-from types import SimpleNamespace
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -11,12 +12,13 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.core.kv_cache_utils import FreeKVCacheBlockQueue
-    from vllm.v1.engine.core import EngineCoreProc, EngineShutdownState
+    from vllm.v1.engine.core import DPEngineCoreProc, EngineShutdownState
     from vllm.v1.request import RequestStatus
 
     from p2pkv.connectors.vllm.common.stop_signal import BEGIN_STOP
     from p2pkv.connectors.vllm.paged import late_saves
-    from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_model
+    from tests.vllm.engine import PATIENCE_MS, make_model
+    from tests.vllm.late_engine import NO_LOOKUP, PROMPT_BLOCKS, TAIL_TOKENS, EngineLoop, fill, new_prompt, side_of
     from tests.vllm.paged_engine import Executor, PagedEngine, connector
 
 from p2pkv.connectors.pages import expiry
@@ -24,26 +26,7 @@ from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-TAIL_TOKENS = 5
-PROMPT_BLOCKS = 10
-NO_LOOKUP = {"extra_args": {"kv_transfer_params": {"max_load_tokens": 0}}}
-_seeds = itertools.count()
-
-
-def new_prompt(blocks=PROMPT_BLOCKS):
-    return random.Random(next(_seeds)).choices(range(2, 128), k=blocks * BLOCK_TOKENS + TAIL_TOKENS)
-
-
-def side_of(engine):
-    return engine.scheduler.connector._scheduler
-
-
-def fill(engine, count):
-    """Compute new prompts one after another, and return them."""
-    prompts = [new_prompt() for _ in range(count)]
-    for prompt in prompts:
-        engine.computes(prompt)
-    return prompts
+_models = itertools.count()
 
 
 def expiring(engine):
@@ -56,16 +39,8 @@ def saved_blocks(node, engine, request):
     return sum(in_arena(cache, request.block_hashes[:PROMPT_BLOCKS]))
 
 
-class StoppableEngine(PagedEngine):
-    """Has the methods with which the loop of vLLM's engine core handles a stop signal."""
-
-    shutdown_state = EngineShutdownState.RUNNING
-    vllm_config = SimpleNamespace(shutdown_timeout=25)
-    engines_running = False
-    batch_queue = None
-    _handle_shutdown = EngineCoreProc._handle_shutdown
-    has_work = EngineCoreProc.has_work
-    is_running = EngineCoreProc.is_running
+class StoppableEngine(EngineLoop, PagedEngine):
+    pass
 
 
 class Node:
@@ -75,7 +50,7 @@ class Node:
         self.agent = agent
         self.engines = []
         self._model = make_model(folder)
-        self._name = f"model {next(_seeds)}"
+        self._name = f"model {next(_models)}"
 
     def start(self, options=None, **arguments):
         defaults = {"model": self._name, "lookup_wait_ms": PATIENCE_MS, "load_deadline_ms": FOREVER_MS}
@@ -212,6 +187,62 @@ def test_hung_agent_holds_a_request_for_a_bounded_time(node, monkeypatch, bound)
         monkeypatch.setattr(expiry, "SAVE_S_MAX", 0.05)
     engine.computes()
     assert request.is_finished()
+
+
+def run_data_parallel_rank(engine, lockstep, is_running):
+    """Run vLLM's loop for a rank of DP attention. Each forward pass, real or dummy, waits for the other ranks'."""
+
+    def step():
+        planned = engine.scheduler.schedule()
+        computes = planned.total_num_scheduled_tokens > 0
+        if computes:
+            lockstep.wait()
+        engine.step(planned)
+        return computes
+
+    core = MagicMock(
+        scheduler=engine.scheduler,
+        model_executor=engine.model_executor,
+        enable_fault_tolerance=False,
+        eep_scaling_state=None,
+        deferred_step=None,
+        _handle_shutdown=is_running,
+        _process_engine_step=step,
+        execute_dummy_batch=lockstep.wait,
+        _has_global_unfinished_reqs=lambda has_local_requests: True,
+    )
+    with pytest.raises(SystemExit):
+        DPEngineCoreProc.run_busy_loop(core)
+
+
+def test_held_request_does_not_stall_the_other_ranks_of_dp_attention(node, monkeypatch):
+    holding = node.start_late(blocks=13, max_num_batched_tokens=256, data_parallel_size=2)
+    decoding = node.start_late(data_parallel_size=2)
+    released = threading.Event()
+    device = holding.model_executor.workers[0].p2pkv_worker._device
+    copy = device.copy
+    monkeypatch.setattr(device, "copy", lambda runs: released.wait(60) and copy(runs))
+    overwritten = holding.add(new_prompt())
+    holding.computes()
+    held = holding.add(new_prompt(), **NO_LOOKUP)
+    answer = decoding.add(new_prompt(0), max_tokens=20)
+    are_finished = []  # before each step
+
+    def between_steps():
+        if answer.is_finished() and not released.is_set():
+            assert held.status == RequestStatus.WAITING
+            released.set()
+        are_finished.append(held.is_finished())
+
+    lockstep = threading.Barrier(2, between_steps, timeout=PATIENCE_MS / 1000)
+    with ThreadPoolExecutor(2) as threads:
+        loops = [
+            threads.submit(run_data_parallel_rank, engine, lockstep, lambda: not any(are_finished))
+            for engine in (holding, decoding)
+        ]
+        for loop in loops:
+            loop.result()
+    assert saved_blocks(node, holding, overwritten) == PROMPT_BLOCKS
 
 
 def test_restarted_agent_saves_only_the_lead(node):

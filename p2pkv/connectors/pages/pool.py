@@ -13,7 +13,7 @@ import math
 import operator
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from typing import Final
 
 import msgspec
@@ -99,6 +99,7 @@ class PoolPublisher:
         can_save_late: whether the caller reports expiring pages while :attr:`is_memory_short`.
         reuse_order: callback that lists all cached pages, the least recently used first, and each prompt from its end.
             The publisher's thread calls it when the engine stops. By default, the pages filled last are listed first.
+        has_stop_signal: callback that the publisher's thread polls, because the engine's may be stuck in a step.
 
     Raises:
         InvalidArgument: the agent rejects this engine's configuration.
@@ -115,6 +116,7 @@ class PoolPublisher:
         save: bool,
         can_save_late: bool = False,
         reuse_order: Callable[[], list[int]] | None = None,
+        has_stop_signal: Callable[[], bool] = lambda: False,
     ) -> None:
         self.layouts = layouts
         self._group_index = {each.group: at for at, each in enumerate(layouts) if each.rank == layouts[0].rank}
@@ -123,6 +125,8 @@ class PoolPublisher:
         self._save = save
         self._can_save_late = can_save_late
         self._reuse_order = reuse_order or (lambda: list(self._filled)[::-1])
+        self._has_stop_signal = has_stop_signal
+        self._stop_order: list[int] = []
         self._expiry = ExpiryReports()
         self._has_finished_saves = False
         self.has_saved_late = False
@@ -204,6 +208,11 @@ class PoolPublisher:
         return self._expiry.is_reporting
 
     @property
+    def should_start_reporting(self) -> bool:
+        """Whether an agent asks for reports that it does not get yet."""
+        return self.is_memory_short and not self._expiry.is_reporting
+
+    @property
     def is_stopping(self) -> bool:
         """Whether any process of the engine has received a stop signal. All pages then expire without the caller."""
         return self._expiry.is_stopping
@@ -237,31 +246,44 @@ class PoolPublisher:
         """Return those of ``pages`` that hold shared blocks."""
         return self._filled.keys() & pages
 
-    def unconfirmed(self, pages: set[int]) -> set[int]:
+    def unconfirmed(self, pages: Set[int]) -> set[int]:
         """Return those of ``pages`` that are expiring, and whose saves the agent has not confirmed."""
         with self._changed:
             return self._expiry.unconfirmed.keys() & pages
 
     def flush(self, has_lost_workers: Callable[[], bool] = lambda: False) -> bool:
         """Wait for a bounded time until the agent has saved the published pages. Return whether it has."""
+        wait_for_flush = self.start_flush(has_lost_workers)
+        return wait_for_flush()
+
+    def start_flush(self, has_lost_workers: Callable[[], bool] = lambda: False) -> Callable[[], bool]:
+        """Begin a :meth:`flush`, and return the function that completes it."""
         connection = self.connection
         if connection is None or not (self._save and self._filled):
-            return False
+            return lambda: False
         flushed = threading.Event()
         with self._changed:
             timeout_s = self._flush_s()
             self._flush = flushed
             self._changed.notify()
         wait = SaveWait(connection, timeout_s, has_lost_workers)
-        is_saved = wait.until(flushed.is_set)
-        if not is_saved:
-            _warn_of_unsaved(wait)
-        return is_saved
 
-    def begin_stop(self) -> None:
-        """Have all pages saved in the background, the most recently used first, and new ones at once. Idempotent."""
+        def wait_for_flush() -> bool:
+            is_saved = wait.until(flushed.is_set)
+            if not is_saved:
+                _warn_of_unsaved(wait)
+            return is_saved
+
+        return wait_for_flush
+
+    def begin_stop(self, reuse_order: Sequence[int] = ()) -> None:
+        """Have all pages saved in the background, the most recently used first, and new ones at once. Idempotent.
+
+        ``reuse_order`` replaces the result of the callback of that name.
+        """
         with self._changed:
             if not self._expiry.is_stopping:
+                self._stop_order = list(reuse_order)
                 self._expiry.is_stopping = True
                 self._changed.notify()
 
@@ -275,10 +297,10 @@ class PoolPublisher:
         wait = SaveWait(connection, STOP_S, has_lost_workers)
         can_ask_agent = STOP_SAVES in connection.ready.features
         # Only the agent notices a stuck worker, behind which thousands of reports would time out in turn.
-        has_stalled = self.is_reporting and can_ask_agent and not wait.until_finished()
+        has_stalled = self._expiry.is_reporting and can_ask_agent and not wait.until_finished()
         if has_stalled or not wait.until(self._has_reported_all):
             _warn_of_unsaved(wait)
-        elif not (self.is_reporting and can_ask_agent):
+        elif not (self._expiry.is_reporting and can_ask_agent):
             self.flush(has_lost_workers)
         elif not wait.until_finished():  # the agent may have learned of the last pages only after its first response
             _warn_of_unsaved(wait)
@@ -306,7 +328,7 @@ class PoolPublisher:
         if PREFILL_REPORTS in connection.ready.features:  # announce that this engine reports its savings
             connection.request(PrefillReport().message(), Ok, deadline=request_deadline())
         saves_late = self._can_save_late and LATE_SAVES in connection.ready.features
-        if saves_late and self.is_reporting:  # or a new agent would save all pages, and evict last copies for them
+        if saves_late and self._expiry.is_reporting:  # or a new agent would evict last copies to save all pages
             connection.request(ExpirePages(reporting=True), PagesExpired, deadline=request_deadline())
         with self._changed:
             self._expiry.on_attached(saves_late=saves_late)
@@ -329,6 +351,8 @@ class PoolPublisher:
                 self._changed.wait_for(lambda: self._has_unsent() or layouts is not self.layouts, wait_s)
             if connection.in_flight:
                 connection.pump()
+            if self._expiry.is_reporting and self._has_stop_signal():
+                self.begin_stop()
             if self._expiry.needs_all_pages:
                 self._expire_all()
             with self._changed:
@@ -356,7 +380,7 @@ class PoolPublisher:
                 flushed.set()
 
     def _expire_all(self) -> None:
-        pages = self._reuse_order()  # without the lock, which the engine needs in every step
+        pages = self._stop_order or self._reuse_order()  # without the lock, which the engine needs in every step
         log.info("p2pkv: the engine is stopping, so the agent saves the last copies in its %d cached pages", len(pages))
         with self._changed:
             self._expiry.expire_all(pages)
@@ -397,11 +421,20 @@ class SharedPool(PoolPublisher):
         save: bool,
         can_save_late: bool = False,
         reuse_order: Callable[[], list[int]] | None = None,
+        has_stop_signal: Callable[[], bool] = lambda: False,
     ) -> None:
         self._count = itertools.count(1)
         generations = Generations.create(pages)
         super().__init__(
-            socket, name, layouts, workers, generations, save=save, can_save_late=can_save_late, reuse_order=reuse_order
+            socket,
+            name,
+            layouts,
+            workers,
+            generations,
+            save=save,
+            can_save_late=can_save_late,
+            reuse_order=reuse_order,
+            has_stop_signal=has_stop_signal,
         )
 
     def fill(self, blocks: Iterable[tuple[int, int, bytes]]) -> None:

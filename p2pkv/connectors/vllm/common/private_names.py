@@ -281,6 +281,7 @@ TABLE: Final = (
             Names("v1.executor.abstract:Executor", "shutdown"),
             Names("v1.executor.multiproc_executor:MultiprocExecutor", "is_failed"),
             Names(_CONFIG, "shutdown_timeout"),
+            Names("v1.engine.core:EngineCore", "batch_queue"),
             Names("v1.engine.core:EngineCoreProc", "_handle_shutdown is_running"),
         ],
         check=BY_NAME,

@@ -208,6 +208,11 @@ class EngineWorkers:
         # Bypass our own hook. No timeout: after one, vLLM would match every later response to the previous call.
         return list(type(executor).collective_rpc(executor, function, args=arguments))
 
+    def call_after_last_step(self, function: Callable[..., Any], *arguments: Any, timeout_s: float) -> list[Any]:
+        """Like :meth:`call`, but raise an exception after a timeout. No call may follow that."""
+        executor: Any = self._executor()
+        return list(type(executor).collective_rpc(executor, function, timeout=timeout_s, args=arguments))
+
     def _query_workers(self) -> list[tuple[str, str | None]]:
         if not self._is_awake():
             return []

@@ -212,6 +212,15 @@ class EngineCore:
         """Whether a worker process has died."""
         return bool(getattr(self.executor, "is_failed", False))
 
+    @property
+    def has_steps_in_flight(self) -> bool:
+        """Whether a call to the workers would first wait for the results of earlier steps."""
+        return bool(getattr(self._engine, "batch_queue", None))
+
+    def has_stop_signal(self) -> bool:
+        """Return whether the engine core's process has received a stop signal. Any thread may call this."""
+        return hasattr(self._engine, "is_running") and not self._engine.is_running()
+
     def cached_media(self) -> list[str]:
         """Return the identifiers of the media items whose encoder outputs the workers hold."""
         cache = self.scheduler.encoder_cache_manager

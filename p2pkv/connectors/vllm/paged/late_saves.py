@@ -5,6 +5,8 @@ so it is small: a few steps for the running requests, plus the *demands* of the 
 held until the pages that it would overwrite are saved. A running request never waits. Once the engine is stopping,
 all pages expire, so it has no lead and no request waits.
 
+An engine with several shards has one lead. A page counts as saved once all shards that save late have confirmed it.
+
 Only hits depend on this module. If vLLM reuses a page too early, the page's generation counter fails its save.
 """
 
@@ -25,10 +27,8 @@ from p2pkv.connectors.vllm.paged.lead import Lead
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.lookup import keys_of
 
-LEAD_STEPS: Final = 2
-"""The number of steps that the lead covers. Asynchronous scheduling allocates for two steps in quick succession."""
-IDLE_LEAD_SHARE_MAX: Final = 1 / 16
-"""Without prefills, the lead covers one full step, so that short turns need not wait, up to this share of all pages."""
+SPARE_SHARE_MAX: Final = 1 / 16
+"""The maximum share of all pages for each part of the lead that only shortens the waits of new requests."""
 BATCH_FACTOR: Final = 1.25
 """A lead that has become too small grows to this multiple of its minimum, so that each report has many pages."""
 DEMANDS_MAX: Final = LOADS
@@ -65,12 +65,17 @@ class LateSaves:
         self._block_pool = block_pool
         self._pool = pool
         self._watch = watch
+        self._groups = list({layout.group: layout for layout in pool.layouts}.values())  # all shards use the same pages
+        self._has_other_shards = pool.layouts[0].world > 1
         self._step_tokens: int = config.scheduler_config.max_num_batched_tokens
+        # vLLM allocates in quick succession for one step per stage, and for one more with asynchronous scheduling.
+        self._lead_steps: int = config.parallel_config.pipeline_parallel_size + 1
         self._reserves_prompts = getattr(config.scheduler_config, "scheduler_reserve_full_isl", False)
         self._is_killed_on_stop = getattr(config, "shutdown_timeout", None) == 0
         self._wait_s = min(SAVE_S_MAX, DEADLINE_SHARE_MAX * load_deadline_ms / 1000)
-        idle_pages_max = math.ceil(IDLE_LEAD_SHARE_MAX * len(block_pool.blocks))
-        self._idle_pages = min(self._pages_of(self._step_tokens), idle_pages_max)
+        self._spare_pages_max = math.ceil(SPARE_SHARE_MAX * len(block_pool.blocks))
+        # Without prefills, the lead covers one full step, so that short turns need not wait.
+        self._idle_pages = min(self._pages_of(self._step_tokens), self._spare_pages_max)
         self._lead: Lead | None = None
         self._remove_hooks: Callable[[], None] = lambda: None
         self._demands: dict[str, _Demand] = {}  # by request ID, until the request is admitted
@@ -101,7 +106,7 @@ class LateSaves:
         missing_tokens = request.num_tokens - have
         if (request.kv_transfer_params or {}).get("do_remote_prefill"):  # another connector loads the whole prompt
             load_tokens = missing_tokens
-        demand = self._demand(request, have, min(missing_tokens, load_tokens + LEAD_STEPS * self._step_tokens))
+        demand = self._demand(request, have, min(missing_tokens, load_tokens + self._lead_steps * self._step_tokens))
         if not load_tokens and self._held_prefill_tokens >= self._step_tokens:
             del self._asked[request.request_id]  # earlier prefills will fill the next step, so it needs no pages yet
         required_pages = self._pages_of(missing_tokens if self._reserves_prompts else load_tokens)
@@ -136,9 +141,7 @@ class LateSaves:
         self._follow_agent()
         if self._lead is None:
             return
-        # All decoding requests may reach the ends of their pages in the same step.
-        decode_pages = requests * len(self._pool.layouts)
-        running_pages = max(self._idle_pages, self._pages_of(LEAD_STEPS * tokens) + decode_pages)
+        running_pages = self._running_pages(tokens, requests)
         hits: set[int] = set()
         demanded: dict[bytes | str, int] = {}
         for demand in self._asked.values():
@@ -154,6 +157,15 @@ class LateSaves:
             self._pool.expire(expiring, renewed)
         self._forget_step()
 
+    def _running_pages(self, tokens: int, requests: int) -> int:
+        """Return the size of the lead for further steps like this one."""
+        pages = self._pages_of(self._lead_steps * tokens)
+        if self._has_other_shards:
+            # Their confirmations return behind the steps in flight. A prefill that waited for them would drain those.
+            pages += min(pages, self._spare_pages_max)
+        decode_pages = requests * len(self._groups)  # all requests may reach the ends of their pages in the same step
+        return max(self._idle_pages, pages + decode_pages)
+
     def _forget_step(self) -> None:
         self._asked.clear()
         self._held.clear()
@@ -167,26 +179,29 @@ class LateSaves:
             self._lead = None
             self._demands.clear()
             self._forget_step()
-        if self._lead is None and self._pool.is_memory_short and not is_stopping:
+        if is_stopping or not self._pool.should_start_reporting:
+            return
+        if self._lead is None:
             queue = self._block_pool.free_block_queue
             self._lead = Lead(queue)
             self._remove_hooks = hook_free_queue(queue, self._lead)
-            self._pool.start_reporting()
             if self._is_killed_on_stop:
                 log.warning(
-                    "p2pkv: host memory is short, so some blocks are now only in GPU memory. "
-                    "Start vLLM with --shutdown-timeout, so that it can save them when it stops."
+                    "p2pkv: host memory is short, so it no longer has a copy of every block in GPU memory. "
+                    "Start vLLM with --shutdown-timeout, so that it can copy those blocks when it stops."
                 )
+        self._lead.report_again()
+        self._pool.start_reporting()
 
     def _pages_of(self, tokens: int) -> int:
-        return sum(math.ceil(tokens / layout.block_tokens) for layout in self._pool.layouts)
+        return sum(math.ceil(tokens / layout.block_tokens) for layout in self._groups)
 
     def _demand(self, request: Any, have: int, tokens: int) -> _Demand:
         """Record that a request is about to allocate pages for ``tokens`` tokens."""
         name = request.request_id
         demand = self._demands.get(name)
         if demand is None or demand.have != have:
-            next_block = have // self._pool.layouts[0].hash_block_tokens
+            next_block = have // self._groups[0].hash_block_tokens
             next_hash = request.block_hashes[next_block] if next_block < len(request.block_hashes) else name
             held_until = None if demand is None else demand.held_until
             demand = _Demand(have, self._hits(request, have), next_hash, held_until=held_until)
@@ -198,7 +213,7 @@ class LateSaves:
     def _hits(self, request: Any, have: int) -> set[int]:
         """Return the pages that hold a request's first ``have`` tokens."""
         pages = set()
-        for layout in self._pool.layouts:
+        for layout in self._groups:
             groups = [layout.group]
             for key in keys_of(request, layout, range(have // layout.block_tokens)):
                 blocks = self._block_pool.get_cached_block(key, groups)

@@ -55,6 +55,10 @@ class Lead:
         self._renewed = []
         return joined, renewed
 
+    def report_again(self) -> None:
+        """Make :meth:`take_changes` return all pages, for an agent that knows none of them."""
+        self.unreported = dict.fromkeys(self._blocks)
+
     def on_published(self, pages: Sequence[int]) -> None:
         """Handle newly shared pages, given in prompt order. Their request may have freed them already."""
         self.unreported.update(dict.fromkeys(filter(self._blocks.__contains__, reversed(pages))))

@@ -60,6 +60,27 @@ class PoolUpdate(NamedTuple):
     emptied: list[int]
     filled: list[tuple[int, int, int, bytes]]
     """(page ID, generation, KV cache group, block hash) of each page that is newly shared."""
+    starts_reporting: bool
+    """Whether a shard whose agent is short of memory may begin to save late. ``expiring`` then has the whole lead."""
+    expiring: list[int]
+    """The pages that have joined the lead, after the changes above."""
+    renewed: list[int]
+    """The pages that requests have hit in the lead."""
+    stop_order: list[int] | None
+    """Set once, when the engine begins to stop: all cached pages, the least recently used first."""
+
+
+class ShardSaves(NamedTuple):
+    """The state of the late saves of a shard that a worker publishes."""
+
+    applied_update: int = 0
+    """The number of the latest :class:`PoolUpdate` that this state reflects."""
+    saved_update: int = 0
+    """The agent has confirmed the expiring pages of all updates up to this number."""
+    should_start_reporting: bool = False
+    is_reporting: bool = False
+    keeps_up: bool = True
+    """False if the shard saves late, and its agent is absent or has recently not answered in time."""
 
 
 @dataclass
@@ -110,6 +131,7 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
     """Number of copies since the previous report that fell back to a slower method, keyed by reason."""
     node_by_rank: dict[int, int]
     """Maps each rank to the node ID of its agent, or to 0 if it has no responsive agent."""
+    saves_by_shard: dict[int, ShardSaves]
     failure: CheckFailed | None = None
     """Set if a worker has found that the engine must stop sharing."""
 
@@ -127,5 +149,6 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
             self.safe + other.safe,
             self.slow_copies + other.slow_copies,
             self.node_by_rank | other.node_by_rank,
+            self.saves_by_shard | other.saves_by_shard,
             self.failure or other.failure,
         )

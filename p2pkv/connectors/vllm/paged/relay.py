@@ -3,23 +3,23 @@
 The scheduler publishes the first shard's pages itself. It cannot reach the agents of other hosts, so it sends each
 change of the pool to the workers as a :class:`PoolUpdate`, along with the next step. Every worker applies the update
 before it runs that step, so a page is invalidated before any worker overwrites it. No worker waits for an agent.
+
+The updates also carry the lead (:mod:`.late_saves`), and the workers' reports carry the confirmations back. Each shard
+saves late only while its own agent is short of memory, and the engine has a lead while any shard does.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Final
 
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.generations import Generations
-from p2pkv.connectors.pages.pool import PoolPublisher, SharedPool
-from p2pkv.connectors.vllm.paged.metadata import PoolUpdate
+from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, ShardSaves
 from p2pkv.connectors.vllm.paged.shards import Shard
 from p2pkv.errors import P2PKVError
 from p2pkv.types import Layout
@@ -64,21 +64,66 @@ class ShardAgents:
 
 
 class RelayedPool(SharedPool):
-    """The page pool of an engine with several shards. It records every change for the workers."""
+    """The page pool of an engine with several shards. It records every change for the workers.
+
+    The methods for expiring pages stand for all shards. :meth:`flush` and :meth:`finish_saves` wait only for the first.
+    """
 
     def __init__(
-        self, socket: str | None, name: str, layouts: Sequence[Layout], workers: list[str], *, pages: int, save: bool
+        self,
+        socket: str | None,
+        name: str,
+        layouts: Sequence[Layout],
+        workers: list[str],
+        *,
+        pages: int,
+        save: bool,
+        can_save_late: bool,
+        reuse_order: Callable[[], list[int]],
+        has_stop_signal: Callable[[], bool],
     ) -> None:
-        self._update_numbers = itertools.count(1)
+        self._next_update = 1
         self._shared_pages: dict[int, tuple[int, int, int, bytes]] = {}  # oldest first
         self._changes: dict[int, tuple[int, int, int, bytes] | None] = {}
         self._cleared = False
-        super().__init__(socket, name, layouts, workers, pages=pages, save=save)
+        self._expiring: list[int] = []
+        self._renewed: list[int] = []
+        self._expired_in: dict[int, int] = {}  # by page of the lead: the update that has carried it
+        self._started_in = 0  # the last update that has let shards begin to save late
+        self._saves_by_shard = {layout.rank: ShardSaves() for layout in layouts if layout.rank}
+        self._has_relayed_stop = False
+        super().__init__(
+            socket,
+            name,
+            layouts,
+            workers,
+            pages=pages,
+            save=save,
+            can_save_late=can_save_late,
+            reuse_order=reuse_order,
+            has_stop_signal=has_stop_signal,
+        )
 
     @property
     def has_update(self) -> bool:
         """Whether there are changes that the workers have not been sent."""
-        return self._cleared or bool(self._changes)
+        has_lead_changes = self._started_in == self._next_update or bool(self._expiring or self._renewed)
+        return self._cleared or bool(self._changes) or has_lead_changes or self._must_relay_stop
+
+    @property
+    def is_reporting(self) -> bool:
+        """Whether the agent of any shard may rely on reports of expiring pages."""
+        return super().is_reporting or bool(self._late_shards())
+
+    @property
+    def should_start_reporting(self) -> bool:
+        """Whether the agent of any shard asks for reports that it does not get yet."""
+        current = (saves for saves in self._saves_by_shard.values() if saves.applied_update >= self._started_in)
+        return super().should_start_reporting or any(saves.should_start_reporting for saves in current)
+
+    @property
+    def _must_relay_stop(self) -> bool:
+        return self.has_saved_late and self.is_stopping and not self._has_relayed_stop
 
     def publish(self, pages: Iterable[tuple[int, int, int, bytes]]) -> None:
         """Record that GPU pages now hold KV blocks in all shards."""
@@ -91,6 +136,8 @@ class RelayedPool(SharedPool):
         """Invalidate GPU pages in all shards before they are overwritten."""
         shared = [page for page in pages if self._shared_pages.pop(page, None)]
         self._changes.update(dict.fromkeys(shared))
+        for page in self._expired_in.keys() & shared:
+            del self._expired_in[page]
         super().empty(*shared)
 
     def clear(self) -> None:
@@ -98,7 +145,51 @@ class RelayedPool(SharedPool):
         super().clear()
         self._shared_pages.clear()
         self._changes.clear()
+        self._expired_in.clear()
         self._cleared = True
+
+    def start_reporting(self) -> None:
+        """Let the agents that are short of memory postpone their saves. The whole lead must then expire again."""
+        super().start_reporting()
+        self._started_in = self._next_update
+
+    def expire(self, expiring: Iterable[int], renewed: Iterable[int]) -> None:
+        """Report the lead's changes to all shards. Call this directly before :meth:`take_update`."""
+        shared = list(filter(self._shared_pages.__contains__, expiring))
+        hits = list(renewed)
+        super().expire(shared, hits)
+        for page in hits:
+            self._expired_in.pop(page, None)
+        if self._late_shards():
+            self._expiring = shared
+            self._renewed = hits
+            self._expired_in.update(dict.fromkeys(shared, self._next_update))
+
+    def record_saves(self, saves_by_shard: Mapping[int, ShardSaves]) -> None:
+        """Record what the workers have reported about their shards' late saves."""
+        self._saves_by_shard |= saves_by_shard
+
+    def poll_saves(self) -> bool:
+        """Return whether further confirmations can be expected soon from all agents that save late."""
+        first_keeps_up = super().poll_saves() or not super().is_reporting
+        return first_keeps_up and all(saves.keeps_up for saves in self._saves_by_shard.values())
+
+    def published(self, pages: set[int]) -> set[int]:
+        """Return those of ``pages`` that hold shared blocks in any shard."""
+        return self._shared_pages.keys() & pages
+
+    def unconfirmed(self, pages: Set[int]) -> set[int]:
+        """Return those of ``pages`` that are expiring, and whose saves any shard has not confirmed."""
+        saved_update = min((saves.saved_update for saves in self._late_shards()), default=self._next_update)
+        relayed = {page for page in self._expired_in.keys() & pages if self._expired_in[page] > saved_update}
+        return relayed | super().unconfirmed(pages)
+
+    def take_stop_order(self) -> list[int] | None:
+        """Return the order of the pages if the other shards have yet to learn of a stop. The caller must deliver it."""
+        if not self._must_relay_stop:
+            return None
+        self._has_relayed_stop = True
+        return self._reuse_order()
 
     def wait_until_indexed(self) -> None:
         """Wait until the scheduler's agent knows the other shards' newest blocks, for at most :data:`INDEX_WAIT_S`.
@@ -127,9 +218,27 @@ class RelayedPool(SharedPool):
             return None
         emptied = [page for page, filled in self._changes.items() if filled is None]
         filled = [each for each in self._changes.values() if each is not None]
-        update = PoolUpdate(next(self._update_numbers), self.layouts if self._cleared else None, emptied, filled)
-        self._changes, self._cleared = {}, False
+        update = PoolUpdate(
+            number=self._next_update,
+            reset_layouts=self.layouts if self._cleared else None,
+            emptied=emptied,
+            filled=filled,
+            starts_reporting=self._started_in == self._next_update,
+            expiring=self._expiring,
+            renewed=self._renewed,
+            stop_order=self.take_stop_order(),
+        )
+        self._next_update += 1
+        self._changes = {}
+        self._cleared = False
+        self._expiring = []
+        self._renewed = []
         return update
+
+    def _late_shards(self) -> list[ShardSaves]:
+        """Return the other shards that save late, or that may have begun to since their last report."""
+        shards = self._saves_by_shard.values()
+        return [saves for saves in shards if saves.is_reporting or saves.applied_update < self._started_in]
 
 
 def _wait_for_keys(connection: Connection, layout: Layout, keys: list[bytes], deadline: float) -> bool:
@@ -143,84 +252,3 @@ def _wait_for_keys(connection: Connection, layout: Layout, keys: list[bytes], de
     except P2PKVError:
         return False
     return True
-
-
-class PoolMirror:
-    """Applies the scheduler's pool updates in a worker of any shard but the first.
-
-    Args:
-        generations: the counters that all workers of the shard share. The mirror closes them.
-        publisher: the shard's connection to its agent. Only the shard's first worker has one.
-        timeout_s: the time after which an agent that has not answered a lookup is considered hung.
-    """
-
-    def __init__(self, shard: int, generations: Generations, publisher: PoolPublisher | None, timeout_s: float) -> None:
-        self._shard = shard
-        self._generations = generations
-        self._publisher = publisher
-        self._timeout_s = timeout_s
-        self._lock = threading.Lock()  # under Ray, a reset can run on another thread and overtake a step
-        self._last_update = 0
-
-    def apply(self, update: PoolUpdate) -> None:
-        """Update the generation counters, and queue the changes for the agent."""
-        with self._lock:
-            if update.number <= self._last_update:
-                return
-            self._last_update = update.number
-            with self._generations.updating(update.number) as first:
-                if first:
-                    self._write_generations(update)
-            if self._publisher is not None:
-                self._publish(self._publisher, update)
-
-    def has_applied(self, update: PoolUpdate) -> bool:
-        """Return whether :meth:`apply` has been called with this update or a later one."""
-        return update.number <= self._last_update
-
-    def flush(self) -> None:
-        """Wait briefly until this shard's agent has saved the published pages."""
-        if self._publisher is not None:
-            self._publisher.flush()
-
-    def relay(self, lookups: Iterable[tuple[int, MatchKeys]]) -> None:
-        """Repeat the scheduler's lookups at this shard's agent, whose eviction policy and statistics need them."""
-        if self._publisher is None or (connection := self._publisher.connection) is None:
-            return
-        for shard, lookup in lookups:
-            if shard == self._shard:
-                with contextlib.suppress(P2PKVError):  # the agent is gone or busy with earlier lookups
-                    connection.submit(lookup, lambda response: None)
-
-    def agent_hangs(self) -> bool:
-        """Return whether the shard's agent is disconnected, or has stopped answering the relayed lookups."""
-        if self._publisher is None:
-            return False
-        return (connection := self._publisher.connection) is None or connection.silent_s() > self._timeout_s
-
-    def close(self) -> None:
-        """Invalidate all pages, and disconnect from the agent."""
-        self._generations.clear()
-        if self._publisher is not None:
-            self._publisher.close()
-        self._generations.close()
-
-    def _write_generations(self, update: PoolUpdate) -> None:
-        if update.reset_layouts is not None:
-            self._generations.clear()
-        by_page = self._generations.by_page
-        for page in update.emptied:
-            by_page[page] = 0
-        for page, generation, _, _ in update.filled:
-            by_page[page] = generation
-
-    def _publish(self, publisher: PoolPublisher, update: PoolUpdate) -> None:
-        if update.reset_layouts is not None:
-            layouts = [layout for layout in update.reset_layouts if layout.rank == self._shard]
-            if layouts == publisher.layouts:
-                publisher.clear()
-            else:
-                publisher.rename(layouts)
-        # A refilled page may now belong to a group of which this shard has no layers.
-        publisher.empty(*update.emptied, *[each[0] for each in update.filled])
-        publisher.publish(update.filled)

@@ -42,9 +42,9 @@ def attach(worker: Any, shards: Sequence[Shard]) -> tuple[int, dict[int, BlockSh
     return side.info.rank, side.attach(shards, worker)
 
 
-def mirror_pool(worker: Any, layouts: Sequence[Layout]) -> None:
+def mirror_pool(worker: Any, layouts: Sequence[Layout], can_save_late: bool) -> None:
     """Make the worker apply each step's pool update before it runs the step."""
-    _worker_side().start_mirror(worker, layouts)
+    _worker_side().start_mirror(worker, layouts, can_save_late=can_save_late)
 
 
 def detach(worker: Any) -> None:
@@ -57,6 +57,11 @@ def detach(worker: Any) -> None:
 def flush_saves(worker: Any) -> None:
     """Wait briefly for the pending saves of the worker's shard, before a cache reset."""
     _worker_side().flush_saves()
+
+
+def poll_stop(worker: Any, stop_order: list[int]) -> bool:
+    """Start or continue the saves of the worker's shard for a stop, and return whether they have ended."""
+    return _worker_side().poll_stop(stop_order)
 
 
 def release_pages(worker: Any, update: PoolUpdate | None) -> None:

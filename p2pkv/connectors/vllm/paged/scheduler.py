@@ -40,6 +40,7 @@ from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
 from p2pkv.connectors.vllm.paged.requests import Requests
+from p2pkv.connectors.vllm.paged.shard_stop import finish_all_shards
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
 from p2pkv.connectors.vllm.paged.stale_pages import StalePages
 from p2pkv.connectors.vllm.paged.startup_checks import check_free_queue, check_scheduler
@@ -115,8 +116,8 @@ def _group_rules(config: VllmConfig, layout: Layout) -> GroupRules:
 
 
 def _can_save_late(manager: Any, layouts: Sequence[Layout], notice: EagerSavesNotice) -> bool:
-    """Return whether the connector can tell which pages an engine of one shard will reuse next."""
-    shares_all_groups = len(layouts) == len(manager.coordinator.single_type_managers)
+    """Return whether the connector can tell which pages an engine will reuse next."""
+    shares_all_groups = len({layout.group for layout in layouts}) == len(manager.coordinator.single_type_managers)
     # Windows and recurrent states free and reuse pages while their request runs, which cannot wait for a save.
     if not shares_all_groups or any(layout.window_tokens for layout in layouts):
         return False
@@ -205,19 +206,21 @@ class SchedulerSide:
         self._released_at_step = 0
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards) if len(shards) > 1 else None
-        _call_checked(self._workers, rpc.mirror_pool, self._layouts)
-        attachment = (options.socket, name, self._layouts, shards[0].names)
-        if self._agents is None:
-            can_save_late = options.save and _can_save_late(self._manager, self._layouts, self._eager_saves)
-            self.pool = SharedPool(
-                *attachment,
-                pages=cache.num_blocks,
-                save=options.save,
-                can_save_late=can_save_late,
-                reuse_order=self._reuse_order,
-            )
-        else:
-            self.pool = RelayedPool(*attachment, pages=cache.num_blocks, save=options.save)
+        can_save_late = options.save and _can_save_late(self._manager, self._layouts, self._eager_saves)
+        _call_checked(self._workers, rpc.mirror_pool, self._layouts, can_save_late)
+        pool_class = SharedPool if self._agents is None else RelayedPool
+        self.pool = pool_class(
+            options.socket,
+            name,
+            self._layouts,
+            shards[0].names,
+            pages=cache.num_blocks,
+            save=options.save,
+            can_save_late=can_save_late,
+            reuse_order=self._reuse_order,
+            has_stop_signal=self._core.has_stop_signal,
+        )
+        self._has_finished_saves = False
         self.watch = PoolWatch(
             pool,
             self.pool,
@@ -431,6 +434,8 @@ class SchedulerSide:
         self.watch.quarantine(report)
         if self._agents is not None:
             self._agents.record(report.node_by_rank)
+        if isinstance(self.pool, RelayedPool):
+            self.pool.record_saves(report.saves_by_shard)
         self._slow_copies += report.slow_copies
         report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
         filled = self.watch.written(report.done)
@@ -483,7 +488,13 @@ class SchedulerSide:
         return self.watch.reuse_order()
 
     def _finish_saves(self) -> None:
-        self.pool.finish_saves(has_lost_workers=lambda: self._core.has_failed)
+        if self._has_finished_saves:
+            return
+        self._has_finished_saves = True
+        if isinstance(self.pool, RelayedPool):
+            finish_all_shards(self.pool, self._core, self._workers)
+        else:
+            self.pool.finish_saves(has_lost_workers=lambda: self._core.has_failed)
 
     def _on_weights_changed(self) -> None:
         self._stale.on_weights_changed(self._core.cached_media())
@@ -509,9 +520,10 @@ class SchedulerSide:
         for request in self.requests.take_loaded():
             self._core.free_waiting(request)
         if not self._manager.usage:  # otherwise the reset will fail
-            saved = self.pool.flush()
+            wait_for_first_shard = self.pool.start_flush()
             self._workers.call(rpc.flush_saves)
-            if saved and isinstance(self.pool, RelayedPool):
+            is_saved = wait_for_first_shard()
+            if is_saved and isinstance(self.pool, RelayedPool):
                 self.pool.wait_until_indexed()
 
     def _on_reset(self) -> None:

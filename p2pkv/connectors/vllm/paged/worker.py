@@ -36,7 +36,7 @@ from p2pkv.connectors.vllm.paged.copy_check import check_copies
 from p2pkv.connectors.vllm.paged.cuda import Cuda
 from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
-from p2pkv.connectors.vllm.paged.relay import PoolMirror
+from p2pkv.connectors.vllm.paged.mirror import PoolMirror
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.connectors.vllm.paged.support import parallelism_of
@@ -166,7 +166,7 @@ class WorkerSide:
         )
         return {number: group.shape for number, group in groups.items()}
 
-    def start_mirror(self, worker: Any, layouts: Sequence[Layout]) -> None:
+    def start_mirror(self, worker: Any, layouts: Sequence[Layout], *, can_save_late: bool) -> None:
         """Start mirroring the scheduler's pool, unless this is the first shard, which the scheduler publishes.
         ``worker`` is vLLM's worker object.
         """
@@ -178,7 +178,13 @@ class WorkerSide:
         if self._rank == shard.ranks[0]:
             own = [layout for layout in layouts if layout.rank == shard.number]
             publisher = PoolPublisher(
-                options.socket, self._client_name, own, shard.names, generations, save=options.save
+                options.socket,
+                self._client_name,
+                own,
+                shard.names,
+                generations,
+                save=options.save,
+                can_save_late=can_save_late and options.save,
             )
         self._mirror = PoolMirror(shard.number, generations, publisher, options.lookup_deadline_ms / 1000)
 
@@ -186,6 +192,10 @@ class WorkerSide:
         """Wait briefly for the pending saves of a shard that this worker publishes."""
         if self._mirror is not None:
             self._mirror.flush()
+
+    def poll_stop(self, stop_order: list[int]) -> bool:
+        """Start or continue the saves for a stop if this worker publishes a shard. Return whether they have ended."""
+        return self._mirror is None or self._mirror.poll_stop(stop_order)
 
     def release_pages(self, update: PoolUpdate | None) -> None:
         """Stop copying from the pages until the next step, because they may be unmapped, as in sleep mode."""
@@ -289,24 +299,32 @@ class WorkerSide:
         unsafe, self._unsafe = self._unsafe, []
         node = 0 if self._pages is None or (self._mirror and self._mirror.agent_hangs()) else self._pages.node
         slow_copies = self._device.take_slow_copies()
+        saves = {} if self._mirror is None else self._mirror.poll_saves()
         return WorkerReport(
-            {self._rank: self._done}, step_s, unsafe, safe, slow_copies, {self._rank: node}, self._failure
+            {self._rank: self._done}, step_s, unsafe, safe, slow_copies, {self._rank: node}, saves, self._failure
         )
 
     def close(self) -> None:
         """Disconnect from the agent, and wait until no background thread accesses the KV cache."""
-        if self._pages is not None and self._step.has_saved_late and self._is_stopped_by_signal():
-            self._pages.finish_saves()
+        if self._step.has_saved_late:
+            self._finish_saves()
         for part in (self._mirror, self._pages, self._generations):
             if part is not None:
                 part.close()
         self._mirror = None
         self._queue.close()
 
+    def _finish_saves(self) -> None:
+        """Wait for the postponed saves, unless the scheduler must have done so. Another host may stop before it."""
+        if self._mirror is not None and self._mirror.has_publisher:
+            self._mirror.finish_saves()
+        elif self._pages is not None and (self._mirror is not None or self._is_stopped_by_signal()):
+            self._pages.finish_saves()
+
     def _is_stopped_by_signal(self) -> bool:
         """Return whether this worker's own process is ending because of a signal, as when systemd stops a service.
 
-        vLLM's handler raises SystemExit at once. In every other stop, the scheduler has already waited for the saves.
+        vLLM's handler raises SystemExit at once. In every other stop, the scheduler has waited for the first shard.
         """
         has_own_process = self._config.parallel_config.distributed_executor_backend not in ("uni", "external_launcher")
         return has_own_process and isinstance(sys.exception(), SystemExit)
