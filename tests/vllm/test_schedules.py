@@ -133,6 +133,15 @@ def test_late_saves_survive_a_preemption_an_abort_and_an_agent_restart(cell):
         assert counts[f"late saves: {event}"], event
 
 
+def test_shard_that_does_not_get_the_whole_lead_is_found(cell, monkeypatch):
+    second_host_follows = [Shortage(0), Read(0, 0, blocks=4), Shortage(0, host=1), Read(0, 2, blocks=4)]
+    scenario = Scenario(Settings(nodes=(0,), hosts=2, pages=15), second_host_follows)
+    assert run(cell, scenario)["late saves: updates of another shard"]
+    monkeypatch.setattr(Lead, "report_again", ignore)
+    with pytest.raises(WrongLead, match="shard 1"):
+        run(cell, scenario)
+
+
 @pytest.mark.parametrize("hook", ["on_popped", "on_removed", "on_prepended"])
 def test_lead_that_misses_a_change_of_the_free_queue_is_found(cell, monkeypatch, hook):
     monkeypatch.setattr("p2pkv.connectors.vllm.paged.scheduler.check_free_queue", ignore)

@@ -68,7 +68,20 @@ def generate(seed: int) -> Scenario:
         operations = list(_with_shortages(rng, len(settings.nodes), operations))
     if rng.random() < 0.4:
         operations = list(_with_training(rng, len(settings.nodes), operations))
+    if settings.connector == "paged" and settings.kinds == ("full",) and rng.random() < 0.5:
+        settings = replace(settings, hosts=2)
+        operations = list(_on_two_hosts(rng, operations))
     return Scenario(settings, operations)
+
+
+def _on_two_hosts(rng: random.Random, operations: list[Operation]) -> Iterator[Operation]:
+    """Yield the operations, with those on an agent applied to either host of the replica or to both."""
+    for operation in operations:
+        if isinstance(operation, Shortage | RestartAgent):
+            for host in rng.choice(((0,), (1,), (0, 1))):
+                yield replace(operation, host=host)
+        else:
+            yield operation
 
 
 def _with_training(rng: random.Random, replicas: int, operations: list[Operation]) -> Iterator[Operation]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Any
 
 
@@ -11,10 +13,17 @@ class WrongLead(AssertionError):
     """The connector has lost track of the pages that vLLM reuses next."""
 
 
-class LateSavesProbe:
-    """Reads the private state of a ``SchedulerSide`` that can save late."""
+def _check_expiring(publisher: Any, expected: set[int], allowed: set[int]) -> None:
+    with publisher._changed:
+        expiring = set(publisher._expiry._expiring)
+        if publisher._expiry.is_reporting and not expected <= expiring <= allowed:
+            raise WrongLead(f"the expiring pages of shard {publisher.layouts[0].rank} are {expiring}, not {expected}")
 
-    def __init__(self, side: Any, counts: Counter[str]) -> None:
+
+class LateSavesProbe:
+    """Reads the private state of a ``SchedulerSide`` that can save late, and of its other shards' ``mirrors``."""
+
+    def __init__(self, side: Any, mirrors: Sequence[Any], counts: Counter[str]) -> None:
         self._pool = side.pool
         self._late_saves = side.late_saves
         self._queue = side._manager.block_pool.free_block_queue
@@ -25,28 +34,34 @@ class LateSavesProbe:
         self._pool.expire = self._counted_expire
         self._holds = self._late_saves.holds
         self._late_saves.holds = self._counted_holds
+        self._publishers = [self._pool, *(mirror._publisher for mirror in mirrors)]
+        self._bounds_by_update: dict[int, tuple[set[int], set[int]]] = {}
+        for mirror in mirrors:
+            mirror.apply = functools.partial(self._checked_apply, mirror.apply, mirror._publisher)
 
     def count(self, event: str, number: int = 1) -> None:
         """Count an event if pages are being saved late."""
         if self._late_saves.is_active:
             self._counts[f"late saves: {event}"] += number
 
-    def has_learned(self, is_short: bool) -> bool:
-        """Return whether the connector knows the agent's new state. If not, make it ask at once."""
-        self._pool.poll_saves()
-        if self._pool.is_memory_short == is_short:
+    def has_learned(self, host: int, is_short: bool) -> bool:
+        """Return whether a host's publisher knows its agent's new state. If not, make it ask at once."""
+        publisher = self._publishers[host]
+        publisher.poll_saves()
+        if publisher.is_memory_short == is_short:
             return True
-        with self._pool._changed:
-            self._pool._expiry._has_switched = True
-            self._pool._changed.notify()
+        with publisher._changed:
+            publisher._expiry._has_switched = True
+            publisher._changed.notify()
         return False
 
     def finish(self) -> None:
-        """Wait until the agent has confirmed the reported pages, unless it is away or overdue."""
-        while self._pool._expiry.unconfirmed and self._pool.poll_saves():
-            connection = self._pool.connection
-            if connection is not None:
-                connection.wait_readable(0.001)
+        """Wait until each agent has confirmed the reported pages, unless it is away or overdue."""
+        for publisher in self._publishers:
+            while publisher._expiry.unconfirmed and publisher.poll_saves():
+                connection = publisher.connection
+                if connection is not None:
+                    connection.wait_readable(0.001)
 
     def check_step(self, planned: Any) -> None:
         """Check that the lead is the head of the free queue, and that exactly its shared pages are expiring."""
@@ -57,6 +72,8 @@ class LateSavesProbe:
             self._counts["late saves: starts" if is_active else "late saves: ends"] += 1
             self._was_active = is_active
         if not is_active:
+            if any(publisher._expiry.is_reporting for publisher in self._publishers):
+                raise WrongLead("an agent relies on reports, but the engine has no lead")
             return
         self.count("steps")
         self.count("preemptions", len(planned.preempted_req_ids or ()))
@@ -69,10 +86,18 @@ class LateSavesProbe:
             if not demand.awaited.isdisjoint(lead.unreported):
                 raise WrongLead(f"a request waits for the pages {demand.awaited}, but not all are reported")
         expected = self._pool.published(set(pages) - set(lead.unreported))
-        with self._pool._changed:
-            expiring = set(self._pool._expiry._expiring)
-            if self._pool.is_reporting and expiring != expected:
-                raise WrongLead(f"the expiring pages are {expiring} instead of {expected}")
+        allowed = expected
+        if len(self._publishers) > 1:
+            # When another shard begins to save late, the pages that have expired in the others are unreported again.
+            allowed = self._pool.published(set(pages))
+            self._bounds_by_update.setdefault(self._pool._next_update - 1, (expected, allowed))
+        _check_expiring(self._pool, expected, allowed)
+
+    def _checked_apply(self, apply: Callable[[Any], None], publisher: Any, update: Any) -> None:
+        apply(update)
+        if update.number in self._bounds_by_update:  # otherwise a reset has sent it, or the engine has no lead
+            _check_expiring(publisher, *self._bounds_by_update[update.number])
+            self.count("updates of another shard", publisher.is_reporting)
 
     def _counted_expire(self, expiring: list[int], renewed: list[int]) -> None:
         self.count("expired pages", len(self._pool.published(set(expiring))))

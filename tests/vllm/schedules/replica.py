@@ -1,4 +1,4 @@
-"""vLLM's own engine core, scheduler and connector around one worker of the hash model."""
+"""vLLM's own engine core, scheduler and connector around the workers of the hash model."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import functools
 import itertools
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -18,6 +18,7 @@ from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.v1.engine import core as engine_core
 from vllm.v1.request import Request, RequestStatus
 
+from p2pkv.connectors.vllm.paged import worker as paged_worker
 from tests.vllm.engine import make_config
 from tests.vllm.offloading_engine import PAGE_BYTES, make_cache
 from tests.vllm.paged_engine import connector
@@ -58,11 +59,14 @@ def _transfer_config(settings: Settings, socket: str, tenant: str) -> KVTransfer
     return KVTransferConfig(engine_id=f"p2pkv-test-{uuid.uuid4().hex[:12]}", **own)
 
 
-def _config(model: Path, settings: Settings, socket: str, tenant: str) -> Any:
+def _config(model: Path, settings: Settings, socket: str, tenant: str, rank: int) -> Any:
     config = copy.copy(_resolved_config(model, settings.adapter_slots))
     config.kv_transfer_config = _transfer_config(settings, socket, tenant)
     config.cache_config, config.scheduler_config = copy.copy(config.cache_config), copy.copy(config.scheduler_config)
     config.cache_config.prefix_cache_retention_interval = settings.retention
+    config.parallel_config = copy.copy(config.parallel_config)
+    config.parallel_config.world_size = config.parallel_config.tensor_parallel_size = settings.hosts
+    config.parallel_config.rank = rank
     scheduler = config.scheduler_config
     scheduler.policy = "priority" if settings.priorities else "fcfs"
     scheduler.max_num_batched_tokens = scheduler.max_num_scheduled_tokens = settings.step_tokens
@@ -98,28 +102,35 @@ class _Core(engine_core.EngineCore):
 
 
 class Replica:
-    """One engine. ``core`` is vLLM's ``EngineCore``, and statistics are added to ``counts``."""
+    """One engine. ``core`` is vLLM's ``EngineCore``, ``sockets`` has each host's agent, and statistics are added to
+    ``counts``.
+    """
 
     def __init__(
-        self, number: int, settings: Settings, model: Path, socket: str, tenant: str, counts: Counter[str]
+        self, number: int, settings: Settings, model: Path, sockets: Sequence[str], tenant: str, counts: Counter[str]
     ) -> None:
         self._settings, self._counts, self._steps = settings, counts, 0
         self._oracle = Oracle(number, settings, counts)
         self._allocated: set[int] = set()  # since the last step
         self.queries: dict[str, Query] = {}
-        config = _config(model, settings, socket, tenant)
+        config = _config(model, settings, sockets[0], tenant, 0)
         cache = make_cache(config, settings.kinds, settings.pages)
         if "state" in settings.kinds and not cache.needs_kv_cache_zeroing:  # from 0.36 on, vLLM's planner sets it
             cache.needs_kv_cache_zeroing = True
         self.worker = Worker(number, settings, config, cache, self._oracle, self.queries)
-        self._executor = Executor(config, self.worker, self._plan, lagging=settings.lagging)
+        self._workers = [self.worker]
+        for rank, socket in enumerate(sockets[1:], 1):
+            own_config = _config(model, settings, socket, tenant, rank)
+            with patch.object(paged_worker, "host_id", return_value=socket):
+                self._workers.append(Worker(number, settings, own_config, cache, self._oracle, self.queries))
+        self._executor = Executor(config, self._workers, self._plan, lagging=settings.lagging)
         self.core = _Core(config, self._executor, cache, self._on_reset)
         self.scheduler = self.core.scheduler
         self._add_encoder(settings.encoder_tokens)
         self._record_allocations()
         self.transfers = self._find_transfers()
         if settings.transfer_steps:
-            self.worker.while_step_runs = self._pace_transfers
+            self._workers[-1].while_step_runs = self._pace_transfers
             self.transfers.hide_prefill_rate()
         else:
             self.transfers.release()
@@ -171,7 +182,8 @@ class Replica:
     def close(self) -> None:
         """Shut down both sides of the connector."""
         self.transfers.release()
-        self.worker.shutdown()
+        for worker in self._workers:
+            worker.shutdown()
         self.scheduler.shutdown()
 
     def _add_encoder(self, tokens: int) -> None:
@@ -194,10 +206,12 @@ class Replica:
         if self._settings.connector == "none":
             return Transfers()
         own = 1 if self._settings.other == "first" else 0
-        sides = children(self.scheduler.connector)[own], children(self.worker.connector)[own]
+        scheduler = children(self.scheduler.connector)[own]
+        workers = [children(worker.connector)[own] for worker in self._workers]
         if self._settings.connector == "paged":
-            return PagedTransfers(*sides, self.worker.pages, self._oracle, self._counts)
-        return OffloadingTransfers(*sides, self._counts)
+            pages = [worker.pages for worker in self._workers]
+            return PagedTransfers(scheduler, workers, pages, self._oracle, self._counts)
+        return OffloadingTransfers(scheduler, workers[0], self._counts)
 
     def _pace_transfers(self) -> None:
         self._steps += 1

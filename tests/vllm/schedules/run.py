@@ -20,7 +20,7 @@ from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
 from tests.vllm.adapter_engine import write_adapter
 from tests.vllm.engine import BLOCK_TOKENS
 from tests.vllm.schedules import scenario as op
-from tests.vllm.schedules.cell import Cell, Hang
+from tests.vllm.schedules.cell import AGENTS, Cell, Hang
 from tests.vllm.schedules.generate import ADAPTERS
 from tests.vllm.schedules.replica import Replica
 from tests.vllm.schedules.scenario import Operation, Scenario, Settings
@@ -54,6 +54,8 @@ def run(cell: Cell, scenario: Scenario) -> Counter[str]:
         scenario = replace(scenario, settings=replace(scenario.settings, priorities=False))
     if "state" in scenario.settings.kinds and HAS_KNOWN_FAULTS:  # such an engine does not share with drafts
         scenario = replace(scenario, settings=replace(scenario.settings, drafts=0))
+    if scenario.settings.connector != "paged":
+        scenario = replace(scenario, settings=replace(scenario.settings, hosts=1))
     with contextlib.ExitStack() as stack:
         running = _Run(cell, scenario.settings, stack)
         replicas = range(len(scenario.settings.nodes))
@@ -71,7 +73,7 @@ class _Run:
         self._folder = cell.directory / self._tenant
         stack.callback(shutil.rmtree, self._folder, ignore_errors=True)
         self._replicas: list[Replica] = []
-        self._nodes: list[int] = []  # by replica
+        self._nodes: list[list[int]] = []  # by replica and host
         for node in settings.nodes:
             self._start(settings, node)
         self._requests: list[tuple[op.Ask, Prompt, Request]] = []
@@ -122,28 +124,29 @@ class _Run:
                     core.remove_lora(adapter) if unload else core.add_lora(self._adapter(adapter, inplace=True))
             case op.FailLoad():
                 replica.transfers.fail_next_load = True
-            case op.RestartAgent():
-                self._cell.restart(self._nodes[number])
+            case op.RestartAgent(host=host):
+                self._cell.restart(self._nodes[number][host % self._settings.hosts])
                 self.counts["agent restarts"] += 1
                 replica.count_if_late("agent restarts")
-            case op.Shortage(is_short=is_short):
-                self._set_short(number, is_short)
+            case op.Shortage(is_short=is_short, host=host):
+                self._set_short(number, host % self._settings.hosts, is_short)
 
-    def _set_short(self, number: int, is_short: bool) -> None:
+    def _set_short(self, number: int, host: int, is_short: bool) -> None:
         """Switch a replica's agent. Other replicas on its node learn of that at an arbitrary later time."""
-        node = self._nodes[number]
+        node = self._nodes[number][host]
         self._stack.callback(self._cell.set_short, node, False)
         self._cell.set_short(node, is_short)
         probe = self._replicas[number].transfers.late_saves
         if probe is not None:
-            self._cell.wait_until(lambda: probe.has_learned(is_short), f"replica {number} follows its agent")
+            self._cell.wait_until(lambda: probe.has_learned(host, is_short), f"replica {number} follows its agent")
 
     def _start(self, settings: Settings, node: int) -> None:
-        socket = self._cell.agents[node].socket
-        replica = Replica(len(self._replicas), settings, self._cell.model, socket, self._tenant, self.counts)
+        nodes = [(node + host) % AGENTS for host in range(settings.hosts)]
+        sockets = [self._cell.agents[each].socket for each in nodes]
+        replica = Replica(len(self._replicas), settings, self._cell.model, sockets, self._tenant, self.counts)
         self._stack.callback(self._cell.close_later, replica.close)
         self._replicas.append(replica)
-        self._nodes.append(node)
+        self._nodes.append(nodes)
 
     def _run(self, number: int, steps: int | None = None, until: Callable[[], bool] = lambda: False) -> None:
         """Run at most ``steps`` steps, or otherwise until the engine is idle or ``until`` holds."""
@@ -167,14 +170,15 @@ class _Run:
         """Wait until a replica can find the blocks that the others have published."""
         if not self._settings.transfer_steps or self._settings.connector == "none":
             return
-        for number, (replica, node) in enumerate(zip(self._replicas, self._nodes, strict=True)):
-            agent = int(self._cell.agents[node].node, 16)
+        for number, (replica, nodes) in enumerate(zip(self._replicas, self._nodes, strict=True)):
+            agents = [int(self._cell.agents[node].node, 16) for node in nodes]
             self._cell.wait_until(
-                functools.partial(replica.transfers.is_attached, agent), f"replica {number} is attached"
+                functools.partial(replica.transfers.is_attached, agents), f"replica {number} is attached"
             )
         for number in self._stepped - {reader}:
             self._cell.wait_until(self._replicas[number].transfers.is_published, f"replica {number} has published")
-            self._cell.spread(self._nodes[number], set(self._nodes))
+            for node in self._nodes[number]:
+                self._cell.spread(node, set().union(*self._nodes))
         self._stepped &= {reader}
 
     def _prompt(self, number: int, turn: bool, tokens: int) -> Prompt:
@@ -228,7 +232,7 @@ class _Run:
             query.wrong_under = None
         for ask, prompt, weights in suspects[-AUDITS_MAX:]:
             if auditor == len(self._replicas):
-                self._start(replace(self._settings, other=""), self._nodes[-1])
+                self._start(replace(self._settings, other=""), self._nodes[-1][0])
             for operation in (op.Pause(auditor), op.Update(auditor, weights), op.Resume(auditor)):
                 self.apply(operation)
             if ask.adapter:

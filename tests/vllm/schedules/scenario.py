@@ -20,7 +20,9 @@ class Settings(_Value):
     connector: Literal["paged", "offloading", "none"] = "paged"
     """``none`` runs without p2pkv, to show whether an exception is vLLM's own."""
     nodes: tuple[int, ...] = (0, 1)
-    """The agent of each replica."""
+    """The agent of each replica's first host."""
+    hosts: int = 1
+    """The hosts of a ``paged`` replica, each with one tensor-parallel rank and the next agent."""
     kinds: tuple[str, ...] = ("full",)
     """The KV cache groups, as in ``offloading_engine.make_group``."""
     pages: int = 64
@@ -183,6 +185,7 @@ class RestartAgent(_Value):
     """Kill the replica's agent and start a new one."""
 
     replica: int
+    host: int = 0
 
 
 class Shortage(_Value):
@@ -190,6 +193,7 @@ class Shortage(_Value):
 
     replica: int
     is_short: bool = True
+    host: int = 0
 
 
 Operation = (

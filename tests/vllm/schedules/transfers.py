@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import Any
 
@@ -34,8 +35,8 @@ class Transfers:
     def release(self) -> None:
         """Stop holding transfers back."""
 
-    def is_attached(self, node: int) -> bool:
-        """Return whether the connector has a session with this agent, under its current layouts."""
+    def is_attached(self, nodes: Sequence[int]) -> bool:
+        """Return whether the connector has a session with each host's agent, under its current layouts."""
         return True
 
     def is_published(self) -> bool:
@@ -46,18 +47,23 @@ class Transfers:
 class PagedTransfers(Transfers):
     """The loads of a ``P2PKVConnector``, which start only in :meth:`finish` until they are released."""
 
-    def __init__(self, scheduler: Any, worker: Any, pages: Pages, oracle: Oracle, counts: Counter[str]) -> None:
+    def __init__(
+        self, scheduler: Any, workers: Sequence[Any], pages: Sequence[Pages], oracle: Oracle, counts: Counter[str]
+    ) -> None:
         assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
-        self._pool, self._worker, self._pages = scheduler._scheduler.pool, worker.p2pkv_worker, pages
+        self._workers = [worker.p2pkv_worker for worker in workers]
+        mirrors = [worker._mirror for worker in self._workers[1:]]
+        self._publishers = [scheduler._scheduler.pool, *(mirror._publisher for mirror in mirrors)]
         self._pace, self._oracle = scheduler._scheduler._pace, oracle
         self._counts, self._allowed, self._released = counts, threading.Event(), False
-        self._load, self._worker._pages.load = self._worker._pages.load, self._paced_load
-        if self._pool._can_save_late:
-            self.late_saves = LateSavesProbe(scheduler._scheduler, counts)
+        for worker, own_pages in zip(self._workers, pages, strict=True):
+            worker._pages.load = functools.partial(self._paced_load, worker._pages.load, own_pages)
+        if self._publishers[0]._can_save_late:
+            self.late_saves = LateSavesProbe(scheduler._scheduler, mirrors, counts)
 
     def finish(self) -> None:
         self._allowed.set()
-        futures.wait(self._worker._loads)
+        futures.wait([load for worker in self._workers for load in worker._loads])
         if not self._released:
             self._allowed.clear()
         if self.late_saves is not None:
@@ -67,22 +73,34 @@ class PagedTransfers(Transfers):
         self._released = True
         self._allowed.set()
 
-    def is_attached(self, node: int) -> bool:
-        connection = self._pool.connection
-        return connection is not None and connection.ready.node == self._worker._pages.node == node
+    def is_attached(self, nodes: Sequence[int]) -> bool:
+        connections = [publisher.connection for publisher in self._publishers]
+        publisher_nodes = [connection and connection.ready.node for connection in connections]
+        return publisher_nodes == [worker._pages.node for worker in self._workers] == list(nodes)
 
     def is_published(self) -> bool:
-        with self._pool._changed:  # its thread waits again once the agent has answered
-            return not self._pool._has_unsent() and bool(self._pool._changed._waiters)
+        for publisher in self._publishers:
+            with publisher._changed:  # its thread waits again once the agent has answered
+                if publisher._has_unsent() or not publisher._changed._waiters:
+                    return False
+        return True
 
-    def _paced_load(self, layout: Any, keys: Sequence[bytes], pages: Sequence[int], deadline: float) -> bool:
+    def _paced_load(
+        self,
+        load: Callable[..., bool],
+        memory: Pages,
+        layout: Any,
+        keys: Sequence[bytes],
+        pages: Sequence[int],
+        deadline: float,
+    ) -> bool:
         self._allowed.wait()
         if PRIVATE_PREFIX in layout.revision:
             self._oracle.on_private_load(pages)
-        loaded = self._load(layout, keys, pages, deadline)
+        loaded = load(layout, keys, pages, deadline)
         if self.fail_next_load:
             self.fail_next_load = loaded = False
-            self._pages.zero(pages[len(pages) // 2 :])  # the pages of a failed load are undefined
+            memory.zero(pages[len(pages) // 2 :])  # the pages of a failed load are undefined
         self._counts["failed loads"] += not loaded
         return loaded
 
@@ -102,7 +120,8 @@ class OffloadingTransfers(Transfers):
         while self._tier._transfers:
             self._tier._poll_agent(1)
 
-    def is_attached(self, node: int) -> bool:
+    def is_attached(self, nodes: Sequence[int]) -> bool:
+        (node,) = nodes
         connection = self._tier._client.live
         return self._tier._session.current is not None and connection is not None and connection.ready.node == node
 

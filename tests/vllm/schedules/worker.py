@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import functools
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
@@ -34,6 +36,11 @@ class Plan(NamedTuple):
     loading: set[int]
     """The allocated pages that a connector is to fill."""
     has_requests: bool
+
+    def copy(self) -> Plan:
+        """Return a plan that one worker may change."""
+        chunks = [chunk._replace(tokens=list(chunk.tokens)) for chunk in self.chunks]
+        return self._replace(chunks=chunks, allocated=set(self.allocated))
 
 
 def children(connector: Any) -> list[Any]:
@@ -94,7 +101,9 @@ class Worker:
     def get_kv_connector_handshake_metadata(self) -> None: ...
 
     def execute_model(self, planned: Any) -> ModelRunnerOutput | None:
-        return self.model_runner.execute_model(planned)  # which a connector may have patched
+        received = copy.copy(planned)  # a worker process gets a copy of the connector's metadata
+        received.kv_connector_metadata = copy.deepcopy(planned.kv_connector_metadata)
+        return self.model_runner.execute_model(received)  # which a connector may have patched
 
     def _run_step(self, planned: Any) -> ModelRunnerOutput | None:
         """Run a step, with the connector's hooks in the order of vLLM's GPU model runner."""
@@ -163,22 +172,28 @@ class _Result(Future):
 
 
 class Executor(UniProcExecutor):
-    """An executor whose worker runs its calls in order, either at once or as late as possible.
+    """An executor whose workers run its calls in order, either at once or as late as possible.
 
     Args:
         plan: returns the plan of a step that has just been scheduled.
     """
 
-    def __init__(self, config: Any, worker: Worker, plan: Callable[[Any], Plan], *, lagging: bool) -> None:
-        self.driver_worker, self._plan, self._lagging = worker, plan, lagging
+    def __init__(self, config: Any, workers: Sequence[Worker], plan: Callable[[Any], Plan], *, lagging: bool) -> None:
+        self.driver_worker = workers[0]
+        self._workers = workers
+        self._aggregator = KVOutputAggregator(len(workers))
+        self._plan = plan
+        self._lagging = lagging
         self._queued: deque[tuple[_Result, Any, tuple[Any, ...], dict[str, Any], bool]] = deque()
         super().__init__(config)
 
     def _init_executor(self) -> None: ...
 
     def execute_model(self, scheduler_output: Any, non_block: bool = False) -> Any:
-        self.driver_worker.plans.append(self._plan(scheduler_output))
-        sent = copy.copy(scheduler_output)  # a worker process gets a copy of the connector's metadata
+        plan = self._plan(scheduler_output)
+        for worker in self._workers:
+            worker.plans.append(plan.copy())
+        sent = copy.copy(scheduler_output)  # the scheduler may change its metadata before a lagging worker reads it
         sent.kv_connector_metadata = copy.deepcopy(scheduler_output.kv_connector_metadata)
         return super().execute_model(sent, non_block)
 
@@ -207,7 +222,11 @@ class Executor(UniProcExecutor):
     def run_next(self) -> None:
         """Run the oldest queued call. Its exception goes to the caller, because it ends the scenario anyway."""
         result, method, args, kwargs, single_value = self._queued.popleft()
-        worker = self.driver_worker
-        kv_transfer_state._KV_CONNECTOR_AGENT = worker.connector  # the replicas share this process
-        value = getattr(worker, method)(*args, **kwargs) if isinstance(method, str) else method(worker, *args, **kwargs)
-        result.set_result(value if single_value else [value])
+        values = []
+        for worker in self._workers:
+            kv_transfer_state._KV_CONNECTOR_AGENT = worker.connector  # all workers share this process
+            function = getattr(worker, method) if isinstance(method, str) else functools.partial(method, worker)
+            values.append(function(*args, **kwargs))
+        if len(values) > 1 and isinstance(values[0], ModelRunnerOutput):
+            values = [self._aggregator.aggregate(values)]
+        result.set_result(values[0] if single_value else values)
