@@ -1,9 +1,9 @@
 """Decides whether fetching KV blocks is faster than recomputing them, using only the local block index and throughput
 estimates.
 
-* Before a KV load, :meth:`CostModel.plan` decides how much of a prompt to fetch by comparing the fetch time with the
-  prefill time. The comparison ignores queueing behind this node's other fetches, because concurrent prompts would also
-  have to queue for prefill. That holds for one engine only: a node's replicas prefill in parallel but share its link.
+* Before a KV load, :meth:`CostModel.blocks_to_load` decides how much of a prompt to fetch by comparing the fetch time
+  with the prefill time. The comparison ignores the same engine's other loads, because those prompts would also have to
+  queue for prefill. It counts the loads of the node's other engines, which prefill in parallel but share the link.
 * During a KV load, the first missing block has a deadline (:class:`EngineDeadlines`). If the block misses the deadline,
   the engine recomputes the missing blocks, which bounds the cost of a wrong estimate. The deadline is the later of two
   times. The first is about 1.5 times the block's planned arrival time. The second is the time to prefill all earlier
@@ -15,6 +15,7 @@ estimates.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Callable
@@ -23,7 +24,9 @@ from itertools import takewhile
 from typing import Final
 
 from p2pkv.fetch.health import PeerHealth
+from p2pkv.fetch.link_loads import LinkLoads
 from p2pkv.fetch.plan import IN_SHARED, Estimate, Plan, PlanLimit, Prefill, Source, SourceRuns, plan
+from p2pkv.fetch.utilization import PrefillUtilization
 from p2pkv.fetch.window import BATCH_S
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
@@ -44,6 +47,10 @@ SHARED_PROBE_S: Final = 2.0
 """The same for shared storage, where a shorter read would end before its window has grown."""
 PROBE_SHARE: Final = 0.1
 """Maximum fraction of wall-clock time that is spent on throughput probes, across all sources."""
+GPU_BOUND_UTILIZATION: Final = 0.5
+"""Fraction of time spent on prefill above which an engine loads however busy the link is. Its prompts then queue for
+the GPU, so that recomputing only moves the wait.
+"""
 PREPARE_MAX: Final = 8
 """Maximum number of peers to connect to in advance of a planned KV load."""
 
@@ -138,6 +145,8 @@ class CostModel:
         self._clock = clock
         self._probed_at: OrderedDict[Source, float] = OrderedDict()
         self._next_probe_at = float("-inf")
+        self._link_loads = LinkLoads()
+        self._utilization = PrefillUtilization()
         self.recomputed_blocks = 0
         """Number of KV blocks that were available from a remote source but were not fetched, because recomputing them
         was faster.
@@ -161,6 +170,45 @@ class CostModel:
             link_bytes_per_s=self.link_bytes_per_s,
             salt=self._salt,
         )
+
+    def blocks_to_load(
+        self, engine: int, chain: Chain, sources: SourceRuns, *, block_bytes: int, prefill: Prefill, counted: bool
+    ) -> int:
+        """Return how many leading blocks of a lookup are faster to load than to recompute, and connect to their
+        holders. ``counted`` is false if the lookup is repeated, or if the load will run on another node.
+        """
+        planned = self.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
+        only_remote = Ranges.join(run for run, holders in sources if all(each.node for each in holders))
+        over_link = only_remote & Ranges.span(0, planned.stop)
+        if over_link:
+            last_hash = chain.hashes[over_link.stop - 1]
+            size_bytes = len(over_link) * block_bytes
+            prefill_s = prefill.of(over_link.start, planned.stop)
+            if self._is_link_too_busy(engine, last_hash, size_bytes, prefill_s, prefill.weight):
+                if counted:
+                    self.recomputed_blocks += len(over_link)
+                return over_link.start
+            if counted:
+                self._link_loads.add(engine, last_hash, size_bytes)
+        self.preconnect(planned)
+        if counted:
+            self.record_recompute(planned, chain, sources, block_bytes=block_bytes)
+        return planned.stop
+
+    def _is_link_too_busy(self, engine: int, last_hash: bytes, size_bytes: int, prefill_s: float, weight: int) -> bool:
+        """Return whether other engines' loads make a load more expensive than its prefill."""
+        now = self._clock()
+        self._link_loads.advance(self.link_bytes_per_s, now)
+        competing_bytes = self._link_loads.competing_bytes(engine, last_hash, size_bytes)
+        if not competing_bytes or self._utilization.of(engine, now) > GPU_BOUND_UTILIZATION:
+            return False
+        # The load delays the others by as much as they delay it.
+        load_cost_s = (size_bytes + 2 * competing_bytes) / self.link_bytes_per_s
+        return load_cost_s > weight * prefill_s
+
+    def record_prefill(self, engine: int, prefill_s: float) -> None:
+        """Record the time that an engine needs to compute the blocks of a lookup that it will not load."""
+        self._utilization.add(engine, prefill_s, self._clock())
 
     def preconnect(self, planned: Plan) -> None:
         """Open connections to the peers in a fetch plan ahead of time, because the engine is about to load KV blocks

@@ -113,6 +113,7 @@ class CacheService:
         self,
         chain: Chain,
         *,
+        engine: int,
         detail: bool,
         prefill: Prefill | None = None,
         counted: bool = True,
@@ -123,7 +124,7 @@ class CacheService:
 
         If the engine's prefill rate is given, remote blocks that are faster to recompute than to fetch are reported as
         absent. If ``counted`` is false, the cost model does not record the lookup. ``with_sources`` adds each block's
-        fastest tier.
+        fastest tier. ``engine`` identifies the connection that asks.
         """
         namespace = chain.namespace
         local = self.store.present(namespace, chain.hashes)
@@ -137,10 +138,15 @@ class CacheService:
         remote = Ranges.where(present, BlockOrigin.PEER)
         nearest = self.holders.nearest(chain, local) if remote and (with_sources or prefill is not None) else []
         if prefill is not None and remote:
-            recomputed = remote - Ranges.span(0, self._worth_loading(chain, nearest, prefill, counted=counted))
+            loaded_blocks = self.cost_model.blocks_to_load(
+                engine, chain, nearest, block_bytes=self.store.block_bytes(namespace), prefill=prefill, counted=counted
+            )
+            recomputed = remote - Ranges.span(0, loaded_blocks)
             if recomputed:
                 recomputed.fill(statuses := present.translate(_STATUS_OF_ORIGIN), Status.RECOMPUTE)
                 recomputed.fill(present, BlockOrigin.NONE)
+        if prefill is not None and counted:
+            self.cost_model.record_prefill(engine, prefill.of(_prefix_length(present), len(chain)))
         nodes: list[NodeMatch] = []
         if detail:
             infer = is_inferable(self.store.layout(namespace))
@@ -162,15 +168,6 @@ class CacheService:
         if (block := self.store.lookup_range(namespace, [block_hash])[0]) is None:
             return 0
         return block.uses if block.uses < _USES_MAX else block.used_at
-
-    def _worth_loading(self, chain: Chain, sources: Runs, prefill: Prefill, *, counted: bool) -> int:
-        """Return how many leading blocks are faster to load than to recompute, and connect to their holders."""
-        block_bytes = self.store.block_bytes(chain.namespace)
-        planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
-        self.cost_model.preconnect(planned)
-        if counted:
-            self.cost_model.record_recompute(planned, chain, sources, block_bytes=block_bytes)
-        return planned.stop
 
 
 def _source_codes(local: bytes, nearest: Runs) -> bytes:

@@ -196,7 +196,12 @@ class EngineSession:
         layout = self.check_namespace(message.namespace)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
         found = self._service.match(
-            chain, detail=message.detail, prefill=_prefill(message), counted=counted, with_sources=message.reported
+            chain,
+            engine=self._holder,
+            detail=message.detail,
+            prefill=_prefill(message),
+            counted=counted,
+            with_sources=message.reported,
         )
         counts, kind = is_use(message) and not message.covered, None
         if counts and message.keys and not message.reported:

@@ -1,0 +1,164 @@
+"""The choice between fetching and recomputing on a node whose engines share one link."""
+
+from __future__ import annotations
+
+import math
+from statistics import fmean
+
+import pytest
+
+from p2pkv.fetch.cost_model import CostModel
+from p2pkv.fetch.health import PeerHealth
+from p2pkv.fetch.link_loads import LOADS_MAX, LinkLoads
+from p2pkv.fetch.plan import IN_ARENA, ON_DISK, Estimate, Prefill, Source, source_runs
+from p2pkv.fetch.utilization import ENGINES_MAX, WINDOW_S, PrefillUtilization
+from p2pkv.index.chain import Chain
+from p2pkv.types import Tier
+from tests.unit.fetch.node_simulation import Outcome, Traffic, run
+
+BLOCK_BYTES = 1_000_000
+BLOCKS = 100
+PEER = Source(7, Tier.DRAM)
+AT_PEER = [[PEER]] * BLOCKS
+LINK_BYTES_PER_S = 1e8  # a prompt takes 1 s
+PREFILL = Prefill(0.02)  # and its prefill 2 s
+
+
+class Node:
+    def __init__(self, link_bytes_per_s: float = LINK_BYTES_PER_S) -> None:
+        self.now = 100.0
+        self.probes: list[Chain] = []
+        peers = PeerHealth(
+            lambda source: Estimate(0.0, LINK_BYTES_PER_S), heard_at=lambda node: 0.0, clock=lambda: self.now
+        )
+        self.model = CostModel(
+            peers, link_bytes_per_s=link_bytes_per_s, salt=1, probe=self.probes.append, clock=lambda: self.now
+        )
+
+    def look_up(
+        self, engine: int, prompt: str, sources: list[list[Source]] = AT_PEER, *, weight: int = 1, counted: bool = True
+    ) -> int:
+        chain = Chain.of(1, [f"{prompt}{position}".encode().ljust(16) for position in range(len(sources))])
+        prefill = PREFILL._replace(weight=weight)
+        return self.model.blocks_to_load(
+            engine, chain, source_runs(sources), block_bytes=BLOCK_BYTES, prefill=prefill, counted=counted
+        )
+
+
+def test_lookup_counts_another_engines_load_before_it_has_started() -> None:
+    node = Node()
+    assert node.look_up(1, "a") == BLOCKS
+    assert node.look_up(2, "b") == 0
+    assert node.model.recomputed_blocks == BLOCKS
+    assert node.probes == [], "the peer is not slow, and a probe would only add to the link's load"
+
+
+def test_load_stops_counting_as_the_link_carries_it() -> None:
+    node = Node()
+    node.look_up(1, "a")
+    node.now += 0.4
+    assert node.look_up(2, "b") == 0
+    node.now += 0.2
+    assert node.look_up(2, "b") == BLOCKS
+
+
+def test_engines_own_loads_do_not_count() -> None:
+    node = Node()
+    assert [node.look_up(1, prompt) for prompt in "abcdefgh"] == [BLOCKS] * 8
+
+
+def test_engines_that_load_the_same_prefix_share_its_transfer() -> None:
+    node = Node()
+    assert node.look_up(1, "a", weight=2) == BLOCKS
+    assert node.look_up(2, "b", weight=2) == BLOCKS
+    assert node.look_up(3, "c", weight=2) == 0
+    assert [node.look_up(engine, "a") for engine in range(3, 9)] == [BLOCKS] * 6
+
+
+def test_repeated_lookup_adds_no_load() -> None:
+    node = Node()
+    node.look_up(1, "a", counted=False)
+    assert node.look_up(2, "b") == BLOCKS
+    assert node.look_up(1, "a", counted=False) == 0
+    assert node.model.recomputed_blocks == 0
+
+
+def test_blocks_with_a_local_copy_need_no_link() -> None:
+    node = Node()
+    on_both = [[PEER, ON_DISK]] * BLOCKS
+    assert node.look_up(1, "a", on_both) == BLOCKS
+    assert node.look_up(2, "b") == BLOCKS
+    assert node.look_up(3, "c", on_both) == BLOCKS
+    assert node.look_up(3, "d", [[IN_ARENA]] * 10 + AT_PEER) == 10
+
+
+def test_link_of_unknown_speed_limits_nothing() -> None:
+    node = Node(link_bytes_per_s=math.inf)
+    assert [node.look_up(engine, str(engine)) for engine in range(8)] == [BLOCKS] * 8
+
+
+@pytest.mark.parametrize("utilization", [0.6, 1.5])
+def test_engine_that_is_busy_with_prefill_loads_despite_a_busy_link(utilization: float) -> None:
+    node = Node()
+    node.model.record_prefill(2, utilization * WINDOW_S)
+    node.look_up(1, "a")
+    assert node.look_up(3, "b") == 0
+    assert node.look_up(2, "b") == BLOCKS
+
+
+def test_finished_load_leaves_its_share_to_the_others() -> None:
+    loads = LinkLoads()
+    loads.add(1, b"long", 1_000)
+    loads.add(3, b"short", 100)
+    assert loads.competing_bytes(2, b"new", 300) == 300 + 100
+    loads.advance(bytes_per_s=500, now=1.0)
+    assert loads.competing_bytes(2, b"new", 10_000) == 600
+
+
+def test_tables_are_bounded() -> None:
+    loads = LinkLoads()
+    utilization = PrefillUtilization()
+    for number in range(ENGINES_MAX + 1):
+        loads.add(1, number.to_bytes(4), 1)
+        utilization.add(number, WINDOW_S, now=0.0)
+    assert loads.competing_bytes(2, b"new", 2 * LOADS_MAX) == LOADS_MAX
+    assert utilization.of(0, now=0.0) == 0
+    assert utilization.of(1, now=WINDOW_S) == pytest.approx(1 / math.e)
+
+
+def without_and_with(traffic: Traffic) -> tuple[Outcome, Outcome]:
+    seeds = range(3)
+    return run(traffic, seeds, shares_link=False), run(traffic, seeds, shares_link=True)
+
+
+@pytest.mark.parametrize(
+    "traffic",
+    [
+        pytest.param(Traffic(25, 8, link_load=0.7, gpu_load=0.2), id="decoding"),
+        pytest.param(Traffic(25, 8, link_load=0.7, gpu_load=0.05, weight=1), id="idle"),
+        pytest.param(Traffic(100, 8, link_load=1.2, gpu_load=0.1), id="overloaded"),
+    ],
+)
+def test_eight_engines_on_a_busy_link_get_their_first_tokens_sooner(traffic: Traffic) -> None:
+    alone, shared = without_and_with(traffic)
+    assert fmean(shared.long_s) < 0.93 * fmean(alone.long_s)
+    assert fmean(shared.short_s) < fmean(alone.short_s)
+    assert fmean(shared.new_s) < 1.1 * fmean(alone.new_s)
+    assert shared.hit_percent > alone.hit_percent - 5
+
+
+@pytest.mark.parametrize(
+    "traffic",
+    [
+        pytest.param(Traffic(400, 8, link_load=0.3, gpu_load=0.1, weight=1, burst=32), id="bursts-on-a-fast-link"),
+        pytest.param(Traffic(25, 1, link_load=0.7, gpu_load=0.2, hits=60), id="one-engine"),
+    ],
+)
+def test_fast_link_or_single_engine_serves_every_request_as_if_it_were_alone(traffic: Traffic) -> None:
+    alone, shared = without_and_with(traffic)
+    assert shared == alone
+
+
+def test_engines_that_are_busy_with_prefill_keep_their_hits() -> None:
+    alone, shared = without_and_with(Traffic(100, 8, link_load=0.8, gpu_load=0.7))
+    assert shared.hit_percent > alone.hit_percent - 0.3
