@@ -361,8 +361,7 @@ def test_all_shards_are_saved_before_an_idle_engine_core_leaves_its_loop(hosts, 
     engine = hosts.start_late(short=short)
     request = compute(engine)
     engine.shutdown_state = EngineShutdownState.REQUESTED
-    while engine._handle_shutdown():  # the publisher's thread may notice the signal first, which takes a step
-        engine.step()
+    assert not engine._handle_shutdown()
     assert hosts.saved_blocks(engine, request) == [PROMPT_BLOCKS] * 2
 
 
@@ -402,3 +401,21 @@ def test_stop_does_not_call_the_workers_needlessly_or_behind_a_stuck_step(hosts,
 def test_engine_with_recurrent_state_saves_at_once_in_all_shards(hosts):
     engine = hosts.start(kinds=("state", "full"))
     assert not any(publisher._can_save_late for publisher in publishers(engine))
+
+
+@pytest.mark.long
+def test_hosts_that_stop_together_save_the_same_prompts_if_not_all_fit(hosts):
+    block_bytes = side_of(hosts.start()).pool.layouts[0].block_bytes
+    with Cluster() as cluster:
+        hosts.agents = cluster.start(2, program=switched_agent.PROGRAM, capacity=str(64 * slot_bytes_for(block_bytes)))
+        engine = hosts.start_late(blocks=256, max_num_batched_tokens=96)
+        requests = [compute(engine) for _ in range(14)]
+        assert engine.computes(requests[0].prompt_token_ids) == TAIL_TOKENS
+        engine.step()
+        engine.model_executor.workers[1].shutdown()
+        engine.shutdown_state = EngineShutdownState.REQUESTED
+        side_of(engine).pool.finish_saves()
+        saved = [hosts.saved_blocks(engine, request) for request in requests]
+        hosts.engines.pop().close()
+    assert saved[0] == saved[-1] == [PROMPT_BLOCKS] * 2
+    assert saved[1] == [0, 0]

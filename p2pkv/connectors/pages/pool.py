@@ -380,7 +380,7 @@ class PoolPublisher:
                 flushed.set()
 
     def _expire_all(self) -> None:
-        pages = self._stop_order or self._reuse_order()  # without the lock, which the engine needs in every step
+        pages = list(self._stop_order) or self._reuse_order()  # without the lock, which the engine needs in every step
         log.info("p2pkv: the engine is stopping, so the agent saves the last copies in its %d cached pages", len(pages))
         with self._changed:
             self._expiry.expire_all(pages)

@@ -168,7 +168,8 @@ class PageWorker:
         if agent is None:
             return
         if wire.STOP_SAVES not in agent.connection.ready.features:
-            log.warning("p2pkv: this worker stops before its pages are saved. Upgrade the agent to prevent that.")
+            if wire.LATE_SAVES in agent.connection.ready.features:
+                log.warning("p2pkv: this worker stops before its pages are saved. Upgrade the agent to prevent that.")
             return
         wait = SaveWait(agent.connection, STOP_S)
         if not wait.until_finished():

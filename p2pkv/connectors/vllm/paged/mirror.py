@@ -13,6 +13,7 @@ from typing import Final
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, ShardSaves
+from p2pkv.connectors.vllm.paged.use_order import UseOrder
 from p2pkv.errors import P2PKVError
 from p2pkv.wire.engine import MatchKeys
 
@@ -26,13 +27,22 @@ class PoolMirror:
     Args:
         generations: the counters that all workers of the shard share. The mirror closes them.
         publisher: the shard's connection to its agent. Only the shard's first worker has one.
+        use_order: the source of the publisher's ``reuse_order``, which the mirror keeps up to date.
         timeout_s: the time after which an agent that has not answered a lookup is considered hung.
     """
 
-    def __init__(self, shard: int, generations: Generations, publisher: PoolPublisher | None, timeout_s: float) -> None:
+    def __init__(
+        self,
+        shard: int,
+        generations: Generations,
+        publisher: PoolPublisher | None,
+        use_order: UseOrder,
+        timeout_s: float,
+    ) -> None:
         self._shard = shard
         self._generations = generations
         self._publisher = publisher
+        self._use_order = use_order
         self._timeout_s = timeout_s
         self._lock = threading.Lock()  # under Ray, a reset can run on another thread and overtake a step
         self._last_update = 0
@@ -54,6 +64,7 @@ class PoolMirror:
                 if first:
                     self._write_generations(update)
             if self._publisher is not None:
+                self._use_order.on_update(update)
                 self._publish(self._publisher, update)
                 self._expire(self._publisher, update)
 
@@ -104,10 +115,15 @@ class PoolMirror:
 
     def relay(self, lookups: Iterable[tuple[int, MatchKeys]]) -> None:
         """Repeat the scheduler's lookups at this shard's agent, whose eviction policy and statistics need them."""
-        if self._publisher is None or (connection := self._publisher.connection) is None:
+        if self._publisher is None:
             return
+        connection = self._publisher.connection
         for shard, lookup in lookups:
-            if shard == self._shard:
+            if shard != self._shard:
+                continue
+            with self._lock:
+                self._use_order.on_lookup(lookup)
+            if connection is not None:
                 with contextlib.suppress(P2PKVError):  # the agent is gone or busy with earlier lookups
                     connection.submit(lookup, lambda response: None)
 
@@ -145,7 +161,7 @@ class PoolMirror:
         publisher.publish(update.filled)
 
     def _expire(self, publisher: PoolPublisher, update: PoolUpdate) -> None:
-        if update.starts_reporting:
+        if update.starts_reporting and publisher.should_start_reporting:
             publisher.start_reporting()
         if update.expiring or update.renewed:
             self._expired_in.update(dict.fromkeys(update.expiring, update.number))

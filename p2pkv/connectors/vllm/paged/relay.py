@@ -106,9 +106,12 @@ class RelayedPool(SharedPool):
 
     @property
     def has_update(self) -> bool:
-        """Whether there are changes that the workers have not been sent."""
+        """Whether there are changes that the workers have not been sent.
+
+        A stop is no reason for a step: the workers of another host may be exiting, and would never answer it.
+        """
         has_lead_changes = self._started_in == self._next_update or bool(self._expiring or self._renewed)
-        return self._cleared or bool(self._changes) or has_lead_changes or self._must_relay_stop
+        return self._cleared or bool(self._changes) or has_lead_changes
 
     @property
     def is_reporting(self) -> bool:
@@ -214,7 +217,7 @@ class RelayedPool(SharedPool):
 
     def take_update(self) -> PoolUpdate | None:
         """Return the changes since the last call, if any. The caller must deliver them to every worker."""
-        if not self.has_update:
+        if not self.has_update and not self._must_relay_stop:
             return None
         emptied = [page for page, filled in self._changes.items() if filled is None]
         filled = [each for each in self._changes.values() if each is not None]

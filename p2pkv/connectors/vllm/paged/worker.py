@@ -41,6 +41,7 @@ from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.connectors.vllm.paged.support import parallelism_of
 from p2pkv.connectors.vllm.paged.tensors import BlockShape, group_of
+from p2pkv.connectors.vllm.paged.use_order import UseOrder
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 from p2pkv.wire.pages import WorkerPages
@@ -173,7 +174,9 @@ class WorkerSide:
         if (shard := self._shard) is None or shard.number == 0:
             return
         self._runner_patched = call_before_steps(worker, Step, self._update_mirror)
-        options, publisher = self._options, None
+        options = self._options
+        publisher = None
+        use_order = UseOrder()
         generations = Generations.open(shard.workers[0].generations_path)
         if self._rank == shard.ranks[0]:
             own = [layout for layout in layouts if layout.rank == shard.number]
@@ -185,8 +188,9 @@ class WorkerSide:
                 generations,
                 save=options.save,
                 can_save_late=can_save_late and options.save,
+                reuse_order=use_order.pages,
             )
-        self._mirror = PoolMirror(shard.number, generations, publisher, options.lookup_deadline_ms / 1000)
+        self._mirror = PoolMirror(shard.number, generations, publisher, use_order, options.lookup_deadline_ms / 1000)
 
     def flush_saves(self) -> None:
         """Wait briefly for the pending saves of a shard that this worker publishes."""
