@@ -1,5 +1,5 @@
 """Two real vLLM replicas with ``P2PKVConnector``, each on two nodes. Every node has its own agent, and the second node
-of each replica has its own ``/dev/shm``. The model is the tiny Qwen3-Next.
+of each replica has its own ``/dev/shm``. The model is the tiny Qwen3-Next, except in the test of late saves.
 """
 
 import itertools
@@ -12,8 +12,10 @@ import pytest
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.engine import Connector
+from p2pkv.launch.model import make_model
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
+from tests.cluster import agents, switched_agent
 from tests.cluster.agents import eventually
 from tests.e2e.pair import (
     agent_metric,
@@ -57,16 +59,20 @@ class TwoNodeReplicas(Cluster):
         return super()._start(name, command, *arguments)
 
 
+def set_environment(patch, parallelism):
+    patch.setenv("VLLM_SERVER_DEV_MODE", "1")
+    patch.setenv("VLLM_HOST_IP", "127.0.0.1")
+    patch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    if parallelism == "tp":
+        patch.setenv("TORCHDYNAMO_DISABLE", "1")  # or the first request compiles the sharded embedding
+
+
 @pytest.fixture(scope="module", params=["tp", "pp"])
 def _fleet(request, vllm_python, hybrid_model):
     options = {"capacity": "256MiB", "threads": 1, "gpu": False, "connector": Connector.PAGES, "cost_aware": False}
     flags = [*FLAGS, *PARALLELISM[request.param], "--num-gpu-blocks-override", "64"]
     with pytest.MonkeyPatch.context() as patch, TwoNodeReplicas(vllm_python, hybrid_model, "tcp", **options) as cluster:
-        patch.setenv("VLLM_SERVER_DEV_MODE", "1")
-        patch.setenv("VLLM_HOST_IP", "127.0.0.1")
-        patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        if request.param == "tp":
-            patch.setenv("TORCHDYNAMO_DISABLE", "1")  # or the first request compiles the sharded embedding
+        set_environment(patch, request.param)
         cluster.start_agents(4)
         cluster.a = cluster.start_on(*cluster.agents[:2], "replica A", flags)
         cluster.b = cluster.start_on(*cluster.agents[2:], "replica B", flags)
@@ -95,6 +101,48 @@ def compute_on_a(fleet):
 
 def pulled_blocks(*agents):
     return [agent_metric(agent, "p2pkv_pulled_blocks_total") for agent in agents]
+
+
+@pytest.mark.parametrize(("parallelism", "stopped_hosts"), [("pp", 1), ("tp", 2)])
+def test_late_saves_lose_no_shard_to_reuse_or_a_stop(
+    vllm_python, tmp_path, monkeypatch, request, parallelism, stopped_hosts
+):
+    block_tokens = 128
+    prompt_tokens = 4 * block_tokens
+    shape = ["--layers=2", "--hidden=256", "--intermediate=512", "--heads=4", "--kv-heads=2"]
+    flags = f"--block-size {block_tokens} --num-gpu-blocks-override 40 --max-model-len 1024 --shutdown-timeout 60"
+    model = make_model(vllm_python, tmp_path / "model", arguments=shape)
+    options = {"threads": 1, "gpu": False, "connector": Connector.PAGES, "cost_aware": False}
+    set_environment(monkeypatch, parallelism)
+    with agents.Cluster() as cell, TwoNodeReplicas(vllm_python, model, "tcp", **options) as cluster:
+        request.node.clusters = [cell, cluster]
+        nodes = cell.start(2, capacity="256MiB", program=switched_agent.PROGRAM)
+        for agent in nodes:
+            switched_agent.set_short(agent.socket, True)
+        all_flags = [*flags.split(), "--max-num-batched-tokens", "256", *PARALLELISM[parallelism]]
+        first_host = cluster.start_on(*nodes, "replica", all_flags)
+        cluster.wait_for(first_host)
+        prompts = [prompt_of(next(_seeds), prompt_tokens + 8) for _ in range(16)]
+        cold = [complete(first_host.url, prompt) for prompt in prompts]
+        assert all(0 < agent.metric("p2pkv_blocks") < 4 * len(prompts) - 16 for agent in nodes)
+        answer = complete(first_host.url, prompts[2])
+        assert (answer.tokens, answer.cached_tokens) == (cold[2].tokens, prompt_tokens)
+
+        def cached_tokens(prompt):
+            url = f"http://127.0.0.1:{nodes[0].http_port}"
+            found = query_agent(url, "/query", {"model": model.name, "token_ids": prompt})
+            return max((hit["longest_matched"] for hits in found.values() for hit in hits.values()), default=0)
+
+        for replica in cluster.replicas[-stopped_hosts:]:
+            replica.child.process.terminate()
+        first_host.child.wait(120)
+        second_host = cluster.replicas[0]
+        if stopped_hosts == 2:
+            second_host.child.wait(120)
+        second_host.child.kill()
+        eventually(lambda: not any(agent.metric("p2pkv_hbm_bytes") for agent in nodes), 60)
+        assert [agent.metric("p2pkv_blocks") for agent in nodes] == [4 * len(prompts)] * 2
+        eventually(lambda: all(cached_tokens(prompt) == prompt_tokens for prompt in prompts), 30)
 
 
 def test_each_node_loads_its_own_shard(fleet):

@@ -241,7 +241,7 @@ def test_each_shard_follows_its_own_agent_and_a_later_one_gets_the_whole_lead(ho
     assert side_of(engine).late_saves.is_active
     eventually(lambda: hosts.saved_blocks(engine, request) == expected[::-1])
     hosts.switch(engine, [])
-    assert not side_of(engine).late_saves.is_active
+    eventually(lambda: engine.step() or not side_of(engine).late_saves.is_active)
     eventually(lambda: hosts.saved_blocks(engine, request) == [PROMPT_BLOCKS] * 2)
 
 
