@@ -30,6 +30,7 @@ from p2pkv.fetch.utilization import PrefillUtilization
 from p2pkv.fetch.window import BATCH_S
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
+from p2pkv.types import Tier
 
 LAG_SHARE: Final = 0.05
 LATE_FACTOR: Final = 1.5
@@ -181,25 +182,34 @@ class CostModel:
         only_remote = Ranges.join(run for run, holders in sources if all(each.node for each in holders))
         over_link = only_remote & Ranges.span(0, planned.stop)
         if over_link:
-            last_hash = chain.hashes[over_link.stop - 1]
+            first_hash = chain.hashes[over_link.start]
             size_bytes = len(over_link) * block_bytes
             prefill_s = prefill.of(over_link.start, planned.stop)
-            if self._is_link_too_busy(engine, last_hash, size_bytes, prefill_s, prefill.weight):
+            if self._is_link_too_busy(engine, first_hash, size_bytes, prefill_s, prefill.weight):
                 if counted:
                     self.recomputed_blocks += len(over_link)
                 return over_link.start
             if counted:
-                self._link_loads.add(engine, last_hash, size_bytes)
+                self._link_loads.add(engine, first_hash, size_bytes, self._link_share(planned, size_bytes))
         self.preconnect(planned)
         if counted:
             self.record_recompute(planned, chain, sources, block_bytes=block_bytes)
         return planned.stop
 
-    def _is_link_too_busy(self, engine: int, last_hash: bytes, size_bytes: int, prefill_s: float, weight: int) -> bool:
+    def _link_share(self, planned: Plan, size_bytes: int) -> float:
+        """Return the fraction of the link that a load's sources can fill.
+
+        If a peer's memory seems slow, the likely cause is the busy link itself. Only storage counts as slower.
+        """
+        link_s = size_bytes / self.link_bytes_per_s
+        reads_storage = any(run.source.tier > Tier.DRAM for run in planned.runs)
+        return link_s / planned.pull_s if reads_storage and planned.pull_s > link_s else 1.0
+
+    def _is_link_too_busy(self, engine: int, first_hash: bytes, size_bytes: int, prefill_s: float, weight: int) -> bool:
         """Return whether other engines' loads make a load more expensive than its prefill."""
         now = self._clock()
         self._link_loads.advance(self.link_bytes_per_s, now)
-        competing_bytes = self._link_loads.competing_bytes(engine, last_hash, size_bytes)
+        competing_bytes = self._link_loads.competing_bytes(engine, first_hash, size_bytes)
         if not competing_bytes or self._utilization.of(engine, now) > GPU_BOUND_UTILIZATION:
             return False
         # The load delays the others by as much as they delay it.

@@ -21,11 +21,12 @@ LOADS_MAX: Final = 256
 class _Load:
     engine: int
     left_bytes: float
+    link_share: float
 
 
 class LinkLoads:
-    """The unfinished loads on a link. Each is named by the hash of its last block, because engines that load the same
-    prefix share one transfer.
+    """The unfinished loads on a link. Each is named by the hash of its first block, because engines that load the same
+    beginning share its transfer.
     """
 
     def __init__(self) -> None:
@@ -44,23 +45,26 @@ class LinkLoads:
             received_bytes = min(load.left_bytes, carried_bytes / (len(smallest_first) - index))
             load.left_bytes -= received_bytes
             carried_bytes -= received_bytes
-        self._loads = {last_hash: load for last_hash, load in self._loads.items() if load.left_bytes > 0}
+        self._loads = {first_hash: load for first_hash, load in self._loads.items() if load.left_bytes > 0}
 
-    def add(self, engine: int, last_hash: bytes, size_bytes: int) -> None:
-        """Record that an engine is about to load a prefix, unless that prefix is already being loaded."""
+    def add(self, engine: int, first_hash: bytes, size_bytes: int, link_share: float = 1.0) -> None:
+        """Record that an engine is about to load blocks, unless the first of them is already being loaded.
+
+        ``link_share`` is the fraction of the link that their sources can fill.
+        """
         if len(self._loads) < LOADS_MAX:
-            self._loads.setdefault(last_hash, _Load(engine, size_bytes))
+            self._loads.setdefault(first_hash, _Load(engine, size_bytes, link_share))
 
-    def competing_bytes(self, engine: int, last_hash: bytes, size_bytes: int) -> float:
+    def competing_bytes(self, engine: int, first_hash: bytes, size_bytes: int) -> float:
         """Return the bytes that other engines would receive while an engine loads a prefix.
 
         An engine counts once, however many loads it has. A link that is much faster than the prefill of all engines
         together is therefore always used.
         """
-        if last_hash in self._loads:
+        if first_hash in self._loads:
             return 0.0
         left_by_engine = defaultdict[int, float](float)
         for load in self._loads.values():
-            left_by_engine[load.engine] += load.left_bytes
+            left_by_engine[load.engine] += min(load.left_bytes, load.link_share * size_bytes)
         left_by_engine.pop(engine, None)
         return sum(min(left_bytes, size_bytes) for left_bytes in left_by_engine.values())

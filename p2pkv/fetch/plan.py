@@ -329,7 +329,7 @@ def _steps_to_pull(steps: Sequence[_Step], prefill: Prefill) -> int:
 def ranges_to_fetch(arrivals: Iterable[tuple[int, float]], local: int, prefill: Prefill) -> int:
     """Return how many consecutive block ranges of a prompt to fetch in order to minimize TTFT. The rest is recomputed.
 
-    This is the only fetch-or-recompute rule: the agent, the router's prediction and the routing simulator all call it.
+    The agent, the router's prediction and the routing simulator all call it. Only the agent also counts other loads.
 
     Args:
         arrivals: for each range, its end position and the seconds until it and all earlier ranges have arrived.

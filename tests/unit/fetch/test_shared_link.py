@@ -19,6 +19,7 @@ from tests.unit.fetch.node_simulation import Outcome, Traffic, run
 BLOCK_BYTES = 1_000_000
 BLOCKS = 100
 PEER = Source(7, Tier.DRAM)
+PEER_DISK = Source(8, Tier.SSD)  # fills 30 % of the link
 AT_PEER = [[PEER]] * BLOCKS
 LINK_BYTES_PER_S = 1e8  # a prompt takes 1 s
 PREFILL = Prefill(0.02)  # and its prefill 2 s
@@ -29,7 +30,9 @@ class Node:
         self.now = 100.0
         self.probes: list[Chain] = []
         peers = PeerHealth(
-            lambda source: Estimate(0.0, LINK_BYTES_PER_S), heard_at=lambda node: 0.0, clock=lambda: self.now
+            lambda source: Estimate(0.0, (0.3 if source == PEER_DISK else 1) * LINK_BYTES_PER_S),
+            heard_at=lambda node: 0.0,
+            clock=lambda: self.now,
         )
         self.model = CostModel(
             peers, link_bytes_per_s=link_bytes_per_s, salt=1, probe=self.probes.append, clock=lambda: self.now
@@ -73,6 +76,18 @@ def test_engines_that_load_the_same_prefix_share_its_transfer() -> None:
     assert node.look_up(2, "b", weight=2) == BLOCKS
     assert node.look_up(3, "c", weight=2) == 0
     assert [node.look_up(engine, "a") for engine in range(3, 9)] == [BLOCKS] * 6
+
+
+def test_prompts_that_differ_only_at_their_ends_share_a_transfer_too() -> None:
+    node = Node()
+    assert node.look_up(1, "a") == BLOCKS
+    assert node.look_up(2, "a", AT_PEER[1:]) == BLOCKS - 1
+
+
+def test_slow_source_leaves_the_rest_of_the_link_to_others() -> None:
+    node = Node()
+    assert node.look_up(1, "a", [[PEER_DISK]] * BLOCKS, weight=2) == BLOCKS
+    assert node.look_up(2, "b") == BLOCKS
 
 
 def test_repeated_lookup_adds_no_load() -> None:
