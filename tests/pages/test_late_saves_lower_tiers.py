@@ -2,13 +2,17 @@
 
 import asyncio
 import contextlib
+import time
 from asyncio import to_thread
+from unittest.mock import patch
 
 import pytest
 
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.config import Disk, Shared, Store
 from p2pkv.index.chain import Chain
+from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
+from p2pkv.wire.pool import Claim
 from tests.cluster.agents import until
 from tests.cluster.blocks import new_keys
 from tests.pages.engine import LAYOUT
@@ -68,11 +72,9 @@ async def replica(start, tmp_path_factory):  # noqa: F811
 
 @contextlib.contextmanager
 def writes_held(tier):
-    tier.demotion.suspended = True
-    try:
+    with patch.object(tier.demotion, "_accepts_writes", lambda: False):
         yield
-    finally:
-        tier.demotion.resume()
+    tier.demotion.resume()
 
 
 @pytest.mark.parametrize("tier", ["disk", "shared"])
@@ -160,6 +162,28 @@ async def test_claimed_prompt_reaches_exactly_one_disk(pair, is_written):
         await until(lambda: claimant.written(keys, "disk") == (0 if is_written else 8))
     await until(lambda: not home.blocks.lower.disk.demotion.waiting and not claimant.blocks.lower.disk.demotion.waiting)
     assert home.written(keys, "disk") + claimant.written(keys, "disk") == 8
+
+
+@pytest.mark.parametrize("end", ["timeout", "too many claims", "another home"])
+async def test_writes_wait_for_a_claim_only_until_it_is_dropped(pair, monkeypatch, end):
+    home, claimant = pair
+    keys = await home.serve(new_keys(8))
+    prompt = Chain.of(NAMESPACE, keys)
+    plane = claimant.node.plane
+    await until(lambda: plane.tiers.holders.peers_holding(prompt[-1:].keys))
+    await to_thread(claimant.engine.look_up, keys)
+    await until(lambda: len(plane.placement.lower.postponed(prompt)) == 8 and not plane.placement.eviction.busy)
+    if end == "timeout":
+        monkeypatch.setattr(plane.placement.eviction, "clock", lambda: time.monotonic() + ARRIVAL_TIMEOUT_S)
+        plane.pool.tick()
+    elif end == "too many claims":
+        monkeypatch.setattr("p2pkv.agent.pool.claims.CLAIMS_MAX", 1)
+        plane.pool.claims.after_load(Chain.of(NAMESPACE, new_keys(2)), [home.node.node])
+    else:
+        plane.pool.claims.on_claim(home.node.node, Claim(NAMESPACE, keys))
+        plane.pool.claims.on_resident(prompt)
+    assert not plane.placement.lower.postponed(prompt)
+    assert plane.pool.stats.claimed_prompts == 0
 
 
 async def test_claimed_prompt_is_written_again_when_its_former_home_is_gone(pair, monkeypatch):

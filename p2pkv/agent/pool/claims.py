@@ -18,6 +18,7 @@ from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import KeyMap
 from p2pkv.ranges import Ranges
+from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
 from p2pkv.wire.pool import Claim, Claimed
 
 CLAIMS_MAX: Final = 256
@@ -30,6 +31,7 @@ WAITING_BLOCKS_MAX: Final = 1 << 19
 class _Claim:
     prompt: Chain
     holders: Sequence[int]
+    expires_at: float
 
     @property
     def last_key(self) -> bytes:
@@ -73,17 +75,25 @@ class Claims:
 
     def after_load(self, prompt: Chain, holders: Sequence[int]) -> None:
         """Claim a prompt once its last block is in an engine's pages."""
-        claim = _Claim(prompt, holders)
+        claim = _Claim(prompt, holders, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
         self._lower.postpone_writes(prompt)
         self._waiting[claim] = None
         self._waiting_blocks += len(prompt)
         self._by_last_key.assign(claim.last_key, claim)
-        while len(self._waiting) > CLAIMS_MAX or self._waiting_blocks > WAITING_BLOCKS_MAX:
-            oldest = next(iter(self._waiting))
-            self._stop_waiting(oldest)
-            self._lower.resume_writes(oldest.prompt, Ranges())
+        self.expire()
         if self._pages.resident(prompt[-1:]):  # no load follows, but the eviction policy must see the lookup first
             asyncio.get_running_loop().call_soon(self.on_resident, prompt[-1:])
+
+    def expire(self) -> None:
+        """Drop the claims whose loads are no longer expected, and the oldest ones beyond the limits."""
+        now = self._eviction.clock()
+        while self._waiting:
+            oldest = next(iter(self._waiting))
+            is_within_limits = len(self._waiting) <= CLAIMS_MAX and self._waiting_blocks <= WAITING_BLOCKS_MAX
+            if is_within_limits and now < oldest.expires_at:
+                return
+            self._stop_waiting(oldest)
+            self._end(oldest, Ranges())
 
     def on_resident(self, blocks: Chain) -> None:
         """Send the claims that have waited for these blocks."""
@@ -120,7 +130,7 @@ class Claims:
                 on_disks |= await self._notify(node, message)
         finally:
             self._unanswered.remove(claim)
-        self._end(claim, on_disks)
+            self._end(claim, on_disks)
 
     async def _notify(self, node: int, message: Claim) -> Ranges:
         """Send a claim, and return the indices of the blocks that the peer has on disk."""

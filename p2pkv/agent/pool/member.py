@@ -175,8 +175,9 @@ class PoolMember:
             self._home.borrowers.add(node)
 
     def tick(self) -> None:
-        """Close old loans, and give up on peers that have not returned. Called about once a second."""
+        """Close old loans and claims, and give up on peers that have not returned. Called about once a second."""
         self.borrower.expire()
+        self.claims.expire()
         for node in [node for node, until in self._restarting.items() if until <= self._eviction.clock()]:
             self.on_peer_gone(node)
 
