@@ -40,7 +40,8 @@ def cell():
 
 def expect_failed_check(cell, settings, check):
     agent = cell.agents[0]
-    with contextlib.closing(Replica(0, settings, cell.model, agent.socket, cell.new_tenant(), Counter())) as replica:
+    replica = Replica(0, settings, cell.model, [agent.socket], cell.new_tenant(), Counter())
+    with contextlib.closing(replica):
         finding = f"{replica.core.vllm_config.kv_transfer_config.engine_id}, because the check {check} failed"
         eventually(lambda: finding in agent.http("/v1/status")[1].decode())
 
