@@ -290,6 +290,16 @@ def test_restarted_agent_of_another_host_saves_only_the_lead(hosts):
         hosts.engines.pop().close()
 
 
+def test_prefill_starts_once_the_pages_for_a_whole_pipeline_of_steps_are_saved(hosts):
+    """Four stages have up to five steps in flight, which take one empty page and 19 cached ones."""
+    engine = hosts.start_late((0, 0, 1, 1), stages=[[0]] * 4, max_num_batched_tokens=64)
+    oldest, second, *_ = [compute(engine) for _ in range(4)]
+    request = engine.add(new_prompt(30), **NO_LOOKUP)
+    eventually(lambda: engine.step() or request.status == RequestStatus.RUNNING)
+    assert hosts.saved_blocks(engine, oldest) == [PROMPT_BLOCKS] * 4
+    assert min(hosts.saved_blocks(engine, second)) >= PROMPT_BLOCKS - 1
+
+
 def test_long_prefills_keep_a_pipeline_full(hosts):
     """The confirmations of the second stage return behind the steps in flight."""
     engine = hosts.start_late(blocks=128, **TWO_STAGES)
