@@ -1,5 +1,7 @@
 """A prompt that outgrows the arena or its tenant's quota keeps its beginning."""
 
+import time
+
 import pytest
 
 from p2pkv.agent.placement.prompt_heads import PromptHeads
@@ -69,5 +71,6 @@ def test_quota_evicts_the_ends_of_prompts_that_were_saved_together() -> None:
     for keys in one, other:
         order.record(Chain.of(namespace, keys))
         put(store, namespace, keys)
-    PromptHeads(store, order, quotas, lambda prompt: False).protect_all(namespace, one[4:] + other[4:])
+    heads = PromptHeads(store, order, quotas, lambda prompt: False, time.monotonic)
+    heads.protect_all(namespace, one[4:] + other[4:])
     assert quotas.excess(store) == {namespace: [other[7], other[6]]}

@@ -91,7 +91,7 @@ def write(path: Path, lines: Sequence[str]) -> Path:
 def test_trace_is_sorted_by_time(tmp_path: Path, name: str) -> None:
     lines = ['{"timestamp": 2000, "input_length": 9, "hash_ids": [1, 2]}', "", '{"timestamp": 500, "hash_ids": ["a"]}']
     lines.append('{"timestamp": 1, "hash_ids": []}')
-    assert read(write(tmp_path / name, lines)) == [Request(0.5, [2]), Request(2.0, [0, 1])]
+    assert read(write(tmp_path / name, lines)) == [Request(0.5, [2]), Request(2.0, [0, 1], prompt_tokens=9)]
 
 
 @pytest.mark.parametrize(
