@@ -1,7 +1,7 @@
 """Verify that the stress benchmark detects corruption, by disabling the read path's guards one at a time.
 
 * As shipped: no block is wrong and none is rejected.
-* With leases disabled: the checksum rejects blocks that were overwritten during the read.
+* With the owner's leases disabled: the checksum rejects blocks that were overwritten during the read.
 * With leases and checksums disabled: wrong blocks are delivered.
 
 Usage:
@@ -29,16 +29,26 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from p2pkv.bench.stress import OWNER_SLOTS
+from p2pkv.bench.stress_writer import BLOCK_BYTES
+
+OWNER_BYTES = OWNER_SLOTS * BLOCK_BYTES
+
 
 def disable_leases() -> None:
-    """Patch the store so that a lease no longer protects its blocks from eviction."""
+    """Patch the owner's store so that a lease no longer protects its blocks from eviction.
+
+    The reader's leases stay, because they guard the copy from its own arena to the client, which has no checksum.
+    """
+    import os
+
     from p2pkv.store.dram import DramStore
 
     original = DramStore.__init__
 
-    def without_leases(self: DramStore, *args: Any, **options: Any) -> None:
-        original(self, *args, **options)
-        self.core.ignore_leases_for_tests(True)
+    def without_leases(self: DramStore, capacity_bytes: int, **options: Any) -> None:
+        original(self, capacity_bytes, **options)
+        self.core.ignore_leases_for_tests(capacity_bytes == int(os.environ["STRESS_OWNER_BYTES"]))
 
     DramStore.__init__ = without_leases  # type: ignore[method-assign]
 
@@ -88,7 +98,7 @@ def stress(reads: int, patch: str) -> dict[str, int]:
                 "--reads",
                 str(reads),
             ],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths), "STRESS_OWNER_BYTES": str(OWNER_BYTES)},
             stdout=subprocess.PIPE,
             check=True,
         )

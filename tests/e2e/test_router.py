@@ -12,6 +12,7 @@ import pytest
 
 from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.queries import wait_visible
 from tests.cluster.agents import eventually
 from tests.e2e.pair import SHORT_TOKENS, Pair, agent_metric, say
 from tests.router.process import RouterProcess
@@ -41,7 +42,8 @@ def test_prompt_is_routed_to_cached_prefix(pair: Pair, router: str) -> None:
     for replica in pair.a, pair.b:
         prompt = pair.prompt(SHORT_TOKENS)
         complete(replica.url, prompt)
-        pair.wait_visible_on_b(prompt)
+        for agent in pair.agent_a, pair.agent_b:  # the holder knows before its gossip reaches anyone, or the router
+            wait_visible(agent.http, pair.model, prompt, SHORT_TOKENS)
         answer, by, why = ask(router, {"prompt": prompt})
         say(f"router: {by}, {why}")
         assert by == replica.url
