@@ -187,7 +187,7 @@ class CostModel:
             prefill_s = prefill.of(over_link.start, planned.stop)
             if self._is_link_too_busy(engine, first_hash, size_bytes, prefill_s, prefill.weight):
                 if counted:
-                    self.recomputed_blocks += len(over_link)
+                    self._count_recomputed(sources, over_link.start)
                 return over_link.start
             if counted:
                 self._link_loads.add(engine, first_hash, size_bytes, self._link_share(planned, size_bytes))
@@ -235,8 +235,8 @@ class CostModel:
         if planned.limit is not PlanLimit.RECOMPUTE:
             return
         first = planned.stop
+        self._count_recomputed(sources, first)
         rest = [(run.stop - max(first, run.start), holders) for run, holders in sources if run.stop > first]
-        self.recomputed_blocks += sum(count for count, holders in rest if any(each.node for each in holders))
         usable = [source for source in rest[0][1] if self._peers.usable(source.node)]
         best = max(usable, key=lambda source: self.estimate(source).bytes_per_s, default=None)
         if best is None or any(run.source == best for run in planned.runs) or not self._is_due(best):
@@ -248,6 +248,11 @@ class CostModel:
         blocks = min(blocks_max, sum(count for count, _ in takewhile(lambda each: best in each[1], rest)))
         self._next_probe_at = self._clock() + min(PROBE_INTERVAL_S, blocks * pull_block_s / PROBE_SHARE)
         self._probe(chain[first : first + blocks])
+
+    def _count_recomputed(self, sources: SourceRuns, first: int) -> None:
+        """Count the blocks from position ``first`` on that a remote source holds."""
+        remote = Ranges.join(run for run, holders in sources if any(each.node for each in holders))
+        self.recomputed_blocks += len(remote - Ranges.span(0, first))
 
     def _is_due(self, source: Source) -> bool:
         """Return whether a new throughput measurement of the source is due. If it is, record the current time as the

@@ -56,6 +56,13 @@ def test_lookup_counts_another_engines_load_before_it_has_started() -> None:
     assert node.probes == [], "the peer is not slow, and a probe would only add to the link's load"
 
 
+def test_decline_counts_the_blocks_that_the_plan_omits_too() -> None:
+    node = Node()
+    node.look_up(1, "a")
+    assert node.look_up(2, "b", AT_PEER + [[PEER_DISK]] * BLOCKS) == 0
+    assert node.model.recomputed_blocks == 2 * BLOCKS
+
+
 def test_load_stops_counting_as_the_link_carries_it() -> None:
     node = Node()
     node.look_up(1, "a")
