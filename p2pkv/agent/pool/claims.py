@@ -6,6 +6,7 @@ The answer says which blocks the former home has on disk. The new home writes th
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -75,14 +76,24 @@ class Claims:
 
     def after_load(self, prompt: Chain, holders: Sequence[int]) -> None:
         """Claim a prompt once its last block is in an engine's pages."""
-        claim = _Claim(prompt, holders, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        timeout_s = ARRIVAL_TIMEOUT_S if self._lower else math.inf  # without postponed writes, waiting costs nothing
+        claim = _Claim(prompt, holders, self._eviction.clock() + timeout_s)
         self._lower.postpone_writes(prompt)
         self._waiting[claim] = None
         self._waiting_blocks += len(prompt)
         self._by_last_key.assign(claim.last_key, claim)
         self.expire()
-        if self._pages.resident(prompt[-1:]):  # no load follows, but the eviction policy must see the lookup first
-            asyncio.get_running_loop().call_soon(self.on_resident, prompt[-1:])
+        if self._pages.resident(prompt[-1:]):
+            asyncio.get_running_loop().call_soon(self._send_without_load, claim)
+
+    def _send_without_load(self, claim: _Claim) -> None:
+        """Send the claim of a prompt that is already resident, once the eviction policy has seen its lookup."""
+        if claim not in self._waiting:
+            return
+        if self._eviction.busy:
+            asyncio.get_running_loop().call_soon(self._send_without_load, claim)
+        else:
+            self.on_resident(claim.prompt[-1:])
 
     def expire(self) -> None:
         """Drop the claims whose loads are no longer expected, and the oldest ones beyond the limits."""
