@@ -29,6 +29,7 @@ from p2pkv.fetch.plan import IN_SHARED, Estimate, Plan, PlanLimit, Prefill, Sour
 from p2pkv.fetch.utilization import PrefillUtilization
 from p2pkv.fetch.window import BATCH_S
 from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 
@@ -176,25 +177,34 @@ class CostModel:
         self, engine: int, chain: Chain, sources: SourceRuns, *, block_bytes: int, prefill: Prefill, counted: bool
     ) -> int:
         """Return how many leading blocks of a lookup are faster to load than to recompute, and connect to their
-        holders. ``counted`` is false if the lookup is repeated, or if the load will run on another node.
+        holders. If ``counted`` is false, the statistics omit the lookup, and it starts no probe.
         """
         planned = self.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         only_remote = Ranges.join(run for run, holders in sources if all(each.node for each in holders))
         over_link = only_remote & Ranges.span(0, planned.stop)
-        if over_link:
-            first_hash = chain.hashes[over_link.start]
-            size_bytes = len(over_link) * block_bytes
+        if over_link and self.link_bytes_per_s < math.inf:
+            self._link_loads.advance(self.link_bytes_per_s, self._clock())
+            new_keys = self._link_loads.not_in_flight(over_link.pick_bytes(chain.keys, KEY_BYTES))
+            new_bytes = len(new_keys) // KEY_BYTES * block_bytes
             prefill_s = prefill.of(over_link.start, planned.stop)
-            if self._is_link_too_busy(engine, first_hash, size_bytes, prefill_s, prefill.weight):
+            if self._is_link_too_busy(engine, new_bytes, prefill_s, prefill.weight):
                 if counted:
                     self._count_recomputed(sources, over_link.start)
                 return over_link.start
-            if counted:
-                self._link_loads.add(engine, first_hash, size_bytes, self._link_share(planned, size_bytes))
+            link_share = self._link_share(planned, len(over_link) * block_bytes)
+            self._link_loads.expect(engine, new_keys, block_bytes, link_share)
         self.preconnect(planned)
         if counted:
             self.record_recompute(planned, chain, sources, block_bytes=block_bytes)
         return planned.stop
+
+    def record_read(self, chain: Chain, positions: Ranges) -> None:
+        """Record that an engine begins to read blocks that the arena lacks. The load that a lookup has planned for them
+        competes for the link from now on.
+        """
+        if self.link_bytes_per_s < math.inf:
+            self._link_loads.advance(self.link_bytes_per_s, self._clock())
+            self._link_loads.start(positions.pick_bytes(chain.keys, KEY_BYTES))
 
     def _link_share(self, planned: Plan, size_bytes: int) -> float:
         """Return the fraction of the link that a load's sources can fill.
@@ -205,12 +215,10 @@ class CostModel:
         reads_storage = any(run.source.tier > Tier.DRAM for run in planned.runs)
         return link_s / planned.pull_s if reads_storage and planned.pull_s > link_s else 1.0
 
-    def _is_link_too_busy(self, engine: int, first_hash: bytes, size_bytes: int, prefill_s: float, weight: int) -> bool:
+    def _is_link_too_busy(self, engine: int, size_bytes: int, prefill_s: float, weight: int) -> bool:
         """Return whether other engines' loads make a load more expensive than its prefill."""
-        now = self._clock()
-        self._link_loads.advance(self.link_bytes_per_s, now)
-        competing_bytes = self._link_loads.competing_bytes(engine, first_hash, size_bytes)
-        if not competing_bytes or self._utilization.of(engine, now) > GPU_BOUND_UTILIZATION:
+        competing_bytes = self._link_loads.competing_bytes(engine, size_bytes)
+        if not competing_bytes or self._utilization.of(engine, self._clock()) > GPU_BOUND_UTILIZATION:
             return False
         # The load delays the others by as much as they delay it.
         load_cost_s = (size_bytes + 2 * competing_bytes) / self.link_bytes_per_s

@@ -151,6 +151,7 @@ class BlockReader(ABC):
             self._on_fetched(Fetched(unknown, Status.MISS, False))
             positions -= unknown
         if positions:
+            service.cost_model.record_read(self._chain, positions)
             heads = service.heads
             self._oversized = self._oversized or heads.oversized(namespace, self._keys)
             count = heads.part_blocks(namespace) if self._oversized else len(positions)

@@ -98,16 +98,20 @@ class CacheService:
         self._index = index
 
     def plan(self, chain: Chain, prefill: Prefill | None, deadline_s: float = math.inf) -> Plan:
-        """Choose a source for each of a prompt's KV blocks, and return the resulting fetch plan.
+        """Choose a source for each KV block of a load that starts now, and return the resulting fetch plan.
 
         If a prefill rate is given, the fetch plan omits the trailing blocks that are faster to recompute than to fetch.
         """
-        return self.cost_model.plan(
+        planned = self.cost_model.plan(
             self.holders.nearest(chain),
             block_bytes=self.store.block_bytes(chain.namespace),
             prefill=prefill,
             deadline_s=deadline_s,
         )
+        for run in planned.runs:
+            if run.source.node:  # a direct read of a peer's GPU pages never reaches the fetcher
+                self.cost_model.record_read(chain, run.positions)
+        return planned
 
     def match(
         self,
@@ -123,7 +127,7 @@ class CacheService:
         block index.
 
         If the engine's prefill rate is given, remote blocks that are faster to recompute than to fetch are reported as
-        absent. If ``counted`` is false, the cost model does not record the lookup. ``with_sources`` adds each block's
+        absent. If ``counted`` is false, the cost model's statistics omit the lookup. ``with_sources`` adds each block's
         fastest tier. ``engine`` identifies the connection that asks.
         """
         namespace = chain.namespace

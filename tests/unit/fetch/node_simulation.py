@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import random
+from array import array
 from collections import deque
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -19,6 +20,7 @@ from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import Estimate, Prefill, Source
 from p2pkv.fetch.window import BATCH_S
 from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 
 BLOCK_TOKENS = 256
@@ -59,6 +61,7 @@ class Request:
     cached_blocks: int
     new_blocks: int
     holder: Source
+    chain: Chain | None = None
     wanted_blocks: int | None = None
     loaded_blocks: int = 0
     load_deadline: float = math.inf
@@ -186,7 +189,9 @@ class _Node:
         self._holder = request.holder
         blocks = 0
         if request.cached_blocks:
-            chain = Chain(1, [self._lookups.to_bytes(8)] * request.cached_blocks, bytes(8 * request.cached_blocks))
+            first_key = self._lookups << 32
+            keys = array("Q", range(first_key, first_key + request.cached_blocks))
+            chain = request.chain = Chain(1, [b""] * request.cached_blocks, keys.tobytes())
             sources = [(range(request.cached_blocks), [request.holder])]
             # The cost model ignores an engine's own loads.
             engine = request.engine if self._shares_link else 0
@@ -206,8 +211,10 @@ class _Node:
 
     def _start_batch(self, request: Request) -> None:
         assert request.wanted_blocks
+        assert request.chain is not None
         window_blocks = max(1, int(BATCH_S * self._peers.estimate(request.holder).bytes_per_s / BLOCK_BYTES))
         blocks = min(window_blocks, request.wanted_blocks - request.loaded_blocks)
+        self._model.record_read(request.chain, Ranges.span(0, blocks).shift(request.loaded_blocks))
         was_queued = any(other.holder == request.holder for other in self._batches)
         self._batches[request] = _Batch(blocks, blocks * BLOCK_BYTES, self._now, was_queued)
         self._peers.on_pull_started(request.holder, blocks * BLOCK_BYTES)

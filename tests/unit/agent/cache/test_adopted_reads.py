@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,7 +18,7 @@ from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.fetch.cost_model import EngineDeadlines
+from p2pkv.fetch.cost_model import CostModel, EngineDeadlines
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store import verifier
@@ -49,7 +50,7 @@ class Restarted:
             index=index,
             holders=KnownHolders(index, kept.store, lambda slot: None),
             fetcher=cast(Any, None),
-            cost_model=cast(Any, None),
+            cost_model=Mock(CostModel),
             io=IoWorkers(kept.store.core, kept.arena.base_address, copy_threads=1, io_threads=1),
             lease_ttl_s=30.0,
             verifier=self.verifier,

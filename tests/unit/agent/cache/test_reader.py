@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 import xxhash
@@ -23,7 +24,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import SLICE_BLOCKS, store_blocks
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.fetch.cost_model import EngineDeadlines
+from p2pkv.fetch.cost_model import CostModel, EngineDeadlines
 from p2pkv.fetch.destination import Fetched, OnFetched
 from p2pkv.fetch.single_flight import Flights
 from p2pkv.index.chain import Chain
@@ -100,7 +101,7 @@ class Bench:
             index=index,
             holders=KnownHolders(index, self.store, lambda slot: None),
             fetcher=cast(Any, self.fetcher),
-            cost_model=cast(Any, None),
+            cost_model=Mock(CostModel),
             io=self.io,
             lease_ttl_s=10.0,
         )
