@@ -11,6 +11,7 @@ from typing import NamedTuple
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.paged.use_order import PageUse
 from p2pkv.types import Layout
 from p2pkv.wire.engine import MatchKeys
 from p2pkv.wire.trace import TraceContext
@@ -68,6 +69,8 @@ class PoolUpdate(NamedTuple):
     """The pages that requests have hit in the lead."""
     stop_order: list[int] | None
     """Set once, when the engine begins to stop: all cached pages, the least recently used first."""
+    uses: list[PageUse]
+    """The last use of each cached page that has been written, hit or freed since the previous update."""
 
 
 class ShardSaves(NamedTuple):

@@ -64,7 +64,7 @@ class PoolMirror:
                 if first:
                     self._write_generations(update)
             if self._publisher is not None:
-                self._use_order.on_update(update)
+                self._use_order.record(update.uses)
                 self._publish(self._publisher, update)
                 self._expire(self._publisher, update)
 
@@ -115,15 +115,10 @@ class PoolMirror:
 
     def relay(self, lookups: Iterable[tuple[int, MatchKeys]]) -> None:
         """Repeat the scheduler's lookups at this shard's agent, whose eviction policy and statistics need them."""
-        if self._publisher is None:
+        if self._publisher is None or (connection := self._publisher.connection) is None:
             return
-        connection = self._publisher.connection
         for shard, lookup in lookups:
-            if shard != self._shard:
-                continue
-            with self._lock:
-                self._use_order.on_lookup(lookup)
-            if connection is not None:
+            if shard == self._shard:
                 with contextlib.suppress(P2PKVError):  # the agent is gone or busy with earlier lookups
                     connection.submit(lookup, lambda response: None)
 

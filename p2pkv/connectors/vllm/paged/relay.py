@@ -14,13 +14,15 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from typing import Final
+from typing import Any, Final
 
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, ShardSaves
 from p2pkv.connectors.vllm.paged.shards import Shard
+from p2pkv.connectors.vllm.paged.use_order import IN_USE, PageUse
 from p2pkv.errors import P2PKVError
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Matched, MatchKeys
@@ -61,6 +63,42 @@ class ShardAgents:
             if self.nodes[number] and not node:
                 log.warning("p2pkv: the agent of ranks %s is unavailable; prompts are recomputed meanwhile", ranks)
             self.nodes[number] = node
+
+
+class RelayedWatch(PoolWatch):
+    """A pool watch that also records the changes of :meth:`reuse_order`, for the shards that may save late."""
+
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        super().__init__(*arguments, **named)
+        self._used_pages: set[int] = set()
+
+    def written(self, done: int) -> list[tuple[int, list[int], list[bytes]]]:
+        """Return the newly filled pages, and record their use."""
+        filled = super().written(done)
+        for _, pages, _ in filled:
+            self._used_pages.update(pages)
+        return filled
+
+    def on_admitted(self, request: Any, groups: Sequence[Sequence[Any]]) -> None:
+        """Record the use of the pages that a request has hit."""
+        super().on_admitted(request, groups)
+        self._used_pages.update(block.block_id for blocks in groups for block in blocks)
+
+    def on_freed(self, blocks: Sequence[Any]) -> None:
+        """Record that the use of pages has ended."""
+        super().on_freed(blocks)
+        self._used_pages.update(block.block_id for block in blocks)
+
+    def take_uses(self) -> list[PageUse]:
+        """Return the last use of each cached page that has been written, hit or freed since the previous call."""
+        uses = []
+        for page in self._used_pages:
+            if self._keys[page] is not None:
+                block = self._pool.blocks[page]
+                step = IN_USE if block.ref_cnt else self._idle_after[page]
+                uses.append((page, step, block.block_hash_num_tokens or 0))
+        self._used_pages.clear()
+        return uses
 
 
 class RelayedPool(SharedPool):
@@ -215,9 +253,9 @@ class RelayedPool(SharedPool):
                 )
                 return
 
-    def take_update(self) -> PoolUpdate | None:
+    def take_update(self, uses: list[PageUse]) -> PoolUpdate | None:
         """Return the changes since the last call, if any. The caller must deliver them to every worker."""
-        if not self.has_update and not self._must_relay_stop:
+        if not (self.has_update or self._must_relay_stop or uses):
             return None
         emptied = [page for page, filled in self._changes.items() if filled is None]
         filled = [each for each in self._changes.values() if each is not None]
@@ -230,6 +268,7 @@ class RelayedPool(SharedPool):
             expiring=self._expiring,
             renewed=self._renewed,
             stop_order=self.take_stop_order(),
+            uses=uses,
         )
         self._next_update += 1
         self._changes = {}

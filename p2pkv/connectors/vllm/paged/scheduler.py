@@ -38,7 +38,7 @@ from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from p2pkv.connectors.vllm.paged.outcomes import Outcomes
-from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
+from p2pkv.connectors.vllm.paged.relay import RelayedPool, RelayedWatch, ShardAgents
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shard_stop import finish_all_shards
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
@@ -221,7 +221,8 @@ class SchedulerSide:
             has_stop_signal=self._core.has_stop_signal,
         )
         self._has_finished_saves = False
-        self.watch = PoolWatch(
+        watch_class = RelayedWatch if can_save_late and self._agents is not None else PoolWatch
+        self.watch = watch_class(
             pool,
             self.pool,
             rules,
@@ -482,7 +483,8 @@ class SchedulerSide:
         )
 
     def _take_pool_update(self) -> PoolUpdate | None:
-        return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
+        uses = self.watch.take_uses() if isinstance(self.watch, RelayedWatch) else []
+        return self.pool.take_update(uses) if isinstance(self.pool, RelayedPool) else None
 
     def _reuse_order(self) -> list[int]:
         return self.watch.reuse_order()
