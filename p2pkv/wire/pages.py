@@ -215,11 +215,14 @@ class PagesExpired(msgspec.Struct, frozen=True, array_like=True):
     """Response to EXPIRE_PAGES, sent once the expiring pages are saved, or after a timeout.
 
     The engine should report for as long as memory ``is_short``. With ``is_stopping``, one of its processes has sent
-    FINISH_SAVES, and it should report all its pages.
+    FINISH_SAVES, and it should report all its pages. It should reuse the pages that are ``unneeded`` before its other
+    cached ones, if they are free and still have these ``generations``, which are packed 64-bit integers.
     """
 
     is_short: bool
     is_stopping: bool = False
+    unneeded: PackedPages = b""
+    generations: Annotated[bytes, Meta(max_length=GENERATION_BYTES * UPDATE_PAGES_MAX)] = b""
 
 
 class FinishSaves(msgspec.Struct, frozen=True, array_like=True):

@@ -136,7 +136,13 @@ class LateSaves:
             self._recheck_if_due(engine)
         if has_switched or expiring:
             return self._respond_when_saved(engine, has_switched=has_switched)
-        return PagesExpired(self._wants_reports(), engine.is_stopping)
+        return self._response(engine)
+
+    def _response(self, engine: _Engine) -> PagesExpired:
+        unneeded = self._late_pages.take_unneeded(engine.pool.number)
+        pages = array("I", unneeded)
+        generations = array("Q", unneeded.values())
+        return PagesExpired(self._wants_reports(), engine.is_stopping, pages.tobytes(), generations.tobytes())
 
     def _save_for_stop(self, engine: _Engine, pages: Sequence[int]) -> None:
         """Save a stopping engine's next pages, except those that would evict its more recently used ones."""
@@ -178,7 +184,7 @@ class LateSaves:
         if has_switched:
             await self._review_pages(engine)
         await engine.queue.wait_until_saved(SAVE_WAIT_S)
-        return PagesExpired(self._wants_reports(), engine.is_stopping)
+        return self._response(engine)
 
     async def finish_saves(self, pool: Pool) -> None:
         """Ask a stopping engine to report all its pages, and wait until they are saved or the engine has disconnected.

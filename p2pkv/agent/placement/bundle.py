@@ -16,6 +16,7 @@ from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.reuse_listener import ReuseListener
 from p2pkv.agent.placement.shortage import MemoryShortage, Totals
+from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
@@ -60,10 +61,12 @@ class Placement:
         self.copies = Copies(store)
         self.shortage = MemoryShortage(store.stats().capacity_bytes, totals, clock)
         self.late_saves = LateSaveRules(store, self.copies, pages, lower, quotas, self.shortage)
+        self.superseded = SupersededCheckpoints(store, pages, lower, self.shortage)
         self.eviction = Eviction(
             store,
             policy,
             late_saves=self.late_saves,
+            superseded=self.superseded,
             on_chosen=on_chosen,
             clock=clock,
             journal=journal,

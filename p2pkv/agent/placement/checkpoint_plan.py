@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from p2pkv.index.chain import Chain
 from p2pkv.query.kv_groups import common_fields, is_one_engine, namespace_of, needed_range
@@ -17,6 +18,14 @@ from p2pkv.types import Layout
 
 Cached = Callable[[Chain], bytes]
 """Returns a byte per block: 1 if any node has it."""
+
+
+class CachedPrefix(NamedTuple):
+    """What the cell has of a prompt, in full-attention blocks."""
+
+    usable_blocks: int
+    """Up to the last checkpoint."""
+    attention_blocks: int
 
 
 def groups_of(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
@@ -55,10 +64,17 @@ class CheckpointPlanner:
         """Return whether :meth:`on_lookup` has a use for a lookup."""
         return lookup.namespace in self._lookups or (lookup.namespace == self._namespace and not lookup.first)
 
-    def on_lookup(self, lookup: Chain, table: CheckpointTable, now: float) -> None:
-        """Add a request's checkpoints to the table, as far as their blocks are known."""
-        if is_prompt := lookup.namespace == self._namespace:
-            self._prompt, self._positions = lookup, dict(self._plan(lookup))
+    def on_lookup(self, lookup: Chain, table: CheckpointTable, now: float) -> CachedPrefix | None:
+        """Add a request's checkpoints to the table, as far as their blocks are known.
+
+        Returns the cached prefix if the lookup is that of the attention blocks.
+        """
+        cached = None
+        is_prompt = lookup.namespace == self._namespace
+        if is_prompt:
+            cached = self._cached_prefix(lookup)
+            self._prompt = lookup
+            self._positions = dict(self._plan(lookup, cached))
         else:
             self._lookups[lookup.namespace] = lookup
         groups = self._windowed if is_prompt else [lookup.namespace]
@@ -66,21 +82,28 @@ class CheckpointPlanner:
             windows = {each: Chain.of(each, hashes) for each in groups if (hashes := self._window(each, tokens, table))}
             if windows or is_prompt:
                 table.add(Checkpoint(self._anchor(tokens), windows, branches * is_prompt, now))
+        return cached
 
-    def _plan(self, prompt: Chain) -> Iterator[tuple[int, int]]:
-        """Yield the positions of the hit, the branch point and the end, each with the branches that it gains."""
-        step, stride = self._step_tokens, self._step_tokens // self._block_tokens
-        end, attention = len(prompt) // stride, (self._cached(prompt) + b"\0").index(0) // stride
+    def _cached_prefix(self, prompt: Chain) -> CachedPrefix:
+        stride = self._step_tokens // self._block_tokens
+        attention_steps = (self._cached(prompt) + b"\0").index(0) // stride
         namespace, widest = max(self._windowed.items(), key=lambda group: group[1].window_tokens)
-        window = b"\1" * -(-widest.window_tokens // step)
-        cached = self._cached(Chain.of(namespace, prompt.hashes[stride - 1 : attention * stride : stride]))
-        hit = (window + cached).rindex(window)
+        window = b"\1" * -(-widest.window_tokens // self._step_tokens)
+        cached = self._cached(Chain.of(namespace, prompt.hashes[stride - 1 : attention_steps * stride : stride]))
+        usable_steps = (window + cached).rindex(window)
+        return CachedPrefix(usable_steps * stride, attention_steps * stride)
+
+    def _plan(self, prompt: Chain, cached: CachedPrefix) -> Iterator[tuple[int, int]]:
+        """Yield the positions of the hit, the branch point and the end, each with the branches that it gains."""
+        hit = cached.usable_blocks * self._block_tokens
+        attention = cached.attention_blocks * self._block_tokens
+        end = len(prompt) * self._block_tokens // self._step_tokens * self._step_tokens
         if 0 < hit < end:
-            yield hit * step, 1
+            yield hit, 1
         if hit < attention < end:
-            yield attention * step, SHARED_BRANCHES
+            yield attention, SHARED_BRANCHES
         if end:
-            yield end * step, 0
+            yield end, 0
 
     def _anchor(self, tokens: int) -> Chain:
         return self._prompt[tokens // self._block_tokens - 1 : tokens // self._block_tokens]

@@ -17,6 +17,7 @@ from typing import Final
 from p2pkv.agent.kept.checkpoints import KeptCheckpoints
 from p2pkv.agent.kept.journal import Journal
 from p2pkv.agent.placement.late_saves import LateSaveRules
+from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
@@ -50,6 +51,7 @@ class Eviction:
     Args:
         name: the name of the eviction policy.
         late_saves: the rules that tell which of a prompt's blocks stay in GPU pages, and so need no room.
+        superseded: the rules for the checkpoints of a prompt's earlier turns.
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
         clock: function that returns monotonic time in seconds.
         journal: where ``reuse`` or ``lru`` keeps its history for the next run.
@@ -66,6 +68,7 @@ class Eviction:
         name: str,
         *,
         late_saves: LateSaveRules | None = None,
+        superseded: SupersededCheckpoints | None = None,
         on_chosen: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         journal: Journal[History] | None = None,
@@ -86,6 +89,7 @@ class Eviction:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
         self._late_saves = late_saves
+        self._superseded = superseded
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
         self._waiting: deque[tuple[Chain, StoreBatch | None, float]] = deque()  # lookups and stores
         self._waiting_blocks = 0
@@ -204,6 +208,8 @@ class Eviction:
             now = self._waiting[0][2] if self._waiting else self.clock()
             if self._advisor is not None:
                 self._advisor.on_blocks_stored(arrived)
+                if self._superseded is not None and isinstance(self._advisor, PooledAdvisor):
+                    self._superseded.on_arrived(self._advisor.checkpoints, arrived.tobytes())
                 if self._tracks_retired:
                     self._tracks_retired = self._advisor.forget_retired(now)
                 more = self._advisor.select_victims(now) or self._tracks_retired
@@ -232,9 +238,18 @@ class Eviction:
             if batch is not None:
                 advisor.extend(batch, now)
                 continue
-            advisor.use(chain, now)
-            if self._late_saves is not None:
-                self._arrived.extend(self._late_saves.on_use(chain).unpacked)
+            self.use(advisor, chain, now)
+
+    def use(self, advisor: EvictionAdvisor, prompt: Chain, now: float) -> None:
+        """Pass a use of a prompt to the policy at once. Call :meth:`schedule_step` afterwards."""
+        advisor.use(prompt, now)
+        windows: list[Chain] = []
+        if self._superseded is not None and isinstance(advisor, PooledAdvisor):
+            checkpoints = self._superseded.on_use(advisor.checkpoints, prompt)
+            windows = [window for checkpoint in checkpoints for window in checkpoint.windows.values()]
+        if self._late_saves is not None:
+            for only_in_pages in self._late_saves.on_use(prompt, windows):
+                self._arrived.extend(only_in_pages.unpacked)
 
     def _advisor_for(self, namespace: int) -> EvictionAdvisor | None:
         """Return the object that runs the eviction policy, or None if there is no policy or no such namespace."""

@@ -19,6 +19,7 @@ from p2pkv.agent.placement.facts import LowerTierFacts, PeerFacts
 from p2pkv.agent.placement.hot import HotPrefixes
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.quota_room import QuotaRoom
+from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import FREE_FRACTION, PooledAdvisor
@@ -65,6 +66,7 @@ class Homes:
         peers: PeerFacts,
         admission: Admission,
         quota: QuotaRoom,
+        superseded: SupersededCheckpoints,
     ) -> None:
         self._store = store
         self._copies = copies
@@ -73,6 +75,7 @@ class Homes:
         self._peers = peers
         self._admission = admission
         self._quota = quota
+        self._superseded = superseded
         self._hot = HotPrefixes()
 
     def choose(self, advisor: PooledAdvisor, prompt: Chain) -> KeepHere | Borrow:
@@ -110,7 +113,10 @@ class Homes:
         if first == len(prompt):
             return
         advisor.release(prompt, first, now)
-        self._copies.leave_to(Reason.PEER, prompt[first:], advisor)
+        claimed = prompt[first:]
+        self._copies.leave_to(Reason.PEER, claimed, advisor)
+        self._pages.reuse_first(claimed.select(advisor.tracks(claimed), 0))
+        self._superseded.on_claim(advisor, claimed)
 
     def has_free_memory(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> bool:
         """Return whether more blocks leave so much of the arena and of their quota free that duplicates do no harm."""

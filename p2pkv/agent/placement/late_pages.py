@@ -5,13 +5,16 @@ reused.
 
 A deletion cannot empty an engine's page, so it marks the block instead, and no background save copies a marked block.
 The marks are also kept while memory is ample, because the page may expire during a later shortage.
+
+Pages whose blocks are *unneeded* are passed to their engine, which reuses them before all other cached pages. Those
+of a *discarded* block are not saved then, even if they are its last copy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import compress
+from itertools import compress, islice
 from operator import not_
 
 from p2pkv._native import PageTable
@@ -30,6 +33,7 @@ class _SavedPool:
     can_report: bool = False
     is_late: bool = False
     expiring: set[int] = field(default_factory=set)
+    unneeded: dict[int, int] = field(default_factory=dict)  # generations by page, until the engine is told
 
 
 class LatePages:
@@ -44,6 +48,7 @@ class LatePages:
         self._table = table
         self._pools: dict[int, _SavedPool] = {}
         self._deleted: set[int] = set()  # index keys, at most one per filled page
+        self._discarded: set[int] = set()  # likewise
 
     # --- facts from the engines
 
@@ -64,6 +69,7 @@ class LatePages:
         pool = self._pools[number]
         pool.is_late = is_late
         pool.expiring.clear()
+        pool.unneeded.clear()
         self.were_used |= is_late
 
     def on_report(self, number: int, expiring: Iterable[int], renewed: Iterable[int] = ()) -> None:
@@ -140,6 +146,33 @@ class LatePages:
                 hashes_by_group = self._table.contents(number, pages[start : start + UPDATE_PAGES_MAX])
                 yield hashes_by_group[pool.spec.namespaces.index(namespace)]
 
+    # --- unneeded pages
+
+    def reuse_first(self, blocks: Chain) -> None:
+        """Have the engines that save late reuse the pages of these blocks before their other cached ones."""
+        for number in self._late_pools(blocks.namespace):
+            for _, _, pages, generations in self._table.find([number], blocks.namespace, blocks.hashes):
+                self._pools[number].unneeded.update(zip(pages, generations, strict=True))
+
+    def discard(self, blocks: Chain) -> None:
+        """Do the same for blocks that are not worth a save."""
+        self.reuse_first(blocks)
+        in_pages = self.holding(blocks.namespace, blocks.hashes)
+        self._discarded.update(unpack_keys(index_keys(blocks.namespace, list(in_pages))))
+
+    def discarded(self, blocks: Chain) -> Ranges:
+        """Return the indices of the discarded blocks."""
+        if not self._discarded:
+            return Ranges()
+        return Ranges.where(bytes(map(self._discarded.__contains__, blocks.unpacked)))
+
+    def take_unneeded(self, number: int) -> dict[int, int]:
+        """Return as many of a pool's new unneeded pages as fit into a message, each with its generation."""
+        if number not in self._pools:
+            return {}
+        unneeded = self._pools[number].unneeded
+        return {page: unneeded.pop(page) for page in list(islice(unneeded, UPDATE_PAGES_MAX))}
+
     # --- deletions
 
     def delete(self, keys: bytes) -> None:
@@ -168,6 +201,8 @@ class LatePages:
         return [Tier.GONE if key in self._deleted else tier for key, tier in zip(unpack_keys(keys), tiers, strict=True)]
 
     def unmark(self, namespace: int, hashes: Sequence[bytes]) -> None:
-        """Forget the deletion of blocks that have left all pages, or that a new request has stored again."""
-        if self._deleted:
-            self._deleted.difference_update(unpack_keys(index_keys(namespace, hashes)))
+        """Forget the marks of blocks that have left all pages, or that a new request has stored again."""
+        if self._deleted or self._discarded:
+            keys = unpack_keys(index_keys(namespace, hashes))
+            self._deleted.difference_update(keys)
+            self._discarded.difference_update(keys)

@@ -11,7 +11,7 @@ A mistake here can only cause a miss, because every save is checked against the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -78,15 +78,18 @@ class LateSaveRules:
         """
         return self._store.evicts and (not self._lower or self._lower.can_copy_pages(namespace))
 
-    def on_use(self, prompt: Chain) -> Chain:
-        """Handle a prompt of which this node is the home. Return the blocks that the arena need not expect."""
+    def on_use(self, prompt: Chain, windows: Sequence[Chain]) -> list[Chain]:
+        """Handle a prompt of which this node is the home, given the blocks of its checkpoints.
+
+        Returns the blocks that the arena need not expect.
+        """
         is_late = self._pages.is_saved_late(prompt.namespace)
         # A lower tier turns misses into slower hits, so only the simulated cache can show that memory is short.
         needs_evidence = is_late or (bool(self._lower) and self._pages.can_be_saved_late(prompt.namespace))
         layout = self._store.layout(prompt.namespace)
         if needs_evidence and layout is not None:
             self._shortage.on_lookup(prompt, layout, self._pages.added_bytes())
-        return self.review(prompt).only_in_pages if is_late else prompt[:0]
+        return [self.review(blocks).only_in_pages for blocks in (prompt, *windows)] if is_late else []
 
     def review(self, blocks: Chain) -> Resident:
         """Apply the rule to blocks that may have become resident, or have been copied or written since."""
@@ -115,12 +118,13 @@ class LateSaveRules:
     def on_expiring(self, blocks: Chain, advisor: PooledAdvisor | None, held_by_others: HeldByOthers) -> Chain:
         """Handle blocks whose pages are no longer relied on. Return those that the arena must have.
 
-        A block is left out if it is still resident, or if the eviction policy has given it up and a copy exists.
+        A block is left out if it is still resident, or if the eviction policy has given it up and either a copy exists
+        or it is discarded.
         """
         leaving = blocks.pick(Ranges.span(0, len(blocks)) - self._pages.resident(blocks))
         given_up = Ranges() if advisor is None else Ranges.where(advisor.tracks(leaving), 0)
         if given_up:
-            given_up &= held_by_others(leaving)
+            given_up &= held_by_others(leaving) | self._pages.discarded(leaving)
         if given_up:
             self._evict_next(leaving.pick(given_up))
         needed = leaving.pick(Ranges.span(0, len(leaving)) - given_up)

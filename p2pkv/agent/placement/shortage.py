@@ -6,6 +6,7 @@ asked for again. Late saves then prevent those misses, so the hits that depend o
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 from collections import OrderedDict
@@ -85,6 +86,8 @@ class MemoryShortage:
         self._evidence_tokens = 0.0
         self._in_arena = _SampledLru()  # what the arena would hold with eager saves
         self._beyond_arena = _SampledLru()
+        self._unsampled_checkpoint_bytes = 0
+        self._checkpoint_keys = itertools.count(-1, -1)  # no block has a negative key
 
     def on_lookup(self, prompt: Chain, layout: Layout, added_bytes: int) -> None:
         """Count a prompt's blocks that an LRU cache of the arena's size misses, but hits with ``added_bytes`` more."""
@@ -96,9 +99,21 @@ class MemoryShortage:
             if self._beyond_arena.remove(key):
                 self._evidence_tokens += sample.tokens
             self._in_arena.add(key, sample)
-        for key, evicted in self._in_arena.trim(self._arena_bytes):
-            self._beyond_arena.add(key, evicted)
+        self._trim_arena()
         self._beyond_arena.trim(added_bytes)
+
+    def on_checkpoint(self, size_bytes: int) -> None:
+        """Count a hybrid model's new checkpoint. While memory is ample, it takes room until it is the oldest block."""
+        self._unsampled_checkpoint_bytes += size_bytes
+        if self._unsampled_checkpoint_bytes >= self._arena_bytes // SAMPLES_PER_ARENA:
+            self._in_arena.add(next(self._checkpoint_keys), _Sample(self._unsampled_checkpoint_bytes, tokens=0))
+            self._unsampled_checkpoint_bytes = 0
+            self._trim_arena()
+
+    def _trim_arena(self) -> None:
+        for key, evicted in self._in_arena.trim(self._arena_bytes):
+            if evicted.tokens:  # a shortage drops the checkpoints
+                self._beyond_arena.add(key, evicted)
 
     def resume(self) -> None:
         """Continue a shortage that the agent's previous run had found."""
@@ -130,6 +145,6 @@ class MemoryShortage:
         was_short = self.is_short
         self.is_short = now - self._evidence_at < HOLD_S
         if self.is_short and not was_short:
-            log.info("memory is short: GPU pages are now saved only before their reuse, so they add to the arena")
+            log.info("memory is short: where engines can, GPU pages are now saved only before their reuse")
         elif was_short and not self.is_short:
             log.info("memory is ample again: GPU pages are now saved as soon as they are filled")

@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from p2pkv.agent.placement.facts import PeerFacts
+from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.superseded import in_memory
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
 from p2pkv.store.eviction.checkpoints import Checkpoint
@@ -27,8 +29,9 @@ UNTAKEN_FRACTION: Final = 1 / 8
 class StrayCheckpoints:
     """Reviews those checkpoints in sweeps. The caller offers them to the peers that a review returns."""
 
-    def __init__(self, store: DramStore, peers: PeerFacts) -> None:
+    def __init__(self, store: DramStore, pages: LatePages, peers: PeerFacts) -> None:
         self._store = store
+        self._pages = pages
         self._peers = peers
         self._orphaned_at: dict[Checkpoint, float] = {}
         self._offered: dict[Checkpoint, int] = {}  # the number of sweeps that found the anchor at a peer
@@ -50,7 +53,7 @@ class StrayCheckpoints:
             advisor.checkpoints.remove(checkpoint)
             return []
         holders = self._peers.holders(anchor.keys)
-        if holders or 1 in self._store.present(anchor.namespace, anchor.hashes):
+        if holders or 1 in in_memory(self._store, self._pages, anchor):
             self._orphaned_at.pop(checkpoint, None)
         elif not self._peers.announce_all():
             advisor.checkpoints.remove(checkpoint)

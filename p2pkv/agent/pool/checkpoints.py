@@ -56,7 +56,8 @@ class Checkpoints:
         self._store = store
         self._eviction = placement.eviction
         self._copies = placement.copies
-        self._strays = StrayCheckpoints(store, peers)
+        self._strays = StrayCheckpoints(store, placement.pages, peers)
+        self._superseded = placement.superseded
         self._peers = peers
         self._home = home
         self._mover = mover
@@ -93,7 +94,9 @@ class Checkpoints:
         if 0 in advisor.tracks(anchor):
             return Attachment.DECLINED
         windows = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.windows}
-        advisor.checkpoints.add(Checkpoint(anchor, windows, offer.branches, self._eviction.clock()))
+        checkpoint = Checkpoint(anchor, windows, offer.branches, self._eviction.clock())
+        advisor.checkpoints.add(checkpoint)
+        self._superseded.on_attached(advisor.checkpoints, checkpoint)
         self._eviction.schedule_step()
         owned = all(0 not in self._store.core.owned(*window) for window in offer.windows)
         return Attachment.OWNED if owned else Attachment.WANTED
@@ -132,8 +135,11 @@ class Checkpoints:
         return self._planners[namespace]
 
     def _record(self, planner: CheckpointPlanner, lookup: Chain) -> None:
-        if (advisor := self._eviction.pooled(lookup.namespace)) is not None:
-            planner.on_lookup(lookup, advisor.checkpoints, self._eviction.clock())
+        advisor = self._eviction.pooled(lookup.namespace)
+        if advisor is not None:
+            cached = planner.on_lookup(lookup, advisor.checkpoints, self._eviction.clock())
+            if cached is not None:
+                self._superseded.on_lookup(advisor.checkpoints, lookup, cached)
         elif self._eviction.restoring and not self._stopped:
             asyncio.get_running_loop().call_later(RESTORE_POLL_S, self._record, planner, lookup)
 

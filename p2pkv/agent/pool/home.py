@@ -76,7 +76,7 @@ class Home:
         self._on_promised(namespace, keep.hashes)
         prompt = Chain.of(namespace, keep.hashes)
         self._order.record(prompt)
-        advisor.use(prompt, self._eviction.clock())
+        self._eviction.use(advisor, prompt, self._eviction.clock())
         self._eviction.schedule_step()
         return Kept(self._store.core.owned(namespace, keep.hashes))
 

@@ -81,7 +81,9 @@ class PoolMember:
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         quota = QuotaRoom(store, intake, order)
-        homes = Homes(store, placement.copies, placement.pages, placement.lower, peers, intake, quota)
+        homes = Homes(
+            store, placement.copies, placement.pages, placement.lower, peers, intake, quota, placement.superseded
+        )
         home = Home(store, placement, peers, intake, homes, order, reuse, link, self._on_promised)
         self._home = home
         self._checkpoints = Checkpoints(

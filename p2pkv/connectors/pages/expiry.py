@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import struct
+from array import array
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -64,6 +65,8 @@ class ExpiryReports:
         """Whether the engine is stopping, so that all its pages expire. A worker's stop is learned from the agent."""
         self.unconfirmed: dict[int, Report | None] = {}
         """The expiring pages that may not be saved yet, each with its report if that was sent."""
+        self.unneeded: dict[int, int] = {}
+        """The generations of the pages that the agent wants reused first. The caller removes those that it handles."""
         self.update_sent_at = math.inf
         """When the publisher sent the UPDATE_PAGES that it is waiting for. It cannot report meanwhile."""
         self._expiring: dict[int, None] = {}  # in the order of reuse
@@ -196,7 +199,11 @@ class ExpiryReports:
                 del self.unconfirmed[page]
         if not isinstance(report.response, PagesExpired):
             self._backoff_until = now + BACKOFF_S
-        elif report.sent_at >= self._newest_answered_at:
+            return
+        pages = array("I", report.response.unneeded)
+        generations = array("Q", report.response.generations)
+        self.unneeded.update(zip(pages, generations, strict=False))
+        if report.sent_at >= self._newest_answered_at:
             self._newest_answered_at = report.sent_at
             self.is_short = report.response.is_short
             self.is_stopping |= report.response.is_stopping
@@ -212,3 +219,4 @@ class ExpiryReports:
         self._renewed.clear()
         self._remaining = None
         self.unconfirmed.clear()
+        self.unneeded.clear()

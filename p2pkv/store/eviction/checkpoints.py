@@ -10,7 +10,6 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import Final
 
 from p2pkv._native import LeafPolicy, TrackedBlocks
@@ -23,10 +22,6 @@ from p2pkv.store.eviction.policy import Key
 
 SHARED_BRANCHES: Final = 2
 """Number of prompts that must continue from a checkpoint before later checkpoints no longer replace it."""
-LATEST_KEPT: Final = 2
-"""Number of checkpoints at a prompt's end that are never thinned out. The next turn may rewrite the last one."""
-SPACING_FACTOR: Final = 16
-"""Bytes of attention blocks that may lie between two checkpoints, as a multiple of a checkpoint's bytes."""
 CHECKPOINTS_MAX: Final = 1 << 16
 BLOCKS_MAX: Final = 1 << 19
 """Beyond either limit, the least recently used checkpoint is left to LRU. A block takes about 200 bytes here."""
@@ -45,6 +40,11 @@ class Checkpoint:
     def key(self) -> Key:
         """The index key of the anchor."""
         return self.anchor.unpacked[0]
+
+    @property
+    def is_branch(self) -> bool:
+        """Whether so many prompts continue from it that later checkpoints do not replace it."""
+        return self.branches >= SHARED_BRANCHES
 
 
 class CheckpointTable:
@@ -88,6 +88,18 @@ class CheckpointTable:
     def anchored_in(self, blocks: Chain) -> list[Checkpoint]:
         """Return the checkpoints whose anchors are among these blocks."""
         return [each for _, each in self._anchors.runs(blocks.keys) if each is not None] if self else []
+
+    def on_prompt(self, prompt: Chain) -> list[tuple[int, Checkpoint]]:
+        """Return a prompt's checkpoints in order, each after the number of blocks up to and including its anchor."""
+        if prompt.namespace not in self._namespaces:
+            return []
+        return [(run.stop, each) for run, each in self._anchors.runs(prompt.keys) if each is not None]
+
+    def mark_as_branch(self, anchor: Key) -> None:
+        """Record that several prompts continue from an anchor's checkpoint, if this node keeps it."""
+        checkpoint = self.get(anchor)
+        if checkpoint is not None and not checkpoint.is_branch:
+            self.add(replace(checkpoint, branches=SHARED_BRANCHES))
 
     def add(self, checkpoint: Checkpoint) -> None:
         """Keep a checkpoint, whose blocks need not be stored yet. Merge it with the one at the same anchor."""
@@ -138,27 +150,6 @@ class CheckpointTable:
         """Return the checkpoints whose anchors this node's policy does not keep."""
         anchors = array("Q", self._checkpoints)
         return [self._checkpoints[anchors[at]] for at in Ranges.where(self._tracked.keeps(pack_keys(anchors)), 0)]
-
-    def thin_out(self, prompt: Chain) -> None:
-        """Evict the checkpoints of a prompt's earlier turns that lie close to others.
-
-        They serve only if the prompt is edited or loses its end, so the gaps may grow with the distance from the end.
-        """
-        if prompt.namespace not in self._namespaces:
-            return
-        found = [(run.stop, each) for run, each in self._anchors.runs(prompt.keys) if each is not None]
-        if len(found) <= LATEST_KEPT:
-            return
-        block_bytes = self._store.block_bytes
-        windows = next((each.windows for _, each in reversed(found) if each.windows), dict[int, Chain]())
-        size = sum(len(window) * block_bytes(namespace) for namespace, window in windows.items())
-        spacing, previous = SPACING_FACTOR * size / max(1, block_bytes(prompt.namespace)), 0
-        for (position, checkpoint), (following, _) in pairwise(found[: len(found) - LATEST_KEPT + 1]):
-            gap_max = max(spacing, (len(prompt) - following) / 2)
-            if checkpoint.branches < SHARED_BRANCHES and following - previous <= gap_max:
-                self.evict(checkpoint)
-            else:
-                previous = position
 
 
 def _dereference(references: Counter[int], key: int) -> bool:

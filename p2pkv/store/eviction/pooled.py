@@ -76,10 +76,9 @@ class PooledAdvisor(EvictionAdvisor):
         self.checkpoints = CheckpointTable(store, self._leaves, self._tracked, self._track)
 
     def use(self, chain: Chain, now: float) -> None:
-        """Report a lookup of a prompt to the policy, and thin out the checkpoints of its earlier turns."""
+        """Report a lookup of a prompt to the policy."""
         super().use(chain, now)
         self.checkpoints.expect(chain, now)
-        self.checkpoints.thin_out(chain)
 
     def _policy_keys(self, chain: Chain) -> Sequence[Key]:
         return array("Q", chain.keys)

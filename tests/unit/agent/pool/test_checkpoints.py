@@ -3,77 +3,43 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 
 import msgspec
 import pytest
 
-from p2pkv.bench.harness.trace import Request
-from p2pkv.bench.sim.hybrid import with_states, with_window
-from p2pkv.bench.sim.pool import Cell, HybridCell, Node
+from p2pkv.bench.sim.pool import Cell, HybridCell
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.checkpoints import Checkpoint
-from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout
 from p2pkv.wire.checkpoints import Attach, Attached, Attachment, OfferedCheckpoint
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import Collect
+from tests.unit.agent.pool.hybrid_nodes import (
+    CHAT,
+    STATE,
+    STATES,
+    WINDOW,
+    WINDOWS,
+    advisor,
+    chat_on_full_node,
+    kept,
+    owned,
+    serve,
+    short_of_memory,
+    sweep,
+)
 from tests.unit.agent.pool.test_pool import BLOCKS, conversations, hashes, hit_rate, prompt
-
-STATES, WINDOWS = with_states(LAYOUT), with_window(LAYOUT)
-STATE, WINDOW = STATES[0], WINDOWS[0]
-CHAT = prompt(1, 200)
-
-
-def advisor(node: Node) -> PooledAdvisor:
-    found = node.eviction.pooled(node.namespace)
-    assert found is not None
-    return found
-
-
-def ends(flags: bytes) -> list[int]:
-    return [at for at, flag in enumerate(flags, start=1) if flag]
-
-
-def kept(node: Node, layout: Layout) -> list[int]:
-    """Return the end positions of the chat's blocks that a node protects from eviction."""
-    return ends(advisor(node).tracks(Chain.of(layout.namespace, hashes(CHAT))))
-
-
-def owned(node: Node, layout: Layout) -> list[int]:
-    return ends(node.store.core.owned(layout.namespace, hashes(CHAT)))
-
-
-async def serve(cell: Cell, blocks: Sequence[int], at: int = 0) -> int:
-    """Serve a prompt with these full blocks."""
-    return await cell.serve(Request(cell.now + 0.01, [*blocks, 0]), at)
-
-
-async def sweep(cell: Cell, after_s: float = 0) -> None:
-    cell.now += after_s
-    for node in cell.nodes:
-        node.pool._checkpoints.on_blocks_stored(BLOCKS)
-    await cell.settle()
-
-
-async def chat_on_full_node() -> Cell:
-    """Return two full nodes, of which the first has the chat's first 30 blocks."""
-    cell = HybridCell(2, BLOCKS, STATES)
-    for name in range(50):
-        await serve(cell, prompt(1_000 + name, 20), name % 2)
-    await serve(cell, CHAT[:30])
-    return cell
 
 
 @pytest.mark.parametrize(("layouts", "busy_nodes"), [(STATES, 4), (WINDOWS, 1)], ids=["states", "windows"])
 @pytest.mark.long
 def test_four_nodes_hit_almost_as_often_as_one_with_their_memory(layouts: list[Layout], busy_nodes: int) -> None:
     trace = conversations(900, 64)
-    single = hit_rate(HybridCell(1, 4 * BLOCKS, layouts), trace, 1)
+    single = hit_rate(short_of_memory(HybridCell(1, 4 * BLOCKS, layouts)), trace, 1)
     assert single > 0.8  # keeping every turn's checkpoint gives at most 0.79
-    assert hit_rate(HybridCell(4, BLOCKS, layouts), trace, busy_nodes) >= 0.94 * single
+    assert hit_rate(short_of_memory(HybridCell(4, BLOCKS, layouts)), trace, busy_nodes) >= 0.94 * single
 
 
 async def test_only_the_hit_the_branch_point_and_the_end_are_kept() -> None:
