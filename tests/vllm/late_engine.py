@@ -6,12 +6,17 @@ from types import SimpleNamespace
 
 from vllm.v1.engine.core import EngineCoreProc, EngineShutdownState
 
-from tests.vllm.engine import BLOCK_TOKENS
+from tests.cluster import switched_agent
+from tests.cluster.agents import FOREVER_MS, eventually
+from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_model
+from tests.vllm.paged_engine import PagedEngine, connector
+from tests.vllm.sharded_engine import ShardedEngine
 
 TAIL_TOKENS = 5
 PROMPT_BLOCKS = 10
 NO_LOOKUP = {"extra_args": {"kv_transfer_params": {"max_load_tokens": 0}}}
 _seeds = itertools.count()
+_models = itertools.count()
 
 
 def new_prompt(blocks=PROMPT_BLOCKS):
@@ -40,3 +45,37 @@ class EngineLoop:
     _handle_shutdown = EngineCoreProc._handle_shutdown
     has_work = EngineCoreProc.has_work
     is_running = EngineCoreProc.is_running
+
+
+class StoppableEngine(EngineLoop, PagedEngine):
+    pass
+
+
+class Node:
+    """Starts engines of a model that no other test uses."""
+
+    def __init__(self, agent, folder):
+        self.agent = agent
+        self.engines = []
+        self._model = make_model(folder)
+        self._name = f"model {next(_models)}"
+
+    def start(self, options=None, **arguments):
+        defaults = {"model": self._name, "lookup_wait_ms": PATIENCE_MS, "load_deadline_ms": FOREVER_MS}
+        transfer = connector(self.agent.socket, direct=False, **(defaults | (options or {})))
+        sizes = {"blocks": 42, "max_num_batched_tokens": 32, "max_num_seqs": 8}
+        if "kinds" in arguments:
+            self.engines.append(ShardedEngine(self._model, transfer, [self.agent.socket], **(sizes | arguments)))
+        else:
+            self.engines.append(StoppableEngine(self._model, transfer, **(sizes | arguments)))
+        return self.engines[-1]
+
+    def start_late(self, options=None, **arguments):
+        """Start an engine, and wait until the agent relies on its reports."""
+        switched_agent.set_short(self.agent.socket, True)
+        engine = self.start(options, **arguments)
+        pool = side_of(engine).pool
+        eventually(lambda: pool.poll_saves() and pool.is_memory_short)
+        engine.step()
+        eventually(lambda: not pool._expiry.has_unsent)
+        return engine

@@ -1,6 +1,5 @@
 """Late saves under vLLM's own scheduler, with a real agent. The model checks every byte that it attends to."""
 
-import itertools
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -17,16 +16,23 @@ with warnings.catch_warnings():
 
     from p2pkv.connectors.vllm.common.stop_signal import BEGIN_STOP
     from p2pkv.connectors.vllm.paged import late_saves
-    from tests.vllm.engine import PATIENCE_MS, make_model
-    from tests.vllm.late_engine import NO_LOOKUP, PROMPT_BLOCKS, TAIL_TOKENS, EngineLoop, fill, new_prompt, side_of
-    from tests.vllm.paged_engine import Executor, PagedEngine, connector
+    from tests.vllm.engine import PATIENCE_MS
+    from tests.vllm.late_engine import (
+        NO_LOOKUP,
+        PROMPT_BLOCKS,
+        TAIL_TOKENS,
+        Node,
+        fill,
+        new_prompt,
+        side_of,
+    )
+    from tests.vllm.paged_engine import Executor
 
 from p2pkv.connectors.pages import expiry
 from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-_models = itertools.count()
 
 
 def expiring(engine):
@@ -37,37 +43,6 @@ def saved_blocks(node, engine, request):
     """Count the blocks of a request's prompt that are in the arena."""
     cache = node.agent.open(side_of(engine).pool.layouts[0])
     return sum(in_arena(cache, request.block_hashes[:PROMPT_BLOCKS]))
-
-
-class StoppableEngine(EngineLoop, PagedEngine):
-    pass
-
-
-class Node:
-    """Starts engines of a model that no other test uses."""
-
-    def __init__(self, agent, folder):
-        self.agent = agent
-        self.engines = []
-        self._model = make_model(folder)
-        self._name = f"model {next(_models)}"
-
-    def start(self, options=None, **arguments):
-        defaults = {"model": self._name, "lookup_wait_ms": PATIENCE_MS, "load_deadline_ms": FOREVER_MS}
-        transfer = connector(self.agent.socket, direct=False, **(defaults | (options or {})))
-        sizes = {"blocks": 42, "max_num_batched_tokens": 32, "max_num_seqs": 8}
-        self.engines.append(StoppableEngine(self._model, transfer, **(sizes | arguments)))
-        return self.engines[-1]
-
-    def start_late(self, options=None, **arguments):
-        """Start an engine, and wait until the agent relies on its reports."""
-        switched_agent.set_short(self.agent.socket, True)
-        engine = self.start(options, **arguments)
-        pool = side_of(engine).pool
-        eventually(lambda: pool.poll_saves() and pool.is_memory_short)
-        engine.step()
-        eventually(lambda: not pool._expiry.has_unsent)
-        return engine
 
 
 @pytest.fixture(scope="module")
@@ -358,7 +333,7 @@ def test_stop_orders_prompts_by_their_last_use_and_each_from_its_beginning(node)
 def test_unsuitable_engines_never_save_late(node, monkeypatch):
     assert side_of(node.start()).pool._can_save_late
     assert not side_of(node.start({"save": False})).pool._can_save_late
-    assert not side_of(node.start({"model": "windowed"}, windows=(None, 32))).pool._can_save_late
+    assert side_of(node.start({"model": "windowed"}, windows=(None, 32))).pool._can_save_late
 
     def pop_from_tail(queue, count):
         blocks = queue.get_all_free_blocks()[::-1][:count]

@@ -238,6 +238,13 @@ TABLE: Final = (
         only="paged",
     ),
     Reliance(
+        "end a hit inside a block no later than vLLM's own could",
+        [Names(_SCHEDULER, "prefill_chunk_alignment", since=(0, 36))],
+        check=NO_GUARD,
+        upstream="Apply the limit of a local hit to connectors' hits too.",
+        only="paged",
+    ),
+    Reliance(
         "confirm that vLLM recomputes failed loads",
         [Names(_SCHEDULER, "recompute_kv_load_failures")],
         check="failure_policy",
@@ -275,9 +282,22 @@ TABLE: Final = (
         only="paged",
     ),
     Reliance(
+        "retain the windows at an answer's end",
+        [
+            Names(f"{_MANAGERS}:SingleTypeKVCacheManager", "num_cached_block req_to_blocks remove_skipped_blocks"),
+            Names(f"{_MANAGERS}:SingleTypeKVCacheManager", "kv_cache_group_id max_admission_blocks_per_request"),
+            Names(f"{_MANAGERS}:SingleTypeKVCacheManager", "_remove_blocks_in_range"),
+        ],
+        check=BY_NAME,
+        upstream="Implement cache_blocks_on_free for sliding windows.",
+        only="paged",
+    ),
+    Reliance(
         "save last copies before their pages are reused or the engine stops",
         [
             Names("v1.core.kv_cache_utils:FreeKVCacheBlockQueue", "insert_before_cached", since=(0, 35)),
+            Names(_MANAGERS, "CircularBufferManager"),
+            Names(f"{_MANAGERS}:MambaManager", "num_speculative_blocks"),
             Names("v1.executor.abstract:Executor", "shutdown"),
             Names("v1.executor.multiproc_executor:MultiprocExecutor", "is_failed"),
             Names(_CONFIG, "shutdown_timeout"),

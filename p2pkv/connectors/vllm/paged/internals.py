@@ -95,7 +95,10 @@ class QueueListener(Protocol):
         """Handle a page that leaves the queue with its contents."""
 
     def on_prepended(self, blocks: Sequence[Any]) -> None:
-        """Handle pages that enter the queue before all cached ones."""
+        """Handle pages that enter the queue at its head."""
+
+    def on_inserted(self) -> None:
+        """Handle pages that have entered the queue behind the empty ones, such as superseded recurrent states."""
 
 
 def hook_free_queue(queue: Any, listener: QueueListener) -> Callable[[], None]:
@@ -114,10 +117,27 @@ def hook_free_queue(queue: Any, listener: QueueListener) -> Callable[[], None]:
         listener.on_prepended(blocks)
         return original(blocks, *more, **named)
 
+    def insert(original: Any, blocks: Any, *more: Any, **named: Any) -> Any:
+        result = original(blocks, *more, **named)
+        if blocks:
+            listener.on_inserted()
+        return result
+
     hooks: list[_Hook] = [(queue, "popleft_n", pop), (queue, "remove", remove), (queue, "prepend_n", prepend)]
     if hasattr(queue, "insert_before_cached"):  # from vLLM 0.35 on
-        hooks.append((queue, "insert_before_cached", prepend))
+        hooks.append((queue, "insert_before_cached", insert))
     return _install(hooks)
+
+
+def reuse_first(pool: Any, pages: Sequence[int]) -> None:
+    """Move those of the pages that are free to the head of vLLM's queue. They stay cached until they are reused."""
+    blocks = [pool.blocks[page] for page in pages if not pool.blocks[page].ref_cnt]
+    if not blocks:
+        return
+    queue = pool.free_block_queue
+    for block in blocks:
+        queue.remove(block)
+    queue.prepend_n(blocks)
 
 
 AllocationListener = Callable[[Any, Sequence[Any], Sequence[Any], bool], None]

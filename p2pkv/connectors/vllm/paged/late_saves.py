@@ -7,6 +7,8 @@ all pages expire, so it has no lead and no request waits.
 
 An engine with several shards has one lead. A page counts as saved once all shards that save late have confirmed it.
 
+The agent also names pages that hold nothing that it needs, such as superseded checkpoints. They move to the head.
+
 Only hits depend on this module. If vLLM reuses a page too early, the page's generation counter fails its save.
 """
 
@@ -22,10 +24,11 @@ from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.expiry import SAVE_S_MAX
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
-from p2pkv.connectors.vllm.paged.internals import hook_free_queue
+from p2pkv.connectors.vllm.paged.internals import hook_free_queue, reuse_first
 from p2pkv.connectors.vllm.paged.lead import Lead
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.lookup import keys_of
+from p2pkv.connectors.vllm.paged.page_demand import PageDemand
 
 SPARE_SHARE_MAX: Final = 1 / 16
 """The maximum share of all pages for each part of the lead that only shortens the waits of new requests."""
@@ -57,12 +60,12 @@ class LateSaves:
     """Maintains the lead, and decides which waiting requests must wait for saves.
 
     Args:
-        block_pool: vLLM's ``BlockPool``.
+        manager: vLLM's ``KVCacheManager``.
         config: vLLM's ``VllmConfig``.
     """
 
-    def __init__(self, block_pool: Any, config: Any, pool: SharedPool, watch: PoolWatch, load_deadline_ms: int) -> None:
-        self._block_pool = block_pool
+    def __init__(self, manager: Any, config: Any, pool: SharedPool, watch: PoolWatch, load_deadline_ms: int) -> None:
+        self._block_pool = manager.block_pool
         self._pool = pool
         self._watch = watch
         self._groups = list({layout.group: layout for layout in pool.layouts}.values())  # all shards use the same pages
@@ -70,12 +73,13 @@ class LateSaves:
         self._step_tokens: int = config.scheduler_config.max_num_batched_tokens
         # vLLM allocates in quick succession for one step per stage, and for one more with asynchronous scheduling.
         self._lead_steps: int = config.parallel_config.pipeline_parallel_size + 1
+        self._pages = PageDemand(manager.coordinator.single_type_managers, self._lead_steps)
         self._reserves_prompts = getattr(config.scheduler_config, "scheduler_reserve_full_isl", False)
         self._is_killed_on_stop = getattr(config, "shutdown_timeout", None) == 0
         self._wait_s = min(SAVE_S_MAX, DEADLINE_SHARE_MAX * load_deadline_ms / 1000)
-        self._spare_pages_max = math.ceil(SPARE_SHARE_MAX * len(block_pool.blocks))
+        self._spare_pages_max = math.ceil(SPARE_SHARE_MAX * len(self._block_pool.blocks))
         # Without prefills, the lead covers one full step, so that short turns need not wait.
-        self._idle_pages = min(self._pages_of(self._step_tokens), self._spare_pages_max)
+        self._idle_pages = min(self._pages.to_compute(self._step_tokens), self._spare_pages_max)
         self._lead: Lead | None = None
         self._remove_hooks: Callable[[], None] = lambda: None
         self._demands: dict[str, _Demand] = {}  # by request ID, until the request is admitted
@@ -97,7 +101,9 @@ class LateSaves:
     def anticipate(self, request: Any, have: int) -> None:
         """Start the saves for the first waiting request while its lookup is pending. It needs its pages either way."""
         if not self._asked:
-            self._demand(request, have, request.num_tokens - have)
+            missing_tokens = request.num_tokens - have
+            if_loaded = self._pages.to_reach(have, request.num_tokens)
+            self._demand(request, have, max(if_loaded, self._pages_to_start(have, 0, missing_tokens)))
 
     def holds(self, request: Any, have: int, load_tokens: int) -> bool:
         """Return whether a request that has ``have`` tokens, and is ready to load ``load_tokens`` more, must wait."""
@@ -106,10 +112,12 @@ class LateSaves:
         missing_tokens = request.num_tokens - have
         if (request.kv_transfer_params or {}).get("do_remote_prefill"):  # another connector loads the whole prompt
             load_tokens = missing_tokens
-        demand = self._demand(request, have, min(missing_tokens, load_tokens + self._lead_steps * self._step_tokens))
+        demand = self._demand(request, have, self._pages_to_start(have, load_tokens, missing_tokens))
         if not load_tokens and self._held_prefill_tokens >= self._step_tokens:
             del self._asked[request.request_id]  # earlier prefills will fill the next step, so it needs no pages yet
-        required_pages = self._pages_of(missing_tokens if self._reserves_prompts else load_tokens)
+        required_pages = self._pages.to_reach(
+            have, request.num_tokens if self._reserves_prompts else have + load_tokens
+        )
         if self._held and not self._may_overtake(self._lead, request, demand):
             demand.awaited.clear()
             must_wait = True
@@ -149,6 +157,7 @@ class LateSaves:
             demanded.setdefault(demand.next_hash, demand.pages)
         for demand in self._asked.values():
             hits -= demand.awaited  # an earlier request will overwrite these before a later one can hit them
+        reuse_first(self._block_pool, [page for page in self._pool.take_unneeded() if page not in hits])
         demanded_pages = sum(demanded.values())
         if self._lead.size(hits) < demanded_pages + running_pages:
             self._lead.extend(demanded_pages + math.ceil(BATCH_FACTOR * running_pages), hits)
@@ -159,11 +168,11 @@ class LateSaves:
 
     def _running_pages(self, tokens: int, requests: int) -> int:
         """Return the size of the lead for further steps like this one."""
-        pages = self._pages_of(self._lead_steps * tokens)
+        pages = self._pages.to_compute(self._lead_steps * tokens, requests)
         if self._has_other_shards:
             # Their confirmations return behind the steps in flight. A prefill that waited for them would drain those.
             pages += min(pages, self._spare_pages_max)
-        decode_pages = requests * len(self._groups)  # all requests may reach the ends of their pages in the same step
+        decode_pages = requests * self._pages.groups  # all requests may reach the ends of their pages in the same step
         return max(self._idle_pages, pages + decode_pages)
 
     def _forget_step(self) -> None:
@@ -193,11 +202,13 @@ class LateSaves:
         self._lead.report_again()
         self._pool.start_reporting()
 
-    def _pages_of(self, tokens: int) -> int:
-        return sum(math.ceil(tokens / layout.block_tokens) for layout in self._groups)
+    def _pages_to_start(self, have: int, load_tokens: int, missing_tokens: int) -> int:
+        """Return the number of pages that a request allocates for its load and its first steps."""
+        compute_tokens = min(missing_tokens - load_tokens, self._lead_steps * self._step_tokens)
+        return self._pages.to_reach(have, have + load_tokens) + self._pages.to_compute(compute_tokens)
 
-    def _demand(self, request: Any, have: int, tokens: int) -> _Demand:
-        """Record that a request is about to allocate pages for ``tokens`` tokens."""
+    def _demand(self, request: Any, have: int, pages: int) -> _Demand:
+        """Record that a request is about to allocate ``pages`` pages."""
         name = request.request_id
         demand = self._demands.get(name)
         if demand is None or demand.have != have:
@@ -206,7 +217,7 @@ class LateSaves:
             held_until = None if demand is None else demand.held_until
             demand = _Demand(have, self._hits(request, have), next_hash, held_until=held_until)
             self._demands[name] = demand
-        demand.pages = self._pages_of(tokens)
+        demand.pages = pages
         self._asked[name] = demand
         return demand
 
@@ -215,7 +226,7 @@ class LateSaves:
         pages = set()
         for layout in self._groups:
             groups = [layout.group]
-            for key in keys_of(request, layout, range(have // layout.block_tokens)):
+            for key in keys_of(request, layout, self._pages.blocks_to_resume(layout.group, have)):
                 blocks = self._block_pool.get_cached_block(key, groups)
                 if blocks:
                     pages.add(blocks[0].block_id)
@@ -225,7 +236,7 @@ class LateSaves:
         """Return whether a request is so small that it leaves the held ones their pages and their next step."""
         is_small = request.num_tokens - demand.have <= self._step_tokens
         is_as_urgent = all(request.priority <= held.priority for held in self._held.values())
-        all_pages = sum(self._pages_of(waiting.num_tokens) for waiting in (request, *self._held.values()))
+        all_pages = sum(self._pages.to_reach(0, waiting.num_tokens) for waiting in (request, *self._held.values()))
         if not (is_small and is_as_urgent and all_pages <= self._block_pool.get_num_free_blocks()):
             return False
         overwritten = lead.first(demand.pages, demand.hits)

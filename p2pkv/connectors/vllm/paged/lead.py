@@ -78,8 +78,22 @@ class Lead:
             self._renewed.append(page)
 
     def on_prepended(self, blocks: Sequence[Any]) -> None:
-        """Add pages that vLLM will reuse before all other cached ones."""
+        """Add pages that vLLM will reuse before all others."""
         for block in reversed(blocks):
             self._blocks[block.block_id] = block
             self._blocks.move_to_end(block.block_id, last=False)
         self.unreported.update(dict.fromkeys(block.block_id for block in blocks))
+
+    def on_inserted(self) -> None:
+        """Add the pages that vLLM has put between others of the lead."""
+        known = self._blocks
+        known_left = len(known)
+        self._blocks = OrderedDict()
+        for block in self._queue.iter_blocks_after(None):
+            if not known_left:
+                return
+            self._blocks[block.block_id] = block
+            if block.block_id in known:
+                known_left -= 1
+            else:
+                self.unreported[block.block_id] = None

@@ -29,6 +29,7 @@ from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged import rpc
+from p2pkv.connectors.vllm.paged.answer_windows import AnswerWindows
 from p2pkv.connectors.vllm.paged.block_pool import GroupRules, PoolWatch
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
 from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
@@ -115,14 +116,10 @@ def _group_rules(config: VllmConfig, layout: Layout) -> GroupRules:
     return GroupRules(layout.block_tokens, stages, prompt_only=stages > 1 and config.speculative_config is not None)
 
 
-def _can_save_late(manager: Any, layouts: Sequence[Layout], notice: EagerSavesNotice) -> bool:
+def _can_save_late(manager: Any, notice: EagerSavesNotice) -> bool:
     """Return whether the connector can tell which pages an engine will reuse next."""
-    shares_all_groups = len({layout.group for layout in layouts}) == len(manager.coordinator.single_type_managers)
-    # Windows and recurrent states free and reuse pages while their request runs, which cannot wait for a save.
-    if not shares_all_groups or any(layout.window_tokens for layout in layouts):
-        return False
     try:
-        check_free_queue(manager.block_pool)
+        check_free_queue(manager)
     except CheckFailed as failure:
         notice.report(str(failure))
         return False
@@ -206,7 +203,7 @@ class SchedulerSide:
         self._released_at_step = 0
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards) if len(shards) > 1 else None
-        can_save_late = options.save and _can_save_late(self._manager, self._layouts, self._eager_saves)
+        can_save_late = options.save and _can_save_late(self._manager, self._eager_saves)
         _call_checked(self._workers, rpc.mirror_pool, self._layouts, can_save_late)
         pool_class = SharedPool if self._agents is None else RelayedPool
         self.pool = pool_class(
@@ -232,7 +229,10 @@ class SchedulerSide:
             on_failure=self._stop_sharing,
         )
         hook_block_pool(pool, self.watch)
-        self.late_saves = LateSaves(pool, config, self.pool, self.watch, options.load_deadline_ms)
+        self.late_saves = LateSaves(self._manager, config, self.pool, self.watch, options.load_deadline_ms)
+        windowed = {layout.group for layout in self._layouts if layout.window_tokens > 1}
+        step_tokens = config.scheduler_config.max_num_batched_tokens
+        self._answer_windows = AnswerWindows(coordinator, windowed, self._core.scheduler.requests, step_tokens)
         self._core.observe_stop(begin=self.pool.begin_stop, finish=self._finish_saves)
         self._pace = PrefillPace()
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
@@ -351,6 +351,7 @@ class SchedulerSide:
     def finished(self, request: Any) -> dict[str, Any] | None:
         """Discard the state of a finished request, and return the ``kv_transfer_params`` of its response, if any."""
         name = request.request_id
+        self._answer_windows.on_finished(request)
         self._unfinished.pop(name, None)
         self.retention.on_finished(name)
         self.requests.finished(name)

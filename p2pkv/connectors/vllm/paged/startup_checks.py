@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from vllm import SamplingParams
@@ -21,6 +22,7 @@ from p2pkv.connectors.vllm.paged.internals import (
     hook_allocations,
     hook_block_pool,
     hook_free_queue,
+    reuse_first,
     skips_loads,
 )
 from p2pkv.connectors.vllm.paged.lead import Lead
@@ -57,33 +59,81 @@ def check_scheduler(core: EngineCore, manager: Any) -> None:
         _check_block_pool(manager)
 
 
-def check_free_queue(pool: Any) -> None:
-    """Check that a :class:`Lead` predicts which pages vLLM's block pool reuses. Only late saves depend on that.
+def check_free_queue(manager: Any) -> None:
+    """Check that a :class:`Lead` predicts which pages vLLM's ``KVCacheManager`` reuses. Only late saves depend on that.
 
     Raises:
         CheckFailed: it does not.
     """
     with checking("block_pool"):
-        _expect(not pool.get_cached_block(os.urandom(32), [0]), "found a page for an unknown hash")
-        queue = pool.free_block_queue
-        lead = Lead(queue)
-        remove_hooks = hook_free_queue(queue, lead)
-        taken = []
-        try:
-            hits = [pool.blocks[page] for page in lead.first(1, set())]
-            pool.touch(hits)
-            taken += hits
-            predicted = lead.first(2, set())
-            allocated = pool.get_new_blocks(len(predicted))
-            taken += allocated
-            _expect(_ids(allocated) == predicted, "does not reuse pages in the order of its free queue")
-            _expect(lead.size(set()) == 0, "reused a page without calling popleft_n")
-            lead.extend(1, set())
-        finally:
-            pool.free_blocks(taken)
-            remove_hooks()
-        head = itertools.islice(queue.iter_blocks_after(None), len(taken))
-        _expect(_ids(head) == lead.first(len(taken), set()), "put a page first without calling prepend_n")
+        pool = manager.block_pool
+        has_one_pool = all(group.block_pool is pool for group in manager.coordinator.single_type_managers)
+        _expect(has_one_pool, "keeps its KV cache groups in several pools")
+        _check_lead(pool)
+        with _trial_request(manager) as request:
+            _check_freed_checkpoints(manager, request)
+
+
+def _check_lead(pool: Any) -> None:
+    _expect(not pool.get_cached_block(os.urandom(32), [0]), "found a page for an unknown hash")
+    queue = pool.free_block_queue
+    lead = Lead(queue)
+    remove_hooks = hook_free_queue(queue, lead)
+    taken = []
+    try:
+        hits = [pool.blocks[page] for page in lead.first(1, set())]
+        pool.touch(hits)
+        taken += hits
+        predicted = lead.first(2, set())
+        allocated = pool.get_new_blocks(len(predicted))
+        taken += allocated
+        _expect(_ids(allocated) == predicted, "does not reuse pages in the order of its free queue")
+        _expect(lead.size(set()) == 0, "reused a page without calling popleft_n")
+        lead.extend(1, set())
+    finally:
+        pool.free_blocks(taken)
+        remove_hooks()
+    head = itertools.islice(queue.iter_blocks_after(None), len(taken))
+    _expect(_ids(head) == lead.first(len(taken), set()), "put a page first without calling prepend_n")
+    reuse_first(pool, [taken[-1].block_id])
+    _expect(next(queue.iter_blocks_after(None)) is taken[-1], "does not let a page move to the head of its free queue")
+
+
+def _check_freed_checkpoints(manager: Any, request: Request) -> None:
+    """Check that a window or state that a running request leaves behind waits in the queue like other cached pages.
+
+    If vLLM reused it first, the request itself would overwrite it, and a running request cannot wait for a save.
+    """
+    pool = manager.block_pool
+    allocated = manager.allocate_slots(request, max(1, request.num_tokens - 1), has_scheduled_reqs=False)
+    _expect(allocated is not None, "has no pages for a prompt of one block")
+    own = [block for blocks in manager.get_blocks(request.request_id).blocks for block in blocks if not block.is_null]
+    cached = [block for block in own if block.block_hash is not None]
+    for group in manager.coordinator.single_type_managers:
+        group.remove_skipped_blocks(request.request_id, 2 * manager.max_model_len)
+    cached_pages = _ids(cached)
+    for block in cached:
+        if not block.ref_cnt:
+            following = itertools.islice(pool.free_block_queue.iter_blocks_after(block), len(cached))
+            is_last = block.block_hash is not None and _ids(following) <= cached_pages
+            _expect(is_last, "reuses a cached window or recurrent state before older pages")
+    manager.free(request)
+    pool.evict_blocks(cached_pages)
+    reuse_first(pool, sorted(cached_pages))
+
+
+@contextlib.contextmanager
+def _trial_request(manager: Any) -> Iterator[Request]:
+    """Yield a request of one block that no worker sees. Its hashes are random, so no real request hits its pages."""
+    pool = manager.block_pool
+    request = _request(min(manager.coordinator.scheduler_block_size + 1, manager.max_model_len))
+    request.block_hashes = [os.urandom(32) for _ in range(request.num_tokens // pool.hash_block_size)]
+    try:
+        yield request
+    finally:
+        manager.free(request)
+        manager.take_new_block_ids()  # or the first step would zero these pages, possibly after a load into them
+        pool.take_events()  # subscribers must not learn of these blocks
 
 
 def _request(tokens: int, **sampling: Any) -> Request:
@@ -143,19 +193,15 @@ def _expect(holds: object, otherwise: str) -> None:
 
 def _check_block_pool(manager: Any) -> None:
     """Take a request's pages through their whole life in the engine's own pool, and compare what the hooks report with
-    what happened. No worker sees the request, and its hashes are random, so no real request can hit its pages.
+    what happened.
     """
-    pool, recorder = manager.block_pool, _Recorder()
-    request = _request(min(manager.coordinator.scheduler_block_size + 1, manager.max_model_len))
-    request.block_hashes = [os.urandom(32) for _ in range(request.num_tokens // pool.hash_block_size)]
-    remove_hooks = hook_block_pool(pool, recorder)
-    try:
-        _check_page_life(manager, request, recorder)
-    finally:
-        remove_hooks()
-        manager.free(request)
-        manager.take_new_block_ids()  # or the first step would zero these pages, possibly after a load into them
-        pool.take_events()  # subscribers must not learn of these blocks
+    recorder = _Recorder()
+    with _trial_request(manager) as request:
+        remove_hooks = hook_block_pool(manager.block_pool, recorder)
+        try:
+            _check_page_life(manager, request, recorder)
+        finally:
+            remove_hooks()
 
 
 def _check_page_life(manager: Any, request: Request, recorder: _Recorder) -> None:

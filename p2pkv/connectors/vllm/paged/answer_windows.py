@@ -1,0 +1,100 @@
+"""Caches the sliding windows at the end of an answer, so that a prompt that includes the answer can hit it.
+
+vLLM does that for recurrent state, but retains windows only at a prompt's end. Runs on the scheduler thread.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
+
+from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
+from vllm.v1.request import RequestStatus
+
+ANSWERED: Final = (RequestStatus.FINISHED_STOPPED, RequestStatus.FINISHED_LENGTH_CAPPED)
+"""The ends after which all computed KV is valid. An aborted or failed request may hold pages that were never loaded."""
+HELD_ALIGNMENTS_MAX: Final = 2
+"""How far an answer's checkpoint may lie behind its end, in multiples of the distance between checkpoints."""
+
+
+class AnswerWindows:
+    """Leaves a checkpoint at the last position of each answer where all KV cache groups have a block boundary.
+
+    Args:
+        coordinator: vLLM's ``KVCacheCoordinator``.
+        groups: the numbers of the shared groups that have a sliding window.
+        requests: vLLM's unfinished requests, by ID.
+        step_tokens: the most tokens that vLLM computes in one step.
+    """
+
+    def __init__(
+        self, coordinator: Any, groups: Collection[int], requests: Mapping[str, Any], step_tokens: int
+    ) -> None:
+        self._requests = requests
+        self._alignment_tokens: int = coordinator.scheduler_block_size
+        self._managers = [coordinator.single_type_managers[number] for number in sorted(groups)]
+        # vLLM reserves a window and a full step for each request. An answer leaves most of that step unused.
+        has_room = (HELD_ALIGNMENTS_MAX + 1) * self._alignment_tokens <= step_tokens
+        for manager in self._managers:
+            if has_room and type(manager) is SlidingWindowManager:
+                manager.remove_skipped_blocks = functools.partial(self._remove, manager, manager.remove_skipped_blocks)
+
+    def on_finished(self, request: Any) -> None:
+        """Cache a finished request's windows, before vLLM frees its pages."""
+        if not self._managers or request.status not in ANSWERED:
+            return
+        end = min(self._cached_end(manager, request.request_id) for manager in self._managers)
+        if end < request.num_prompt_tokens:
+            return
+        windows = [self._window(manager, request, end) for manager in self._managers]
+        if not all(windows):
+            return
+        for manager, window in zip(self._managers, windows, strict=True):
+            self._cache(manager, request, window)
+
+    def _cached_end(self, manager: Any, request_id: str) -> int:
+        """Return the last aligned position up to which vLLM would have cached a group's blocks if it retained all."""
+        tokens: int = manager.num_cached_block.get(request_id, 0) * manager.block_size
+        return tokens - tokens % self._alignment_tokens
+
+    def _remove(self, manager: Any, original: Callable[..., None], request_id: str, tokens: int, *more: Any) -> None:
+        """Free the pages that a window has left, except for those of an answer's latest checkpoint."""
+        request = self._requests.get(request_id)
+        end = self._cached_end(manager, request_id)
+        is_decoding = request is not None and request.num_tokens - tokens <= self._alignment_tokens
+        is_recent = tokens - end <= HELD_ALIGNMENTS_MAX * self._alignment_tokens
+        original(request_id, min(tokens, end) if is_decoding and is_recent else tokens, *more)
+        is_narrow = manager.get_num_skipped_tokens(end + HELD_ALIGNMENTS_MAX * self._alignment_tokens) > end
+        if not is_narrow:
+            return
+        # The window can leave its checkpoint behind. vLLM frees backward, and stops at the first page that is gone.
+        block_tokens = manager.block_size
+        first_needed = manager.get_num_skipped_tokens(tokens) // block_tokens
+        manager._remove_blocks_in_range(request_id, end // block_tokens, first_needed)
+        first_held = min(first_needed, manager.get_num_skipped_tokens(end) // block_tokens)
+        for distance in range(1, HELD_ALIGNMENTS_MAX + 1):
+            earlier_end = end - distance * self._alignment_tokens
+            manager._remove_blocks_in_range(request_id, 0, min(first_held, earlier_end // block_tokens))
+
+    def _window(self, manager: Any, request: Any, end: int) -> range:
+        """Return the blocks that a group needs at a position, or an empty range if the request has freed any."""
+        window = range(manager.get_num_skipped_tokens(end) // manager.block_size, end // manager.block_size)
+        blocks = manager.req_to_blocks[request.request_id][window.start : window.stop]
+        return range(0) if any(block.is_null for block in blocks) else window
+
+    def _cache(self, manager: Any, request: Any, window: range) -> None:
+        blocks = manager.req_to_blocks[request.request_id]
+        for is_new, run in itertools.groupby(window, lambda index: blocks[index].block_hash is None):
+            if not is_new:
+                continue
+            indices = list(run)
+            manager.block_pool.cache_full_blocks(
+                request=request,
+                blocks=blocks,
+                num_cached_blocks=indices[0],
+                num_full_blocks=indices[-1] + 1,
+                block_size=manager.block_size,
+                kv_cache_group_id=manager.kv_cache_group_id,
+            )
