@@ -13,8 +13,9 @@ from typing import Final
 
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex, is_inferable
-from p2pkv.query.kv_groups import PromptKeys, leading, needed, needed_range, usable_tokens
+from p2pkv.query.kv_groups import PromptKeys, UnitView, leading, needed, needed_range, usable_tokens
 from p2pkv.query.shards import served_shards, shard_positions
+from p2pkv.query.units import unit_presence, unit_tiers
 from p2pkv.types import Layout, Tier
 
 ByTier = tuple[int, int, int, int]
@@ -44,7 +45,7 @@ class Coverage:
         self._index, self._groups, self._keys = index, prompt.groups, prompt.keys
         self._block_tokens = prompt.lead[0].block_tokens
         self._infers = [bool(index.sampled_nodes) and is_inferable(each) for each in prompt.groups]
-        self._present = [index.presence(keys, infer=self._infers[at]) for at, keys in enumerate(prompt.keys)]
+        self._present = [self._presence(at) for at in range(len(prompt.keys))]
         self.shards = shard_positions(prompt.groups)
         # Layouts of one shape need the same blocks, so their bitmaps are intersected and searched once.
         shapes = {(each.block_tokens, each.window_tokens): each for each in prompt.groups}
@@ -112,6 +113,12 @@ class Coverage:
         """Return the nodes that have any block of the prompt."""
         return set().union(*self._present)
 
+    def _presence(self, at: int) -> dict[int, int]:
+        layout = self._groups[at]
+        if isinstance(layout, UnitView) and not layout.window_tokens:
+            return unit_presence(self._index, layout, self._keys[at], infer=self._infers[at])
+        return self._index.presence(self._keys[at], infer=self._infers[at])
+
     def _local_tokens(self, places: Iterable[tuple[int, int]]) -> int:
         held = self._by_shape.copy()
         for at, slot in places:
@@ -128,6 +135,10 @@ class Coverage:
         return present
 
     def _tiers(self, at: int, slot: int, blocks: range) -> bytes:
+        layout = self._groups[at]
+        if isinstance(layout, UnitView) and not layout.window_tokens:
+            tiers = unit_tiers(self._index, slot, layout, self._keys[at], blocks.stop, infer=self._infers[at])
+            return tiers[blocks.start :]
         if self._infers[at]:  # the key that implies the last blocks comes after them
             return self._index.tiers(slot, self._keys[at][blocks.start * KEY_BYTES :], infer=True)[: len(blocks)]
         return self._index.tiers(slot, self._keys[at][blocks.start * KEY_BYTES : blocks.stop * KEY_BYTES])

@@ -50,6 +50,37 @@ class LayoutView(Layout, frozen=True, kw_only=True):
         return namespace_of(self.stored)
 
 
+class UnitView(LayoutView, frozen=True, kw_only=True):
+    """A view of a layout whose blocks are the units at which a hit may end (:mod:`p2pkv.query.units`)."""
+
+    @staticmethod
+    @functools.lru_cache(maxsize=1_024)
+    def in_units(stored: Layout) -> UnitView:
+        """Return the view of the layout ``stored``. A recurrent state keeps its size."""
+        block_units = 1 if stored.window_tokens else stored.block_tokens // stored.hash_block_tokens
+        sizes = {"block_tokens": stored.hash_block_tokens, "block_bytes": stored.block_bytes // block_units}
+        return UnitView(stored=stored, **stored.asdict() | sizes)
+
+    @property
+    def block_units(self) -> int:
+        """The number of units in a stored block."""
+        return self.stored.block_tokens // self.block_tokens
+
+
+def hits_inside_blocks(groups: Groups) -> bool:
+    """Return whether the engines of a cache can have hits that end inside a block."""
+    unit_tokens = groups[0].hash_block_tokens
+    if groups[0].engine != PAGED_ENGINE or not unit_tokens or all(each.window_tokens != 1 for each in groups):
+        return False
+    has_larger_blocks = any(each.block_tokens > unit_tokens for each in groups)
+    return has_larger_blocks and all(each.window_tokens <= 1 or each.block_tokens == unit_tokens for each in groups)
+
+
+def every(keys: bytes, step: int) -> bytes:
+    """Return the last of each ``step`` concatenated index keys."""
+    return keys if step == 1 else memoryview(keys).cast("Q")[step - 1 :: step].tobytes()
+
+
 def stored_layout(layout: Layout) -> Layout:
     """Return the underlying layout of a :class:`LayoutView`. Any other layout is returned unchanged."""
     return layout.stored if isinstance(layout, LayoutView) else layout
@@ -70,12 +101,20 @@ class PromptKeys(NamedTuple):
     tokens: int | None = None
     """The length of the prompt, or None if only its block hashes are known."""
     hashes: Callable[[], Iterable[tuple[Layout, list[bytes]]]] | None = None
-    """A callback that returns the blocks of :meth:`stored` by their full hashes, which lookups do not need."""
+    """A callback that returns the whole blocks of :meth:`stored` by their full hashes, which lookups do not need."""
+    unit_keys: tuple[bytes, ...] = ()
+    """Like ``keys``, but for every hashed unit of the prompt. Empty unless hits may end inside a block."""
+
+    def in_units(self) -> PromptKeys:
+        """Return the keys for lookups that count as the engine does: in units if it can, and otherwise in blocks."""
+        if not self.unit_keys:
+            return self
+        return PromptKeys(tuple(map(UnitView.in_units, self.groups)), self.unit_keys, tokens=self.tokens)
 
     @property
     def is_plain(self) -> bool:
         """Whether the cache has one shard and one group, with full attention. Any leading blocks are then usable."""
-        return len(self.groups) == 1 and not self.groups[0].window_tokens
+        return len(self.groups) == 1 and not self.groups[0].window_tokens and not isinstance(self.groups[0], UnitView)
 
     @property
     def limit_tokens(self) -> int:
@@ -103,7 +142,10 @@ class PromptKeys(NamedTuple):
         """Return the keys of the first ``tokens`` tokens. They serve only for lookups, and hold no block hashes."""
         sizes = [max(0, tokens) // each.block_tokens * KEY_BYTES for each in self.groups]
         keys = tuple(packed[:size] for packed, size in zip(self.keys, sizes, strict=True))
-        return PromptKeys(tuple(self.groups), keys, tokens=tokens)
+        unit_keys = tuple(
+            packed[: max(0, tokens) // self.groups[0].hash_block_tokens * KEY_BYTES] for packed in self.unit_keys
+        )
+        return PromptKeys(tuple(self.groups), keys, tokens=tokens, unit_keys=unit_keys)
 
     def full_attention(self) -> PromptKeys:
         """Return the keys of the groups with full attention, for lookups. Keep all groups if a shard has none."""
@@ -111,13 +153,14 @@ class PromptKeys(NamedTuple):
         groups = tuple(self.groups[at] for at in kept)
         if {each.rank for each in groups} != {each.rank for each in self.groups}:
             return self
-        return PromptKeys(groups, tuple(self.keys[at] for at in kept), tokens=self.tokens)
+        unit_keys = tuple(self.unit_keys[at] for at in kept) if self.unit_keys else ()
+        return PromptKeys(groups, tuple(self.keys[at] for at in kept), tokens=self.tokens, unit_keys=unit_keys)
 
     def stored(self) -> Iterable[tuple[Layout, bytes]]:
         """Return the layouts and index keys of all blocks that the engine stores for the prompt, including blocks that
         prefix matching ignores.
         """
-        return self.all_stored() if self.all_stored else zip(self.groups, self.keys, strict=True)
+        return self.all_stored() if self.all_stored else zip(self.groups, self.unit_keys or self.keys, strict=True)
 
 
 def by_layout(prompts: Sequence[PromptKeys]) -> dict[int | None, Sequence[PromptKeys]]:

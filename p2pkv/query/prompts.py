@@ -31,7 +31,7 @@ from p2pkv.query.engine_prompts import (
 )
 from p2pkv.query.kv_groups import Groups as Groups
 from p2pkv.query.kv_groups import PromptKeys as PromptKeys
-from p2pkv.query.kv_groups import common_fields, is_one_engine, leading, namespace_of
+from p2pkv.query.kv_groups import common_fields, every, hits_inside_blocks, is_one_engine, leading, namespace_of
 from p2pkv.query.shards import in_order, join_shards
 from p2pkv.query.types import PromptQuery
 from p2pkv.types import DEFAULT_TENANT, VLLM_ALGORITHMS, Layout
@@ -289,7 +289,8 @@ def resolve_tokens(
                 keys = tuple(
                     packed_index_keys(namespace_of(each), chain) for each, chain in zip(groups, chains, strict=True)
                 )
-                prompts.append(PromptKeys(groups, keys, hashes=functools.partial(_unpacked, groups, chains)))
+                unpack = functools.partial(_unpacked, groups, chains)
+                prompts.append(PromptKeys(groups, keys, hashes=unpack, unit_keys=_unit_keys(groups, chains[0])))
         except InvalidArgument as error:
             hint = hint or error.hint
             note = f"{_describe_cache(groups[0])} is skipped: {error.problem}"
@@ -298,6 +299,12 @@ def resolve_tokens(
     if notes and not prompts:
         raise InvalidArgument("cannot look up this prompt in any cache: " + "; ".join(notes), hint=hint)
     return ResolvedQuery([prompt._replace(tokens=len(tokens) // TOKEN_BYTES) for prompt in prompts], notes)
+
+
+def _unit_keys(groups: Groups, hashes: PackedHashes) -> tuple[bytes, ...]:
+    if not hits_inside_blocks(groups):
+        return ()
+    return tuple(packed_index_keys(namespace_of(each), hashes.every(1)) for each in groups)
 
 
 def _unpacked(groups: Groups, chains: Sequence[PackedHashes]) -> Iterable[tuple[Layout, list[bytes]]]:
@@ -378,7 +385,7 @@ def resolve_hashes(
     prompts, notes = list[PromptKeys](), list[str]()
 
     def in_pools(pools: Groups, step: int) -> list[tuple[Layout, bytes]]:
-        return [(pool, _every(salted(parsed, namespace_of(pool)), step)) for pool in pools]
+        return [(pool, every(salted(parsed, namespace_of(pool)), step)) for pool in pools]
 
     def as_given(layouts: Groups, steps: Sequence[int]) -> list[tuple[Layout, list[bytes]]]:
         given = [each.to_bytes(8, "little") if isinstance(each, int) else bytes.fromhex(each) for each in hashes]
@@ -398,10 +405,12 @@ def resolve_hashes(
         if are_integers and lead.hash_algo not in VLLM_ALGORITHMS:
             notes.append(f"in {_describe_cache(lead)}, integer hashes match only 8-byte keys: use hexadecimal")
         steps = [layout.block_tokens // unit for layout in groups]
-        keys = tuple(_every(each, step) for each, step in zip(all_keys, steps, strict=True))
+        keys = tuple(every(each, step) for each, step in zip(all_keys, steps, strict=True))
         all_stored = functools.partial(in_pools, cache, steps[at]) if is_sglang(lead) else None
         stored = (cache, [steps[at]] * len(cache)) if is_sglang(lead) else (groups, steps)
-        prompts.append(PromptKeys(groups, keys, all_stored, hashes=functools.partial(as_given, *stored)))
+        unit_keys = tuple(all_keys) if unit == lead.hash_block_tokens and hits_inside_blocks(groups) else ()
+        unpack = functools.partial(as_given, *stored)
+        prompts.append(PromptKeys(groups, keys, all_stored, hashes=unpack, unit_keys=unit_keys))
     if notes and not prompts:
         raise InvalidArgument("; ".join(notes), hint="Omit block_size, or query with hashes of smaller blocks.")
     return ResolvedQuery(prompts, notes)
@@ -421,7 +430,3 @@ def _hashed_tokens(layout: Layout, keys: bytes, index: PrefixIndex) -> int:
     known = index.contains_any(keys)
     chunks = known.count(1) > known[per_chunk - 1 :: per_chunk].count(1)
     return layout.block_tokens if chunks else layout.hash_block_tokens
-
-
-def _every(keys: bytes, step: int) -> bytes:
-    return keys if step == 1 else memoryview(keys).cast("Q")[step - 1 :: step].tobytes()

@@ -44,7 +44,8 @@ def _block_hashes(prompt: PromptKeys) -> list[_Part]:
     """Return the hashes under which an engine stores a prompt's blocks, for each of its layouts."""
     assert prompt.hashes is not None
     chains = [(stored_layout(layout), hashes) for layout, hashes in prompt.hashes()]
-    for (layout, hashes), (_, keys) in zip(chains, prompt.stored(), strict=True):
+    whole_blocks = prompt._replace(unit_keys=()).stored()
+    for (layout, hashes), (_, keys) in zip(chains, whole_blocks, strict=True):
         if index_keys(namespace_of(layout), hashes) != keys:
             raise InvalidArgument(
                 "cannot retain by truncated block hashes, such as the integers in vLLM's KV events",

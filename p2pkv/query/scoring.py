@@ -136,7 +136,7 @@ def query_prompts(cell: IndexedCell, prompts: Sequence[PromptKeys], *, only: str
     that instance.
     """
     answer: Conductor = {}
-    for prompt in prompts:
+    for prompt in map(PromptKeys.in_units, prompts):
         lead, _ = prompt.lead
         block_tokens = lead.block_tokens
         instances = answer.setdefault(lead.tenant or DEFAULT_TENANT, {})
@@ -174,7 +174,7 @@ def score(
     nodes += [_Node(str(peer.node), peer.age_ms, peer.card.layouts) for peer in cell.network.peers() if peer.alive]
     best: dict[str, ScoredNode] = {}
     longest, several = 0, _several(prompts)
-    for prompt in prompts:
+    for prompt in map(PromptKeys.in_units, prompts):
         lead, keys = prompt.lead
         total = _tokens(lead, keys) if tokens is None else tokens
         longest = max(longest, total)

@@ -253,4 +253,4 @@ class Continuation:
 
 def _is_intact(match: PrefixMatch) -> bool:
     """Return whether the cell still has the known part. Otherwise the later turns are of no use."""
-    return match.reach >= max(1, len(match.keys) * (1 - UNLISTED_SHARE) - 1)
+    return match.reach >= max(1, len(match.keys) * (1 - UNLISTED_SHARE) - match.page_blocks)

@@ -23,7 +23,7 @@ from p2pkv.monitor.cluster_stats import ClusterStats
 from p2pkv.monitor.examiner import FEATURE, Examiner
 from p2pkv.monitor.findings import as_findings
 from p2pkv.query.coverage import NO_SLOT, Coverage, Held
-from p2pkv.query.kv_groups import PAGED_ENGINE
+from p2pkv.query.kv_groups import PAGED_ENGINE, UnitView
 from p2pkv.query.prompts import KnownLayouts, PromptKeys, hashing_of, resolve_tokens, select
 from p2pkv.query.scoring import ROWS, IndexedCell, holdings, in_hbm
 from p2pkv.query.types import PromptQuery
@@ -187,7 +187,8 @@ class Observer:
         """
         best = NO_MATCH
         for prompt in prompts:
-            found = self._match(prompt.full_attention() if continued else prompt)
+            needed = prompt.full_attention() if continued else prompt
+            found = self._match(needed.in_units())
             if found.reach * found.block_tokens >= best.reach * best.block_tokens:
                 best = found._replace(windows=_windows(prompt))
         return best
@@ -204,8 +205,10 @@ class Observer:
             node: held for node, slot in slots.items() if slot in first and (held := coverage.held([(0, slot)]))[0]
         }
         match = self._describe(prompt, coverage.tokens // lead.block_tokens, nodes)
-        if states := [each.block_tokens for each in prompt.groups if each.window_tokens == 1]:
-            step = math.lcm(lead.block_tokens, *states)
+        if isinstance(lead, UnitView):
+            match = match._replace(page_blocks=lead.block_units)
+        if states := [_page_tokens(each) for each in prompt.groups if each.window_tokens == 1]:
+            step = math.lcm(_page_tokens(lead), *states)
             match = match._replace(checkpoint=prompt.limit_tokens // step * step // lead.block_tokens)
         if lead.engine != PAGED_ENGINE or lead.world == 1:
             return match
@@ -240,6 +243,10 @@ class Observer:
                 if (node := at(slot)) is not None
             }
         return {node: (depth, by_tier) for node, depth, by_tier in holdings(cast(IndexedCell, self), prompt)}
+
+
+def _page_tokens(layout: Layout) -> int:
+    return layout.stored.block_tokens if isinstance(layout, UnitView) else layout.block_tokens
 
 
 def _windows(prompt: PromptKeys) -> list[tuple[int, float]]:

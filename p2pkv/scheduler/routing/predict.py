@@ -77,6 +77,8 @@ class PrefixMatch(NamedTuple):
     """
     by_layout: Mapping[int | None, PrefixMatch] = MappingProxyType({})
     """The match for each value of ``Endpoint.layout``, if the engines have several. This one is then the longest."""
+    page_blocks: int = 1
+    """The blocks in one of the engine's pages. If its hits may end inside a page, a block here is one hashed unit."""
 
     def of(self, endpoint: Endpoint) -> PrefixMatch:
         """Return the match among the blocks that have an engine's layout."""

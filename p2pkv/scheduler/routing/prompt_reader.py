@@ -301,7 +301,7 @@ class PromptReader:
                 self._rewrites_until[_model_of(keys)] = now + REWRITES_S
             if (fallback := earlier.value.fallback) is not None and fallback.cause is Cause.TOKENS_DIFFER:
                 known.fallback = fallback
-        self._known.add(outline, known, sum(len(packed) for each in keys for packed in each.keys))
+        self._known.add(outline, known, sum(len(packed) for each in keys for packed in each.keys + each.unit_keys))
         return known
 
 
