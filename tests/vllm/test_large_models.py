@@ -120,7 +120,10 @@ def test_second_engine_loads_the_prefix_and_its_agents_count_it_once(fleet, host
 @NEWEST
 def test_state_is_retained_on_a_block_boundary_if_vllm_would_retain_it_inside_a_block(fleet):
     a, b = fleet.pair((0, 0), kinds=HYBRID, dcp=2)  # attention blocks have 32 tokens, and state blocks 16
-    assert b.computes(fleet.computed_by(a, 180)) == 20
+    prompt = prompt_of(180)
+    assert a.computes(prompt) == 180
+    fleet.wait_seen(edited := prompt[:170] + prompt_of(10), 160)
+    assert b.computes(edited) == 20
 
 
 @NEWEST
@@ -129,7 +132,7 @@ def test_branching_prompt_retains_both_its_branch_point_and_its_end(fleet):
     branching = fleet.computed_by(a)[:70] + prompt_of(110)
     assert b.computes(branching) == 180
     fleet.wait_seen(branching[:70], 64)
-    fleet.wait_seen(branching, 160)
+    fleet.wait_seen(branching[:170], 160)
 
 
 def test_vllm_that_may_mislabel_states_is_refused(monkeypatch):

@@ -21,7 +21,7 @@ def main() -> int:
     """Run the seeds that the command line selects, and print their statistics."""
     import tests.vllm.conftest  # noqa: F401 (configures vLLM)
     from tests.vllm.schedules.cell import Cell
-    from tests.vllm.schedules.generate import has_shortage
+    from tests.vllm.schedules.generate import has_partial_hits, has_shortage
     from tests.vllm.schedules.search import SHRINK_S, SeedFailed, check_seed
 
     parser = argparse.ArgumentParser(prog="python -m tests.vllm.schedules", description=__doc__)
@@ -31,6 +31,7 @@ def main() -> int:
     parser.add_argument("--shrink-seconds", type=float, default=SHRINK_S, help="the time to shrink each failure")
     parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
     parser.add_argument("--late-saves", action="store_true", help="skip the seeds in which memory is always ample")
+    parser.add_argument("--partial-hits", action="store_true", help="skip the seeds whose hits are whole blocks")
     options = parser.parse_args()
 
     counts, started = Counter[str](), time.monotonic()
@@ -39,6 +40,8 @@ def main() -> int:
     )
     if options.late_saves:
         new = filter(has_shortage, new)
+    if options.partial_hits:
+        new = filter(has_partial_hits, new)
     print(f"first seed: {options.seed[0] if options.seed else options.first}", flush=True)
     with Cell() as cell:
         for seed in options.seed or new:

@@ -41,6 +41,8 @@ MODELS: Final = (
     ("state", "full"),
 )  # fmt: skip
 ADAPTERS: Final = 2
+COPIED_PAGES: Final = 3
+"""The further pages that a request takes for copies of partial blocks, and for a checkpoint inside a step."""
 
 
 def generate(seed: int) -> Scenario:
@@ -63,7 +65,7 @@ def generate(seed: int) -> Scenario:
         settings = replace(settings, kinds=tuple("uneven" if kind == "window" else kind for kind in settings.kinds))
     if settings.chunk_blocks > 1:
         settings = replace(settings, chunk_blocks=rng.choice((2, 3)), pool_chunks=rng.choice((8, settings.pool_chunks)))
-    can_save_late = settings.connector == "paged" and settings.save and set(settings.kinds) <= {"full", "fine"}
+    can_save_late = settings.connector == "paged" and settings.save
     if can_save_late and rng.random() < 0.7:
         operations = list(_with_shortages(rng, len(settings.nodes), operations))
     if rng.random() < 0.4:
@@ -71,7 +73,36 @@ def generate(seed: int) -> Scenario:
     if settings.connector == "paged" and settings.kinds == ("full",) and rng.random() < 0.5:
         settings = replace(settings, hosts=2)
         operations = list(_on_two_hosts(rng, operations))
+    if settings.connector == "paged" and settings.kinds == ("state", "full") and rng.random() < 0.6:
+        return _with_partial_hits(rng, settings, operations)
     return Scenario(settings, operations)
+
+
+def _with_partial_hits(rng: random.Random, settings: Settings, operations: list[Operation]) -> Scenario:
+    """Let hits end inside a block, and let other replicas continue many prompts by a few tokens."""
+    has_window = rng.random() < 0.2  # whose blocks must be one unit
+    settings = replace(
+        settings,
+        kinds=settings.kinds + ("fine",) * has_window,
+        pages=settings.pages + COPIED_PAGES + _pages_of_one_request(("fine",)) * has_window,
+        match_unit=4 if has_window else rng.choice((1, 2, 4, 8)),
+        kernel_checkpoints=rng.random() < 0.4,
+        hosts=rng.choice((1, 1, 2)),
+    )
+    extended: list[Operation] = []
+    for operation in operations:
+        extended.append(operation)
+        while isinstance(operation, Ask) and operation.text < TEXTS and rng.random() < 0.5:
+            wait = Finish(operation.replica) if rng.random() < 0.5 else Step(operation.replica, rng.randint(2, 8))
+            tokens = min(TEXT_TOKENS, operation.tokens + rng.choice((0, rng.randint(1, 8), rng.randint(1, 40))))
+            operation = replace(operation, replica=rng.randrange(len(settings.nodes)), tokens=tokens)
+            extended += (wait, operation)
+    return Scenario(settings, extended)
+
+
+def has_partial_hits(seed: int) -> bool:
+    """Return whether a seed's hits may end inside a block."""
+    return bool(generate(seed).settings.match_unit)
 
 
 def _on_two_hosts(rng: random.Random, operations: list[Operation]) -> Iterator[Operation]:

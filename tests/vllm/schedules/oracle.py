@@ -69,6 +69,12 @@ class Oracle:
         """Record that a load into these pages begins."""
         self._loaded_under |= dict.fromkeys(pages, weights)
 
+    def on_copied(self, source: int, destination: int) -> None:
+        """Record that vLLM has copied a page, which may have been loaded under earlier weights."""
+        self._loaded_under.pop(destination, None)
+        if source in self._loaded_under:
+            self._loaded_under[destination] = self._loaded_under[source]
+
     def on_private_load(self, pages: Iterable[int]) -> None:
         """Record that a load only returns what this replica has saved, which it may have loaded under other weights."""
         for page in pages:

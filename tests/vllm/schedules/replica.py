@@ -15,6 +15,7 @@ from unittest.mock import patch
 from vllm import SamplingParams
 from vllm.config import KVTransferConfig, SpeculativeConfig
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 from vllm.v1.engine import core as engine_core
 from vllm.v1.request import Request, RequestStatus
 
@@ -64,6 +65,7 @@ def _config(model: Path, settings: Settings, socket: str, tenant: str, rank: int
     config.kv_transfer_config = _transfer_config(settings, socket, tenant)
     config.cache_config, config.scheduler_config = copy.copy(config.cache_config), copy.copy(config.scheduler_config)
     config.cache_config.prefix_cache_retention_interval = settings.retention
+    config.cache_config.prefix_match_unit = settings.match_unit or None
     config.parallel_config = copy.copy(config.parallel_config)
     config.parallel_config.world_size = config.parallel_config.tensor_parallel_size = settings.hosts
     config.parallel_config.rank = rank
@@ -81,6 +83,14 @@ def _config(model: Path, settings: Settings, socket: str, tenant: str, rank: int
             target_parallel_config=config.parallel_config,
         )
     return config
+
+
+def _make_cache(config: Any, settings: Settings) -> Any:
+    if not settings.kernel_checkpoints:
+        return make_cache(config, settings.kinds, settings.pages)
+    checkpoints = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1}
+    with patch.object(MambaManager, "layer_config", functools.partial(MambaManager.layer_config, **checkpoints)):
+        return make_cache(config, settings.kinds, settings.pages)
 
 
 class _Core(engine_core.EngineCore):
@@ -114,7 +124,7 @@ class Replica:
         self._allocated: set[int] = set()  # since the last step
         self.queries: dict[str, Query] = {}
         config = _config(model, settings, sockets[0], tenant, 0)
-        cache = make_cache(config, settings.kinds, settings.pages)
+        cache = _make_cache(config, settings)
         if "state" in settings.kinds and not cache.needs_kv_cache_zeroing:  # from 0.36 on, vLLM's planner sets it
             cache.needs_kv_cache_zeroing = True
         self.worker = Worker(number, settings, config, cache, self._oracle, self.queries)
@@ -236,10 +246,13 @@ class Replica:
             tables = self.scheduler.kv_cache_manager.get_block_ids(name)
             for table, size in zip(tables, self.worker.pages.block_tokens, strict=True):
                 loading.update(table[: -(-tokens // size)])
+        loading.difference_update(destination for _, destination in planned.kv_cache_block_copies or ())
         allocated, self._allocated = self._allocated, set()
         self._counts.update(
             {
                 "steps": 1,
+                "computed tokens": planned.total_num_scheduled_tokens,
+                "states from inside a step": sum(len(chunk.checkpoints) for chunk in chunks),
                 "steps behind another in flight": bool(self.core.batch_queue),
                 "preemptions": len(planned.preempted_req_ids or ()),
                 "drafts": sum(chunk.drafts for chunk in chunks),
@@ -254,8 +267,11 @@ class Replica:
         changes = {new.req_id: (True, new.block_ids, new.num_computed_tokens) for new in planned.scheduled_new_reqs}
         for name, pages, start in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
             changes[name] = name in resumed, pages or (), start
+        checkpoints_by_group = getattr(planned, "mamba_prefill_checkpoints", None) or {}
         for name, count in planned.num_scheduled_tokens.items():
             request, (admitted, pages, start) = self.scheduler.requests[name], changes[name]
             drafts = len(planned.scheduled_spec_decode_tokens.get(name, ()))
             tokens = list(request.all_token_ids)
-            yield Chunk(self.queries[name], request.lora_request, admitted, pages, tokens, start, count, drafts)
+            checkpoints = {group: each[name] for group, each in checkpoints_by_group.items() if name in each}
+            query, adapter = self.queries[name], request.lora_request
+            yield Chunk(query, adapter, admitted, pages, tokens, start, count, drafts, checkpoints)

@@ -40,6 +40,8 @@ with asynchronous scheduling, or if the later images that it still holds leave t
 """
 ROLLS_BACK_ENCODER: Final = Version(vllm.__version__).release >= (0, 35)
 """Whether a priority preemption undoes that step's encoder allocations. Otherwise the worker later crashes."""
+HAS_KERNEL_CHECKPOINTS: Final = Version(vllm.__version__).release >= (0, 36)
+"""Whether vLLM names the pages for the states inside a step in the way that the hash model reads."""
 
 
 def run(cell: Cell, scenario: Scenario) -> Counter[str]:
@@ -54,6 +56,8 @@ def run(cell: Cell, scenario: Scenario) -> Counter[str]:
         scenario = replace(scenario, settings=replace(scenario.settings, priorities=False))
     if "state" in scenario.settings.kinds and HAS_KNOWN_FAULTS:  # such an engine does not share with drafts
         scenario = replace(scenario, settings=replace(scenario.settings, drafts=0))
+    if not HAS_KERNEL_CHECKPOINTS:
+        scenario = replace(scenario, settings=replace(scenario.settings, kernel_checkpoints=False))
     if scenario.settings.connector != "paged":
         scenario = replace(scenario, settings=replace(scenario.settings, hosts=1))
     with contextlib.ExitStack() as stack:

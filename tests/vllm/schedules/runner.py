@@ -26,6 +26,8 @@ class Chunk(NamedTuple):
     start: int
     count: int
     drafts: int
+    checkpoints: dict[int, tuple[int, int]]
+    """By group: the number of the chunk's tokens after which to copy the state, and the page for that copy."""
 
 
 @dataclass
@@ -70,6 +72,10 @@ class Runner:
         for group, values in enumerate(context.values):
             write = self._write_state if self._kinds[group] == "state" else self._write_attention
             write(group, running, start, values[start - end :], truth[group][start:end])
+        for group, (offset, page) in chunk.checkpoints.items():
+            position = start + offset - 1
+            value = context.values[group][position - end]
+            self._pages.write(group, [page], 0, [value], self._oracle.stamp(faulty=value != truth[group][position]))
         return sampled
 
     def write_other_load(self, load: Load, query: Query, weights: int) -> None:

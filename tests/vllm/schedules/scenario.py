@@ -35,6 +35,10 @@ class Settings(_Value):
     """``scheduler_reserve_full_isl``."""
     retention: int | None = None
     """``prefix_cache_retention_interval``."""
+    match_unit: int = 0
+    """``prefix_match_unit``, with which the hits of a model with state may end inside a block."""
+    kernel_checkpoints: bool = False
+    """Whether the model also writes a state from the middle of a step, as Mamba2 and Kimi's linear attention do."""
     asynchronous: bool = False
     lagging: bool = False
     """Whether the worker runs a step only when the scheduler waits for it, as a worker in another process may."""

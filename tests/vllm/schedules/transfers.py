@@ -12,6 +12,7 @@ from typing import Any
 from vllm.v1.kv_offload.base import get_offload_block_hash, get_offload_group_idx
 
 from p2pkv.types import PRIVATE_PREFIX
+from tests.vllm.engine import BLOCK_TOKENS
 from tests.vllm.schedules.late_saves import LateSavesProbe
 from tests.vllm.schedules.oracle import Oracle
 from tests.vllm.schedules.pages import Pages
@@ -58,6 +59,8 @@ class PagedTransfers(Transfers):
         self._counts, self._allowed, self._released = counts, threading.Event(), False
         for worker, own_pages in zip(self._workers, pages, strict=True):
             worker._pages.load = functools.partial(self._paced_load, worker._pages.load, own_pages)
+        requests = scheduler._scheduler.requests
+        requests._queue_load = functools.partial(self._counted_load, requests._queue_load)
         if self._publishers[0]._can_save_late:
             self.late_saves = LateSavesProbe(scheduler._scheduler, mirrors, counts)
 
@@ -84,6 +87,10 @@ class PagedTransfers(Transfers):
                 if publisher._has_unsent() or not publisher._changed._waiters:
                     return False
         return True
+
+    def _counted_load(self, queue_load: Callable[..., None], request: Any, blocks: Any, tokens: int) -> None:
+        self._counts["loads that end inside a block"] += tokens % BLOCK_TOKENS != 0
+        queue_load(request, blocks, tokens)
 
     def _paced_load(
         self,

@@ -115,7 +115,8 @@ class Worker:
             self._hooks.handle_preemptions(planned)
         self._prepare(planned, plan)
         self._hooks.pre_forward(planned)
-        unwritten = plan.allocated.union(planned.new_block_ids_to_zero or ()) - plan.loading
+        copied = {destination for _, destination in planned.kv_cache_block_copies or ()}
+        unwritten = plan.allocated.union(planned.new_block_ids_to_zero or ()) - plan.loading - copied
         self.pages.stamp(unwritten, self._oracle.stamp(faulty=True))
         names = [chunk.query.name for chunk in plan.chunks]
         versions = [Version(weights, self.adapter_content(chunk.query.ask.adapter)) for chunk in plan.chunks]
@@ -146,7 +147,7 @@ class Worker:
         self.pages.zero(planned.new_block_ids_to_zero or ())
         for source, destination in planned.kv_cache_block_copies or ():
             self.pages.copy(source, destination)
-            plan.allocated.discard(destination)
+            self._oracle.on_copied(source, destination)
         if self._settings.adapter_slots and plan.chunks:
             adapters = {chunk.adapter for chunk in plan.chunks if chunk.adapter}
             self.model_runner.lora_manager.set_active_adapters(adapters, None)

@@ -2,8 +2,8 @@
 
 * vLLM assigns a block hash to a page when it *schedules* the step that fills the page. The page is shared only after
   all workers have finished that step.
-* A page of recurrent state is shared some steps later, because a worker commits the state after sampling. A state from
-  the middle of a block is never shared, because vLLM keeps updating it in place.
+* A page of recurrent state is shared some steps later, because a worker commits the state after sampling.
+* A page with a hash from the middle of its block is shared only as :mod:`.partial_hits` allows.
 * A page stops being shared when vLLM removes its hash or reallocates it. Sharing stops before any worker can overwrite
   the page.
 * Pages are never pinned on behalf of peers that read them. A page is pinned only if it is the destination of a
@@ -16,7 +16,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -216,6 +216,26 @@ class PoolWatch:
         if batch.pages:
             self._new.append(batch)
             self._has_new_prompt |= self._pool.blocks[batch.pages[0]].block_hash_num_tokens <= request.num_prompt_tokens
+
+    def on_partial(self, request: Any, block: Any) -> None:
+        """Queue a page with a hash from the middle of its block, to be shared once the planned step has written it."""
+        page = block.block_id
+        if self.stopped or self._keys[page] is not None:
+            return
+        batch = _Batch(get_group_id(block.block_hash), [page])
+        block_tokens = self._groups[batch.group].block_tokens
+        # The request may fill the rest of the page before it is copied.
+        block_end = -(-block.block_hash_num_tokens // block_tokens) * block_tokens
+        if block_end > self._share_tokens(request):
+            return
+        self._keys[page] = block.block_hash
+        self._unwritten[page] = batch
+        self._new.append(batch)
+        self._has_new_prompt = True
+
+    def unwritten_in(self, groups: Container[int]) -> set[int]:
+        """Return the pages of some KV cache groups that have a block hash, but are not yet confirmed as written."""
+        return {page for page, batch in self._unwritten.items() if batch.group in groups}
 
     def on_unhashed(self, blocks: Sequence[Any]) -> None:
         """Stop sharing pages."""

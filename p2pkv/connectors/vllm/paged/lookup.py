@@ -1,7 +1,7 @@
 """Queries the agent for the cached prefixes of waiting requests. Runs on vLLM's scheduler thread.
 
 The scheduler's agent indexes the whole cell, so it answers for all shards of the engine. A prefix is loaded only if
-every KV cache group of every shard has it.
+every KV cache group of every shard has it. If the engine's hits may end inside a block, a second search follows.
 
 The cell changes while a request waits for pages, so its lookup is repeated. vLLM lets later requests overtake one whose
 result is unknown, so the previous result stands in while the new one is pending.
@@ -26,17 +26,21 @@ from p2pkv.client.tracing import sampled_context
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.common.prefill_rate import US_MAX, PrefillPace
 from p2pkv.connectors.vllm.paged.findings import Findings, Span
 from p2pkv.connectors.vllm.paged.limits import Limits
+from p2pkv.connectors.vllm.paged.partial_hits import PartialHits
+from p2pkv.connectors.vllm.paged.partial_search import PartialSearch
 from p2pkv.connectors.vllm.paged.relay import ShardAgents
 from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
 from p2pkv.errors import Busy, P2PKVError
+from p2pkv.fetch.plan import SAVING_MIN
 from p2pkv.types import Layout, Status
 from p2pkv.wire.causes import Cause
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.engine_types import BlockOrigin, PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.token_sources import TokenSource
 
 PREFILL_WEIGHT_MAX: Final = 2
 """On a busy engine, a load may take this many times as long as the prefill that it replaces. More would favor the
@@ -57,6 +61,7 @@ class Lookup:
     layouts: Sequence[Layout]
     search: PrefixSearch
     findings: Findings
+    load_tokens: int
     timeout_s: float  # per response
     arena_only: bool
     repeated: bool  # statistics and the eviction policy see only a request's first lookup
@@ -71,6 +76,35 @@ class Lookup:
     prefill_weight: int = 1  # the number of requests for which the time of its prefill counts
     reported: set[int] = field(default_factory=set)  # the groups whose hit in the engine's own cache the agent knows
     queried: set[int] = field(default_factory=set)  # the groups of which a query has been sent
+    partial: PartialSearch | None = None  # while it is set, all queries are its own
+
+    @property
+    def end(self) -> int:
+        """The length in tokens of the prefix to load, once the lookup is complete."""
+        return max(self.search.end, 0 if self.partial is None else self.partial.end)
+
+    def keys_to_load(self, request: Any, group: int, blocks: Sequence[int], end: int) -> list[bytes]:
+        """Return the hashes of some of a layout's blocks, for a load that ends at ``end``."""
+        layout = self.layouts[group]
+        keys = keys_of(request, layout, range(end // layout.block_tokens))
+        if self.partial is not None and end == self.partial.end and end % layout.block_tokens:
+            keys.append(request.block_hashes[self.partial.last_unit(group)])
+        return [keys[at] for at in blocks]
+
+    def tokens_at_peers(self) -> int:
+        """Return how many tokens of the prefix come from peers rather than from the local arena."""
+        if self.partial is None or not self.partial.end:
+            return self.search.tokens_at_peers(self.search.end)
+        start = max(self.have, self.partial.start)
+        is_at_peer = self.partial.origin == BlockOrigin.PEER
+        return self.search.tokens_at_peers(start) + (self.partial.end - start) * is_at_peer
+
+    def sources(self, end: int) -> Counter[TokenSource]:
+        """Return the tokens of a load that ends at ``end``, by the fastest tier that held them."""
+        if self.partial is None or end != self.partial.end:
+            return self.findings.sources(range(self.have, end))
+        start = max(self.have, self.partial.start)
+        return self.findings.sources(range(self.have, start)) + Counter({self.partial.source: end - start})
 
     @property
     def pending(self) -> bool:
@@ -117,6 +151,7 @@ class Lookups:
             number of leading tokens that are outside the group's attention window.
         agents: the agents of the engine's shards, if it has more than one shard.
         alignment_tokens: the granularity of vLLM's scheduler, which also accounts for groups that are not shared.
+        partial_hits: given if the engine's hits may end inside a block.
     """
 
     def __init__(
@@ -127,7 +162,9 @@ class Lookups:
         unneeded: Sequence[Callable[[int], int]],
         agents: ShardAgents | None = None,
         alignment_tokens: int = 1,
+        partial_hits: PartialHits | None = None,
     ) -> None:
+        self._partial_hits = partial_hits
         self._agents = agents
         self._alignment_tokens = alignment_tokens
         self._pool = pool
@@ -161,7 +198,7 @@ class Lookups:
             self._report_own_hit(request, waiting.lookup)
         if not self._refresh(request, waiting, have, limits, polled=polled):
             return None
-        tokens = waiting.lookup.search.end - have if waiting.lookup.complete else 0
+        tokens = waiting.lookup.end - have if waiting.lookup.complete else 0
         if tokens and self._agents is not None and not all(self._agents.nodes):
             if waiting.stale_report in (None, self._agents.reports):
                 waiting.stale_report = self._agents.reports
@@ -189,10 +226,11 @@ class Lookups:
         if not lookup.complete:
             return [Span(search.limit, Cause.LOOKUP_FAILED)]
         can_load = self._agents is None or all(self._agents.nodes)
+        missed = lookup.findings.explain(search.end, search.limit)
         return [
             Span(lookup.have, Cause.UNCACHEABLE),  # some models recompute the end of their own hit
-            Span(search.end, Cause.UNUSED if can_load else Cause.LOOKUP_FAILED),
-            *lookup.findings.explain(search.end, search.limit),
+            Span(lookup.end, Cause.UNUSED if can_load else Cause.LOOKUP_FAILED),
+            *(missed if lookup.partial is None else lookup.partial.explain(missed)),
         ]
 
     def branch_point(self, name: str) -> int:
@@ -201,12 +239,12 @@ class Lookups:
         """
         if name not in self._waiting:
             return 0
-        search = self.result(name).search
-        return end if (end := search.attention_end()) > search.end else 0
+        lookup = self.result(name)
+        return end if (end := lookup.search.attention_end()) > lookup.end else 0
 
     def tokens_at_peers(self, name: str, tokens: int) -> int:
         """Return how many of the tokens that a request loads come from peers rather than from the local arena."""
-        return min(tokens, self.result(name).search.tokens_at_peers())
+        return min(tokens, self.result(name).tokens_at_peers())
 
     def prefill_s(self, first: int, last: int) -> float:
         """Return the estimated time to compute the tokens between two positions, or infinity if it is not used."""
@@ -241,7 +279,8 @@ class Lookups:
         search = PrefixSearch(groups, self._alignment_tokens, limits.load_tokens)
         timeout_s = min(self._options.lookup_deadline_ms / 1000, self.prefill_s(have, request.num_tokens))
         findings = Findings(layouts, [group.blocks for group in groups])
-        return Lookup(layouts, search, findings, timeout_s, limits.arena_only, repeated, time.monotonic() + REFRESH_S)
+        refresh_at = time.monotonic() + REFRESH_S
+        return Lookup(layouts, search, findings, limits.load_tokens, timeout_s, limits.arena_only, repeated, refresh_at)
 
     def _refresh(self, request: Any, waiting: _Waiting, have: int, limits: Limits, *, polled: bool) -> bool:
         """Repeat a lookup that has become old. Return False if the request must wait for the new result.
@@ -299,7 +338,7 @@ class Lookups:
         while True:
             self._record_responses(lookup)
             if not lookup.unsent and not lookup.in_flight:
-                lookup.have, lookup.unsent = have, lookup.search.advance(have)
+                lookup.unsent = self._advance(request, lookup, have)
                 lookup.until = time.monotonic() + lookup.timeout_s
                 if not lookup.unsent:
                     return True
@@ -312,16 +351,48 @@ class Lookups:
                 lookup.abandoned = "timeout" if time.monotonic() >= lookup.until else ""
                 return False
 
+    def _advance(self, request: Any, lookup: Lookup, have: int) -> dict[int, list[range]]:
+        """Return the next queries of a lookup that has none in flight, by layout."""
+        if have != lookup.have:
+            lookup.have = have
+            lookup.partial = None
+        queries = lookup.search.advance(have)
+        if queries or self._partial_hits is None:
+            return queries
+        search = lookup.search
+        # vLLM would drop a load that does not exceed its own hit.
+        floor = search.end if search.end > have else self._partial_hits.own_hit(request, have)
+        if lookup.partial is None or lookup.partial.floor != floor:
+            unit_tokens = lookup.layouts[0].hash_block_tokens
+            has_attention = not all(group.windowed for group in search.groups)
+            lookup.partial = PartialSearch(
+                search.groups,
+                unit_tokens,
+                hashed_tokens=len(request.block_hashes) * unit_tokens,
+                cached_end=max(
+                    search.end, min(search.attention_end(), search.limit) if has_attention else search.limit
+                ),
+                step_tokens=search.step,
+                floor=floor,
+                limit=min(self._partial_hits.limit(request), have + lookup.load_tokens),
+                weighs_cost=self._options.cost_aware,
+            )
+        return lookup.partial.advance()
+
     def _record_responses(self, lookup: Lookup) -> None:
         while lookup.responses:
             group, runs, response = lookup.responses.popleft()
             lookup.in_flight -= 1
             lookup.until = time.monotonic() + lookup.timeout_s
             sources = response.present if isinstance(response, Matched) else b""
+            loadable = sources.translate(_LOCAL_ONLY if lookup.arena_only else None)
+            if lookup.partial is not None:
+                lookup.partial.record(group, loadable, response.sources if isinstance(response, Matched) else b"")
+                continue
             if not lookup.repeated:
                 self._count_response(lookup, response, sum(map(len, runs)))
             lookup.findings.record(group, runs, response, arena_only=lookup.arena_only)
-            lookup.search.record(group, runs, sources.translate(_LOCAL_ONLY if lookup.arena_only else None))
+            lookup.search.record(group, runs, loadable)
 
     def _count_response(self, lookup: Lookup, response: object, blocks: int) -> None:
         if not isinstance(response, Matched):
@@ -341,19 +412,25 @@ class Lookups:
         if connection.silent_s() > self._options.lookup_deadline_ms / 1000:
             return "timeout"
         for group, runs in list(lookup.unsent.items()):
-            query, shard = self._build_query(request, lookup, group, runs), lookup.layouts[group].rank
+            shard = lookup.layouts[group].rank
+            if lookup.partial is None:
+                query = self._build_query(request, lookup, group, runs)
+            else:
+                query = self._build_partial_query(request, lookup, lookup.partial, group, runs[0])
             try:
                 sent = msgspec.structs.replace(query, before=[], for_peer=True) if shard else query
                 connection.submit(sent, partial(lookup.deliver, group, runs))
             except P2PKVError as error:
                 return "" if isinstance(error, Busy) else "unavailable"
+            del lookup.unsent[group]
+            lookup.in_flight += 1
+            if lookup.partial is not None:
+                continue
             if shard and self._agents is not None and not lookup.repeated:
                 self._agents.lookups.append((shard, msgspec.structs.replace(query, trace=None)))
             lookup.queried.add(group)
             if query.before:
                 lookup.reported.add(group)
-            del lookup.unsent[group]
-            lookup.in_flight += 1
         return ""
 
     def _await_responses(self, connection: Connection, lookup: Lookup) -> bool:
@@ -367,6 +444,32 @@ class Lookups:
             connection.wait_readable(until - now, unless=lambda: not lookup.pending)
             self._wait_left_s -= time.monotonic() - now
         return bool(lookup.responses)
+
+    def _build_partial_query(
+        self, request: Any, lookup: Lookup, search: PartialSearch, group: int, units: range
+    ) -> MatchKeys:
+        """Build a query of hashes from inside blocks. They are no prompt's blocks, so the agent must not count them."""
+        layout = lookup.layouts[group]
+        pace = PrefillRate()
+        if search.is_weighing:
+            block_units = layout.block_tokens // layout.hash_block_tokens
+            pace = self._pace.of(units.start // block_units * block_units, block_units)
+            lookup.prefill_weight = max(lookup.prefill_weight, self._prefill_weight)
+            # The agent remembers the time per block, so the part of the block that saves nothing counts as overhead.
+            unsaved_share = max(0.0, 1 - (search.end - search.floor) / layout.block_tokens)
+            unsaved_us = math.floor((1 - SAVING_MIN) * unsaved_share * lookup.prefill_weight * pace.block_us)
+            pace = pace._replace(overhead_us=min(US_MAX, pace.overhead_us + unsaved_us))
+        keys = request.block_hashes[units.start : units.stop]
+        return MatchKeys(
+            layout.namespace,
+            keys,
+            False,
+            *pace,
+            for_peer=True,
+            reported=True,
+            covered=True,
+            prefill_weight=lookup.prefill_weight,
+        )
 
     def _build_query(self, request: Any, lookup: Lookup, group: int, runs: list[range]) -> MatchKeys:
         layout, first, pace, before = lookup.layouts[group], runs[0].start, PrefillRate(), []

@@ -21,7 +21,7 @@ from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.paged.internals import allow_second_load
 from p2pkv.connectors.vllm.paged.limits import Limits
-from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
+from p2pkv.connectors.vllm.paged.lookup import Lookups
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load
 from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 from p2pkv.wire.token_sources import TokenSource
@@ -55,6 +55,7 @@ class _Loading(NamedTuple):
     blocks: int
     peer_blocks: int
     tokens: int
+    partial_tokens: int  # after the last whole block, which the agent does not count as looked up
     end: int
     prefill_s: float
     sources: Counter[TokenSource]
@@ -126,7 +127,8 @@ class Requests:
         if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
             self._outcomes.on_hit(name, range(loaded.end - loaded.tokens, loaded.end), loaded.sources)
             if not is_from_verify(request):
-                self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
+                prefill_s = loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0
+                self._pool.record_hit(loaded.tokens - loaded.partial_tokens, prefill_s)
             self.loaded_blocks.update(local=loaded.blocks - loaded.peer_blocks, peer=loaded.peer_blocks)
         if tokens:
             self._queue_load(request, blocks, tokens)
@@ -134,7 +136,7 @@ class Requests:
         if self._attempts.pop(name).offers == OFFERS_MAX:
             log.warning("p2pkv: vLLM allocated no pages for a load while it was idle, so the prompt is recomputed")
             unused = self._lookups.result(name)
-            self.lost_blocks["missing"] += (unused.search.end - unused.have) // unused.layouts[0].block_tokens
+            self.lost_blocks["missing"] += (unused.end - unused.have) // unused.layouts[0].block_tokens
         self._lookups.discard(name)
 
     def take_loads(self, *, computes: bool) -> list[Load]:
@@ -205,17 +207,22 @@ class Requests:
         name, groups = request.request_id, []
         lookup = self._lookups.result(name)
         have, end = lookup.have, lookup.have + tokens
-        for layout in lookup.layouts:
-            keys, size, group_blocks = keys_of(request, layout), layout.block_tokens, blocks[layout.group]
-            needed = [at for at in range(have // size, end // size) if not group_blocks[at].is_null]
-            groups.append(Blocks(layout, [keys[at] for at in needed], [group_blocks[at].block_id for at in needed]))
+        # vLLM would count the tokens of a partial block as loaded, but the lookup has no page that ends there.
+        unaligned = end != lookup.end and any(end % layout.block_tokens for layout in lookup.layouts)
+        for number, layout in enumerate(lookup.layouts):
+            size, group_blocks = layout.block_tokens, blocks[layout.group]
+            stop = end // size if unaligned else -(-end // size)
+            needed = [at for at in range(have // size, stop) if not group_blocks[at].is_null]
+            keys = lookup.keys_to_load(request, number, needed, end)
+            groups.append(Blocks(layout, keys, [group_blocks[at].block_id for at in needed]))
         count = sum(len(group.keys) for group in groups)
         peer_blocks = count * self._lookups.tokens_at_peers(name, tokens) // tokens
         first_hash, prefill_s = self._first_hash(request, have), self._lookups.prefill_s(have, end)
-        sources = lookup.findings.sources(range(have, end))
-        self._loading[name] = _Loading(request, first_hash, count, peer_blocks, tokens, end, prefill_s, sources)
-        # vLLM would count the tokens of a partial block as loaded, but only whole blocks are.
-        if unaligned := any(end % layout.block_tokens for layout in lookup.layouts):
+        partial_tokens = 0 if lookup.partial is None else end % lookup.search.step
+        self._loading[name] = _Loading(
+            request, first_hash, count, peer_blocks, tokens, partial_tokens, end, prefill_s, lookup.sources(end)
+        )
+        if unaligned:
             log.warning("p2pkv: vLLM shortened a hit to the middle of a block, so the prompt is recomputed")
             self._attempts[name].failures += 1  # a retry would end in the same way
         # The engine would prefill these requests one after another, so the timeout is the sum of their prefill times.

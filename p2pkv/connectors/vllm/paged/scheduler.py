@@ -39,6 +39,7 @@ from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from p2pkv.connectors.vllm.paged.outcomes import Outcomes
+from p2pkv.connectors.vllm.paged.partial_hits import PartialHits, has_partial_hits
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, RelayedWatch, ShardAgents
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shard_stop import finish_all_shards
@@ -235,7 +236,12 @@ class SchedulerSide:
         self._answer_windows = AnswerWindows(coordinator, windowed, self._core.scheduler.requests, step_tokens)
         self._core.observe_stop(begin=self.pool.begin_stop, finish=self._finish_saves)
         self._pace = PrefillPace()
-        self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
+        self._partial_hits = None
+        if has_partial_hits(coordinator, self._layouts):
+            self._partial_hits = PartialHits(self._core.scheduler, self._manager, self._layouts)
+        self.lookups = Lookups(
+            self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size, self._partial_hits
+        )
         self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
         self.requests = Requests(self.pool, options, self.lookups, self._outcomes)
         self._workers.weights.delegate_stale_results(self._on_weights_changed)
@@ -405,6 +411,9 @@ class SchedulerSide:
             if name in self._unfinished:
                 for _, page, _ in states:  # of several groups
                     self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
+        if self._partial_hits is not None:
+            for request, block in self._partial_hits.new_pages(planned, self._unfinished):
+                self.watch.on_partial(request, block)
         stopped = planned.finished_req_ids or planned.preempted_req_ids or not planned.num_scheduled_tokens
         tracked = self.watch.scheduled(self._step, flush=bool(stopped))
         self.late_saves.end_step(planned.total_num_scheduled_tokens, len(planned.num_scheduled_tokens))
@@ -505,6 +514,10 @@ class SchedulerSide:
     def _after_call(self, method: Any) -> None:
         if method == "reset_encoder_cache":
             self._stale.on_encoder_reset()
+        elif method == "handle_ft_command":
+            # A failed step may have had to write a copy of a state. No request holds that page, so Doubt misses it.
+            states = {layout.group for layout in self._layouts if layout.window_tokens == 1}
+            self._manager.evict_blocks(self.watch.unwritten_in(states))
 
     def _before_step(self, planned: Any) -> None:
         self._stale.on_media_evicted(planned.free_encoder_mm_hashes)

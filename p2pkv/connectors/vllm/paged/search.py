@@ -52,9 +52,9 @@ class PrefixSearch:
         self, groups: Sequence[GroupBlocks], alignment_tokens: int = 1, load_tokens: int = sys.maxsize
     ) -> None:
         self._load_tokens = load_tokens
-        self._groups = groups
+        self.groups = groups
         self._sources = [bytearray([_UNKNOWN]) * group.blocks for group in groups]
-        self._step = math.lcm(alignment_tokens, *(group.block_tokens for group in groups))
+        self.step = math.lcm(alignment_tokens, *(group.block_tokens for group in groups))
         self._window_keys = WINDOW_KEYS_FIRST
         self._have = -1
         self.limit = 0
@@ -70,11 +70,11 @@ class PrefixSearch:
         """
         if have != self._have:
             self._have = have
-            end = min(have + self._load_tokens, *(group.blocks * group.block_tokens for group in self._groups))
-            self.end = self.limit = end - end % self._step
-        numbers = range(len(self._groups))
+            end = min(have + self._load_tokens, *(group.blocks * group.block_tokens for group in self.groups))
+            self.end = self.limit = end - end % self.step
+        numbers = range(len(self.groups))
         while True:
-            self.end = max(have, self.end - self.end % self._step)
+            self.end = max(have, self.end - self.end % self.step)
             gaps = [gap for number in numbers if (gap := self._first(BlockOrigin.NONE, number)) is not None]
             if not gaps:
                 break
@@ -96,14 +96,14 @@ class PrefixSearch:
             )
             at += len(run)
 
-    def tokens_at_peers(self) -> int:
-        """Return the number of tokens in the loadable prefix whose KV blocks are on other nodes. The count uses a
-        full-attention KV-cache group if the model has one.
+    def tokens_at_peers(self, end: int) -> int:
+        """Return the number of loaded tokens before position ``end`` whose KV blocks are on other nodes. The count uses
+        a full-attention KV-cache group if the model has one.
         """
-        number = min(range(len(self._groups)), key=lambda each: self._groups[each].windowed)
-        needed = self._needed(number, self.end)
+        number = min(range(len(self.groups)), key=lambda each: self.groups[each].windowed)
+        needed = self._needed(number, end)
         return (
-            self._sources[number].count(BlockOrigin.PEER, needed.start, needed.stop) * self._groups[number].block_tokens
+            self._sources[number].count(BlockOrigin.PEER, needed.start, needed.stop) * self.groups[number].block_tokens
         )
 
     def attention_end(self) -> int:
@@ -114,13 +114,13 @@ class PrefixSearch:
         found = bytes([BlockOrigin.LOCAL, BlockOrigin.PEER])
         ends = [
             (len(sources) - len(sources[self._have // group.block_tokens :].lstrip(found))) * group.block_tokens
-            for group, sources in zip(self._groups, self._sources, strict=True)
+            for group, sources in zip(self.groups, self._sources, strict=True)
             if not group.windowed
         ]
-        return min(ends, default=0) // self._step * self._step
+        return min(ends, default=0) // self.step * self.step
 
     def _needed(self, number: int, end: int) -> range:
-        group = self._groups[number]
+        group = self.groups[number]
         if end <= self._have:
             return range(0)
         return range(max(self._have, group.skipped(end)) // group.block_tokens, end // group.block_tokens)
@@ -131,7 +131,7 @@ class PrefixSearch:
         """
         needed = self._needed(number, self.end)
         at = self._sources[number].find(source, needed.start, needed.stop)
-        return None if at < 0 else at * self._groups[number].block_tokens
+        return None if at < 0 else at * self.groups[number].block_tokens
 
     def _unknown(self, number: int) -> list[range]:
         """Return the block ranges of one KV-cache group to look up next.
@@ -139,7 +139,7 @@ class PrefixSearch:
         For full attention, the range starts at the first block that has not been looked up. For a sliding window, the
         ranges cover the windows of the candidate prefix and of shorter prefixes.
         """
-        group, sources, needed = self._groups[number], self._sources[number], self._needed(number, self.end)
+        group, sources, needed = self.groups[number], self._sources[number], self._needed(number, self.end)
         if not group.windowed:
             first = sources.find(_UNKNOWN, needed.start, needed.stop)
             return [] if first < 0 else [range(first, min(needed.stop, first + KEYS_MAX))]
@@ -154,5 +154,5 @@ class PrefixSearch:
                 left -= len(runs[-1])
             below = needed.start
             # The windows of the ends in between lie within this window and the next one.
-            end = min(end - self._step, -(-below * group.block_tokens // self._step) * self._step)
+            end = min(end - self.step, -(-below * group.block_tokens // self.step) * self.step)
         return runs[::-1]
