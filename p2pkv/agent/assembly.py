@@ -29,6 +29,7 @@ from p2pkv.agent.kept.checkpoints import FILE as CHECKPOINTS
 from p2pkv.agent.kept.checkpoints import KeptCheckpoints, Saved
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.metadata import initial_metadata, publish_metadata
+from p2pkv.agent.misses.checkpoints import CheckpointHistory
 from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
@@ -113,6 +114,8 @@ class Assembly:
             on_left_disk=lambda keys: self.plane.placement.copies.on_left_disk(keys),
             on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
+        self._unreported = unreported
+        self._checkpoint_history = CheckpointHistory(index, tiers.store.layouts, tiers.holders.locate)
         blocks = tiers.blocks
         placement = self._build_placement(tiers, late_pages, adoption)
         events = self._build_kv_events(index, tiers)
@@ -219,7 +222,13 @@ class Assembly:
             deletions=deletions,
             absent_keys=absent_keys,
             pool=pool,
-            curve=CurveService(network, tiers.store, placement.pages.added_bytes, learns=placement.eviction.learns),
+            curve=CurveService(
+                network,
+                tiers.store,
+                placement.pages.added_bytes,
+                misses.checkpoint_totals,
+                learns=placement.eviction.learns,
+            ),
             retention=retention,
             retirement=retirement,
             service=service,
@@ -350,6 +359,9 @@ class Assembly:
 
     def _count_lookup(self, prompt: Chain, start: int, counts: bool) -> None:
         self.plane.curve.on_lookup(prompt, start, counts=counts)
+        lost = self._checkpoint_history.on_lookup(prompt, start) if counts else None
+        if lost is not None:
+            self._unreported.on_lost_checkpoint(prompt, lost)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown
             self.recordings.on_lookup(prompt.namespace, prompt.hashes)
 

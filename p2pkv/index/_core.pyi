@@ -87,6 +87,13 @@ class PrefixIndex:
         for each age bucket. The second result is the sum of the evicted keys' ages.
         """
 
+    def departures(self, keys: Buffer) -> bytes:
+        """Return a byte per key, and record nothing.
+
+        The byte is 0 if the history does not sample the key, 2 if the key was evicted or lost or only hidden nodes hold
+        it, and 1 otherwise.
+        """
+
     def packed_match(self, keys: Buffer, beyond: bool, infer: bool) -> tuple[bytes, int]: ...
     def packed_holders(self, keys: Buffer, limit: int, start: int, infer: bool) -> tuple[bytes, int]: ...
     def packed_presence(self, keys: Buffer, infer: bool) -> list[tuple[int, bytes]]: ...

@@ -45,7 +45,7 @@ ADVICE: Final[Mapping[str, Advice]] = {
     Cause.NO_CHECKPOINT: Advice(
         "no checkpoint",
         "The sliding window or recurrent state was missing where the prompt resumes. Append to prompts instead of "
-        "editing them, or add memory if blocks are also evicted.",
+        "editing them.",
     ),
     Cause.SLOW_FETCH: Advice(
         "slower to fetch",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -19,13 +19,25 @@ class Cause(enum.StrEnum):
     NODE_LOST = "node_lost"  # the last holder has died, left or restarted empty, or is unreachable
     NOT_STORED = "not_stored"  # computed before, but still in prefill, not announced yet, or never saved
     GAP = "gap"  # cached, but behind a missing block
-    NO_CHECKPOINT = "no_checkpoint"  # cached, but without the attention window or the recurrent state
+    NO_CHECKPOINT = "no_checkpoint"  # cached, but an edit or a fork has no window or recurrent state after it
     SLOW_FETCH = "slow_fetch"  # cached, but slower to fetch than to compute
     FETCH_FAILED = "fetch_failed"
     LOOKUP_FAILED = "lookup_failed"
     UNUSED = "unused"  # fetched, but computed anyway
     PREEMPTED = "preempted"  # computed again after the engine preempted its request
     UNCACHEABLE = "uncacheable"  # a partial last block, or a request that may not use the cache
+
+
+class CheckpointTotals(NamedTuple):
+    """The cacheable prompt tokens, and those that an edit or a fork has recomputed for lack of a checkpoint."""
+
+    prompt_tokens: int = 0
+    no_checkpoint_tokens: int = 0
+
+    def since(self, earlier: CheckpointTotals) -> CheckpointTotals:
+        """Return the increase of both counters."""
+        prompt_tokens = self.prompt_tokens - earlier.prompt_tokens
+        return CheckpointTotals(prompt_tokens, self.no_checkpoint_tokens - earlier.no_checkpoint_tokens)
 
 
 class MissTotals(msgspec.Struct, frozen=True):

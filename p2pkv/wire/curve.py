@@ -71,13 +71,17 @@ class Simulate(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         sent_at: the time on the sender's clock.
         stride_bytes: the sample has one block in this many bytes.
-        checkpoint_share: the share of the sender's stored bytes in sliding windows and recurrent states.
+        checkpoint_share: the share of the sender's memory that sliding windows and recurrent states need.
+        prompt_tokens: the cacheable prompt tokens of the sender's engines since its last batch.
+        no_checkpoint_tokens: those of them with the cause ``no_checkpoint``.
     """
 
     sent_at: Seconds
     stride_bytes: U64
     checkpoint_share: Fraction
     lookups: Annotated[list[SampledLookup], Meta(max_length=LOOKUPS_MAX)]
+    prompt_tokens: U64 = 0
+    no_checkpoint_tokens: U64 = 0
 
 
 class Simulated(msgspec.Struct, frozen=True, array_like=True):

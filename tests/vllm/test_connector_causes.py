@@ -150,6 +150,36 @@ def test_attention_without_its_state_or_window_has_no_checkpoint(fleet, kinds):
     fleet.expect(no_checkpoint=96, new=48, uncacheable=6)
 
 
+@pytest.mark.parametrize("kinds", [HYBRID, WINDOWED])
+@pytest.mark.parametrize(
+    ("lost_attention", "shared_tokens", "causes"),
+    [
+        ([], 165, {"evicted": 160, "new": 48, "uncacheable": 7}),
+        ([8, 9], 165, {"evicted": 160, "new": 48, "uncacheable": 7}),
+        ([], 100, {"no_checkpoint": 96, "new": 48, "uncacheable": 6}),
+    ],
+    ids=["checkpoint", "tail", "branch"],
+)
+def test_only_tokens_before_a_lost_checkpoint_are_evicted(fleet, kinds, lost_attention, shared_tokens, causes):
+    engine = fleet.start([0], {"save": True}, kinds=kinds)
+    request = engine.add(prompt := fleet.computed_by(engine))
+    engine.computes()
+    fleet.expect(cached=160, uncacheable=5)
+    windowed, full = pool_of(engine).layouts
+    keys = request.block_hashes
+    eventually(lambda: fleet.agents[0].open(full).match(keys, attributed=False).local == 10)
+    fleet.engines.pop().close()
+    for layout, lost in (windowed, keys), (full, [keys[at] for at in lost_attention]):
+        if lost:
+            fleet.agents[0].open(layout).delete(lost, deadline_ms=PATIENCE_MS)
+            view = fleet.agents[1].open(layout)
+            eventually(lambda view=view, lost=lost: not any(view.match(lost, attributed=False).present))
+    assert (
+        fleet.start([1], kinds=kinds, **CHUNKED).computes(prompt[:shared_tokens] + prompt_of(50)) == shared_tokens + 50
+    )
+    fleet.expect(**causes)
+
+
 def test_declined_blocks_are_a_slow_fetch_up_to_the_first_miss(fleet, monkeypatch):
     prompt = fleet.saved_without([7])
     monkeypatch.setattr(PrefillPace, "seconds", lambda *_: PATIENCE_MS / 1000)  # the lookup's timeout

@@ -6,6 +6,6 @@ Each cache stands for a multiple of the arenas, plus the GPU pages that add to t
 
 Limits: lookups that do not name their prompt's first blocks are left out. Generated tokens count as new if the next
 turn goes to another engine. A prompt of ``P2PKVConnector`` counts once for each shard and full-attention group. Windows
-and recurrent states are not simulated: their share of the stored bytes is taken off each size. "Unlimited" remembers
-at least 32 times the cell's memory.
+and recurrent states are not simulated: each size loses the share that one checkpoint per conversation takes
+(``checkpoint_share``). "Unlimited" remembers at least 32 times the cell's memory.
 """

@@ -11,18 +11,23 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.agent.curve.checkpoint_share import CheckpointShare
 from p2pkv.agent.curve.members import Members
 from p2pkv.agent.curve.sampler import Sampler
 from p2pkv.agent.curve.simulator import Simulator
+from p2pkv.agent.misses.checkpoints import HybridModels
+from p2pkv.agent.placement.checkpoint_plan import groups_of
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import GrowingPrompt, StoreBatch
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.query.kv_groups import needed_range
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
+from p2pkv.wire.causes import CheckpointTotals
 from p2pkv.wire.curve import CapacityCurve, Simulate, Simulated
 
 log = logging.getLogger(__name__)
@@ -53,6 +58,12 @@ def _preference(response: Simulated) -> tuple[bool, float]:
     return counts_hbm, response.age_s
 
 
+def _window_bytes(layout: Layout, prompt_tokens: int) -> int:
+    """Return the size of a windowed group's blocks at the last block boundary of a prompt."""
+    end = prompt_tokens - prompt_tokens % layout.block_tokens
+    return len(needed_range(layout, end)) * slot_bytes_for(layout.block_bytes)
+
+
 class CurveService:
     """This node's part in the capacity curve. Use only on the event loop's thread.
 
@@ -65,16 +76,27 @@ class CurveService:
     """
 
     def __init__(
-        self, network: PeerNetwork, store: DramStore, added_hbm_bytes: Callable[[], int], *, learns: bool
+        self,
+        network: PeerNetwork,
+        store: DramStore,
+        added_hbm_bytes: Callable[[], int],
+        checkpoint_totals: Callable[[], CheckpointTotals],
+        *,
+        learns: bool,
     ) -> None:
         self._network = network
         self._store = store
         self._added_hbm_bytes = added_hbm_bytes
+        self._checkpoint_totals = checkpoint_totals
+        self._sent_totals = CheckpointTotals()
         self._ticks_since_advertised = ADVERTISE_TICKS
         self._node = int(network.card.node)
         self.members = Members(self._node, store.stats().capacity_bytes)
         self.dropped_lookups = 0
         self._sampler = Sampler()
+        self._arena_bytes = store.stats().capacity_bytes
+        self._models = HybridModels(store.layouts)
+        self._conversations = CheckpointShare()
         self._growing: dict[GrowingPrompt, float] = {}  # the time of each one's latest store
         self._uncounted: dict[bytes, tuple[Layout, bytes, float]] = {}  # by last key: keys and time, oldest first
         self._simulator = Simulator(self._node, self.members, learns=learns)
@@ -101,6 +123,7 @@ class CurveService:
 
         If its tokens do not count, it still takes memory, because each rank may have blocks of its own.
         """
+        self._add_conversation(prompt)
         if counts:
             self._sample(prompt, start, time.monotonic())
         elif (layout := self._simulated_layout(prompt)) is not None:
@@ -170,13 +193,42 @@ class CurveService:
                 self._send()
 
     def _checkpoint_share(self) -> float:
-        windowed = [each for each in self._store.layouts() if each.window_tokens]
-        stored = sum(self._store.count(each.namespace) * slot_bytes_for(each.block_bytes) for each in windowed)
-        return stored / max(stored, self._store.stats().live_bytes) if stored else 0.0
+        """Return the share of memory that the simulated blocks cannot use."""
+        layouts = self._store.layouts()
+        windowed = [each for each in layouts if each.window_tokens]
+        if not windowed:
+            return 0.0
+        # Models without full attention are not simulated at all, so they keep what they have stored.
+        omitted = [each for each in windowed if groups_of(each, layouts)[0].window_tokens]
+        stored = sum(self._store.count(each.namespace) * slot_bytes_for(each.block_bytes) for each in omitted)
+        omitted_share = stored / max(1, stored, self._store.stats().live_bytes)
+        return 1 - (1 - omitted_share) * (1 - self._conversations.share)
+
+    def _add_conversation(self, prompt: Chain) -> None:
+        layout = self._simulated_layout(prompt)
+        if layout is None or not any(each.window_tokens for each in self._store.layouts()):
+            return
+        tokens = len(prompt) * layout.block_tokens
+        windowed = [each for each in self._models.groups(prompt.namespace) if each.window_tokens]
+        checkpoint_bytes = sum(_window_bytes(each, tokens) for each in windowed)
+        memory_bytes = self._arena_bytes + self._network.card.added_hbm_bytes
+        self._conversations.add(prompt.keys, slot_bytes_for(layout.block_bytes), checkpoint_bytes, memory_bytes)
+
+    def _take_batch(self) -> Simulate:
+        batch = self._sampler.take(time.monotonic(), self._checkpoint_share())
+        if not batch.lookups:  # a simulation ignores such a batch
+            return batch
+        totals = self._checkpoint_totals()
+        added = totals.since(self._sent_totals)
+        self._sent_totals = totals
+        return msgspec.structs.replace(
+            batch, prompt_tokens=added.prompt_tokens, no_checkpoint_tokens=added.no_checkpoint_tokens
+        )
 
     def _send(self) -> None:
         self._ticks_since_batch = 0
-        batch, nodes = self._sampler.take(time.monotonic(), self._checkpoint_share()), self.members.simulators
+        batch = self._take_batch()
+        nodes = self.members.simulators
         responses = [self._simulator.on_batch(batch)] if self._node in nodes else []
         if (peers := [node for node in nodes if node != self._node]) and not self._tasks.full:
             self._tasks.start(self._send_to(peers, batch, responses), "p2pkv-curve-batch")

@@ -14,6 +14,7 @@ from p2pkv._native import ScaledCaches
 from p2pkv.agent.curve.members import CellSize
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.wire.causes import CheckpointTotals
 from p2pkv.wire.curve import SCALES, CapacityCurve, CurvePoint, Simulate
 
 WINDOW_S: Final = 900.0
@@ -41,6 +42,18 @@ class _Totals(NamedTuple):
     missed_tokens: list[list[float]]
     filled: list[bool]
     token_bytes: float = 0  # the sum over tokens of the cell's memory at their lookup
+    reported: CheckpointTotals = CheckpointTotals()
+
+
+def _resumable_share(reported: CheckpointTotals, reused_share: float) -> float:
+    """Return the share of the hits on attention blocks that a checkpoint follows. It is taken to suit every size.
+
+    ``reused_share`` is the share of all tokens whose attention blocks hit with unlimited memory.
+    """
+    reused_tokens = reused_share * reported.prompt_tokens
+    if reused_tokens <= 0:
+        return 1.0
+    return max(0.0, 1 - reported.no_checkpoint_tokens / reused_tokens)
 
 
 class Simulation:
@@ -56,6 +69,7 @@ class Simulation:
         self._stride_bytes = GROWTH_MAX * (cell.simulated_stride_bytes + 1)
         self._caches = ScaledCaches(self._stride_bytes)
         self._checkpoint_share = 0.0
+        self._reported = CheckpointTotals()
         self._batches = 0
         self._window = deque([_Totals(now, 0, 0, 0, 0, 0, [[0, 0]] * len(SCALES), [False] * len(SCALES))])
 
@@ -77,6 +91,9 @@ class Simulation:
         self._batches += 1
         weight = max(SHARE_SMOOTHING, 1 / self._batches)
         self._checkpoint_share += weight * (batch.checkpoint_share - self._checkpoint_share)
+        prompt_tokens = self._reported.prompt_tokens + batch.prompt_tokens
+        no_checkpoint_tokens = self._reported.no_checkpoint_tokens + batch.no_checkpoint_tokens
+        self._reported = CheckpointTotals(prompt_tokens, no_checkpoint_tokens)
         return self._caches.add(batch.lookups, now - batch.sent_at)
 
     def advance(self, until: float, cell: CellSize, budget_s: float = math.inf) -> CapacityCurve | None:
@@ -85,13 +102,13 @@ class Simulation:
         Return the curve, or None if the window has no lookups. The window leaves out the first half of all lookups,
         which met empty caches.
         """
-        usable_bytes = cell.capacity_bytes * max(0.0, 1 - self._checkpoint_share)
+        attention_share = max(0.0, 1 - self._checkpoint_share)
         # Only the arenas scale, because an operator cannot set the size of the GPUs.
-        sizes_bytes = [scale * usable_bytes + cell.added_hbm_bytes for scale in SCALES]
+        sizes_bytes = [attention_share * (scale * cell.capacity_bytes + cell.added_hbm_bytes) for scale in SCALES]
         last = _Totals(until, *self._caches.advance(until, sizes_bytes, budget_s))
         window = self._window
         token_bytes = window[-1].token_bytes + (last.tokens - window[-1].tokens) * cell.total_bytes
-        last = last._replace(token_bytes=token_bytes)
+        last = last._replace(token_bytes=token_bytes, reported=self._reported)
         window.append(last)
         while len(window) > 1 and (window[1].at <= until - WINDOW_S or window[1].lookups <= last.lookups / 2):
             window.popleft()
@@ -106,15 +123,17 @@ class Simulation:
         old = last.at - self.started_at >= WARM_S
         mean_bytes = (last.token_bytes - first.token_bytes) / tokens
         settled = math.isclose(mean_bytes, cell.total_bytes, rel_tol=RESIZED_SHARE)
+        new_tokens = last.new_tokens - first.new_tokens
+        resumable = _resumable_share(last.reported.since(first.reported), 1 - new_tokens / tokens)
         points = []
         missed = tokens
         sizes = zip(SCALES, first.missed_tokens, last.missed_tokens, first.filled, strict=True)
         for scale, before, after, filled in sizes:
             missed = min(missed, *(after[order] - before[order] for order in self._orders))
             warm = settled and (filled or old)
-            points.append(CurvePoint(scale, int(scale * cell.capacity_bytes), 1 - missed / tokens, warm))
-        missed = min(missed, last.new_tokens - first.new_tokens)
-        points.append(CurvePoint(None, None, 1 - missed / tokens, points[-1].warm))
+            points.append(CurvePoint(scale, int(scale * cell.capacity_bytes), resumable * (1 - missed / tokens), warm))
+        missed = min(missed, new_tokens)
+        points.append(CurvePoint(None, None, resumable * (1 - missed / tokens), points[-1].warm))
         samples = last.sampled_blocks - first.sampled_blocks
         return CapacityCurve(
             points=points,

@@ -3,22 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
+from p2pkv.agent.misses.checkpoints import LostCheckpoint
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.wire.causes import EVICTION_AGES_S, Cause, MissTotals
+from p2pkv.wire.causes import EVICTION_AGES_S, Cause, CheckpointTotals, MissTotals
 from p2pkv.wire.token_sources import TokenSource
 
 HISTORY_RECORDS: Final = 1 << 19
 """Number of blocks that the history remembers, in 4 MiB."""
 REPORT_TOKENS_MAX: Final = 1 << 40
 """Maximum number of tokens in a report: months of an engine's work, and far from the 64 bits of a total on the wire."""
+PREFILL_WAIT_S: Final = 120.0
+"""Time in seconds after a lookup within which a report may belong to it."""
+AWAITED_PROMPTS_MAX: Final = 1_024
 
 _FATES: Final = (Cause.NEW, Cause.NOT_STORED, Cause.NODE_LOST)
 """The causes of the first counts of ``explain_misses``. The others are the age buckets of evicted blocks."""
 _ALL_NEW: Final = ([1], 0.0)
+
+_Sample = tuple[list[int], float]
+"""The result of ``explain_misses``."""
+
+
+class _Awaited(NamedTuple):
+    """Tokens before a lost checkpoint, which an engine is about to report as ``no_checkpoint``."""
+
+    tokens: int
+    sample: _Sample
+    until: float
 
 
 class MissCounter:
@@ -40,18 +55,25 @@ class MissCounter:
         self._index = index
         self._clock = clock
         self._began_at = clock()
+        self._stride = 1.0  # the history samples one block in this many
         self._prompt_tokens = 0
         self._unreported_tokens = 0
         self._sources = {source.value: 0 for source in TokenSource}
         self._computed = {cause.value: 0 for cause in Cause}
         self._by_fate = [0] * (len(_FATES) + len(EVICTION_AGES_S) + 1)
         self._evicted_token_seconds = 0.0
-        self._last_samples: dict[int, tuple[list[int], float]] = {}  # by the logarithm of the miss's length
+        self._last_samples: dict[int, _Sample] = {}  # by the logarithm of the miss's length
+        self._awaited: dict[int, _Awaited] = {}  # by the key of the last block, oldest first
 
     @property
     def prompt_tokens(self) -> int:
         """The tokens counted so far, whether cached or computed."""
         return self._prompt_tokens
+
+    def checkpoint_totals(self) -> CheckpointTotals:
+        """Return the counters that the capacity curve needs."""
+        omitted_tokens = self._computed[Cause.UNCACHEABLE] + self._computed[Cause.PREEMPTED]
+        return CheckpointTotals(self._prompt_tokens - omitted_tokens, self._computed[Cause.NO_CHECKPOINT])
 
     def add_sources(self, sources: Mapping[str, int]) -> None:
         """Count an engine's prompts by source. A source that this version does not know counts as ``other``.
@@ -88,7 +110,54 @@ class MissCounter:
             raise InvalidArgument("the engine's prefill report has too many tokens", limit=REPORT_TOKENS_MAX)
         self._prompt_tokens += total
         for name, tokens in computed.items():
-            self._computed[name if name in self._computed and name != Cause.EVICTED else Cause.UNCACHEABLE] += tokens
+            if name == Cause.NO_CHECKPOINT:
+                self._add_without_checkpoint(tokens)
+            else:
+                is_valid = name in self._computed and name != Cause.EVICTED
+                self._computed[name if is_valid else Cause.UNCACHEABLE] += tokens
+
+    def expect_report(self, lost: LostCheckpoint) -> None:
+        """Prepare for an engine's report. The engine sees only that a checkpoint is absent, and not why."""
+        weight = self._weight(lost)
+        tokens = round(weight * len(lost.blocks) * lost.layout.block_tokens)
+        last_key = lost.blocks.unpacked[-1]
+        self._awaited.pop(last_key, None)  # of several requests for one prefix, only the first computes it
+        self._awaited[last_key] = _Awaited(tokens, self._sample_of(lost), self._clock() + weight * PREFILL_WAIT_S)
+        if len(self._awaited) > AWAITED_PROMPTS_MAX:
+            del self._awaited[next(iter(self._awaited))]
+
+    def add_lost_checkpoint(self, lost: LostCheckpoint, tokens: int) -> None:
+        """Count tokens that a client computes because of a lost checkpoint, if it sends no reports."""
+        self._divide(tokens, self._sample_of(lost))
+
+    def add_shard_checkpoint(self, lost: LostCheckpoint) -> None:
+        """Count the tokens before a checkpoint that any shard but an engine's first has lost."""
+        counts, _ = self._sample_of(lost)
+        tokens = round(self._weight(lost) * len(lost.blocks) * lost.layout.block_tokens)
+        self.shard_evicted_tokens += tokens * sum(counts[len(_FATES) :]) // sum(counts)
+
+    def _sample_of(self, lost: LostCheckpoint) -> _Sample:
+        return self._index.explain_misses(lost.departed_keys, self._clock() - self._began_at)
+
+    def _weight(self, lost: LostCheckpoint) -> float:
+        """Return how many lost checkpoints this one stands for. The history samples no block of the others."""
+        unsampled_share = (1 - 1 / self._stride) ** lost.checkpoint_blocks if lost.checkpoint_blocks else 0.0
+        return 1 / (1 - unsampled_share)
+
+    def _add_without_checkpoint(self, tokens: int) -> None:
+        """Count reported tokens. A report names no prompt, so they belong to the oldest lookups that await some."""
+        now = self._clock()
+        while tokens and self._awaited:
+            last_key, awaited = next(iter(self._awaited.items()))
+            is_current = now < awaited.until
+            taken = min(tokens, awaited.tokens) if is_current else 0
+            self._divide(taken, awaited.sample)
+            tokens -= taken
+            if is_current and taken < awaited.tokens:
+                self._awaited[last_key] = awaited._replace(tokens=awaited.tokens - taken)
+            else:
+                del self._awaited[last_key]
+        self._computed[Cause.NO_CHECKPOINT] += tokens
 
     def add_missing(self, keys: bytes, block_tokens: int) -> None:
         """Count blocks that a lookup did not find, dividing their tokens as the sampled ones among them divide.
@@ -100,8 +169,11 @@ class MissCounter:
         sample = self._index.explain_misses(keys, self._clock() - self._began_at)
         if any(sample[0]):
             self._last_samples[blocks.bit_length()] = sample
-        counts, evicted_age_s = self._last_samples.get(blocks.bit_length(), _ALL_NEW)
-        tokens, sampled = blocks * block_tokens, sum(counts)
+        self._divide(blocks * block_tokens, self._last_samples.get(blocks.bit_length(), _ALL_NEW))
+
+    def _divide(self, tokens: int, sample: _Sample) -> None:
+        counts, evicted_age_s = sample
+        sampled = sum(counts)
         self._evicted_token_seconds += evicted_age_s * tokens / sampled
         for fate, count in enumerate(counts):
             if count:
@@ -119,7 +191,7 @@ class MissCounter:
 
     def tick(self) -> None:
         """Update the history's clock and sampling. Called about once a second."""
-        self._index.advance_history(self._clock() - self._began_at)
+        _, self._stride = self._index.advance_history(self._clock() - self._began_at)
 
     def totals(self) -> MissTotals:
         """Return a snapshot of the counters."""

@@ -2,7 +2,7 @@
 
 The client is assumed to load the prefix that a lookup finds, up to the first block that fails, and to compute the rest.
 Only rank 0 and one KV cache group count, with full attention if the model has it. Tokens whose attention blocks are
-cached without their window or state therefore do not count as computed.
+cached without their window or state count as computed only if the history shows that this checkpoint was lost.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.agent.misses.checkpoints import LostCheckpoint
 from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.query.kv_groups import PAGED_ENGINE
 from p2pkv.ranges import Ranges
 from p2pkv.types import Status
 from p2pkv.wire.causes import Cause
@@ -117,6 +119,26 @@ class UnreportedLookups:
         if usable < blocks:
             self._count_rest(keys, found, usable, block_tokens, behind_gap=behind_gap)
         return LookupKind.REQUEST
+
+    def on_lost_checkpoint(self, prompt: Chain, lost: LostCheckpoint) -> None:
+        """Count a checkpoint that a prompt has lost. Any kind of client may just have looked it up."""
+        if lost.layout.engine != PAGED_ENGINE:
+            self._count_lost_checkpoint(prompt, lost)
+        elif lost.layout.rank:
+            self._counter.add_shard_checkpoint(lost)
+        else:
+            self._counter.expect_report(lost)
+
+    def _count_lost_checkpoint(self, prompt: Chain, lost: LostCheckpoint) -> None:
+        lookup = self._recent.get(prompt.keys[-KEY_BYTES:])
+        if lookup is None:
+            return
+        first = prompt.end - len(lookup.present)  # the position of the lookup's first block
+        start = max(0, lost.blocks.first - first)
+        stop = min(lookup.usable, lost.blocks.end - first)
+        if start < stop:
+            lookup.usable = start
+            self._counter.add_lost_checkpoint(lost, (stop - start) * lookup.block_tokens)
 
     def on_read(self, keys: bytes) -> None:
         """End the request whose hit ends with these packed index keys. Remote blocks may bypass the arena."""

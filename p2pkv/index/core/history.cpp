@@ -64,11 +64,21 @@ void History::record(Key key, Fate fate) {
 
 Fates History::no_fates() const { return {std::vector<std::uint32_t>(static_cast<std::size_t>(Fate::kEvicted) + ages_s_.size() + 1)}; }
 
-void History::count_miss(Key key, Fates& fates) {
+const History::Record* History::find(Key key) const {
   const std::uint64_t hashed = hash(key);
   const auto& records = buckets_[bucket_of(hashed)].records;
   const auto found = std::ranges::find(records, static_cast<std::uint32_t>(hashed), &Record::tag);
-  const Fate fate = found == records.end() ? Fate::kUnknown : Fate{found->fate};
+  return found == records.end() ? nullptr : &*found;
+}
+
+bool History::has_departed(Key key) const {
+  const Record* const found = find(key);
+  return found != nullptr && Fate{found->fate} >= Fate::kLost;
+}
+
+void History::count_miss(Key key, Fates& fates) {
+  const Record* const found = find(key);
+  const Fate fate = found == nullptr ? Fate::kUnknown : Fate{found->fate};
   auto at = static_cast<std::size_t>(fate);
   if (fate == Fate::kUnknown) record(key, Fate::kComputed);
   if (fate == Fate::kEvicted) {
@@ -140,6 +150,20 @@ Fates PrefixIndex::explain_misses(const Keys& keys, double now_s) {
     }
   }
   return fates;
+}
+
+std::vector<Departure> PrefixIndex::departures(const Keys& keys) {
+  check_length(keys);
+  const std::lock_guard writing(writer_);
+  if (!history_) throw Invalid("the index keeps no history");
+  std::vector<Departure> found(keys.size(), Departure::kNotSampled);
+  for (std::size_t i = 0; i < keys.size(); ++i) {
+    if (!history_->is_queried(keys[i])) continue;
+    const Position at = table_.find(keys[i]);
+    const bool departed = at == kNowhere ? history_->has_departed(keys[i]) : visible({0, 1, page_of(at), place_of(at)}) == 0;
+    found[i] = departed ? Departure::kDeparted : Departure::kNone;
+  }
+  return found;
 }
 
 }  // namespace p2pkv::index

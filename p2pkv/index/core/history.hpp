@@ -15,6 +15,9 @@ namespace p2pkv::index {
 /// The last thing that is known about a key. kComputed: it was missed before, and has not left the index since.
 enum class Fate : std::uint32_t { kUnknown, kComputed, kLost, kEvicted };
 
+/// Whether a key has left the index. The values are those of `Departure` in agent/misses/checkpoints.py.
+enum class Departure : std::uint8_t { kNotSampled, kNone, kDeparted };
+
 /// The sampled keys of one query, by fate.
 struct Fates {
   std::vector<std::uint32_t> counts;  // by Fate; from kEvicted on, one per age bucket
@@ -42,6 +45,8 @@ class History {
   Fates no_fates() const;
   /// Adds a key's fate to `fates`. An unknown key becomes kComputed.
   void count_miss(Key key, Fates& fates);
+  /// Returns whether the key's record says that it was lost or evicted.
+  bool has_departed(Key key) const;
 
  private:
   struct Record {
@@ -55,6 +60,7 @@ class History {
 
   std::uint64_t hash(Key key) const { return mix64(key ^ seed_); }
   std::size_t bucket_of(std::uint64_t hash) const { return (hash >> 32U) * buckets_.size() >> 32U; }
+  const Record* find(Key key) const;
   double age_s(const Record& record) const;
 
   std::vector<Bucket> buckets_;

@@ -199,6 +199,11 @@ nb::tuple explain_misses(PrefixIndex& index, nb::handle keys, double now_s) {
   return nb::make_tuple(fates.counts, fates.evicted_age_s);
 }
 
+nb::bytes departures(PrefixIndex& index, nb::handle keys) {
+  const KeysBuffer buffer(keys);
+  return pack(unlocked([&] { return index.departures(buffer.keys()); }));
+}
+
 nb::dict stats(const PrefixIndex& index) {
   const auto stats = unlocked([&] { return index.stats(); });
   nb::dict out;
@@ -419,6 +424,7 @@ NB_MODULE(_core, m) {
       .def("keep_history", &PrefixIndex::keep_history, "records"_a, "ages_s"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("advance_history", &PrefixIndex::advance_history, "now_s"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("explain_misses", explain_misses, "keys"_a, "now_s"_a)
+      .def("departures", departures, "keys"_a)
       .def("sizes", stats)
       .def_prop_ro("entries", entries);
 

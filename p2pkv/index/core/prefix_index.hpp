@@ -87,10 +87,11 @@ class PrefixIndex {
   std::uint32_t top() const;
   Stats stats() const;
 
-  /// Starts to record the keys that lose their last holder. See History, and _core.pyi for the next two methods.
+  /// Starts to record the keys that lose their last holder. See History, and _core.pyi for the next three methods.
   void keep_history(std::size_t records, std::vector<double> ages_s);
   std::pair<double, double> advance_history(double now_s);
   Fates explain_misses(const Keys& keys, double now_s);
+  std::vector<Departure> departures(const Keys& keys);
 
  private:
   friend class Pending;

@@ -12,6 +12,7 @@ from p2pkv.agent.curve import sampler, service
 from p2pkv.agent.curve.members import CellSize
 from p2pkv.client import AgentClient
 from p2pkv.index.chain import Chain
+from p2pkv.wire.causes import Cause
 from p2pkv.wire.curve import CapacityCurve, CurvePoint, Simulate, Simulated
 from p2pkv.wire.peer import OBSERVER, PeerError
 from tests.cluster.agents import until
@@ -128,12 +129,24 @@ async def test_blocks_stored_beyond_a_lookup_hit_later(start: Start) -> None:
     await curve_with(node, 1)
 
 
-async def test_windowed_groups_take_memory_but_count_no_tokens(start: Start) -> None:
-    node, window = await start(), BLUE.replace(group=1, window_tokens=32)
+@pytest.mark.parametrize("stored_windows", [1, 400])
+async def test_conversation_needs_one_checkpoint_whatever_the_arena_holds(start: Start, stored_windows: int) -> None:
+    node = await start()
+    window = BLUE.replace(group=1, window_tokens=ARENA_BLOCKS // 4 * BLUE.block_tokens)
     await node.put(32)
-    node.plane.curve.on_lookup(Chain.of(window.namespace, await node.put(96, window)), 0)
+    node.plane.curve.on_lookup(Chain.of(window.namespace, await node.put(stored_windows, window)), 0)
     await look_up(node, keys := prompt(ARENA_BLOCKS))
     assert (await curve_with(node, 0)).lookups == 1
+    await look_up(node, keys)
+    assert (await curve_with(node, 1)).points[1].hit_rate == pytest.approx(0.8, abs=0.01)
+
+
+async def test_model_without_full_attention_keeps_what_it_has_stored(start: Start) -> None:
+    node = await start()
+    await node.put(32)
+    await node.put(96, BLUE.replace(model="recurrent", window_tokens=1))
+    await look_up(node, keys := prompt(ARENA_BLOCKS))
+    await curve_with(node, 0)
     await look_up(node, keys)
     assert (await curve_with(node, 1)).points[1].hit_rate == pytest.approx(0.25, abs=0.01)
 
@@ -161,6 +174,16 @@ async def test_lost_lookups_are_counted_and_logged_once(
     assert node.plane.curve.dropped_lookups == count - service.BATCHES_IN_FLIGHT_MAX
     await until(lambda: node.plane.curve.dropped_lookups == count)
     assert caplog.text.count("the capacity curve omits") == 1
+
+
+async def test_tokens_without_a_checkpoint_hit_at_no_size(start: Start) -> None:
+    *_, node = await cell(start, 3)
+    await look_up(node, keys := prompt(32))
+    await curve_with(node, 0)
+    node.plane.misses.add_computed(Cause.NO_CHECKPOINT, 8 * BLUE.block_tokens)
+    await look_up(node, keys)
+    curve = await curve_with(node, 0.75)
+    assert {point.hit_rate for point in curve.points} == {0.75}
 
 
 async def test_polls_and_other_ranks_are_no_hits(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import random
+from collections import OrderedDict
 
+import msgspec
 import pytest
 
+from p2pkv.agent.curve.checkpoint_share import CheckpointShare
 from p2pkv.agent.curve.members import CellSize
 from p2pkv.agent.curve.sampler import Sampler
 from p2pkv.agent.curve.simulation import WARM_S, WINDOW_S, Simulation
@@ -197,3 +200,54 @@ def test_curve_warms_up_again_after_the_cell_has_lost_memory() -> None:
     cell.size = CellSize(600 * BLOCK)
     first, *_, last = (cell.look_up(prompt(number, 100)) for number in range(40))
     assert (first.warming_up, last.warming_up) == (True, False)
+
+
+def test_checkpoints_take_their_share_of_the_gpu_pages_too() -> None:
+    cell = Cell(256, hbm_blocks=256)
+    keys = prompt("hybrid", 512)
+    for now in 1, 2:
+        batch = msgspec.structs.replace(cell.batch(keys, now, now), checkpoint_share=0.5)
+        cell.simulation.add(batch, now)
+        curve = cell.simulation.advance(now, cell.size)
+    assert rates(curve)[1] == pytest.approx(0.5, abs=0.01)
+
+
+def turns(count: int) -> list[tuple[int, int]]:
+    """Return each turn's conversation and its length in blocks."""
+    rng = random.Random(1)
+    active = [(name, 0) for name in range(60)]
+    trace = []
+    for number in range(len(active), len(active) + count):
+        slot = rng.randrange(len(active))
+        name, blocks = active[slot] if rng.random() < 0.8 else (number, 0)
+        active[slot] = (name, blocks + 8)
+        trace.append(active[slot])
+    return trace
+
+
+def hybrid_hit_rate(trace: list[tuple[int, int]], capacity_blocks: float, checkpoint_blocks: int) -> float:
+    """Replay turns in an LRU cache of whole conversations with one checkpoint each. Only the second half counts."""
+    cached: OrderedDict[int, int] = OrderedDict()
+    hits = []
+    for name, blocks in trace:
+        hits.append(cached.pop(name, 0))
+        cached[name] = blocks
+        while sum(cached.values()) + len(cached) * checkpoint_blocks > capacity_blocks:
+            cached.popitem(last=False)
+    half = len(trace) // 2
+    return sum(hits[half:]) / sum(blocks for _, blocks in trace[half:])
+
+
+@pytest.mark.parametrize("checkpoint_blocks", [0, 16, 64], ids=["dense", "state", "window"])
+def test_each_size_matches_a_cache_with_one_checkpoint_per_conversation(checkpoint_blocks: int) -> None:
+    trace = turns(1_500)
+    cell = Cell(3_000, learns=False)
+    conversations = CheckpointShare()
+    for now, (name, blocks) in enumerate(trace):
+        keys = prompt(name, 1_000)[: 8 * blocks]
+        conversations.add(keys, BLOCK, checkpoint_blocks * BLOCK, cell.size.capacity_bytes)
+        batch = msgspec.structs.replace(cell.batch(keys, now / 10, now / 10), checkpoint_share=conversations.share)
+        cell.simulation.add(batch, now / 10)
+        curve = cell.simulation.advance(now / 10, cell.size)
+    expected = [hybrid_hit_rate(trace, 3_000 * scale, checkpoint_blocks) for scale in (*SCALES, 1_000)]
+    assert rates(curve) == pytest.approx(expected, abs=0.03)
