@@ -35,6 +35,7 @@ from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.checkpoint_plan import HybridModels
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.shortage import Totals
 from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
@@ -115,7 +116,9 @@ class Assembly:
             on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
         self._unreported = unreported
-        self._checkpoint_history = CheckpointHistory(index, tiers.store.layouts, tiers.holders.locate)
+        self._checkpoint_history = CheckpointHistory(
+            index, HybridModels(tiers.store.layouts).groups, tiers.holders.locate
+        )
         blocks = tiers.blocks
         placement = self._build_placement(tiers, late_pages, adoption)
         events = self._build_kv_events(index, tiers)

@@ -15,8 +15,7 @@ from p2pkv.agent.curve.checkpoint_share import CheckpointShare
 from p2pkv.agent.curve.members import Members
 from p2pkv.agent.curve.sampler import Sampler
 from p2pkv.agent.curve.simulator import Simulator
-from p2pkv.agent.misses.checkpoints import HybridModels
-from p2pkv.agent.placement.checkpoint_plan import groups_of
+from p2pkv.agent.placement.checkpoint_plan import HybridModels, groups_of
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import Tasks

@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.agent.placement.checkpoint_plan import Cached, groups_of
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.key_map import RecentKeys
@@ -47,30 +46,6 @@ class LostCheckpoint(NamedTuple):
     blocks: Chain
     departed_keys: bytes
     checkpoint_blocks: int
-
-
-class HybridModels:
-    """Finds the windowed groups that belong to a full-attention group."""
-
-    def __init__(self, layouts: Callable[[], list[Layout]]) -> None:
-        self._layouts = layouts
-        self._known: list[Layout] = []
-        self._groups: dict[int, list[Layout]] = {}
-
-    def groups(self, namespace: int) -> list[Layout]:
-        """Return the ``groups_of`` a hybrid model's first full-attention group, and nothing for any other group."""
-        layouts = self._layouts()
-        if layouts != self._known:
-            self._known = layouts
-            self._groups = {}
-        if namespace not in self._groups:
-            layout = next((each for each in layouts if namespace_of(each) == namespace), None)
-            if layout is None:
-                return []
-            groups = groups_of(layout, layouts)
-            is_hybrid = groups[-1].window_tokens and not groups[0].window_tokens
-            self._groups[namespace] = groups if is_hybrid and groups[0] == layout else []
-        return self._groups[namespace]
 
 
 class _Window(NamedTuple):
@@ -115,18 +90,21 @@ class CheckpointHistory:
 
     Args:
         index: an index that keeps a history.
-        layouts: returns the layouts of this node.
+        groups: returns a hybrid model's layouts, given the namespace of the first, and nothing for any other namespace.
+        cached: returns a byte per block: 1 if any node has it.
     """
 
-    def __init__(self, index: PrefixIndex, layouts: Callable[[], list[Layout]], cached: Cached) -> None:
+    def __init__(
+        self, index: PrefixIndex, groups: Callable[[int], list[Layout]], cached: Callable[[Chain], bytes]
+    ) -> None:
         self._index = index
-        self._models = HybridModels(layouts)
+        self._groups = groups
         self._cached = cached
         self._resumed = RecentKeys[bool](RESUMED_MAX)  # by the attention block that ends there
 
     def on_lookup(self, prompt: Chain, start: int) -> LostCheckpoint | None:
         """Return the checkpoint that a request has lost, if any. Its engine has the first ``start`` blocks itself."""
-        groups = self._models.groups(prompt.namespace)
+        groups = self._groups(prompt.namespace)
         if not groups:
             return None
         step_tokens = math.lcm(*(each.block_tokens for each in groups))

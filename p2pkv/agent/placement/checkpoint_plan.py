@@ -37,6 +37,30 @@ def groups_of(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
     )
 
 
+class HybridModels:
+    """Finds the windowed groups that belong to a full-attention group."""
+
+    def __init__(self, layouts: Callable[[], list[Layout]]) -> None:
+        self._layouts = layouts
+        self._known: list[Layout] = []
+        self._groups: dict[int, list[Layout]] = {}
+
+    def groups(self, namespace: int) -> list[Layout]:
+        """Return the ``groups_of`` a hybrid model's first full-attention group, and nothing for any other group."""
+        layouts = self._layouts()
+        if layouts != self._known:
+            self._known = layouts
+            self._groups = {}
+        if namespace not in self._groups:
+            layout = next((each for each in layouts if namespace_of(each) == namespace), None)
+            if layout is None:
+                return []
+            groups = groups_of(layout, layouts)
+            is_hybrid = groups[-1].window_tokens and not groups[0].window_tokens
+            self._groups[namespace] = groups if is_hybrid and groups[0] == layout else []
+        return self._groups[namespace]
+
+
 def states_of(lookup: Chain, cached: Cached) -> list[Chain]:
     """Return the states that a model without attention loads and saves. Each is a prompt of one block."""
     used = {cached(lookup).rfind(1), len(lookup) - 1} - {-1}

@@ -7,6 +7,7 @@ import pytest
 from p2pkv.agent.misses.checkpoints import CheckpointHistory
 from p2pkv.agent.misses.counter import PREFILL_WAIT_S
 from p2pkv.agent.misses.lookups import UnreportedLookups
+from p2pkv.agent.placement.checkpoint_plan import HybridModels
 from p2pkv.index.chain import Chain
 from p2pkv.query.kv_groups import PAGED_ENGINE
 from p2pkv.types import Layout, Tier
@@ -27,7 +28,7 @@ class Model(Cell):
         full = Layout(block_tokens=BLOCK_TOKENS, block_bytes=4096, **fields)
         self.layouts = [full] + [full.replace(group=1 + at, window_tokens=each) for at, each in enumerate(windows)]
         self.lookups = UnreportedLookups(self.counter, lambda: self.now)
-        self.history = CheckpointHistory(self.index, lambda: self.layouts, self.cached)
+        self.history = CheckpointHistory(self.index, HybridModels(lambda: self.layouts).groups, self.cached)
 
     def cached(self, blocks):
         return self.index.contains_any(blocks.keys)
