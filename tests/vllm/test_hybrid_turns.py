@@ -67,11 +67,16 @@ def pages_of(engine, keys, group):
     return {blocks[0].block_id for key in keys if (blocks := engine.pool.get_cached_block(key, [group]))}
 
 
+def cached_pages(engine):
+    return [block.block_id for block in engine.pool.free_block_queue.get_all_free_blocks() if block.block_hash]
+
+
 def is_reused_first(engine, pages):
-    """Step, and return whether vLLM would reuse these pages before any other cached one."""
+    """Step without empty pages, and return whether vLLM would reuse these pages before any other cached one."""
+    empty = engine.pool.get_new_blocks(engine.pool.get_num_free_blocks() - len(cached_pages(engine)))
     engine.step()
-    cached = [block.block_id for block in engine.pool.free_block_queue.get_all_free_blocks() if block.block_hash]
-    return set(cached[: len(pages)]) == pages
+    engine.pool.free_blocks(empty)
+    return set(cached_pages(engine)[: len(pages)]) == pages
 
 
 def overwritten_blocks(agent):
@@ -140,6 +145,31 @@ def test_pages_of_a_prompt_that_has_moved_are_reused_first(node, agents):
         eventually(lambda cache=cache: cache.match(moved.block_hashes[9:10], before=None).anywhere)
     assert other.computes(moved.prompt_token_ids + [2]) == TAIL_TOKENS + 1
     eventually(lambda: is_reused_first(engine, pages))
+    attention = [page for key in moved.block_hashes for page in pages_of(engine, [key], group=0)]
+    assert [page for page in cached_pages(engine) if page in attention] == attention[::-1]
+
+
+def test_superseded_window_stays_while_vllm_has_empty_pages(node):
+    engine = node.start_late(**(WINDOWED | {"blocks": 200}))
+    first = answered(engine, new_prompt())
+    answered(engine, first.prompt_token_ids + new_prompt(3))
+    lead = side_of(engine).late_saves._lead
+    eventually(lambda: engine.step() or len(lead._unneeded) == WINDOW_BLOCKS)
+    fill(engine, 2)
+    edit = new_prompt(3)
+    assert engine.computes(first.prompt_token_ids + edit) == TAIL_TOKENS + len(edit)
+
+
+def test_lead_leaves_out_the_windows_that_a_long_prefill_reuses_itself(node):
+    engine = node.start_late(windows=(None, *[WINDOW_BLOCKS * BLOCK_TOKENS] * 3), blocks=200, max_num_batched_tokens=96)
+    fill(engine, 14)
+    request = engine.add(new_prompt(40), max_tokens=1)
+    eventually(lambda: engine.step() or request.num_computed_tokens >= 3 * 96)
+    demand = side_of(engine).late_saves._pages
+    two_steps_pages = 2 * 96 // BLOCK_TOKENS
+    assert two_steps_pages <= demand.to_continue(2 * 96, {request.request_id: 300}) < 2 * two_steps_pages
+    engine.computes()
+    assert overwritten_blocks(node.agent) == 0
 
 
 @pytest.mark.parametrize("answer_tokens", [3 * BLOCK_TOKENS + extra for extra in (-TAIL_TOKENS, 1 - TAIL_TOKENS, 0)])

@@ -149,10 +149,13 @@ class LatePages:
     # --- unneeded pages
 
     def reuse_first(self, blocks: Chain) -> None:
-        """Have the engines that save late reuse the pages of these blocks before their other cached ones."""
+        """Have the engines that save late reuse the pages of these blocks before their other cached ones.
+
+        The last block goes first, so that a prefix of the prompt can still hit.
+        """
         for number in self._late_pools(blocks.namespace):
             for _, _, pages, generations in self._table.find([number], blocks.namespace, blocks.hashes):
-                self._pools[number].unneeded.update(zip(pages, generations, strict=True))
+                self._pools[number].unneeded.update(zip(reversed(pages), reversed(generations), strict=True))
 
     def discard(self, blocks: Chain) -> None:
         """Do the same for blocks that are not worth a save."""

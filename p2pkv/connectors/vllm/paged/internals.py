@@ -129,15 +129,15 @@ def hook_free_queue(queue: Any, listener: QueueListener) -> Callable[[], None]:
     return _install(hooks)
 
 
-def reuse_first(pool: Any, pages: Sequence[int]) -> None:
-    """Move those of the pages that are free to the head of vLLM's queue. They stay cached until they are reused."""
-    blocks = [pool.blocks[page] for page in pages if not pool.blocks[page].ref_cnt]
-    if not blocks:
-        return
-    queue = pool.free_block_queue
+def move_to_head(queue: Any, blocks: Sequence[Any]) -> None:
+    """Move free pages to the head of vLLM's queue. They stay cached until they are reused.
+
+    This bypasses the hooks, for which a page that enters the queue has just been used.
+    """
+    unpatched = type(queue)
     for block in blocks:
-        queue.remove(block)
-    queue.prepend_n(blocks)
+        unpatched.remove(queue, block)
+    unpatched.prepend_n(queue, list(blocks))
 
 
 AllocationListener = Callable[[Any, Sequence[Any], Sequence[Any], bool], None]

@@ -7,7 +7,8 @@ all pages expire, so it has no lead and no request waits.
 
 An engine with several shards has one lead. A page counts as saved once all shards that save late have confirmed it.
 
-The agent also names pages that hold nothing that it needs, such as superseded checkpoints. They move to the head.
+The agent also names pages that hold nothing that it needs, such as superseded checkpoints. They move to the head
+once vLLM runs out of empty pages.
 
 Only hits depend on this module. If vLLM reuses a page too early, the page's generation counter fails its save.
 """
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.expiry import SAVE_S_MAX
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
-from p2pkv.connectors.vllm.paged.internals import hook_free_queue, reuse_first
+from p2pkv.connectors.vllm.paged.internals import hook_free_queue
 from p2pkv.connectors.vllm.paged.lead import Lead
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.lookup import keys_of
@@ -144,12 +145,12 @@ class LateSaves:
         if self._lead is not None:
             self._lead.on_published(pages)
 
-    def end_step(self, tokens: int, requests: int) -> None:
-        """Report the lead's changes after vLLM has scheduled ``tokens`` tokens of ``requests`` requests."""
+    def end_step(self, planned: Any, requests: Mapping[str, Any]) -> None:
+        """Report the lead's changes, given vLLM's ``SchedulerOutput`` and its unfinished requests by ID."""
         self._follow_agent()
         if self._lead is None:
             return
-        running_pages = self._running_pages(tokens, requests)
+        running_pages = self._running_pages(planned, requests)
         hits: set[int] = set()
         demanded: dict[bytes | str, int] = {}
         for demand in self._asked.values():
@@ -157,23 +158,27 @@ class LateSaves:
             demanded.setdefault(demand.next_hash, demand.pages)
         for demand in self._asked.values():
             hits -= demand.awaited  # an earlier request will overwrite these before a later one can hit them
-        reuse_first(self._block_pool, [page for page in self._pool.take_unneeded() if page not in hits])
         demanded_pages = sum(demanded.values())
+        extended_pages = demanded_pages + math.ceil(BATCH_FACTOR * running_pages)
+        self._lead.add_unneeded(self._block_pool.blocks[page] for page in self._pool.take_unneeded())
+        self._lead.advance_unneeded(extended_pages, hits)
         if self._lead.size(hits) < demanded_pages + running_pages:
-            self._lead.extend(demanded_pages + math.ceil(BATCH_FACTOR * running_pages), hits)
+            self._lead.extend(extended_pages, hits)
         expiring, renewed = self._lead.take_changes(hits)
         if expiring or renewed:
             self._pool.expire(expiring, renewed)
         self._forget_step()
 
-    def _running_pages(self, tokens: int, requests: int) -> int:
+    def _running_pages(self, planned: Any, requests: Mapping[str, Any]) -> int:
         """Return the size of the lead for further steps like this one."""
-        pages = self._pages.to_compute(self._lead_steps * tokens, requests)
+        ends = {name: requests[name].num_computed_tokens + new for name, new in planned.num_scheduled_tokens.items()}
+        tokens_left = {name: requests[name].num_tokens - end for name, end in ends.items()}
+        prefills = {name: tokens for name, tokens in tokens_left.items() if tokens > 0}
+        pages = self._pages.to_continue(self._lead_steps * planned.total_num_scheduled_tokens, prefills)
         if self._has_other_shards:
             # Their confirmations return behind the steps in flight. A prefill that waited for them would drain those.
             pages += min(pages, self._spare_pages_max)
-        decode_pages = requests * self._pages.groups  # all requests may reach the ends of their pages in the same step
-        return max(self._idle_pages, pages + decode_pages)
+        return max(self._idle_pages, pages + self._pages.to_decode(ends.values()))
 
     def _forget_step(self) -> None:
         self._asked.clear()

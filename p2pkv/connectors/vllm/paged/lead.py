@@ -7,6 +7,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence, Set
 from typing import Any
 
+from p2pkv.connectors.vllm.paged.internals import move_to_head
+
 
 class Lead:
     """A ``QueueListener`` that holds the free pages that vLLM will reuse next, in that order.
@@ -21,6 +23,7 @@ class Lead:
         self._queue = queue
         self._blocks: OrderedDict[int, Any] = OrderedDict()  # by page
         self._renewed: list[int] = []
+        self._unneeded: dict[int, Any] = {}  # by page, until they move to the head
         self.unreported: dict[int, None] = {}
         """The pages that :meth:`take_changes` has not returned with their current contents."""
 
@@ -47,6 +50,22 @@ class Lead:
         others = itertools.filterfalse(hits.__contains__, self._blocks)
         return set(itertools.islice(others, pages))
 
+    def add_unneeded(self, blocks: Iterable[Any]) -> None:
+        """Remember pages that should be reused before other cached ones, in that order, unless a request uses them."""
+        self._unneeded.update((block.block_id, block) for block in blocks if not block.ref_cnt)
+
+    def advance_unneeded(self, pages: int, hits: Set[int]) -> None:
+        """Move the unneeded pages to the head, unless the next ``pages`` pages are empty. They may yet serve a hit."""
+        if not self._unneeded:
+            return
+        following = itertools.islice(self._queue.iter_blocks_after(None), pages)
+        if all(block.block_hash is None for block in following):
+            return
+        blocks = [block for page, block in self._unneeded.items() if page not in hits]
+        self._unneeded.clear()
+        move_to_head(self._queue, blocks)
+        self.on_prepended(blocks)
+
     def take_changes(self, hits: Set[int]) -> tuple[list[int], list[int]]:
         """Return the pages that have joined, except for ``hits``, and those that requests have taken out again."""
         joined = list(itertools.filterfalse(hits.__contains__, self.unreported))
@@ -67,11 +86,13 @@ class Lead:
         """Drop pages that vLLM reuses."""
         for block in blocks:
             self._blocks.pop(block.block_id, None)
+            self._unneeded.pop(block.block_id, None)
             self.unreported.pop(block.block_id, None)
 
     def on_removed(self, block: Any) -> None:
         """Drop a page that leaves the queue with its contents."""
         page = block.block_id
+        self._unneeded.pop(page, None)
         if page in self._blocks:
             del self._blocks[page]
             self.unreported.pop(page, None)

@@ -416,7 +416,7 @@ class SchedulerSide:
                 self.watch.on_partial(request, block)
         stopped = planned.finished_req_ids or planned.preempted_req_ids or not planned.num_scheduled_tokens
         tracked = self.watch.scheduled(self._step, flush=bool(stopped))
-        self.late_saves.end_step(planned.total_num_scheduled_tokens, len(planned.num_scheduled_tokens))
+        self.late_saves.end_step(planned, self._core.scheduler.requests)
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(

@@ -22,7 +22,7 @@ from p2pkv.connectors.vllm.paged.internals import (
     hook_allocations,
     hook_block_pool,
     hook_free_queue,
-    reuse_first,
+    move_to_head,
     skips_loads,
 )
 from p2pkv.connectors.vllm.paged.lead import Lead
@@ -95,7 +95,7 @@ def _check_lead(pool: Any) -> None:
         remove_hooks()
     head = itertools.islice(queue.iter_blocks_after(None), len(taken))
     _expect(_ids(head) == lead.first(len(taken), set()), "put a page first without calling prepend_n")
-    reuse_first(pool, [taken[-1].block_id])
+    move_to_head(queue, taken[-1:])
     _expect(next(queue.iter_blocks_after(None)) is taken[-1], "does not let a page move to the head of its free queue")
 
 
@@ -119,7 +119,7 @@ def _check_freed_checkpoints(manager: Any, request: Request) -> None:
             _expect(is_last, "reuses a cached window or recurrent state before older pages")
     manager.free(request)
     pool.evict_blocks(cached_pages)
-    reuse_first(pool, sorted(cached_pages))
+    move_to_head(pool.free_block_queue, [block for block in cached if not block.ref_cnt])
 
 
 @contextlib.contextmanager
