@@ -3,6 +3,8 @@
 The scenarios check the KV of every token. The fleet's engines have the larger blocks of context parallelism.
 """
 
+import functools
+import math
 import warnings
 
 import pytest
@@ -15,6 +17,7 @@ with warnings.catch_warnings():
 
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
+    from p2pkv.connectors.vllm.paged.lookup import Lookup
     from tests.vllm.schedules.cell import Cell
     from tests.vllm.schedules.generate import has_partial_hits
     from tests.vllm.schedules.run import HAS_KERNEL_CHECKPOINTS, run
@@ -194,6 +197,32 @@ def test_last_page_is_fetched_only_if_its_own_tokens_are_worth_it(fleet, monkeyp
     monkeypatch.setattr(PrefillPace, "of", lambda *_: second_per_token)
     assert fleet.engine(1, cost_aware=True).computes(prompt) == 187 - hit
     fleet.expect(cached=hit, slow_fetch=184 - hit, uncacheable=3)
+
+
+@pytest.mark.parametrize("is_weighing", [False, True])
+def test_whole_blocks_are_loaded_if_the_search_inside_a_block_times_out(fleet, monkeypatch, is_weighing):
+    prompt, engine = fleet.first_turn(), fleet.engine(1, cost_aware=True)
+    monkeypatch.setattr(PrefillPace, "seconds", lambda *_: PATIENCE_MS / 1000)  # the lookup's timeout
+    receiver = Lookup.receiver
+    late_responses = []
+
+    def delayed(lookup, group, runs):
+        deliver = receiver(lookup, group, runs)
+        if lookup.partial is None or lookup.partial.is_weighing != is_weighing:
+            return deliver
+        lookup.until = 0
+        return lambda response: late_responses.append(functools.partial(deliver, response))
+
+    monkeypatch.setattr(Lookup, "receiver", delayed)
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.lookup.REFRESH_S", math.inf)
+    request = engine.add(prompt)
+    find = functools.partial(engine.scheduler.connector.get_num_new_matched_tokens, request, 0)
+    eventually(lambda: find() == (160, True) and late_responses)
+    for deliver in late_responses:
+        deliver()
+    assert find() == (160, True)
+    assert engine.computes() == 187 - 160
+    fleet.expect(cached=160, lookup_failed=184 - 160, uncacheable=3)
 
 
 def test_hit_that_vllm_shortens_is_recomputed(fleet, monkeypatch):

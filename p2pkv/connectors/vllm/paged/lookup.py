@@ -15,7 +15,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -110,8 +109,20 @@ class Lookup:
     def pending(self) -> bool:
         return self.in_flight > len(self.responses)
 
-    def deliver(self, group: int, runs: list[range], response: object) -> None:
-        self.responses.append((group, runs, response))
+    def receiver(self, group: int, runs: list[range]) -> Callable[[object], None]:
+        """Return the callback for the response to a query."""
+        responses = self.responses
+        return lambda response: responses.append((group, runs, response))
+
+    def time_out(self) -> None:
+        """Stop waiting for the agent. If the search of whole blocks has ended, its result stands."""
+        if self.partial is None:
+            self.abandoned = "timeout"
+            return
+        self.partial.time_out()
+        self.unsent = {}
+        self.in_flight = 0
+        self.responses = deque()  # late responses go to the previous queue
 
 
 @dataclass
@@ -342,13 +353,19 @@ class Lookups:
                 lookup.until = time.monotonic() + lookup.timeout_s
                 if not lookup.unsent:
                     return True
-            if lookup.abandoned:
+            if connection is None:
+                lookup.abandoned = lookup.abandoned or "unavailable"
                 return False
-            lookup.abandoned = "unavailable" if connection is None else self._send(connection, request, lookup)
-            if connection is None or lookup.abandoned:
+            failure = lookup.abandoned or self._send(connection, request, lookup)
+            if failure == "unavailable":
+                lookup.abandoned = failure
                 return False
-            if not self._await_responses(connection, lookup):
-                lookup.abandoned = "timeout" if time.monotonic() >= lookup.until else ""
+            if not failure and self._await_responses(connection, lookup):
+                continue
+            if not failure and time.monotonic() < lookup.until:
+                return False
+            lookup.time_out()
+            if lookup.partial is None:
                 return False
 
     def _advance(self, request: Any, lookup: Lookup, have: int) -> dict[int, list[range]]:
@@ -419,7 +436,7 @@ class Lookups:
                 query = self._build_partial_query(request, lookup, lookup.partial, group, runs[0])
             try:
                 sent = msgspec.structs.replace(query, before=[], for_peer=True) if shard else query
-                connection.submit(sent, partial(lookup.deliver, group, runs))
+                connection.submit(sent, lookup.receiver(group, runs))
             except P2PKVError as error:
                 return "" if isinstance(error, Busy) else "unavailable"
             del lookup.unsent[group]

@@ -63,6 +63,7 @@ class PartialSearch:
         self._phase = _Phase.NEW
         self._weighs_cost = weighs_cost
         self._is_declined = False
+        self._has_timed_out = False
         self._limit = min(limit, hashed_tokens) // unit_tokens * unit_tokens
         self._groups = groups
         self._unit_tokens = unit_tokens
@@ -110,18 +111,27 @@ class PartialSearch:
         if group == self._lead:
             self._source_codes = source_codes
 
+    def time_out(self) -> None:
+        """End the search without a result, because a query was not answered in time."""
+        self._phase = _Phase.DONE
+        self._has_timed_out = True
+        self.end = 0
+
     def explain(self, spans: Sequence[Span]) -> list[Span]:
         """Complete the ``spans`` that explain whole blocks, so that each unit that could have hit gets a cause."""
         *cached, last = spans
         if not isinstance(last.reason, Absent):  # the lookup has failed
             return [*cached, last._replace(end=self._limit)]
         block_tokens = last.reason.layout.block_tokens
-        known_end = max(self.floor, self.end, self._attention_end)
+        unused = Span(self._attention_end, Cause.SLOW_FETCH if self._is_declined else Cause.NO_CHECKPOINT)
+        if self._has_timed_out:
+            unused = Span(self._ends[0] * self._unit_tokens, Cause.LOOKUP_FAILED)
+        known_end = max(self.floor, self.end, unused.end)
         block_end = -(-known_end // block_tokens) * block_tokens
         # The agent tells new blocks from evicted ones by their hashes, which works only for whole blocks.
         return [
             *cached,
-            Span(self._attention_end, Cause.SLOW_FETCH if self._is_declined else Cause.NO_CHECKPOINT),
+            unused,
             Span(min(block_end, self._limit), Cause.NEW),
             last,
             Span(self._limit, Cause.NEW),
