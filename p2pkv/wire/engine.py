@@ -19,7 +19,7 @@ from p2pkv.types import Layout
 from p2pkv.wire import catalog, pages, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
-from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
+from p2pkv.wire.fields import U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX, NODES_MAX, REGION_FILES_MAX, REPLICAS_MAX
 from p2pkv.wire.saved import SavedPrefill
 from p2pkv.wire.token_sources import TokensBySource
@@ -239,6 +239,15 @@ MATCH_BATCHES: Final = "match-batches"
 """Feature of an agent that needs only the last key of ``before`` in an unplaced MATCH that continues another."""
 
 
+class Tail(msgspec.Struct, frozen=True, array_like=True):
+    """What a request leaves in one KV cache group beyond its prompt's last block boundary.
+
+    ``partial`` is the hash from inside a block under which the engine is about to share a page.
+    """
+
+    partial: BlockHash | None = None
+
+
 class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     """An engine's request to look up which nodes hold the given KV blocks, using the agent's local block index. The
     response is MATCHED.
@@ -263,6 +272,8 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     ``reported`` is true if REPORT_PREFILL counts this lookup's tokens. ``covered`` is true if they count nowhere,
     because another lookup has the same tokens or the keys are not a prompt. ``synthetic`` is true for a test's prompt,
     which must also be ``covered``. Neither the lookup nor later reads of its blocks count as hits or misses.
+
+    A request with a ``tail`` has no ``keys``, and only reports that.
     """
 
     namespace: U64
@@ -281,6 +292,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     trace: TraceContext | None = None
     synthetic: bool = False
     prefill_weight: U32 = 1
+    tail: Tail | None = None
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):

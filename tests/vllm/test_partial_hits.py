@@ -128,9 +128,10 @@ def shared_at_once(on_partial):
     """Return a stand-in for ``on_partial`` that does not wait until the page is written."""
 
     def share(watch, request, block):
-        on_partial(watch, request, block)
-        if block.block_id in watch._unwritten:
+        is_queued = on_partial(watch, request, block)
+        if is_queued:
             watch._shared.fill([(block.block_id, watch._unwritten[block.block_id].group, block.block_hash[:-4])])
+        return is_queued
 
     return share
 

@@ -53,6 +53,7 @@ from p2pkv.wire.engine import (
     Replicate,
     ReportPrefill,
     Store,
+    Tail,
     UnmapRegion,
     Warm,
 )
@@ -223,6 +224,12 @@ class EngineSession:
         if is_own_hit and not layout.window_tokens and self._stands_for_engine(message.namespace, layout):
             self._context.listeners.on_own_hit(Chain.of(message.namespace, message.before))
         self.pages.on_prefix_hit(message.namespace, message.before)  # its save must follow the pool's decision
+        if message.tail is not None:
+            self._on_tail(layout, message.namespace, message.tail)
+
+    def _on_tail(self, layout: Layout, namespace: int, tail: Tail) -> None:
+        if tail.partial is not None and not layout.window_tokens:
+            self._context.hbm.dropped_saves.on_growing_page(Chain.of(namespace, [tail.partial]))
 
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:
         own_blocks = 0 if message.unplaced else len(message.before)

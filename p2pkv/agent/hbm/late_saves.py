@@ -292,7 +292,13 @@ class LateSaves:
 
     def on_filled(self, pool: Pool, blocks: Chain) -> None:
         """Handle new blocks in the pages of an engine that saves late."""
-        self._on_resident(self._engines[pool], blocks)
+        engine = self._engines[pool]
+        growing = self._dropped.growing(blocks)
+        if growing:  # the engine cannot tell when their hashes will be replaced, so they expire at once
+            for _, _, pages, _ in self._pools.table.find([pool.number], growing.namespace, growing.hashes):
+                self._late_pages.on_report(pool.number, pages)
+                self._save(engine, pages)
+        self._on_resident(engine, blocks)
 
     def on_prefix_hit(self, pool: Pool, namespace: int, hashes: Sequence[bytes]) -> None:
         """Handle a hit in those pages. A lower tier may take the blocks only now, or may have lost them."""

@@ -22,6 +22,7 @@ from p2pkv.agent.peers.staging import Stager
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.index.chain import Chain
+from p2pkv.index.key_map import RecentKeys
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX
 
@@ -56,6 +57,8 @@ At this limit, the blocks are dropped from the queue.
 A stalled engine worker uses up only one attempt, however long it stalls, because the next attempt does not start until
 the worker responds again.
 """
+GROWING_PAGES_MAX: Final = 1 << 12
+"""Number of keys in each of two generations. A key matters only until the page's first save."""
 
 CAUSES: Final = {
     "page_reused": "the engine reused their pages first",
@@ -74,6 +77,19 @@ class DroppedSaves:
     def __init__(self) -> None:
         self.blocks = Counter(dict.fromkeys(CAUSES, 0))
         self._log = LimitedLog(log)
+        self._growing = RecentKeys[bool](GROWING_PAGES_MAX)
+
+    def on_growing_page(self, block: Chain) -> None:
+        """Record a partly filled attention page. Its hash is replaced without notice once its request has filled it."""
+        self._growing.assign(block.keys, True)
+
+    def growing(self, blocks: Chain) -> Chain:
+        """Return the blocks that are such pages."""
+        return blocks.select(self._growing.has(blocks.keys)) if self._growing else blocks[:0]
+
+    def add_reused(self, blocks: Chain) -> None:
+        """Record unsaved blocks that have left their pages. A growing page is still saved under its next hash."""
+        self.add("page_reused", len(blocks) - len(self.growing(blocks)))
 
     def add(self, cause: str, blocks: int) -> None:
         """Record that ``blocks`` KV blocks were not saved from GPU memory. ``cause`` is a key of :data:`CAUSES`."""
@@ -190,8 +206,8 @@ class SaveQueue:
     def _drop_reused(self) -> None:
         for namespace, keys in self._waiting.items():
             self._waiting[namespace] = kept = dict.fromkeys(self._pool.holding(namespace, list(keys)))
-            reused = list(itertools.filterfalse(kept.__contains__, keys))
-            self._dropped.add("page_reused", self._service.store.present(namespace, reused).count(0))
+            reused = Chain.of(namespace, list(itertools.filterfalse(kept.__contains__, keys)))
+            self._dropped.add_reused(reused.select(self._service.store.present(namespace, reused.hashes), 0))
 
     async def _run(self) -> None:
         while self._waiting:
@@ -280,7 +296,7 @@ class SaveQueue:
             if status is Status.BUSY:  # a load or a put is writing the same block, and may fail before its deadline
                 self._enqueue(namespace, in_pages)
             else:
-                self._dropped.add("page_reused", len(keys) - len(in_pages))
+                self._dropped.add_reused(Chain.of(namespace, list(set(keys).difference(in_pages))))
                 timed_out += in_pages
         self._timeouts = 0 if progress else self._timeouts + bool(timed_out)
         if self._timeouts == ATTEMPTS_MAX:

@@ -217,21 +217,24 @@ class PoolWatch:
             self._new.append(batch)
             self._has_new_prompt |= self._pool.blocks[batch.pages[0]].block_hash_num_tokens <= request.num_prompt_tokens
 
-    def on_partial(self, request: Any, block: Any) -> None:
-        """Queue a page with a hash from the middle of its block, to be shared once the planned step has written it."""
+    def on_partial(self, request: Any, block: Any) -> bool:
+        """Queue a page with a hash from the middle of its block, to be shared once the planned step has written it.
+        Return whether it was queued.
+        """
         page = block.block_id
         if self.stopped or self._keys[page] is not None:
-            return
+            return False
         batch = _Batch(get_group_id(block.block_hash), [page])
         block_tokens = self._groups[batch.group].block_tokens
         # The request may fill the rest of the page before it is copied.
         block_end = -(-block.block_hash_num_tokens // block_tokens) * block_tokens
         if block_end > self._share_tokens(request):
-            return
+            return False
         self._keys[page] = block.block_hash
         self._unwritten[page] = batch
         self._new.append(batch)
         self._has_new_prompt = True
+        return True
 
     def unwritten_in(self, groups: Container[int]) -> set[int]:
         """Return the pages of some KV cache groups that have a block hash, but are not yet confirmed as written."""

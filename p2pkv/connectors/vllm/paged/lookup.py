@@ -279,6 +279,15 @@ class Lookups:
         self._step += 1
         self._wait_left_s = self._options.lookup_wait_ms / 1000
 
+    def report(self, layout: Layout, report: MatchKeys) -> None:
+        """Send a lookup without keys to the agent of a layout's shard, unless that agent is gone or busy."""
+        connection = self._pool.connection
+        if layout.rank and self._agents is not None:
+            self._agents.lookups.append((layout.rank, report))
+        elif connection is not None:
+            with contextlib.suppress(P2PKVError):  # the blocks stay shared from their pages
+                connection.submit(report, lambda response: None)
+
     def _new_lookup(self, request: Any, have: int, limits: Limits, *, repeated: bool) -> Lookup:
         layouts = self._pool.layouts
         groups = [
@@ -317,19 +326,14 @@ class Lookups:
         them again if its arena has evicted them.
         """
         for group, layout in enumerate(lookup.layouts):
-            if group in lookup.reported or (connection := self._pool.connection) is None:
+            if group in lookup.reported or self._pool.connection is None:
                 continue
             lookup.reported.add(group)
             size = layout.block_tokens
             blocks = range(self._unneeded[layout.group](lookup.have) // size, lookup.have // size)[:KEYS_MAX]
             keys = keys_of(request, layout, blocks)
             is_covered = group in lookup.queried or request.num_preemptions > 0 or is_from_verify(request)
-            report = MatchKeys(layout.namespace, [], False, before=keys, for_peer=True, covered=is_covered)
-            if layout.rank and self._agents is not None:
-                self._agents.lookups.append((layout.rank, report))
-            else:
-                with contextlib.suppress(P2PKVError):  # the blocks stay shared from their pages
-                    connection.submit(report, lambda response: None)
+            self.report(layout, MatchKeys(layout.namespace, [], False, before=keys, for_peer=True, covered=is_covered))
 
     def _count_failure(self, waiting: _Waiting, reason: str) -> None:
         if not waiting.counted_as_failed:

@@ -52,6 +52,7 @@ from p2pkv.connectors.vllm.paged.support import (
     require_recompute_policy,
     require_reports_from_all_stages,
 )
+from p2pkv.connectors.vllm.paged.tails import TailReports
 from p2pkv.connectors.vllm.paged.tensors import BlockShape
 from p2pkv.connectors.vllm.paged.worker import host_id
 from p2pkv.errors import ConfigError
@@ -242,6 +243,7 @@ class SchedulerSide:
         self.lookups = Lookups(
             self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size, self._partial_hits
         )
+        self._tails = TailReports(self.pool, self.lookups.report)
         self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
         self.requests = Requests(self.pool, options, self.lookups, self._outcomes)
         self._workers.weights.delegate_stale_results(self._on_weights_changed)
@@ -413,7 +415,8 @@ class SchedulerSide:
                     self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
         if self._partial_hits is not None:
             for request, block in self._partial_hits.new_pages(planned, self._unfinished):
-                self.watch.on_partial(request, block)
+                if self.watch.on_partial(request, block):
+                    self._tails.on_partial(request, block)
         stopped = planned.finished_req_ids or planned.preempted_req_ids or not planned.num_scheduled_tokens
         tracked = self.watch.scheduled(self._step, flush=bool(stopped))
         self.late_saves.end_step(planned, self._core.scheduler.requests)

@@ -1,0 +1,98 @@
+"""The blocks that requests leave beyond their prompt's last block boundary, under vLLM's scheduler with real agents."""
+
+import dataclasses
+import warnings
+
+import pytest
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
+    from p2pkv.connectors.vllm.paged import late_saves
+    from tests.vllm.engine import BLOCK_TOKENS, make_kv_cache
+    from tests.vllm.late_engine import Node, new_prompt, side_of
+
+from p2pkv.connectors.pages import expiry
+from tests.cluster import switched_agent
+from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+PARTIAL_HITS = pytest.mark.skipif(HAS_KNOWN_FAULTS, reason="vLLM 0.31 shares only whole blocks")
+UNIT_TOKENS = 4
+SIZES = {"blocks": 60, "max_num_batched_tokens": 96}
+UNITS = {"kinds": ("state", "full"), "prefix_match_unit": UNIT_TOKENS, **SIZES}
+REUSED = 'p2pkv_hbm_dropped_saves_total{reason="page_reused"}'
+
+
+@pytest.fixture(scope="module")
+def agents():
+    with Cluster() as cluster:
+        yield cluster.start(1, program=switched_agent.PROGRAM)
+
+
+def make_default_kv_cache(*arguments, **named):
+    return dataclasses.replace(make_kv_cache(*arguments, **named), prefix_cache_retention_interval=0)
+
+
+@pytest.fixture
+def node(agents, tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.vllm.paged_engine.make_kv_cache", make_default_kv_cache)
+    for module in (expiry, late_saves):  # so that a busy machine loses no save
+        monkeypatch.setattr(module, "SAVE_S_MAX", FOREVER_MS / 1000)
+    switched_agent.set_short(agents[0].socket, False)
+    started = Node(agents[0], tmp_path)
+    yield started
+    for engine in started.engines:
+        engine.close()
+
+
+def open_group(node, engine, *, windowed):
+    return node.agent.open(next(each for each in side_of(engine).pool.layouts if bool(each.window_tokens) == windowed))
+
+
+def last_unit(request):
+    return request.block_hashes[request.num_prompt_tokens // UNIT_TOKENS - 1]
+
+
+def step_until(engine, condition):
+    eventually(lambda: engine.step() or condition())
+
+
+@PARTIAL_HITS
+def test_last_page_of_a_prompt_is_saved_before_the_answer_fills_it(node):
+    engine = node.start_late(**UNITS)
+    attention = open_group(node, engine, windowed=False)
+    reused = node.agent.metric(REUSED)
+    request = engine.add(prompt := new_prompt(), max_tokens=2 * BLOCK_TOKENS)
+    step_until(engine, lambda: request.num_output_tokens >= 4)
+    eventually(lambda: all(in_arena(attention, [last_unit(request)])))
+    engine.computes()
+    assert side_of(engine).pool.flush()
+    assert node.start(**UNITS).computes(prompt + [5] * 20) == 21
+    assert node.agent.metric(REUSED) == reused
+
+
+@PARTIAL_HITS
+def test_last_page_that_is_filled_before_its_save_is_no_dropped_save(node, monkeypatch):
+    engine = node.start(**UNITS)
+    attention = open_group(node, engine, windowed=False)
+    reused = node.agent.metric(REUSED)
+    pool = side_of(engine).pool
+    publish = pool.publish
+
+    def publish_as_replaced(pages):
+        pages = list(pages)
+        for page, _, group, key in pages:
+            if key == last_unit(request) and group == attention.layout.group:
+                pool._generations.by_page[page] = 0
+        publish(pages)
+
+    monkeypatch.setattr(pool, "publish", publish_as_replaced)
+    request = engine.add(new_prompt(), max_tokens=2 * BLOCK_TOKENS)
+    step_until(engine, lambda: request.num_output_tokens >= 4)
+    eventually(lambda: attention.match([last_unit(request)], before=None).anywhere)
+    engine.computes()
+    assert pool.flush()
+    assert not any(in_arena(attention, [last_unit(request)]))
+    assert node.agent.metric(REUSED) == reused
