@@ -58,6 +58,12 @@ class _Window(NamedTuple):
     never_stored: Ranges  # as far as the history shows
 
 
+def has_departed(index: PrefixIndex, blocks: Chain) -> bool:
+    """Return whether the first of the blocks that the index's history samples was evicted or lost."""
+    sampled = index.departures(blocks.keys).lstrip(bytes([Departure.NOT_SAMPLED]))
+    return sampled.startswith(bytes([Departure.DEPARTED]))
+
+
 def _last_checkpoint(windows: Sequence[tuple[int, Ranges]], end: int) -> int:
     """Return the last position up to ``end`` before which each group has its number of steps in its set, or 0."""
     flags = [(steps, (blocks & Ranges.span(0, end)).flags(end)) for steps, blocks in windows]

@@ -68,10 +68,15 @@ def states_of(lookup: Chain, cached: Cached) -> list[Chain]:
 
 
 class CheckpointPlanner:
-    """Follows the lookups of one model, given its :func:`groups_of`. A request's groups may come in any order."""
+    """Follows the lookups of one model, given its :func:`groups_of`. A request's groups may come in any order.
 
-    def __init__(self, groups: Sequence[Layout], cached: Cached) -> None:
+    Args:
+        has_left: returns whether the first of some blocks of a prompt was in the cell, and is gone.
+    """
+
+    def __init__(self, groups: Sequence[Layout], cached: Cached, has_left: Callable[[Chain], bool]) -> None:
         self._cached = cached
+        self._has_left = has_left
         self._namespace, self._block_tokens = namespace_of(groups[0]), groups[0].block_tokens
         self._step_tokens = math.lcm(*(each.block_tokens for each in groups))
         self._windowed = {namespace_of(each): each for each in groups if each.window_tokens}
@@ -125,7 +130,9 @@ class CheckpointPlanner:
         if 0 < hit < end:
             yield hit, 1
         if hit < attention < end:
-            yield attention, SHARED_BRANCHES
+            # The rest of a partly evicted prompt looks like a prefix that it shares with another one.
+            is_rest = self._has_left(prompt[cached.attention_blocks :])
+            yield attention, 0 if is_rest else SHARED_BRANCHES
         if end:
             yield end, 0
 

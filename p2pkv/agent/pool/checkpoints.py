@@ -130,7 +130,7 @@ class Checkpoints:
         if namespace not in self._planners:
             groups = groups_of(layout, layouts)
             is_hybrid = groups[-1].window_tokens and not groups[0].window_tokens
-            planner = CheckpointPlanner(groups, self._peers.cached) if is_hybrid else None
+            planner = CheckpointPlanner(groups, self._peers.cached, self._peers.has_left) if is_hybrid else None
             self._planners |= dict.fromkeys([namespace, *map(namespace_of, groups)], planner)
         return self._planners[namespace]
 

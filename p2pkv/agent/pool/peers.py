@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from p2pkv.agent.misses.checkpoints import has_departed
 from p2pkv.agent.placement.facts import PeerFacts
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S
 from p2pkv.agent.tiers.announcer import SELF_SLOT
@@ -115,6 +116,10 @@ class NetworkPeers:
     def cached(self, chain: Chain) -> bytes:
         """Return a byte per block: 1 if any node has it, including this one."""
         return self._known.locate(chain)
+
+    def has_left(self, blocks: Chain) -> bool:
+        """Return whether the first of some blocks of a prompt was in the cell, and is gone."""
+        return has_departed(self._known.index, blocks)
 
     def announce_all(self) -> bool:
         """Return whether the index has all blocks of all peers, and not only a sample."""

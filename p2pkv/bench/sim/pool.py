@@ -17,6 +17,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv._native import PageTable
+from p2pkv.agent.misses.checkpoints import has_departed
+from p2pkv.agent.misses.counter import HISTORY_RECORDS
 from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.eviction import LRU
@@ -45,6 +47,7 @@ from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
+from p2pkv.wire.causes import EVICTION_AGES_S
 from p2pkv.wire.protect import Protect
 
 NODES_MAX: Final = 256
@@ -150,6 +153,10 @@ class Node:
         """Return a byte per block: 1 if any node has it, including this one."""
         return self._cell.index.contains_any(chain.keys)
 
+    def has_left(self, blocks: Chain) -> bool:
+        """Return whether the first of some blocks of a prompt was in the cell, and is gone."""
+        return has_departed(self._cell.index, blocks)
+
     def announce_all(self) -> bool:
         """Return whether the index has all blocks of all peers, and not only a sample."""
         return True
@@ -211,6 +218,7 @@ class Cell:
         self.sent = 0
         self.rng = random.Random(seed)
         self.index = PrefixIndex()
+        self.index.keep_history(HISTORY_RECORDS, EVICTION_AGES_S)
         self.nodes = [
             Node(self, number, blocks, pooled=pooled, block_bytes=block_bytes, bytes_per_s=bytes_per_s)
             for number in range(nodes)

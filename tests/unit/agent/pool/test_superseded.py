@@ -81,6 +81,18 @@ async def test_system_prompt_of_a_peer_becomes_a_branch_at_its_second_use():
     assert kept(cell.nodes[0], STATE) == [8]
 
 
+@pytest.mark.parametrize(("continuation", "stay"), [(CHAT[20:30], [30]), (prompt(2, 10), [20])], ids=["rest", "fork"])
+async def test_rest_of_a_partly_evicted_prompt_is_no_branch(continuation, stay):
+    cell = short_of_memory(HybridCell(1, BLOCKS, STATES))
+    node = cell.nodes[0]
+    await serve(cell, CHAT[:30])
+    node.store.delete_range(node.namespace, hashes(CHAT[20:30]))
+    advisor(node).checkpoints.evict(next(iter(advisor(node).checkpoints)))
+    await flush_queued(cell)
+    assert await serve(cell, CHAT[:20] + continuation) == 0
+    assert kept(node, STATE) == stay
+
+
 async def test_frequent_edits_get_their_checkpoints_back_and_lose_them_when_they_end(monkeypatch):
     monkeypatch.setattr(superseded, "RECENT_CHECKPOINTS", 4)
     cell = short_of_memory(HybridCell(1, 2 * BLOCKS, STATES))
