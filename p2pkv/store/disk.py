@@ -75,6 +75,8 @@ LEASE_S_MAX: Final = 600.0
 PROBE_BLOCKS: Final = 8
 PROBE_CANDIDATES: Final = 256
 """A probe reads a random sample of this many recently used blocks, so that one bad sector cannot fail every probe."""
+_EVICT_FIRST: Final = 1
+"""The only reason (store/core/block.hpp) that a disk's blocks can have."""
 _OPERATIONS: Final = ("read", "write to", "move a retained block in", "write the journal of")
 """The text for each ``Operation`` of native/disk/block_file.hpp."""
 
@@ -334,6 +336,13 @@ class DiskStore:
         with self._marks_lock:
             if len(self._unjournaled_marks) < UNJOURNALED_MARKS_BYTES_MAX:
                 self._unjournaled_marks += records
+
+    def evict_first(self, namespace: int, keys: Sequence[bytes], is_first: bool) -> None:
+        """Evict blocks before all others, even if they are used, or undo that. A restart undoes it too."""
+        if is_first:
+            self._core.add_reasons(namespace, keys, _EVICT_FIRST)
+        else:
+            self._core.remove_reasons(namespace, keys, _EVICT_FIRST)
 
     def resist_scans(self, share_max: float) -> None:
         """Let returned blocks outlast newer ones, in up to this fraction of the disk. See docs/eviction.md."""

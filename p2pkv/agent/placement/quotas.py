@@ -6,16 +6,24 @@ quotas therefore stays available to the tenants that have no quota.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import heapq
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import product
-from typing import Protocol
+from typing import Final, Protocol
 
+from p2pkv._native import Store
 from p2pkv.config import parse_size
+from p2pkv.index.siblings import siblings_of
 from p2pkv.store.base import StoreStats, slot_bytes_for
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.types import DEFAULT_TENANT, Layout, namespace_of
+
+QUEUED_BLOCKS_MAX: Final = 1_024
+"""Number of queued victims that a quota looks past to find the age of a KV group's other blocks."""
 
 
 class QuotaStore(Protocol):
@@ -81,26 +89,99 @@ class Quotas:
             if layout.tenant in self._limits:
                 tenant_layouts.setdefault(layout.tenant, []).append(layout)
         used = used_by_tenant(store)
-        sources: list[Callable[[int, int], list[bytes]]] = [store.evictable]
+        sources: list[Callable[[Sequence[Layout], int], dict[int, list[bytes]]]] = [partial(_coldest, store)]
         if isinstance(store, DramStore):  # protected blocks go after the others of all the tenant's layouts
-            sources.append(lambda namespace, count: store.core.deferred(namespace, count).hashes())
+            sources.append(partial(_protected, store))
         for tenant, layouts in tenant_layouts.items():
             excess = used.get(tenant, 0) - self._limits[tenant]
-            layouts.sort(key=lambda each: -store.count(namespace_of(each)) * each.block_bytes)
-            layouts.sort(key=lambda layout: not store.is_retired(namespace_of(layout)))
-            for source, layout in product(sources, layouts):
+            if excess <= 0:
+                continue
+            caches = _caches(layouts)
+            caches.sort(key=lambda cache: -sum(store.count(namespace_of(each)) * each.block_bytes for each in cache))
+            caches.sort(key=lambda cache: not store.is_retired(namespace_of(cache[0])))
+            for source, cache in product(sources, caches):
                 if excess <= 0:
                     break
-                slot_bytes = slot_bytes_in(store, layout)
+                slot_bytes = {namespace_of(layout): slot_bytes_in(store, layout) for layout in cache}
                 if most is not None:
-                    excess = min(excess, most * slot_bytes)
-                namespace = namespace_of(layout)
-                keys = source(namespace, min(store.count(namespace), -(-excess // slot_bytes)))
-                victims.setdefault(namespace, []).extend(keys)
-                excess -= len(keys) * slot_bytes
+                    excess = min(excess, most * min(slot_bytes.values()))
+                for namespace, keys in source(cache, excess).items():
+                    victims.setdefault(namespace, []).extend(keys)
+                    excess -= len(keys) * slot_bytes[namespace]
         if not any(victims.values()):
             self._checked_commits = commits
         return victims
+
+
+def _caches(layouts: Sequence[Layout]) -> list[list[Layout]]:
+    """Return each layout alone, except for the ranks and KV groups of a model with windows or recurrent state.
+
+    Those grow at different rates. Evicting from the largest would leave checkpoints without their attention blocks.
+    """
+    hybrid: dict[int, int] = {}  # the first sibling, by namespace
+    for layout in layouts:
+        if layout.window_tokens and namespace_of(layout) not in hybrid:
+            lanes = siblings_of(namespace_of(layout), layouts).lanes
+            namespaces = [namespace for lane in lanes for namespace in lane.namespaces]
+            hybrid |= dict.fromkeys(namespaces, namespaces[0])
+    caches: dict[int, list[Layout]] = {}
+    for layout in layouts:
+        namespace = namespace_of(layout)
+        caches.setdefault(hybrid.get(namespace, namespace), []).append(layout)
+    return list(caches.values())
+
+
+def _blocks_for(store: QuotaStore, layout: Layout, size_bytes: int) -> int:
+    return min(store.count(namespace_of(layout)), -(-size_bytes // slot_bytes_in(store, layout)))
+
+
+def _coldest(store: QuotaStore, cache: Sequence[Layout], size_bytes: int) -> dict[int, list[bytes]]:
+    """Return the hashes of a cache's least recently used blocks that take ``size_bytes``, by namespace."""
+    counts = {namespace_of(layout): _blocks_for(store, layout, size_bytes) for layout in cache}
+    if len(cache) == 1:
+        return {namespace: store.evictable(namespace, count) for namespace, count in counts.items()}
+    slot_bytes = {namespace_of(layout): slot_bytes_in(store, layout) for layout in cache}
+    queues = [_candidates(core, *counted) for core in _cores(store) for counted in counts.items()]
+    victims: dict[int, list[bytes]] = {}
+    for _, namespace, key in heapq.merge(*queues):
+        victims.setdefault(namespace, []).append(key)
+        size_bytes -= slot_bytes[namespace]
+        if size_bytes <= 0:
+            break
+    return victims
+
+
+def _cores(store: QuotaStore) -> list[Store]:
+    if isinstance(store, Disks):
+        return [disk.core for disk in store.all if not disk.paused]
+    assert isinstance(store, DramStore)
+    return [store.core]
+
+
+def _candidates(core: Store, namespace: int, count: int) -> Iterator[tuple[float, int, bytes]]:
+    """Yield the last use, namespace and hash of the next blocks to evict. An unneeded block counts as never used."""
+    _, _, queued = core.room(namespace)
+    listed = core.evictable(namespace, count + min(queued, QUEUED_BLOCKS_MAX))
+    blocks = listed[:count]
+    # Superseded checkpoints are queued first despite a recent use, and must not hold up the older blocks behind them.
+    behind = listed[count:]
+    samples = [behind[(1 << power) - 1] for power in range(len(behind).bit_length())]
+    oldest_behind = min((block.used_at for block in samples if block is not None), default=math.inf)
+    for block, is_needed in zip(blocks, core.needed(namespace, blocks.hashes()), strict=True):
+        if block is not None:
+            used_at = min(block.used_at, oldest_behind) if is_needed else -math.inf
+            yield used_at, namespace, block.key
+
+
+def _protected(store: DramStore, cache: Sequence[Layout], size_bytes: int) -> dict[int, list[bytes]]:
+    """Return the hashes of a cache's protected blocks that take ``size_bytes``, by namespace."""
+    victims = {}
+    for layout in cache:
+        if size_bytes > 0:
+            keys = store.core.deferred(namespace_of(layout), _blocks_for(store, layout, size_bytes)).hashes()
+            victims[namespace_of(layout)] = keys
+            size_bytes -= len(keys) * slot_bytes_in(store, layout)
+    return victims
 
 
 def used_by_tenant(store: QuotaStore) -> Mapping[str, int]:

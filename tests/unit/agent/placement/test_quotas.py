@@ -99,3 +99,43 @@ def test_check_does_not_fingerprint_the_layouts_again(monkeypatch: pytest.Monkey
     victims = quotas.excess(store)
     monkeypatch.delattr(Layout, "namespace")
     assert victims and quotas.excess(store) == victims
+
+
+def test_a_hybrid_models_groups_lose_the_same_prompts() -> None:
+    store = SingleBlockStore(MIB)
+    attention = layout("a")
+    state = attention.replace(group=1, window_tokens=1)
+    for first in range(0, 100, 10):
+        fill(store, attention, range(first, first + 10))
+        fill(store, state, range(first + 9, first + 10))
+    enforce(Quotas([f"a={33 * SIZE}"], MIB, key="store.quotas"), store)
+    assert {key[0] for key in store.keys(attention.namespace, 100)} == set(range(70, 100))
+    assert {key[0] for key in store.keys(state.namespace, 100)} == {79, 89, 99}
+
+
+def test_a_recent_superseded_checkpoint_does_not_shield_older_ones() -> None:
+    store = SingleBlockStore(MIB)
+    attention = layout("a")
+    state = attention.replace(group=1, window_tokens=1)
+    for first in range(0, 100, 10):
+        fill(store, attention, range(first, first + 10))
+        fill(store, state, range(first + 9, first + 10))
+    fill(store, state, range(95, 96))
+    store.core.choose(state.namespace, [key for key in store.keys(state.namespace, 100) if key[0] == 95])
+    for blocks in range(110, 32, -1):
+        enforce(Quotas([f"a={blocks * SIZE}"], MIB, key="store.quotas"), store)
+    assert {key[0] for key in store.keys(attention.namespace, 100)} == set(range(70, 100))
+    assert {key[0] for key in store.keys(state.namespace, 100)} == {79, 89, 99}
+
+
+def test_a_quota_takes_superseded_checkpoints_from_all_disks_first(tmp_path: Path) -> None:
+    attention = layout("a")
+    state = attention.replace(group=1, window_tokens=1)
+    keys = [bytes([i]) * 16 for i in range(20)]
+    with closing(Disks([str(tmp_path / "0"), str(tmp_path / "1")], 8 * MIB)) as disk:
+        for group, stored in (attention, keys), (state, keys[:8]):
+            assert disk.register(group) and all(put(disk, group.namespace, key, bytes(SIZE)) for key in stored)
+        disk.evict_first(state.namespace, keys[:6], True)
+        excess = Quotas([f"a={20 * SLOT_BYTES_MIN}"], 8 * MIB, key="disk.quotas").excess(disk)
+        assert set(excess[state.namespace]) == set(keys[:6])
+        assert excess[attention.namespace] == keys[:2]
