@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 
@@ -51,6 +52,7 @@ class LowerTierFacts(Protocol):
         """Return the indices of the blocks that need no further write to outlast a crash.
 
         Those are in a lower tier of this node or on a disk of its pool, and in each tier with the policy ``through``.
+        The disk counts as having the superseded checkpoints, which it would never write.
         """
         ...
 
@@ -60,6 +62,10 @@ class LowerTierFacts(Protocol):
 
     def on_reused(self, blocks: Chain) -> None:
         """Mark the disk's copies of reused blocks as used, and offer it the others."""
+        ...
+
+    def on_hybrid_lookup(self, prompt: Chain, cached: CachedPrefix) -> None:
+        """Have the disk evict first the checkpoints that a request's hit supersedes."""
         ...
 
     def can_copy_pages(self, namespace: int) -> bool:

@@ -92,7 +92,7 @@ class WriteBacklog:
     def select(self, blocks: BlockRange, *, duplicates: bool = False) -> tuple[BlockRange, BlockRange]:
         """Return the blocks that the policy selects: the reused ones, and the others."""
         keys = blocks.index_keys()
-        selected = Ranges.span(0, len(blocks))
+        selected = Ranges.span(0, len(blocks)) - self._planner.superseded(keys)
         if not duplicates:
             selected -= self._planner.on_peer_disks(keys)
         reused = selected & (Ranges.where(blocks.used()) | self._history.reused(keys))

@@ -72,6 +72,7 @@ class WritePlanner:
     Args:
         capacity_bytes: the tier's capacity, or 0 for no limit.
         elsewhere: callback that flags, given index keys, the blocks that a peer has on its disk.
+        superseded: callback that returns, given index keys, the indices of the checkpoints that need no write.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class WritePlanner:
         capacity_bytes: int,
         quotas: Quotas | None,
         elsewhere: Callable[[bytes], bytes] | None,
+        superseded: Callable[[bytes], Ranges] = lambda keys: Ranges(),
     ) -> None:
         self._store = store
         self._tier = tier
@@ -91,6 +93,7 @@ class WritePlanner:
         self._prompts = prompts
         self._quotas = quotas
         self._elsewhere = elsewhere
+        self.superseded = superseded
         self._walk = PromptWalk(prompts, store.layouts)
         self._whole_ends = RecentKeys[bool](WHOLE_ENDS_MAX)  # the last blocks of plans without a hole
         self._hole_before = RecentKeys[Part](BEHIND_HOLES_MAX)
@@ -200,7 +203,7 @@ class WritePlanner:
     def _survey(self, part: Part, origin: int, rules: Rules, is_chain: bool) -> _Survey:
         chain = Chain.of(*part)
         blocks = self._store.lookup_range(*part)
-        lacking = Ranges.where(self._tier.present(*part), 0)
+        lacking = Ranges.where(self._tier.present(*part), 0) - self.superseded(chain.keys)
         in_memory = Ranges.where(blocks.found)
         writable = in_memory
         if lacking and not rules.duplicates:

@@ -75,6 +75,7 @@ class Demotion:
         quotas: the per-tenant capacity quotas of the tier.
         order: the tier's prompt order, or None if the tier's eviction order cannot be changed.
         elsewhere: callback that flags, given index keys, the cold blocks that need no write because a peer has them.
+        superseded: callback that returns, given index keys, the indices of the checkpoints that need no write.
         on_written: callback invoked with each batch whose write has ended.
     """
 
@@ -98,6 +99,7 @@ class Demotion:
         quotas: Quotas | None = None,
         order: TierOrder | None = None,
         elsewhere: Callable[[bytes], bytes] | None = None,
+        superseded: Callable[[bytes], Ranges] = lambda keys: Ranges(),
         on_written: Callable[[BlockRange], None] = lambda blocks: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -111,7 +113,14 @@ class Demotion:
         self._arrivals = Arrivals(store, self._on_gathered)
         self._order = order
         self._planner = WritePlanner(
-            store, tier, history, prompts, capacity_bytes=capacity_bytes, quotas=quotas, elsewhere=elsewhere
+            store,
+            tier,
+            history,
+            prompts,
+            capacity_bytes=capacity_bytes,
+            quotas=quotas,
+            elsewhere=elsewhere,
+            superseded=superseded,
         )
         self._flush_order = FlushOrder(store, tier, prompts, self._planner)
         self.budget = WriteBudget(write_max, clock)
@@ -169,6 +178,10 @@ class Demotion:
     def in_tier(self, blocks: Chain) -> Ranges:
         """Return the indices of the blocks that the tier has."""
         return Ranges.where(self._tier.present(blocks.namespace, blocks.hashes))
+
+    def needs_no_write(self, blocks: Chain) -> Ranges:
+        """Return the indices of the blocks that the tier has, and of the superseded checkpoints."""
+        return self.in_tier(blocks) | self._planner.superseded(blocks.keys)
 
     def affords_copies(self, namespace: int) -> bool:
         """Return whether the tier is written at all, and can afford a copy of all that a namespace has in memory."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.agent.placement.arena_pressure import COLD_SHARE
+from p2pkv.agent.placement.disk_checkpoints import DiskCheckpoints
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR
@@ -71,8 +72,10 @@ class DiskTier:
         quotas: Quotas,
         on_changes: Callable[[], None],
         budget_file: WriteBudgetFile | None = None,
+        checkpoints: DiskCheckpoints | None = None,
     ) -> None:
         self.store = disk
+        self.checkpoints = checkpoints
         self.threads = FileThreads("disk-call", CALL_THREADS)
         self.transport = transport
         self.demotion = demotion
@@ -125,6 +128,7 @@ class DiskTier:
         reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)
         transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=on_read)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
+        checkpoints = DiskCheckpoints(disk, prompts, store.layouts)
         demotion = Demotion(
             store,
             arena,
@@ -141,13 +145,14 @@ class DiskTier:
             quotas=quotas,
             order=order,
             elsewhere=on_peer_disks,
+            superseded=checkpoints.superseded,
             on_written=on_written,
         )
         budget_file = None
         if state_dir is not None and demotion.budget.bytes_per_day:
             budget_file = WriteBudgetFile(state_dir, demotion.budget)
             await budget_file.load()
-        return cls(disk, transport, demotion, quotas, on_changes, budget_file)
+        return cls(disk, transport, demotion, quotas, on_changes, budget_file, checkpoints)
 
     @property
     def health(self) -> list[TierHealth]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.peer_disks import PeerDisks
@@ -71,6 +72,11 @@ class LowerTiers:
         if blocks and self.disk is not None:
             self.disk.demotion.on_reused(blocks.namespace, blocks.hashes)
 
+    def on_hybrid_lookup(self, prompt: Chain, cached: CachedPrefix) -> None:
+        """Have the disk evict first the checkpoints that a request's hit supersedes."""
+        if self.disk is not None and self.disk.checkpoints is not None:
+            self.disk.checkpoints.on_lookup(prompt, cached)
+
     def offer_early(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Offer blocks that have arrived from a peer to the tiers that are written early."""
         for demotion in self._demotions:
@@ -123,10 +129,10 @@ class LowerTiers:
         in_any = Ranges() if self._peer_disks is None else self._peer_disks.written(blocks.keys)
         in_required = Ranges.span(0, len(blocks))
         for demotion in self._demotions:
-            in_tier = demotion.in_tier(blocks)
-            in_any |= in_tier
+            settled = demotion.needs_no_write(blocks)
+            in_any |= settled
             if demotion.writes_through:
-                in_required &= in_tier
+                in_required &= settled
         return in_any & in_required
 
     def keeps_beginning(self, prompt: Chain) -> bool:
