@@ -57,6 +57,8 @@ class Disk:
     def in_tier(self, blocks):
         return Ranges.where(self.has(blocks.keys))
 
+    needs_no_write = in_tier
+
     def affords_copies(self, namespace):
         return True
 
