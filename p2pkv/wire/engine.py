@@ -242,10 +242,14 @@ MATCH_BATCHES: Final = "match-batches"
 class Tail(msgspec.Struct, frozen=True, array_like=True):
     """What a request leaves in one KV cache group beyond its prompt's last block boundary.
 
-    ``partial`` is the hash from inside a block under which the engine is about to share a page.
+    ``partial`` is the hash from inside a block under which the engine is about to share a page. ``anchor`` is the
+    namespace and hash of the full-attention block that ends at the boundary, if there is one. ``resumed`` is the
+    ``partial`` of the earlier prompt that the request continues.
     """
 
     partial: BlockHash | None = None
+    anchor: tuple[U64, BlockHash] | None = None
+    resumed: BlockHash | None = None
 
 
 class MatchKeys(msgspec.Struct, frozen=True, array_like=True):

@@ -11,7 +11,7 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from p2pkv.connectors.vllm.paged import late_saves
     from tests.vllm.engine import BLOCK_TOKENS, make_kv_cache
-    from tests.vllm.late_engine import Node, new_prompt, side_of
+    from tests.vllm.late_engine import TAIL_TOKENS, Node, fill, new_prompt, side_of
 
 from p2pkv.connectors.pages import expiry
 from tests.cluster import switched_agent
@@ -96,3 +96,42 @@ def test_last_page_that_is_filled_before_its_save_is_no_dropped_save(node, monke
     assert pool.flush()
     assert not any(in_arena(attention, [last_unit(request)]))
     assert node.agent.metric(REUSED) == reused
+
+
+def answered(node, engine, prompt, tokens=1, last_key=last_unit):
+    """Serve a request, and wait until the agent knows its last windowed block."""
+    request = engine.add(prompt, max_tokens=tokens)
+    engine.computes()
+    cache = open_group(node, engine, windowed=True)
+    step_until(engine, lambda: cache.match([last_key(request)], before=None).anywhere)
+    return request
+
+
+def saved_after_reuse(node, engine, keys):
+    """Reuse all pages, and return for each key whether the arena has its windowed block."""
+    fill(engine, 8)
+    return [bool(each) for each in in_arena(open_group(node, engine, windowed=True), keys)]
+
+
+@PARTIAL_HITS
+@pytest.mark.parametrize(
+    ("first_blocks", "turn_tokens"), [(10, 16), (10, 4), (0, 4)], ids=["next block", "same block", "first block"]
+)
+def test_next_turn_supersedes_a_state_from_inside_a_block(node, first_blocks, turn_tokens):
+    engine = node.start_late(**UNITS)
+    engine.computes(new_prompt())
+    requests = [answered(node, engine, new_prompt(first_blocks))]
+    for _ in range(2):
+        requests.append(answered(node, engine, requests[-1].prompt_token_ids + new_prompt(1)[:turn_tokens]))
+    assert saved_after_reuse(node, engine, list(map(last_unit, requests))) == [False, False, True]
+    assert engine.computes(requests[-1].prompt_token_ids + [5]) == 2
+
+
+@PARTIAL_HITS
+def test_next_turn_keeps_the_state_of_another_prompt_that_ends_in_the_same_block(node):
+    engine = node.start_late(**UNITS)
+    shared = new_prompt()[:-TAIL_TOKENS]
+    first, other = (answered(node, engine, shared + new_prompt(0)) for _ in range(2))
+    answered(node, engine, first.prompt_token_ids + new_prompt(2))
+    assert saved_after_reuse(node, engine, [last_unit(first), last_unit(other)]) == [False, True]
+    assert engine.computes(other.prompt_token_ids + [5]) == 2

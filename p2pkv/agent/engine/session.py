@@ -228,8 +228,8 @@ class EngineSession:
             self._on_tail(layout, message.namespace, message.tail)
 
     def _on_tail(self, layout: Layout, namespace: int, tail: Tail) -> None:
-        if tail.partial is not None and not layout.window_tokens:
-            self._context.hbm.dropped_saves.on_growing_page(Chain.of(namespace, [tail.partial]))
+        if tail.anchor is None or tail.anchor[0] in self._layouts:  # an engine may affect only its own caches
+            self._context.hbm.on_tail(namespace, tail, is_windowed=bool(layout.window_tokens))
 
     def _count_unreported(self, message: MatchKeys, chain: Chain, found: Matched, layout: Layout) -> LookupKind:
         own_blocks = 0 if message.unplaced else len(message.before)

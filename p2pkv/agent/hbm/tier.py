@@ -26,12 +26,13 @@ from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.late_saves import Lost
+from p2pkv.agent.placement.tails import Tails
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
-from p2pkv.wire.engine import Ok
+from p2pkv.wire.engine import Ok, Tail
 from p2pkv.wire.legacy_reads import from_lease_pages, to_pages_leased
 from p2pkv.wire.pages import (
     PAGES_MAX,
@@ -94,6 +95,8 @@ class HbmTier:
         self._service = service
         self._transports = transports
         self._stager = transfers.stager
+        self._eviction = placement.eviction
+        self._tails = Tails(placement.superseded)
         self.save_queues: dict[Pool, SaveQueue] = {}
         self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
         self.lease_ttl_s = service.lease_ttl_s
@@ -177,6 +180,14 @@ class HbmTier:
         queue = self.save_queues.pop(pool, None)
         if queue is not None:
             queue.close()
+
+    def on_tail(self, namespace: int, tail: Tail, *, is_windowed: bool) -> None:
+        """Handle an engine's report of the pages that a request leaves beyond its prompt's last block boundary."""
+        if tail.partial is not None and not is_windowed:
+            self.dropped_saves.on_growing_page(Chain.of(namespace, [tail.partial]))
+        advisor = self._eviction.pool_advisor
+        if advisor is not None:
+            self._tails.on_report(advisor.checkpoints, namespace, tail, is_windowed=is_windowed)
 
     def stop(self) -> None:
         """Stop the background saves from GPU memory, and disconnect all engine workers."""

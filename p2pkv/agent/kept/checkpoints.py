@@ -25,11 +25,13 @@ class Saved(msgspec.Struct, array_like=True, gc=False):
     anchor: bytes
     windows: dict[int, list[bytes]] | None
     branches: int
+    partial: dict[int, list[bytes]] = {}
 
 
 def _saved(checkpoint: Checkpoint, kept: bool = True) -> Saved:
     windows = {namespace: list(each.hashes) for namespace, each in checkpoint.windows.items()} if kept else None
-    return Saved(checkpoint.anchor.namespace, checkpoint.anchor.hashes[0], windows, checkpoint.branches)
+    partial = {namespace: list(each.hashes) for namespace, each in checkpoint.partial.items() if kept}
+    return Saved(checkpoint.anchor.namespace, checkpoint.anchor.hashes[0], windows, checkpoint.branches, partial)
 
 
 class KeptCheckpoints:
@@ -54,13 +56,17 @@ class KeptCheckpoints:
         """Add the adopted blocks of some of the previous run's checkpoints to a table. Return whether any is left."""
         for _ in range(min(STEP_CHECKPOINTS, len(self._unrestored))):
             record = self._unrestored.popleft()
-            windows = {
-                namespace: Chain.of(namespace, owned)
-                for namespace, hashes in (record.windows or {}).items()
-                if (owned := list(compress(hashes, self._store.core.owned(namespace, hashes))))
-            }
-            table.add(Checkpoint(Chain.of(record.namespace, [record.anchor]), windows, record.branches, now))
+            anchor = Chain.of(record.namespace, [record.anchor])
+            windows = self._owned(record.windows or {})
+            table.add(Checkpoint(anchor, windows, record.branches, now, self._owned(record.partial)))
         return bool(self._unrestored)
+
+    def _owned(self, hashes_by_namespace: dict[int, list[bytes]]) -> dict[int, Chain]:
+        return {
+            namespace: Chain.of(namespace, owned)
+            for namespace, hashes in hashes_by_namespace.items()
+            if (owned := list(compress(hashes, self._store.core.owned(namespace, hashes))))
+        }
 
     def discard(self) -> None:
         """Forget the previous run's checkpoints, because the policy does not know their anchors."""

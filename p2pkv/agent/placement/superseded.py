@@ -126,6 +126,11 @@ class SupersededCheckpoints:
             if anchors is not None:
                 self._supersede_all_but_last(table, anchors)
 
+    def on_replaced(self, blocks: Chain) -> None:
+        """Handle blocks outside the table that a later turn has superseded."""
+        if self._drops_all:
+            self._drop(blocks)
+
     def on_claim(self, advisor: PooledAdvisor, blocks: Chain) -> None:
         """Handle the blocks of a prompt that a peer has loaded and claimed."""
         table = advisor.checkpoints

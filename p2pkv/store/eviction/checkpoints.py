@@ -9,7 +9,7 @@ from __future__ import annotations
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from p2pkv._native import LeafPolicy, TrackedBlocks
@@ -25,6 +25,8 @@ SHARED_BRANCHES: Final = 2
 CHECKPOINTS_MAX: Final = 1 << 16
 BLOCKS_MAX: Final = 1 << 19
 """Beyond either limit, the least recently used checkpoint is left to LRU. A block takes about 200 bytes here."""
+TAILS_MAX: Final = 4
+"""Number of requests whose blocks beyond a checkpoint it remembers. Those of earlier ones are left to LRU."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -35,6 +37,13 @@ class Checkpoint:
     windows: Mapping[int, Chain]
     branches: int  # the number of prompts that have continued from it
     used_at: float
+    partial: Mapping[int, Chain] = field(default_factory=dict)
+    """The pages with which prompts end inside the next block, in all groups. The checkpoint is usable without them."""
+
+    @property
+    def kept_blocks(self) -> list[Chain]:
+        """The blocks that stay and move with the anchor."""
+        return [*self.windows.values(), *self.partial.values()]
 
     @property
     def key(self) -> Key:
@@ -99,24 +108,71 @@ class CheckpointTable:
         """Record that several prompts continue from an anchor's checkpoint, if this node keeps it."""
         checkpoint = self.get(anchor)
         if checkpoint is not None and not checkpoint.is_branch:
-            self.add(replace(checkpoint, branches=SHARED_BRANCHES))
+            self._update(checkpoint, replace(checkpoint, branches=SHARED_BRANCHES))
 
     def add(self, checkpoint: Checkpoint) -> None:
         """Keep a checkpoint, whose blocks need not be stored yet. Merge it with the one at the same anchor."""
         if (known := self.get(checkpoint.key)) is not None:
             longer = {n: old for n, old in known.windows.items() if len(old) > len(checkpoint.windows.get(n, ()))}
             branches = min(SHARED_BRANCHES, known.branches + checkpoint.branches)
-            checkpoint = replace(checkpoint, windows={**checkpoint.windows, **longer}, branches=branches)
+            partial = _merged(known.partial, checkpoint.partial, TAILS_MAX)
+            windows = {**checkpoint.windows, **longer}
+            checkpoint = replace(checkpoint, windows=windows, branches=branches, partial=partial)
             self.remove(known)
         self._checkpoints[checkpoint.key] = checkpoint
         self._on_change(checkpoint, True)
         self._anchors.assign(checkpoint.anchor.keys, checkpoint)
         self._leaves.set_anchor(checkpoint.key, True)
         self._namespaces[checkpoint.anchor.namespace] += 1
-        for window in checkpoint.windows.values():
-            self._blocks += len(window)
-            self._references.update(window.unpacked)
-            self._track(window, checkpoint.used_at)
+        for blocks in checkpoint.kept_blocks:
+            self._reference(blocks)
+            self._track(blocks, checkpoint.used_at)
+        self._trim()
+
+    def attach_partial(self, anchor: Key, block: Chain) -> Checkpoint | None:
+        """Keep a partial block with an anchor's checkpoint, and return that. Do nothing if this node keeps none."""
+        known = self.get(anchor)
+        if known is None:
+            return None
+        checkpoint = replace(known, partial=_merged(known.partial, {block.namespace: block}, TAILS_MAX))
+        self._track(block, checkpoint.used_at)
+        self._update(known, checkpoint)
+        return checkpoint
+
+    def detach_partial(self, anchor: Key, block: Chain) -> None:
+        """Leave a partial block of an anchor's checkpoint to LRU."""
+        known = self.get(anchor)
+        if known is not None and block.namespace in known.partial:
+            others = _without(known.partial[block.namespace], block)
+            self._update(known, replace(known, partial={**known.partial, block.namespace: others}))
+
+    def unreferenced(self, blocks: Chain) -> Chain:
+        """Return the blocks that no checkpoint keeps."""
+        return blocks.select(bytes(map(self._references.__contains__, blocks.unpacked)), 0)
+
+    def _update(self, known: Checkpoint, checkpoint: Checkpoint) -> None:
+        """Replace a checkpoint without tracking it again, which would expect those blocks that stay in GPU pages."""
+        self._checkpoints[checkpoint.key] = checkpoint
+        self._anchors.assign(checkpoint.anchor.keys, checkpoint)
+        self._on_change(checkpoint, True)
+        for blocks in checkpoint.partial.values():
+            self._reference(blocks)
+        for blocks in known.partial.values():
+            self._release(blocks)
+        self._trim()
+
+    def _reference(self, blocks: Chain) -> None:
+        self._blocks += len(blocks)
+        self._references.update(blocks.unpacked)
+
+    def _release(self, blocks: Chain) -> Chain:
+        """Drop a reference to each block, and return those that are now left to LRU."""
+        self._blocks -= len(blocks)
+        unneeded = blocks.select(bytes(_dereference(self._references, key) for key in blocks.unpacked))
+        self._tracked.forget(unneeded.keys)
+        return unneeded
+
+    def _trim(self) -> None:
         while len(self) > CHECKPOINTS_MAX or self._blocks > BLOCKS_MAX:
             self.remove(next(iter(self._checkpoints.values())))
 
@@ -134,12 +190,7 @@ class CheckpointTable:
         self._anchors.discard(checkpoint.anchor.keys)
         self._leaves.set_anchor(checkpoint.key, False)
         _dereference(self._namespaces, checkpoint.anchor.namespace)
-        unneeded = []
-        for window in checkpoint.windows.values():
-            self._blocks -= len(window)
-            unneeded.append(window.select(bytes(_dereference(self._references, key) for key in window.unpacked)))
-            self._tracked.forget(unneeded[-1].keys)
-        return unneeded
+        return [self._release(blocks) for blocks in checkpoint.kept_blocks]
 
     def evict(self, checkpoint: Checkpoint) -> None:
         """Remove a checkpoint, and queue its blocks for eviction."""
@@ -150,6 +201,20 @@ class CheckpointTable:
         """Return the checkpoints whose anchors this node's policy does not keep."""
         anchors = array("Q", self._checkpoints)
         return [self._checkpoints[anchors[at]] for at in Ranges.where(self._tracked.keeps(pack_keys(anchors)), 0)]
+
+
+def _merged(older: Mapping[int, Chain], newer: Mapping[int, Chain], blocks_max: int) -> dict[int, Chain]:
+    """Return the blocks of both, by namespace, with at most the latest ``blocks_max`` for those in ``newer``."""
+    merged = dict(older)
+    for namespace, blocks in newer.items():
+        earlier = _without(older.get(namespace, blocks), blocks)
+        merged[namespace] = Chain.join([earlier, blocks])[-blocks_max:]
+    return merged
+
+
+def _without(blocks: Chain, others: Chain) -> Chain:
+    excluded = set(others.unpacked)
+    return blocks.select(bytes(map(excluded.__contains__, blocks.unpacked)), 0)
 
 
 def _dereference(references: Counter[int], key: int) -> bool:

@@ -243,7 +243,7 @@ class SchedulerSide:
         self.lookups = Lookups(
             self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size, self._partial_hits
         )
-        self._tails = TailReports(self.pool, self.lookups.report)
+        self._tails = TailReports(self.pool, coordinator.scheduler_block_size, self.lookups.report)
         self._outcomes = Outcomes(self.pool.report_prefill, self.lookups.measured_prefill_s)
         self.requests = Requests(self.pool, options, self.lookups, self._outcomes)
         self._workers.weights.delegate_stale_results(self._on_weights_changed)
@@ -360,6 +360,7 @@ class SchedulerSide:
         """Discard the state of a finished request, and return the ``kv_transfer_params`` of its response, if any."""
         name = request.request_id
         self._answer_windows.on_finished(request)
+        self._tails.on_finished(request)
         self._unfinished.pop(name, None)
         self.retention.on_finished(name)
         self.requests.finished(name)
@@ -414,6 +415,7 @@ class SchedulerSide:
                 for _, page, _ in states:  # of several groups
                     self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
         if self._partial_hits is not None:
+            self._tails.on_scheduled(new for new in planned.scheduled_new_reqs if new.req_id in self._unfinished)
             for request, block in self._partial_hits.new_pages(planned, self._unfinished):
                 if self.watch.on_partial(request, block):
                     self._tails.on_partial(request, block)

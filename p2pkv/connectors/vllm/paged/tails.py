@@ -5,7 +5,7 @@ No lookup names these blocks. Only eviction and saves depend on the reports, so 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
@@ -16,18 +16,55 @@ from p2pkv.wire.engine import MatchKeys, Tail
 
 
 class TailReports:
-    """Builds the reports. ``send`` passes one to the agent of a layout's shard."""
+    """Builds the reports.
 
-    def __init__(self, pool: SharedPool, send: Callable[[Layout, MatchKeys], None]) -> None:
+    Args:
+        alignment_tokens: the distance between the positions where all KV cache groups have a block boundary.
+        send: passes a report to the agent of a layout's shard.
+    """
+
+    def __init__(self, pool: SharedPool, alignment_tokens: int, send: Callable[[Layout, MatchKeys], None]) -> None:
         self._pool = pool
+        self._alignment_tokens = alignment_tokens
         self._send = send
+        self._unit_tokens = pool.layouts[0].hash_block_tokens
+        self._hit_tokens: dict[str, int] = {}  # by request ID
+
+    def on_scheduled(self, new_requests: Iterable[Any]) -> None:
+        """Record the hits of the requests that run their first step, given as vLLM's ``NewRequestData``."""
+        for new in new_requests:
+            self._hit_tokens[new.req_id] = new.num_computed_tokens
+
+    def on_finished(self, request: Any) -> None:
+        """Discard the state of a finished request."""
+        self._hit_tokens.pop(request.request_id, None)
 
     def on_partial(self, request: Any, block: Any) -> None:
         """Report a page with a hash from the middle of its block, before it is shared."""
         group = get_group_id(block.block_hash)
+        tokens = block.block_hash_num_tokens
+        lookahead_tokens = max(1, self._pool.layouts[0].hash_lookahead_tokens)
+        if tokens + self._unit_tokens + lookahead_tokens <= request.num_prompt_tokens:
+            return  # a state where the prompt branches off others, which no later turn replaces
+        hit_tokens = self._hit_tokens.get(request.request_id, 0)
         for layout in self._pool.layouts:
-            if layout.group == group:
-                self._report(layout, Tail(get_block_hash(block.block_hash)))
+            if layout.group != group:
+                continue
+            resumes_inside_block = hit_tokens < tokens and hit_tokens % layout.block_tokens != 0
+            resumed = self._hash_at(request, hit_tokens) if resumes_inside_block else None
+            anchor = self._anchor(request, layout.rank, tokens)
+            self._report(layout, Tail(get_block_hash(block.block_hash), anchor, resumed))
+
+    def _anchor(self, request: Any, shard: int, tokens: int) -> tuple[int, bytes] | None:
+        """Return a shard's first full-attention block that ends at the last boundary up to a position, if any."""
+        boundary = tokens - tokens % self._alignment_tokens
+        attention = [each for each in self._pool.layouts if each.rank == shard and not each.window_tokens]
+        if not boundary or not attention:
+            return None
+        return min(attention, key=lambda layout: layout.group).namespace, self._hash_at(request, boundary)
+
+    def _hash_at(self, request: Any, tokens: int) -> bytes:
+        return bytes(request.block_hashes[tokens // self._unit_tokens - 1])
 
     def _report(self, layout: Layout, tail: Tail) -> None:
         self._send(layout, MatchKeys(layout.namespace, [], False, for_peer=True, covered=True, tail=tail))
