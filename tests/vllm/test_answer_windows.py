@@ -63,3 +63,29 @@ def test_answer_holds_one_checkpoint_beside_its_window(manager, steps, tokens_pe
     manager.new_step_starts()
     _, hit_tokens, *_ = manager.get_computed_blocks(request_of("next", [*request.all_token_ids, 2]))
     assert hit_tokens == request.num_tokens // BLOCK_TOKENS * BLOCK_TOKENS
+
+
+def serve(manager, windows, tokens):
+    """Answer a prompt with two blocks, and return all tokens and whether the next turn would hit the answer."""
+    request = request_of("first", tokens)
+    windows.on_new_request(request)
+    request.append_output_token_ids([7] * 2 * BLOCK_TOKENS)
+    assert manager.allocate_slots(request, request.num_tokens) is not None
+    request.num_computed_tokens = request.num_tokens
+    request.status = RequestStatus.FINISHED_STOPPED
+    windows.on_finished(request)
+    manager.free(request)
+    manager.new_step_starts()
+    next_turn = [*request.all_token_ids, 2]
+    _, hit_tokens, *_ = manager.get_computed_blocks(request_of("next", next_turn))
+    return next_turn, hit_tokens > len(tokens)
+
+
+def test_answers_are_cached_only_while_prompts_include_them(manager, monkeypatch):
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.answer_windows.RECENT_ANSWERS", 8)
+    windows = AnswerWindows(manager.coordinator, {1}, {}, step_tokens=256)
+    single_turns = [serve(manager, windows, [100 + number] * 21) for number in range(30)]
+    assert [is_cached for _, is_cached in single_turns] == [True] * 20 + [False] * 10
+    for next_turn, _ in single_turns[-2:]:
+        _, is_cached = serve(manager, windows, next_turn)
+        assert is_cached

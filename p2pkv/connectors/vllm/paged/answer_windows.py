@@ -1,13 +1,17 @@
 """Caches the sliding windows at the end of an answer, so that a prompt that includes the answer can hit it.
 
 vLLM does that for recurrent state, but retains windows only at a prompt's end. Runs on the scheduler thread.
+
+These windows displace other cached pages, and neither single turns nor templates that strip the reasoning hit them.
+They are therefore cached only while prompts include recent answers.
 """
 
 from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable, Collection, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
@@ -17,6 +21,38 @@ ANSWERED: Final = (RequestStatus.FINISHED_STOPPED, RequestStatus.FINISHED_LENGTH
 """The ends after which all computed KV is valid. An aborted or failed request may hold pages that were never loaded."""
 HELD_ALIGNMENTS_MAX: Final = 2
 """How far an answer's checkpoint may lie behind its end, in multiples of the distance between checkpoints."""
+INCLUDED_SHARE_MIN: Final = 1 / 16
+"""The share of answers that later prompts must include. It is low, because many next turns go to other replicas."""
+RECENT_ANSWERS: Final = 64
+"""The number of answers over which that share is averaged."""
+ANSWERS_MAX: Final = 1 << 14
+"""The number of answers that are recognized in later prompts. Each takes about 200 bytes."""
+
+
+class AnswerReuse:
+    """Measures the share of answers that later prompts include, whether or not their windows were cached."""
+
+    def __init__(self) -> None:
+        self._ends: OrderedDict[bytes, None] = OrderedDict()  # block hashes, oldest first
+        self._included_share = 1.0
+
+    @property
+    def is_common(self) -> bool:
+        """Whether the windows of answers are worth their pages."""
+        return self._included_share >= INCLUDED_SHARE_MIN
+
+    def on_answer(self, end: bytes) -> None:
+        """Record the hash at an answer's checkpoint."""
+        self._included_share *= 1 - 1 / RECENT_ANSWERS
+        self._ends[end] = None
+        if len(self._ends) > ANSWERS_MAX:
+            self._ends.popitem(last=False)
+
+    def on_prompt(self, hashes: Iterable[bytes]) -> None:
+        """Count the answers that a prompt is the first to include."""
+        for end in list(filter(self._ends.__contains__, hashes)):
+            self._ends.pop(end, None)
+            self._included_share = min(1.0, self._included_share + 1 / RECENT_ANSWERS)
 
 
 class AnswerWindows:
@@ -33,6 +69,8 @@ class AnswerWindows:
         self, coordinator: Any, groups: Collection[int], requests: Mapping[str, Any], step_tokens: int
     ) -> None:
         self._requests = requests
+        self._reuse = AnswerReuse()
+        self._unit_tokens: int = coordinator.block_pool.hash_block_size
         self._alignment_tokens: int = coordinator.scheduler_block_size
         self._managers = [coordinator.single_type_managers[number] for number in sorted(groups)]
         # vLLM reserves a window and a full step for each request. An answer leaves most of that step unused.
@@ -41,12 +79,22 @@ class AnswerWindows:
             if has_room and type(manager) is SlidingWindowManager:
                 manager.remove_skipped_blocks = functools.partial(self._remove, manager, manager.remove_skipped_blocks)
 
+    def on_new_request(self, request: Any) -> None:
+        """Notice the answers that a request's prompt includes."""
+        if self._managers:
+            stride = self._alignment_tokens // self._unit_tokens
+            self._reuse.on_prompt(request.block_hashes[stride - 1 :: stride])
+
     def on_finished(self, request: Any) -> None:
         """Cache a finished request's windows, before vLLM frees its pages."""
         if not self._managers or request.status not in ANSWERED:
             return
         end = min(self._cached_end(manager, request.request_id) for manager in self._managers)
         if end < request.num_prompt_tokens:
+            return
+        if end > request.num_prompt_tokens:  # otherwise the prompt alone would hit it
+            self._reuse.on_answer(request.block_hashes[end // self._unit_tokens - 1])
+        if not self._reuse.is_common:
             return
         windows = [self._window(manager, request, end) for manager in self._managers]
         if not all(windows):

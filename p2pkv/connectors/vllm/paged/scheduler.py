@@ -306,6 +306,7 @@ class SchedulerSide:
         self._identity.on_new_request(request)
         self._unfinished[request.request_id] = request
         self._outcomes.on_new_request(request)
+        self._answer_windows.on_new_request(request)
         if self.events is not None:
             self.events.on_new_request()
         self.retention.on_new_request(request.request_id, request.kv_hints, lambda: self._chains(request))
