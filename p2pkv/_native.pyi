@@ -677,6 +677,9 @@ class Store:
     def choose(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued."""
 
+    def choose_ahead(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Queue blocks to be evicted before those that are queued already, from the last one, unless spared later."""
+
     def record_range(self, blocks: BlockRange) -> bytes:
         """Return the journal records (``store/core/records.hpp``) of the blocks that are still stored."""
 

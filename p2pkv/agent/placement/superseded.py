@@ -137,16 +137,13 @@ class SupersededCheckpoints:
         placed = table.on_prompt(blocks)
         if not placed:
             return
-        position, last = placed[-1]
+        _, last = placed[-1]
         for _, checkpoint in placed[:-1]:
             self._supersede(table, checkpoint)
         if not self._drops_all:
             return
         self._drop_unless_branch(table, last)  # it may still be the prompt's last, but the peer has it now
-        # The table learns of the checkpoint at an answer's end only when a request resumes from it on this node.
-        for namespace in last.windows:
-            after_last = Chain.of(namespace, blocks.hashes[position:])
-            self._drop(after_last.select(advisor.tracks(after_last), 0))
+        self._drop_answers(table, last)
 
     def _supersede_all_but_last(self, table: CheckpointTable, anchors: Sequence[Key]) -> None:
         """Supersede a prompt's checkpoints before the last one that is complete."""
@@ -164,8 +161,15 @@ class SupersededCheckpoints:
             decay = 1 - 1 / RECENT_CHECKPOINTS
             self._resumed_bytes *= decay
             self._superseded_bytes = decay * self._superseded_bytes + self._size_bytes(checkpoint)
-        if self._drops_all:
-            self._drop_unless_branch(table, checkpoint)
+        if not self._drops_all:
+            return
+        self._drop_unless_branch(table, checkpoint)
+        if checkpoint.branches and not checkpoint.is_branch:  # the next turn has resumed before the answer
+            self._drop_answers(table, checkpoint)
+
+    def _drop_answers(self, table: CheckpointTable, checkpoint: Checkpoint) -> None:
+        for blocks in checkpoint.answers.values():
+            self._drop(table.unreferenced(blocks))
 
     def _drop_unless_branch(self, table: CheckpointTable, checkpoint: Checkpoint) -> None:
         if not checkpoint.is_branch:
@@ -173,7 +177,7 @@ class SupersededCheckpoints:
                 self._drop(blocks)
 
     def _drop(self, blocks: Chain) -> None:
-        self._store.core.choose(blocks.namespace, blocks.hashes)
+        self._store.core.choose_ahead(blocks.namespace, blocks.hashes)
         self._pages.discard(blocks)
 
     def _thin_out(self, table: CheckpointTable, prompt: Chain, placed: Sequence[_Placed]) -> None:

@@ -2,6 +2,9 @@
 
 A *partial* block is a page under a hash from inside its block. It stays and moves with the checkpoint, until a later
 turn resumes from it. That turn may end in the same block, and a prompt may be too short for a checkpoint.
+
+An *answer's* blocks become a checkpoint once a prompt includes the answer. Otherwise they are dropped with the prompt's
+checkpoint (:mod:`.superseded`).
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ class Tails:
             self._supersede(table, Chain.of(namespace, [tail.resumed]))
         if tail.partial is not None:
             self._attach(table, anchor, Chain.of(namespace, [tail.partial]), is_windowed=is_windowed)
+        if tail.answer and anchor is not None:
+            table.attach_answer(anchor, Chain.of(namespace, tail.answer))
 
     def _attach(self, table: CheckpointTable, anchor: Key | None, block: Chain, *, is_windowed: bool) -> None:
         self._anchors[block.unpacked[0]] = anchor

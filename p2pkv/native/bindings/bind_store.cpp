@@ -408,6 +408,9 @@ void bind_store(nb::module_& m) {
         .def(
             "choose", [](Store& store, uint64_t space, nb::handle keys) { return pack(store.choose(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
+        .def(
+            "choose_ahead", [](Store& store, uint64_t space, nb::handle keys) { store.choose_ahead(space, Keys(keys).views()); },
+            "namespace"_a, "keys"_a)
         .def("record_range", &record_range, "blocks"_a)
         .def("record_gone_range", &record_gone_range, "namespace"_a, "keys"_a)
         .def("records", &records)

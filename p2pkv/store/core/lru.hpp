@@ -122,16 +122,17 @@ class Lru {
     size_t unneeded() const { return unneeded_.size(); }
     // The number of unneeded blocks that are evicted before the chosen ones.
     size_t unneeded_surplus() const { return unneeded_.size() - std::min(unneeded_.size(), size() / kUnneededKeptOneIn); }
-    // Queue a block to be evicted first. Returns true if that made it cold, which `cool` will not report.
-    bool choose(Block& block) {
-        if (block.chosen || block.unneeded) return false;
+    // Queue a block to be evicted first: after the other chosen ones, or `ahead` of them.
+    // Returns true if that made it cold, which `cool` will not report.
+    bool choose(Block& block, bool ahead = false) {
+        if ((block.chosen && !ahead) || block.unneeded) return false;
         const bool was_cold = block.cold;
         remove(block);
-        order_.insert_after(last_chosen_, block);
+        order_.insert_after(ahead ? nullptr : last_chosen_, block);
         note_queued(block, Queue::chosen);
         block.chosen = true;
         ++chosen_;
-        last_chosen_ = &block;
+        if (!ahead || last_chosen_ == nullptr) last_chosen_ = &block;
         const Block* after = order_.after(block);
         if (after == nullptr || !after->cold) return false;
         block.cold = true;

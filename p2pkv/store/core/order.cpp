@@ -168,14 +168,14 @@ uint64_t Store::lru_moves(uint64_t id) const {
     return space == nullptr ? 0 : space->size.lru.moves();
 }
 
-bool Store::choose_locked(Block& block) {
+bool Store::choose_locked(Block& block, bool ahead) {
     if (block.unneeded) return false;
     Lru& lru = block.home->size.lru;
     if (!evictable(block)) {
         lru.spare(block);
         return false;
     }
-    if (lru.choose(block)) chosen_cold_.push_back(slots_.occupant(block));
+    if (lru.choose(block, ahead)) chosen_cold_.push_back(slots_.occupant(block));
     return true;
 }
 
@@ -188,6 +188,13 @@ std::vector<uint8_t> Store::choose(uint64_t id, KeySpan keys, bool waive) {
         if (out[i] && waive && is_protected(*blocks[i])) blocks[i]->waived = true;
     }
     return out;
+}
+
+void Store::choose_ahead(uint64_t id, KeySpan keys) {
+    const std::lock_guard lock(mutex_);
+    for (Block* block : find_all(id, keys)) {
+        if (block != nullptr) choose_locked(*block, true);
+    }
 }
 
 size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps) {

@@ -210,6 +210,8 @@ class Store {
     // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per key: 1 if queued.
     // With `waive`, those that are protected now lose their protection while they are queued.
     std::vector<uint8_t> choose(uint64_t space, KeySpan keys, bool waive = false);
+    // Queue blocks to be evicted before those that are queued already, from the last one, unless spared later.
+    void choose_ahead(uint64_t space, KeySpan keys);
     // Of the next `most` victims that are not queued, spare those that `keeps` flags by index key, and queue the others.
     // Returns the number queued. `keeps` runs under the mutex.
     using Keeps = std::function<std::vector<uint8_t>(std::span<const uint64_t>)>;
@@ -344,7 +346,7 @@ class Store {
     }
     Reserved reserve_locked(Space* space, std::string_view key, double now, BlockRef* out, Moves* moves);
     Ended commit_locked(Block& block, const Digest& checksum, double now);
-    bool choose_locked(Block& block);
+    bool choose_locked(Block& block, bool ahead = false);
     void prefetch_removal(const Block& block) const;
 
     // ---- leases and slot release

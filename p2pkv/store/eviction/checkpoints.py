@@ -39,6 +39,8 @@ class Checkpoint:
     used_at: float
     partial: Mapping[int, Chain] = field(default_factory=dict)
     """The pages with which prompts end inside the next block, in all groups. The checkpoint is usable without them."""
+    answers: Mapping[int, Chain] = field(default_factory=dict)
+    """The windowed blocks at the ends of those prompts' answers. They are left to LRU, like the answers themselves."""
 
     @property
     def kept_blocks(self) -> list[Chain]:
@@ -117,7 +119,7 @@ class CheckpointTable:
             branches = min(SHARED_BRANCHES, known.branches + checkpoint.branches)
             partial = _merged(known.partial, checkpoint.partial, TAILS_MAX)
             windows = {**checkpoint.windows, **longer}
-            checkpoint = replace(checkpoint, windows=windows, branches=branches, partial=partial)
+            checkpoint = replace(known, windows=windows, branches=branches, used_at=checkpoint.used_at, partial=partial)
             self.remove(known)
         self._checkpoints[checkpoint.key] = checkpoint
         self._on_change(checkpoint, True)
@@ -127,6 +129,7 @@ class CheckpointTable:
         for blocks in checkpoint.kept_blocks:
             self._reference(blocks)
             self._track(blocks, checkpoint.used_at)
+        self._blocks += _answer_blocks(checkpoint)
         self._trim()
 
     def attach_partial(self, anchor: Key, block: Chain) -> Checkpoint | None:
@@ -146,6 +149,13 @@ class CheckpointTable:
             others = _without(known.partial[block.namespace], block)
             self._update(known, replace(known, partial={**known.partial, block.namespace: others}))
 
+    def attach_answer(self, anchor: Key, blocks: Chain) -> None:
+        """Remember an answer's blocks with an anchor's checkpoint, if this node keeps it."""
+        known = self.get(anchor)
+        if known is not None:
+            answers = _merged(known.answers, {blocks.namespace: blocks}, TAILS_MAX * len(blocks))
+            self._update(known, replace(known, answers=answers))
+
     def unreferenced(self, blocks: Chain) -> Chain:
         """Return the blocks that no checkpoint keeps."""
         return blocks.select(bytes(map(self._references.__contains__, blocks.unpacked)), 0)
@@ -159,6 +169,7 @@ class CheckpointTable:
             self._reference(blocks)
         for blocks in known.partial.values():
             self._release(blocks)
+        self._blocks += _answer_blocks(checkpoint) - _answer_blocks(known)
         self._trim()
 
     def _reference(self, blocks: Chain) -> None:
@@ -190,17 +201,22 @@ class CheckpointTable:
         self._anchors.discard(checkpoint.anchor.keys)
         self._leaves.set_anchor(checkpoint.key, False)
         _dereference(self._namespaces, checkpoint.anchor.namespace)
+        self._blocks -= _answer_blocks(checkpoint)
         return [self._release(blocks) for blocks in checkpoint.kept_blocks]
 
     def evict(self, checkpoint: Checkpoint) -> None:
         """Remove a checkpoint, and queue its blocks for eviction."""
         for blocks in self.remove(checkpoint):
-            self._store.core.choose(blocks.namespace, blocks.hashes)
+            self._store.core.choose_ahead(blocks.namespace, blocks.hashes)
 
     def without_anchor(self) -> list[Checkpoint]:
         """Return the checkpoints whose anchors this node's policy does not keep."""
         anchors = array("Q", self._checkpoints)
         return [self._checkpoints[anchors[at]] for at in Ranges.where(self._tracked.keeps(pack_keys(anchors)), 0)]
+
+
+def _answer_blocks(checkpoint: Checkpoint) -> int:
+    return sum(map(len, checkpoint.answers.values()))
 
 
 def _merged(older: Mapping[int, Chain], newer: Mapping[int, Chain], blocks_max: int) -> dict[int, Chain]:

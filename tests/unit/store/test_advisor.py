@@ -66,6 +66,16 @@ def test_chosen_blocks_are_evicted_first_despite_use(small: SmallStore) -> None:
     small.store.check_integrity()
 
 
+def test_blocks_chosen_ahead_pass_the_other_chosen_ones(small: SmallStore) -> None:
+    small.put(old := keys_of("old", 10))
+    small.core.choose(small.namespace, old[4:7])
+    small.core.choose_ahead(small.namespace, [old[6], old[8], b"not here"])
+    small.core.choose(small.namespace, old[9:])
+    _, places = small.core.next(small.namespace, 6, True)
+    assert places == small.places([old[number] for number in (8, 6, 4, 5, 9, 0)])
+    small.store.check_integrity()
+
+
 def test_spared_blocks_are_evicted_last_tail_first(small: SmallStore) -> None:
     small.put(old := keys_of("old", 10))
     small.core.choose(small.namespace, old[:2])
@@ -104,7 +114,8 @@ def test_hints_never_share_a_slot(layout: Callable[..., Layout]) -> None:
 
         def reserve(self, namespace: int, key: bytes, now: float) -> Any:
             keys, core = self.random.choices(KEY, k=4), self.core
-            self.random.choice([core.choose, core.spare_needed, lambda *_: core.cool_ranges(0.4)])(namespace, keys)
+            hints = [core.choose, core.choose_ahead, core.spare_needed, lambda *_: core.cool_ranges(0.4)]
+            self.random.choice(hints)(namespace, keys)
             return super().reserve(namespace, key, now)
 
     for seed in range(3):
