@@ -244,12 +244,14 @@ class Tail(msgspec.Struct, frozen=True, array_like=True):
 
     ``partial`` is the hash from inside a block under which the engine is about to share a page. ``anchor`` is the
     namespace and hash of the full-attention block that ends at the boundary, if there is one. ``resumed`` is the
-    ``partial`` of the earlier prompt that the request continues.
+    ``partial`` of the earlier prompt that the request continues. ``answer`` has the blocks that a windowed group
+    may have cached at the end of the request's answer.
     """
 
     partial: BlockHash | None = None
     anchor: tuple[U64, BlockHash] | None = None
     resumed: BlockHash | None = None
+    answer: Hashes = []
 
 
 class MatchKeys(msgspec.Struct, frozen=True, array_like=True):

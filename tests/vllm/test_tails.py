@@ -8,6 +8,8 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from vllm.v1.core.single_type_kv_cache_manager import MambaManager
+
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from p2pkv.connectors.vllm.paged import late_saves
     from tests.vllm.engine import BLOCK_TOKENS, make_kv_cache
@@ -22,6 +24,9 @@ PARTIAL_HITS = pytest.mark.skipif(HAS_KNOWN_FAULTS, reason="vLLM 0.31 shares onl
 UNIT_TOKENS = 4
 SIZES = {"blocks": 60, "max_num_batched_tokens": 96}
 UNITS = {"kinds": ("state", "full"), "prefix_match_unit": UNIT_TOKENS, **SIZES}
+STATES = {"kinds": ("state", "full"), **SIZES}
+WINDOWED = {"windows": (None, 2 * BLOCK_TOKENS), **SIZES}
+ANSWER_STATES = pytest.mark.skipif(not hasattr(MambaManager, "_decode_resume_block_idx"), reason="vLLM leaves none")
 REUSED = 'p2pkv_hbm_dropped_saves_total{reason="page_reused"}'
 
 
@@ -135,3 +140,26 @@ def test_next_turn_keeps_the_state_of_another_prompt_that_ends_in_the_same_block
     answered(node, engine, first.prompt_token_ids + new_prompt(2))
     assert saved_after_reuse(node, engine, [last_unit(first), last_unit(other)]) == [False, True]
     assert engine.computes(other.prompt_token_ids + [5]) == 2
+
+
+def answer_end(request):
+    return request.block_hashes[(request.num_tokens - 1) // BLOCK_TOKENS - 1]
+
+
+@pytest.mark.parametrize("layout", [WINDOWED, pytest.param(STATES, marks=ANSWER_STATES)], ids=["windows", "states"])
+@pytest.mark.parametrize("turn_tokens", [BLOCK_TOKENS, BLOCK_TOKENS // 2])
+def test_next_turn_without_the_answer_supersedes_it(node, layout, turn_tokens):
+    engine = node.start_late(**layout)
+    requests = [answered(node, engine, new_prompt(), 2 * BLOCK_TOKENS, answer_end)]
+    for _ in range(2):
+        prompt = requests[-1].prompt_token_ids + new_prompt(1)[:turn_tokens]
+        requests.append(answered(node, engine, prompt, 2 * BLOCK_TOKENS, answer_end))
+    assert saved_after_reuse(node, engine, list(map(answer_end, requests))) == [False, False, True]
+
+
+def test_next_turn_of_one_sample_keeps_the_answer_of_another(node):
+    engine = node.start_late(**WINDOWED)
+    prompt = new_prompt()
+    first, other = (answered(node, engine, prompt + [token], 3 * BLOCK_TOKENS, answer_end) for token in (3, 4))
+    answered(node, engine, list(first.all_token_ids) + new_prompt(2), BLOCK_TOKENS, answer_end)
+    assert saved_after_reuse(node, engine, [answer_end(first), answer_end(other)]) == [False, True]
