@@ -4,6 +4,7 @@ import itertools
 import threading
 import warnings
 from collections import deque
+from math import inf
 
 import pytest
 
@@ -13,15 +14,18 @@ with warnings.catch_warnings():
     from vllm.v1.engine.core import EngineShutdownState
     from vllm.v1.request import RequestStatus
 
+    from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from p2pkv.connectors.vllm.paged import late_saves, relay, rpc
-    from tests.vllm.engine import PATIENCE_MS, make_model
+    from p2pkv.connectors.vllm.paged.lookup import keys_of
+    from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_model
     from tests.vllm.late_engine import NO_LOOKUP, PROMPT_BLOCKS, TAIL_TOKENS, EngineLoop, fill, new_prompt, side_of
     from tests.vllm.paged_engine import connector
-    from tests.vllm.sharded_engine import ShardedEngine, ShardedExecutor
+    from tests.vllm.sharded_engine import WINDOW_TOKENS, ShardedEngine, ShardedExecutor
 
 from p2pkv.connectors.pages import expiry, save_wait
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.query.kv_groups import needed_range
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.wire.pages import LATE_SAVES
 from tests.cluster import switched_agent
@@ -29,6 +33,8 @@ from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 TWO_STAGES = {"stages": [[0], [0]]}
+WINDOWED = {"kinds": ("window", "full"), "blocks": 60, "max_num_batched_tokens": 96}
+WINDOW_BLOCKS = WINDOW_TOKENS // BLOCK_TOKENS
 _models = itertools.count()
 
 
@@ -98,6 +104,19 @@ class Hosts:
         keys = request.block_hashes[:PROMPT_BLOCKS]
         shards = zip(self._agent_by_shard, side_of(engine).pool.layouts, strict=True)
         return [sum(in_arena(agent.open(layout), keys)) for agent, layout in shards]
+
+    def saved_by_group(self, engine, request, tokens):
+        """For each shard and group, return whether the arena has all that is needed to resume after ``tokens``."""
+        saved = []
+        for layout in side_of(engine).pool.layouts:
+            keys = keys_of(request, layout, needed_range(layout, tokens - tokens % BLOCK_TOKENS))
+            saved.append(all(in_arena(self._agent_by_shard[layout.rank].open(layout), keys)))
+        return saved
+
+    def saved_windows(self, engine, key):
+        """For each windowed group of each shard, return whether the arena has a block."""
+        windowed = [layout for layout in side_of(engine).pool.layouts if layout.window_tokens]
+        return [all(in_arena(self._agent_by_shard[layout.rank].open(layout), [key])) for layout in windowed]
 
     def wait_indexed(self, engine, request):
         """Wait until all agents know a request's prompt in all shards."""
@@ -408,9 +427,9 @@ def test_stop_does_not_call_the_workers_needlessly_or_behind_a_stuck_step(hosts,
     assert not calls
 
 
-def test_engine_with_recurrent_state_saves_at_once_in_all_shards(hosts):
+def test_engine_with_recurrent_state_can_save_late_in_all_shards(hosts):
     engine = hosts.start(kinds=("state", "full"))
-    assert not any(publisher._can_save_late for publisher in publishers(engine))
+    assert all(publisher._can_save_late for publisher in publishers(engine))
 
 
 @pytest.mark.long
@@ -429,3 +448,87 @@ def test_hosts_that_stop_together_save_the_same_prompts_if_not_all_fit(hosts):
         hosts.engines.pop().close()
     assert saved[0] == saved[-1] == [PROMPT_BLOCKS] * 2
     assert saved[1] == [0, 0]
+
+
+def answered(engine, prompt, tokens=1):
+    """Serve a request, and wait until all agents know its pages."""
+    request = engine.add(prompt, max_tokens=tokens)
+    engine.computes()
+    engine.step()
+    for publisher in publishers(engine):
+        eventually(lambda publisher=publisher: not publisher._unpublished and publisher._expiry.update_sent_at == inf)
+    return request
+
+
+@pytest.mark.parametrize(
+    ("ranks", "short", "stages"),
+    [((0, 1), [1], [[0, 1], [0, 1]]), ((0, 1), [0, 1], [[1], [0, 1]]), ((0, 0), [0], [[0], [1]])],
+    ids=["only the second host is short", "first stage without windows", "first stage without full attention"],
+)
+def test_superseded_window_of_any_shard_is_reused_first(hosts, ranks, short, stages):
+    engine = hosts.start_late(ranks, short=short, stages=stages, **WINDOWED)
+    engine.computes(new_prompt())
+    first = answered(engine, new_prompt())
+    window = first.block_hashes[PROMPT_BLOCKS - WINDOW_BLOCKS : PROMPT_BLOCKS]
+    pages = {engine.pool.get_cached_block(key, [0])[0].block_id for key in window}
+    answered(engine, first.prompt_token_ids + new_prompt(3))
+    lead = side_of(engine).late_saves._lead
+
+    def are_next():
+        engine.step()
+        cached = [block.block_id for block in engine.pool.free_block_queue.get_all_free_blocks() if block.block_hash]
+        return pages in (set(lead._unneeded), set(cached[:WINDOW_BLOCKS]))
+
+    eventually(are_next)
+
+
+@pytest.mark.parametrize("stages", [[[0], [1]], [[1], [0]], [[0, 1], [0, 1]]], ids=str)
+def test_no_stage_saves_superseded_windows_or_omitted_answers(hosts, stages):
+    engine = hosts.start_late((0, 0), short=[0], stages=stages, **WINDOWED)
+    engine.computes(new_prompt())
+    first = answered(engine, new_prompt(), 2 * BLOCK_TOKENS)
+    second = answered(engine, first.prompt_token_ids + new_prompt(4), 2 * BLOCK_TOKENS)
+    fill(engine, 8)
+    for block in (PROMPT_BLOCKS - 1, PROMPT_BLOCKS + 1):
+        assert not any(hosts.saved_windows(engine, first.block_hashes[block]))
+    assert all(hosts.saved_by_group(engine, second, second.num_prompt_tokens))
+
+
+@pytest.mark.skipif(HAS_KNOWN_FAULTS, reason="vLLM 0.31 shares only whole blocks")
+@pytest.mark.parametrize("stages", [[[1], [0]], [[0, 1], [0, 1]]], ids=str)
+def test_no_stage_saves_a_superseded_state_from_inside_a_block(hosts, stages):
+    unit_tokens = 4
+    layout = WINDOWED | {"kinds": ("state", "full"), "prefix_match_unit": unit_tokens}
+    engine = hosts.start_late((0, 0), short=[0], stages=stages, **layout)
+    engine.computes(new_prompt())
+    first = answered(engine, new_prompt())
+    second = answered(engine, first.prompt_token_ids + new_prompt(1)[:BLOCK_TOKENS])
+    fill(engine, 8)
+    keys = [request.block_hashes[request.num_prompt_tokens // unit_tokens - 1] for request in (first, second)]
+    assert not any(hosts.saved_windows(engine, keys[0]))
+    assert all(hosts.saved_windows(engine, keys[1]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stages", [[[0], [1]], [[0, 1], [0, 1]]], ids=str)
+def test_stop_fills_the_arena_with_whole_recent_prompts_of_both_stages(hosts, stages):
+    """The engine has so many empty pages that it still holds all superseded windows."""
+    layout = WINDOWED | {"stages": stages, "blocks": 700}
+    block_bytes = side_of(hosts.start((0, 0), **layout)).pool.layouts[0].block_bytes
+    fitting = 12
+    prompt_slots = len(stages[0]) * (PROMPT_BLOCKS + WINDOW_BLOCKS)
+    with Cluster() as cluster:
+        capacity = str(fitting * prompt_slots * slot_bytes_for(block_bytes))
+        hosts.agents = cluster.start(1, program=switched_agent.PROGRAM, capacity=capacity)
+        engine = hosts.start_late((0, 0), short=[0], **layout)
+        requests = []
+        for _ in range(2 * fitting):
+            prompt = new_prompt()
+            for turn_blocks in (4, 6, 8):
+                answered(engine, prompt[: turn_blocks * BLOCK_TOKENS + TAIL_TOKENS])
+            requests.append(answered(engine, prompt))
+        side_of(engine).pool.finish_saves()  # the second stage learns of the stop only afterwards
+        publishers(engine)[1].finish_saves()
+        are_whole = [all(hosts.saved_by_group(engine, each, each.num_prompt_tokens)) for each in requests]
+        hosts.engines.pop().close()
+    assert are_whole[-(fitting - 2) :] == [True] * (fitting - 2)

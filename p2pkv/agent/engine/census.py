@@ -25,6 +25,11 @@ class EngineClient(NamedTuple):
     process: Hashable
 
 
+def engine_of(client_name: str) -> str:
+    """Return the part of a client's name that all processes of its engine have in common."""
+    return _ROLE_SUFFIX.sub("", client_name)
+
+
 def engine_names(clients: Iterable[EngineClient]) -> list[str]:
     """Return one name per engine, sorted."""
     processes: dict[Hashable, EngineClient] = {}
@@ -36,5 +41,5 @@ def engine_names(clients: Iterable[EngineClient]) -> list[str]:
     for client in processes.values():
         name = _DEFAULT_NAME.sub("", client.name)
         roles[name, client.rank] += 1
-        engines.setdefault((_ROLE_SUFFIX.sub("", name), roles[name, client.rank]), _ROLE_SUFFIX.sub("", client.name))
+        engines.setdefault((engine_of(name), roles[name, client.rank]), engine_of(client.name))
     return sorted(engines.values())

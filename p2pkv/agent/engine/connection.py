@@ -351,7 +351,7 @@ class EngineConnection:
                 )
             if self._accesses is not None and isinstance(message, AttachWorker):
                 self._accesses.add_worker(self._tag)
-            self._session.map(message, fds)
+            self._session.map(message, fds, self.name)
         finally:
             _close_all(fds)
         self._send(Ok(), request_id)

@@ -18,6 +18,7 @@ from p2pkv.agent.cache.pins import PinRequest, SharedGet
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import store_blocks
+from p2pkv.agent.engine.census import engine_of
 from p2pkv.agent.engine.open_errors import OpenErrors
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners, is_use
 from p2pkv.agent.engine.tenants import Tenants
@@ -299,7 +300,7 @@ class EngineSession:
         self.loads.add(load)
         load.start(self._deadlines, _prefill(message), on_done, confirms=self._confirms)
 
-    def map(self, message: RequestWithFds, fds: Sequence[int]) -> None:
+    def map(self, message: RequestWithFds, fds: Sequence[int], client_name: str) -> None:
         """Handle a request that carries file descriptors: map a shared memory region, or attach a GPU page pool or an
         engine worker.
 
@@ -307,7 +308,7 @@ class EngineSession:
         """
         if not isinstance(message, MapRegion):
             self._context.tenants.check_shared_pages()
-            self.pages.attach(message, fds[0])
+            self.pages.attach(message, fds[0], engine_of(client_name))
             return
         if message.region in self._regions:
             raise InvalidArgument(

@@ -66,6 +66,11 @@ def _unpack(packed: bytes, pool: Pool) -> list[int]:
     return pages.tolist()
 
 
+def _are_shards(pool: Pool, other: Pool) -> bool:
+    """Return whether two pools are different shards of one replica."""
+    return pool.engine == other.engine and pool.spec.namespaces != other.spec.namespaces
+
+
 class LateSaves:
     """Follows the engines that can report their expiring pages. Runs on the event loop thread.
 
@@ -147,21 +152,29 @@ class LateSaves:
     def _save_for_stop(self, engine: _Engine, pages: Sequence[int]) -> None:
         """Save a stopping engine's next pages, except those that would evict its more recently used ones."""
         engine.is_stopping = True
+        discarded = self._late_pages.discarded_pages(engine.pool.number)
+        self._save(engine, [page for page in pages if page in discarded])  # skips all that no request has used again
+        pages = [page for page in pages if page not in discarded]
         fitting_share = self._fitting_share(engine)
         fitting = len(pages)
         if fitting_share < 1:
-            fitting = max(0, int(fitting_share * engine.pool.blocks) - engine.stop_pages)
+            fitting = max(0, int(fitting_share * self._needed_blocks(engine.pool)) - engine.stop_pages)
         engine.stop_pages += len(pages)
         self._save(engine, pages[:fitting])
         self._dropped.add("no_space", self.on_lost(engine.pool, pages[fitting:]).entirely)
 
     def _fitting_share(self, engine: _Engine) -> float:
         bytes_by_tenant: Counter[str] = Counter()
+        stopping = [other.pool for other in self._engines.values() if other.is_stopping]
         for other in self._engines.values():
-            if other.is_stopping:
+            # The other shards of a replica learn of its stop only later, and need their share all the same.
+            if other.is_stopping or any(_are_shards(pool, other.pool) for pool in stopping):
                 slot_bytes = slot_bytes_for(other.pool.spec.page_bytes)
-                bytes_by_tenant[self._tenant_of(other)] += other.pool.blocks * slot_bytes
+                bytes_by_tenant[self._tenant_of(other)] += self._needed_blocks(other.pool) * slot_bytes
         return self._rules.share_to_save_at_stop(self._tenant_of(engine), bytes_by_tenant)
+
+    def _needed_blocks(self, pool: Pool) -> int:
+        return max(0, pool.blocks - len(self._late_pages.discarded_pages(pool.number)))
 
     def _tenant_of(self, engine: _Engine) -> str:
         layout = self._store.layout(engine.pool.spec.namespaces[0])

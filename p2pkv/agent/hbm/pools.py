@@ -31,13 +31,16 @@ class Pool:
     """The pool of GPU KV-cache pages of one engine. The constructor registers the pool in ``table``.
 
     ``fd`` is the shared memory file with the pages' generation counters. The caller keeps ownership of the descriptor.
+    ``engine`` is a name that the pools of one replica's shards have in common.
 
     Raises:
         InvalidArgument: the file is too short or is not sealed against shrinking, or two KV-cache groups have the same
             namespace.
     """
 
-    def __init__(self, spec: AttachPool, fd: int, is_connected: Callable[[], bool], table: PageTable) -> None:
+    def __init__(
+        self, spec: AttachPool, fd: int, is_connected: Callable[[], bool], table: PageTable, engine: str = ""
+    ) -> None:
         self.groups = {namespace: group for group, namespace in enumerate(spec.namespaces)}
         if len(self.groups) < len(spec.namespaces):
             raise InvalidArgument("two KV-cache groups of the engine's page pool have the same namespace")
@@ -50,6 +53,7 @@ class Pool:
                 "cannot map the generation counters of the engine's page pool", reason=error
             ) from error
         self.spec = spec
+        self.engine = engine
         self.is_connected = is_connected
         self.generations = memoryview(memory).cast("Q")
         self._table = table

@@ -97,6 +97,7 @@ class HbmTier:
         self._stager = transfers.stager
         self._eviction = placement.eviction
         self._tails = Tails(placement.superseded)
+        self._shard_groups = placement.shard_groups
         self.save_queues: dict[Pool, SaveQueue] = {}
         self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
         self.lease_ttl_s = service.lease_ttl_s
@@ -165,7 +166,7 @@ class HbmTier:
         """
         self.pools.all.append(pool)
         if pool.spec.save:
-            self.late_pages.add_pool(pool.number, pool.spec)
+            self.late_pages.add_pool(pool.number, pool.spec, pool.engine)
             self.save_queues[pool] = SaveQueue(
                 pool, self.pools, self._service, self._stager, self.late_pages, self.dropped_saves, self.late.on_saved
             )
@@ -185,9 +186,17 @@ class HbmTier:
         """Handle an engine's report of the pages that a request leaves beyond its prompt's last block boundary."""
         if tail.partial is not None and not is_windowed:
             self.dropped_saves.on_growing_page(Chain.of(namespace, [tail.partial]))
+        # Another shard's report may arrive together with its lookup, whose checkpoints are recorded in the same way.
+        asyncio.get_running_loop().call_soon(self._place_tail, namespace, tail, is_windowed)
+
+    def _place_tail(self, namespace: int, tail: Tail, is_windowed: bool) -> None:
         advisor = self._eviction.pool_advisor
-        if advisor is not None:
-            self._tails.on_report(advisor.checkpoints, namespace, tail, is_windowed=is_windowed)
+        if advisor is None:
+            return
+        if tail.anchor is not None:
+            named, block_hash = tail.anchor
+            tail = msgspec.structs.replace(tail, anchor=(self._shard_groups.anchor_namespace(named), block_hash))
+        self._tails.on_report(advisor.checkpoints, namespace, tail, is_windowed=is_windowed)
 
     def stop(self) -> None:
         """Stop the background saves from GPU memory, and disconnect all engine workers."""
@@ -228,7 +237,7 @@ class PagesSession:
         """The replica of this connection's worker, unless the worker loads alone."""
         return self._tier.replicas.get(self.worker) if self.worker else None
 
-    def attach(self, message: AttachPool | AttachWorker, fd: int) -> None:
+    def attach(self, message: AttachPool | AttachWorker, fd: int, engine: str) -> None:
         """Attach an engine scheduler's GPU page pool, or an engine worker process. The caller keeps ownership of
         ``fd``.
         """
@@ -244,7 +253,7 @@ class PagesSession:
             raise InvalidArgument("the engine has already attached a KV page pool on this connection")
         for namespace in message.namespaces:
             self._check(namespace)
-        self._pool = Pool(message, fd, self._still_there, self._tier.pools.table)
+        self._pool = Pool(message, fd, self._still_there, self._tier.pools.table, engine)
         self._tier.add_pool(self._pool)
         if len(workers := message.workers) > 1:
             replica = Replica(self._holder, len(workers), Rendezvous(workers), Rendezvous(workers))

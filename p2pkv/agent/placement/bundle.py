@@ -15,6 +15,7 @@ from p2pkv.agent.placement.prompt_heads import PromptHeads
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.reuse_listener import ReuseListener
+from p2pkv.agent.placement.shard_groups import ShardGroups
 from p2pkv.agent.placement.shortage import MemoryShortage, Totals
 from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.index.chain import Chain
@@ -56,6 +57,7 @@ class Placement:
         self._in_pool = in_pool
         self.pages = pages
         self.lower = lower
+        self.shard_groups = ShardGroups(store.layouts, pages)
         self.heads = PromptHeads(store, prompts, quotas, lower.keeps_beginning, clock)
         self.reuse = ReuseListener(reuse, lower)
         self.copies = Copies(store)

@@ -12,7 +12,7 @@ of a *discarded* block are not saved then, even if they are its last copy.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import compress, islice
 from operator import not_
@@ -30,10 +30,12 @@ class _SavedPool:
     """The pages of an engine whose blocks are saved."""
 
     spec: AttachPool
+    engine: str
     can_report: bool = False
     is_late: bool = False
     expiring: set[int] = field(default_factory=set)
     unneeded: dict[int, int] = field(default_factory=dict)  # generations by page, until the engine is told
+    discarded: set[int] = field(default_factory=set)
 
 
 class LatePages:
@@ -52,9 +54,9 @@ class LatePages:
 
     # --- facts from the engines
 
-    def add_pool(self, number: int, spec: AttachPool) -> None:
+    def add_pool(self, number: int, spec: AttachPool, engine: str = "") -> None:
         """Follow a pool whose pages are saved, at first as soon as they are filled."""
-        self._pools[number] = _SavedPool(spec)
+        self._pools[number] = _SavedPool(spec, engine)
 
     def remove_pool(self, number: int) -> None:
         """Forget a pool, if it is known."""
@@ -70,6 +72,7 @@ class LatePages:
         pool.is_late = is_late
         pool.expiring.clear()
         pool.unneeded.clear()
+        pool.discarded.clear()
         self.were_used |= is_late
 
     def on_report(self, number: int, expiring: Iterable[int], renewed: Iterable[int] = ()) -> None:
@@ -83,6 +86,7 @@ class LatePages:
         expiring = self._pools[number].expiring
         unreported = [page for page in pages if page not in expiring]
         expiring.difference_update(pages)
+        self._pools[number].discarded.difference_update(pages)
         return unreported
 
     # --- pools
@@ -98,6 +102,13 @@ class LatePages:
     def can_be_saved_late(self, namespace: int) -> bool:
         """Return whether any engine would do so if memory were short."""
         return any(pool.can_report and namespace in pool.spec.namespaces for pool in self._pools.values())
+
+    def namespaces_by_engine(self) -> dict[str, set[int]]:
+        """Return the namespaces of each engine's shards on this node."""
+        found: dict[str, set[int]] = {}
+        for pool in self._pools.values():
+            found.setdefault(pool.engine, set()).update(pool.spec.namespaces)
+        return found
 
     def expiring_pages(self, number: int) -> int:
         """Return the number of a pool's expiring pages."""
@@ -160,6 +171,9 @@ class LatePages:
     def discard(self, blocks: Chain) -> None:
         """Do the same for blocks that are not worth a save."""
         self.reuse_first(blocks)
+        for number in self._late_pools(blocks.namespace):
+            for _, _, pages, _ in self._table.find([number], blocks.namespace, blocks.hashes):
+                self._pools[number].discarded.update(pages)
         in_pages = self.holding(blocks.namespace, blocks.hashes)
         self._discarded.update(unpack_keys(index_keys(blocks.namespace, list(in_pages))))
 
@@ -168,6 +182,10 @@ class LatePages:
         if not self._discarded:
             return Ranges()
         return Ranges.where(bytes(map(self._discarded.__contains__, blocks.unpacked)))
+
+    def discarded_pages(self, number: int) -> Set[int]:
+        """Return a pool's pages whose blocks were discarded. A request may have used a few of them again."""
+        return self._pools[number].discarded
 
     def take_unneeded(self, number: int) -> dict[int, int]:
         """Return as many of a pool's new unneeded pages as fit into a message, each with its generation."""

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, groups_of, states_of
+from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, states_of
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.stray_checkpoints import StrayCheckpoints, present
 from p2pkv.agent.pool.borrow import Spawn
@@ -63,8 +63,8 @@ class Checkpoints:
         self._mover = mover
         self._stats = stats
         self._spawn = spawn
-        self._layouts: list[Layout] = []
-        self._planners: dict[int, CheckpointPlanner | None] = {}  # by namespace, for these layouts
+        self._shard_groups = placement.shard_groups
+        self._planners: dict[int, tuple[list[Layout], CheckpointPlanner]] = {}  # by the namespace of the anchors
         self._stored = 0  # blocks since the last sweep
         self._sweeping = self._stopped = False
         self._moving: set[Checkpoint] = set()  # a peer would count their branches again with each offer
@@ -73,7 +73,7 @@ class Checkpoints:
         """Record the checkpoints of an engine's lookup, and return the prompts that the eviction policy should see."""
         layout = self._store.layout(lookup.namespace)
         if layout is not None and lookup and self._eviction.can_pool:
-            planner = self._planner(lookup.namespace, layout)
+            planner = self._planner(lookup.namespace)
             if planner is not None and planner.needs(lookup):
                 asyncio.get_running_loop().call_soon(self._record, planner, lookup)
             if planner is not None and layout.window_tokens:
@@ -124,16 +124,19 @@ class Checkpoints:
         """Start no more sweeps."""
         self._stopped = True
 
-    def _planner(self, namespace: int, layout: Layout) -> CheckpointPlanner | None:
-        """Return the planner of a layout's model, if that has both full-attention and windowed groups."""
-        if (layouts := self._store.layouts()) != self._layouts:
-            self._layouts, self._planners = layouts, {}
-        if namespace not in self._planners:
-            groups = groups_of(layout, layouts)
-            is_hybrid = groups[-1].window_tokens and not groups[0].window_tokens
-            planner = CheckpointPlanner(groups, self._peers.cached, self._peers.has_left) if is_hybrid else None
-            self._planners |= dict.fromkeys([namespace, *map(namespace_of, groups)], planner)
-        return self._planners[namespace]
+    def _planner(self, namespace: int) -> CheckpointPlanner | None:
+        """Return the planner of a namespace's model, if that has both full-attention and windowed groups."""
+        groups = self._shard_groups.of(namespace)
+        is_hybrid = groups and groups[-1].window_tokens and not groups[0].window_tokens
+        if not is_hybrid:
+            return None
+        anchors = namespace_of(groups[0])
+        known_groups, planner = self._planners.get(anchors, ([], None))
+        if planner is None or known_groups != groups:
+            planner = CheckpointPlanner(groups, self._peers.cached, self._peers.has_left)
+            self._planners = {each: known for each, known in self._planners.items() if self._store.layout(each)}
+            self._planners[anchors] = groups, planner
+        return planner
 
     def _record(self, planner: CheckpointPlanner, lookup: Chain) -> None:
         advisor = self._eviction.pooled(lookup.namespace)

@@ -231,15 +231,15 @@ class PoolPublisher:
             if self._expiry.has_unsent:
                 self._changed.notify()
 
-    def take_unneeded(self) -> list[int]:
-        """Return the pages that the agent has newly found unneeded, except for those that were reused since."""
+    def take_unneeded(self) -> dict[int, int]:
+        """Return the generation of each page that the agent has newly found unneeded, unless it was reused since."""
         if not self._expiry.unneeded:
-            return []
+            return {}
         with self._changed:
             unneeded = self._expiry.unneeded
             self._expiry.unneeded = {}
         generations = self._generations.by_page
-        return [page for page in unneeded if page in self._filled and generations[page] == unneeded[page]]
+        return {page: named for page, named in unneeded.items() if page in self._filled and generations[page] == named}
 
     def poll_saves(self) -> bool:
         """Read the agent's confirmations without blocking. Return whether further ones can be expected soon."""

@@ -135,6 +135,8 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
     node_by_rank: dict[int, int]
     """Maps each rank to the node ID of its agent, or to 0 if it has no responsive agent."""
     saves_by_shard: dict[int, ShardSaves]
+    unneeded: dict[int, int]
+    """The generation of each page that the agents of other shards want reused first."""
     failure: CheckFailed | None = None
     """Set if a worker has found that the engine must stop sharing."""
 
@@ -153,5 +155,6 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
             self.slow_copies + other.slow_copies,
             self.node_by_rank | other.node_by_rank,
             self.saves_by_shard | other.saves_by_shard,
+            self.unneeded | other.unneeded,
             self.failure or other.failure,
         )

@@ -95,6 +95,10 @@ class PoolMirror:
             )
         return {self._shard: saves}
 
+    def take_unneeded(self) -> dict[int, int]:
+        """Return the generation of each page that the shard's agent has newly found unneeded, for the scheduler."""
+        return {} if self._publisher is None else self._publisher.take_unneeded()
+
     def poll_stop(self, stop_order: Sequence[int]) -> bool:
         """Start or continue :meth:`finish_saves` in the background, and return whether it has ended."""
         if self._publisher is None:

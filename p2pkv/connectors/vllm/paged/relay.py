@@ -4,8 +4,9 @@ The scheduler publishes the first shard's pages itself. It cannot reach the agen
 change of the pool to the workers as a :class:`PoolUpdate`, along with the next step. Every worker applies the update
 before it runs that step, so a page is invalidated before any worker overwrites it. No worker waits for an agent.
 
-The updates also carry the lead (:mod:`.late_saves`), and the workers' reports carry the confirmations back. Each shard
-saves late only while its own agent is short of memory, and the engine has a lead while any shard does.
+The updates also carry the lead (:mod:`.late_saves`), and the workers' reports carry the confirmations and the
+unneeded pages back. Each shard saves late only while its own agent is short of memory, and the engine has a lead while
+any shard does.
 """
 
 from __future__ import annotations
@@ -129,6 +130,7 @@ class RelayedPool(SharedPool):
         self._expired_in: dict[int, int] = {}  # by page of the lead: the update that has carried it
         self._started_in = 0  # the last update that has let shards begin to save late
         self._saves_by_shard = {layout.rank: ShardSaves() for layout in layouts if layout.rank}
+        self._unneeded: dict[int, int] = {}  # generations by page, from the other shards
         self._has_relayed_stop = False
         super().__init__(
             socket,
@@ -206,9 +208,17 @@ class RelayedPool(SharedPool):
             self._renewed = hits
             self._expired_in.update(dict.fromkeys(shared, self._next_update))
 
-    def record_saves(self, saves_by_shard: Mapping[int, ShardSaves]) -> None:
+    def record_saves(self, saves_by_shard: Mapping[int, ShardSaves], unneeded: Mapping[int, int]) -> None:
         """Record what the workers have reported about their shards' late saves."""
         self._saves_by_shard |= saves_by_shard
+        self._unneeded |= unneeded
+
+    def take_unneeded(self) -> dict[int, int]:
+        """Return the pages that the agent of any shard has found unneeded. A hit would need them in every shard."""
+        generations = self._generations.by_page
+        relayed = {page: named for page, named in self._unneeded.items() if generations[page] == named}
+        self._unneeded.clear()
+        return super().take_unneeded() | relayed
 
     def poll_saves(self) -> bool:
         """Return whether further confirmations can be expected soon from all agents that save late."""

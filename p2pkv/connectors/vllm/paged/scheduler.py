@@ -452,7 +452,7 @@ class SchedulerSide:
         if self._agents is not None:
             self._agents.record(report.node_by_rank)
         if isinstance(self.pool, RelayedPool):
-            self.pool.record_saves(report.saves_by_shard)
+            self.pool.record_saves(report.saves_by_shard, report.unneeded)
         self._slow_copies += report.slow_copies
         report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
         filled = self.watch.written(report.done)

@@ -50,7 +50,7 @@ class TailReports:
         if not 0 < self._boundary(prompt_tokens) < last_end:
             return
         for layout in self._pool.layouts:
-            anchor = self._anchor(request, layout.rank, prompt_tokens) if layout.window_tokens else None
+            anchor = self._anchor(request, layout, prompt_tokens) if layout.window_tokens else None
             if anchor is None:
                 continue
             first = max(needed_range(layout, first_end).start, self._boundary(prompt_tokens) // layout.block_tokens)
@@ -69,16 +69,20 @@ class TailReports:
                 continue
             resumes_inside_block = hit_tokens < tokens and hit_tokens % layout.block_tokens != 0
             resumed = self._hash_at(request, hit_tokens) if resumes_inside_block else None
-            anchor = self._anchor(request, layout.rank, tokens)
+            anchor = self._anchor(request, layout, tokens)
             self._report(layout, Tail(get_block_hash(block.block_hash), anchor, resumed))
 
-    def _anchor(self, request: Any, shard: int, tokens: int) -> tuple[int, bytes] | None:
-        """Return a shard's first full-attention block that ends at the last boundary up to a position, if any."""
+    def _anchor(self, request: Any, layout: Layout, tokens: int) -> tuple[int, bytes] | None:
+        """Return the first full-attention block of a layout's shard that ends at the last boundary up to a position.
+
+        A shard without full attention names the layout itself, because only its agent knows the node's other shards.
+        """
         boundary = self._boundary(tokens)
-        attention = [each for each in self._pool.layouts if each.rank == shard and not each.window_tokens]
+        attention = [each for each in self._pool.layouts if not each.window_tokens]
         if not boundary or not attention:
             return None
-        return min(attention, key=lambda layout: layout.group).namespace, self._hash_at(request, boundary)
+        in_shard = [each for each in attention if each.rank == layout.rank]
+        return min(in_shard, key=lambda each: each.group, default=layout).namespace, self._hash_at(request, boundary)
 
     def _boundary(self, tokens: int) -> int:
         return tokens - tokens % self._alignment_tokens

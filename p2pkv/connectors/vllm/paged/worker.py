@@ -304,9 +304,9 @@ class WorkerSide:
         node = 0 if self._pages is None or (self._mirror and self._mirror.agent_hangs()) else self._pages.node
         slow_copies = self._device.take_slow_copies()
         saves = {} if self._mirror is None else self._mirror.poll_saves()
-        return WorkerReport(
-            {self._rank: self._done}, step_s, unsafe, safe, slow_copies, {self._rank: node}, saves, self._failure
-        )
+        unneeded = {} if self._mirror is None else self._mirror.take_unneeded()
+        done = {self._rank: self._done}
+        return WorkerReport(done, step_s, unsafe, safe, slow_copies, {self._rank: node}, saves, unneeded, self._failure)
 
     def close(self) -> None:
         """Disconnect from the agent, and wait until no background thread accesses the KV cache."""
