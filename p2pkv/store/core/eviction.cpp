@@ -23,8 +23,9 @@ constexpr size_t kReclaimVictimsTried = 32;
 // the requester's slot size and once to all others.
 constexpr size_t kSecondChances = 64;
 
-// Eviction policies keep a sixteenth of the arena queued for eviction. A slot size with this share queued has a surplus.
-constexpr double kSurplusShare = 3.0 / 32;
+// A slot size keeps one in this many slots for its own next blocks, unless the requester has no victim queued. Without that,
+// the KV groups of a hybrid model would trade extents, and each trade copies blocks.
+constexpr size_t kSurplusKeptOneIn = 64;
 
 bool queued(const Block& block) { return block.chosen || block.unneeded; }
 
@@ -43,14 +44,18 @@ bool Store::make_room(SizeClass& size, double now, Moves* moves) {
     return evict_unprotected(size, now, moves) || evict_protected(size, now, moves);
 }
 
-bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
+// Return the next victim of a slot size among the blocks that have not returned, or null.
+Block* Store::next_victim(SizeClass& size, double now) {
     const auto stays = [this](Block& block) { return !evictable(block) || defer_if_protected(block); };
     // The limit keeps an engine that constantly marks every block from making this scan unbounded.
     size_t chances = kSecondChances;
-    Block* own = size.lru.victim(
+    Block* victim = size.lru.victim(
         [&](Block& block) { return stays(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
-    if (own == nullptr && chances != kSecondChances) own = size.lru.victim(stays);
-    own = victim_or_returned(size, own, returned_blocks_fit());
+    return victim == nullptr && chances != kSecondChances ? size.lru.victim(stays) : victim;
+}
+
+bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
+    Block* own = victim_or_returned(size, next_victim(size, now), returned_blocks_fit());
     if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
     if (own == nullptr) return false;
@@ -70,30 +75,71 @@ void Store::evict(Block& block) {
     unlist(block);
 }
 
-// Return the other slot size with the most bytes queued for eviction, if it has a surplus of at least one extent.
-SizeClass* Store::surplus_donor(const SizeClass& size) const {
+// Return how many slots the donor loses if it gives up the room for a slot of `size`.
+uint64_t Store::window_slots(const SizeClass& donor, const SizeClass& size) const {
+    const uint64_t extents = (size.slots.units_min + donor.slots.units - 1) / donor.slots.units;
+    return extents * (donor.slots.units * slots_.extent_bytes() / donor.slots.slot_bytes);
+}
+
+// Return the other slot size with the largest surplus, if that is enough for an extent. A surplus consists of free slots,
+// and of the blocks that would be evicted before `own` if all had one size.
+SizeClass* Store::surplus_donor(const SizeClass& size, const Block* own) const {
+    const bool own_is_queued = own != nullptr && queued(*own);
     SizeClass* donor = nullptr;
-    uint64_t most_bytes = slots_.extent_bytes() - 1;
+    uint64_t most_bytes = 0;
     for (const auto& other : sizes_) {
-        const size_t blocks = other->lru.chosen() + other->lru.unneeded();
-        if (other.get() == &size || static_cast<double>(blocks) < kSurplusShare * static_cast<double>(other->lru.size())) continue;
-        if (blocks * other->slots.slot_bytes <= most_bytes) continue;
-        most_bytes = blocks * other->slots.slot_bytes;
+        if (other.get() == &size) continue;
+        const Lru& lru = other->lru;
+        const bool yields_chosen = !own_is_queued || (abandoned(*other) && !abandoned(size));
+        if (!yields_chosen && own->unneeded) continue;
+        const uint64_t surplus = other->slots.free + lru.unneeded_surplus() + (yields_chosen ? lru.chosen() : lru.chosen_ahead());
+        const uint64_t kept = yields_chosen ? 0 : lru.size() / kSurplusKeptOneIn;
+        if (surplus < kept + window_slots(*other, size) || surplus * other->slots.slot_bytes <= most_bytes) continue;
+        most_bytes = surplus * other->slots.slot_bytes;
         donor = other.get();
     }
     return donor;
 }
 
-// Evict a whole extent from the other slot size with the coldest block, if that block is cold enough. A policy may queue
-// a young block, so such a victim's age says nothing. With a policy, a size that has run out of victims takes from a surplus.
-bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves) {
-    // Retired blocks go first, whatever their age. Fewer than an extent's worth would take live neighbors with them.
-    if (own != nullptr && own->home->retired) return false;
-    for (const auto& other : sizes_) {
-        if (other.get() == &size || !options_.evict) continue;
-        const bool fills_extent = retired_blocks(*other) * other->slots.slot_bytes >= slots_.extent_bytes();
-        if (fills_extent && reclaim_from(*other, size, moves)) return true;
+// Take an extent from a slot size that loses only its next victims, wherever they lie. The blocks that are left in its
+// emptiest extent then move to the victims' slots.
+bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, double now, Moves& moves) {
+    const uint64_t pool_bytes = slots_.pool_bytes();
+    while (slots_.free_slots(donor.slots) < window_slots(donor, size)) {
+        Block* victim = next_victim(donor, now);
+        if (victim == nullptr || (only_queued && !queued(*victim))) return false;
+        evict(*victim);
+        if (size.slots.units_min == 1 && slots_.pool_bytes() != pool_bytes) {
+            ++counters_.extents_reclaimed;
+            return true;
+        }
     }
+    Window window = emptiest_window(donor, size);
+    if (window.blocks.empty()) window = coldest_window(donor, size, true);
+    if (window.blocks.empty()) return slots_.can_assign(size.slots);
+    std::erase_if(window.blocks, [this](Block* block) {
+        const bool is_worth_copying = must_move(*block) || !(block->ahead || block->home->retired);
+        if (!is_worth_copying) evict(*block);
+        return !is_worth_copying;
+    });
+    const bool is_vacated = slots_.can_assign(size.slots) || plan_moves(window, moves, true);
+    counters_.extents_reclaimed += is_vacated;
+    return is_vacated;
+}
+
+// Take an extent from another slot size that has a surplus, or else from the one with the coldest block, if that block is
+// cold enough. A policy may queue a young block, so such a victim's age says nothing.
+bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves) {
+    if (!options_.evict || (own != nullptr && own->home->retired)) return false;
+    // Retired blocks go first, whatever their age. Fewer than an extent's worth would take live blocks with them.
+    for (const auto& other : sizes_) {
+        const bool fills_extent = retired_blocks(*other) * other->slots.slot_bytes >= slots_.extent_bytes();
+        if (other.get() == &size || !fills_extent) continue;
+        if (moves != nullptr ? shrink(*other, size, true, now, *moves) : reclaim_from(*other, size, moves)) return true;
+    }
+    if (own != nullptr && queued(*own) && size.lru.chosen_ahead() != 0) return false;  // it has blocks that it does not need
+    SizeClass* with_surplus = moves == nullptr ? nullptr : surplus_donor(size, own);
+    if (with_surplus != nullptr && shrink(*with_surplus, size, true, now, *moves)) return true;
     const bool own_has_returned = own != nullptr && Lru::in_returned_segment(*own);
     const bool are_exempt = own_has_returned ? returned_blocks_fit() : returned_blocks_nearly_fit();
     SizeClass* donor = nullptr;
@@ -121,9 +167,11 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         const double own_idle_s = std::max(now - used_at(*own), queued(*own) || donor_queued ? size.horizon_s : 0);
         const double age_ratio = returned_share_.enabled() ? kReclaimAgeRatioWithScans : kReclaimAgeRatio;
         const bool colder = !(queued(*own) && donor_queued) && now - coldest > age_ratio * own_idle_s;
-        if (!colder && (donor = surplus_donor(size)) == nullptr) return false;
-        if (!colder && queued(*own) && (!abandoned(*donor) || abandoned(size))) return false;
+        if (!colder) return false;
     }
+    // On a disk, a move costs a read and a write, so the neighbors of a cold block are evicted with it.
+    const bool moves_are_cheap = moves != nullptr && !returned_share_.enabled();
+    if (moves_are_cheap && shrink(*donor, size, false, now, *moves)) return true;
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
     return reclaim_from(*donor, size, moves);
 }
@@ -158,6 +206,17 @@ Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, boo
     if (donor.lru.returned() != 0) first = victim_or_returned(donor, donor.lru.victim(stays), returned_blocks_nearly_fit());
     donor.lru.search(kReclaimVictimsTried, stays, try_window_at, first);
     return window;
+}
+
+// Return the window with the fewest blocks around the donor's extents that got a free slot last. It may have no blocks.
+Store::Window Store::emptiest_window(const SizeClass& donor, const SizeClass& size) const {
+    std::vector<const Extent*> extents;
+    for (const Extent* each = donor.slots.last; each != nullptr && extents.size() < kReclaimVictimsTried; each = each->before)
+        extents.push_back(each);
+    std::ranges::stable_sort(extents, {}, [](const Extent* each) { return each->occupants.size() - each->free.size(); });
+    for (const Extent* extent : extents)
+        if (Window window = window_at(extent->unit, size, true); !window.blocks.empty()) return window;
+    return {};
 }
 
 // A window `with_moves` has no blocks of `size`, so its moves never evict the victim that the requester has picked.
@@ -196,9 +255,9 @@ bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
     return false;
 }
 
-// Reserve a slot outside a window for each of its blocks that must move, evicting blocks of their size if none is free.
+// Reserve a slot outside a window for its blocks that must move, or for all, evicting blocks of their size if none is free.
 // Returns false, with nothing reserved, unless all of them get one.
-bool Store::plan_moves(const Window& window, Moves& moves) {
+bool Store::plan_moves(const Window& window, Moves& moves, bool moves_all) {
     const auto inside = [&](const Block& block) {
         const auto [unit, units] = slots_.extent_of(block);
         return unit < window.end && window.first < uint64_t{unit} + units;
@@ -206,7 +265,7 @@ bool Store::plan_moves(const Window& window, Moves& moves) {
     Blocks unused;  // the window's own free slots, which stay taken so that the allocator offers others
     std::unordered_map<SizeClass*, Block*> cursors;
     const auto plan = [&](Block* from) {
-        if (!must_move(*from)) return true;
+        if (!moves_all && !must_move(*from)) return true;
         SizeClass& size = from->home->size;
         Block*& next = cursors.try_emplace(&size, size.lru.coldest()).first->second;
         for (;;) {

@@ -56,6 +56,24 @@ class Lru {
         if (first_returned_ == &hotter) first_returned_ = &block;
         if (table_ != nullptr) table_->note_behind(block, hotter);
     }
+    // Give a block's copy the same place and marks. The caller must then remove the block.
+    void insert_copy(Block& block, Block& copy) {
+        if (block.deferred) return insert(copy);  // its protection is looked up again
+        (block.unneeded ? unneeded_ : order_).insert_after(&block, copy);
+        copy.unneeded = block.unneeded;
+        copy.reasons = block.reasons;
+        copy.chosen = block.chosen;
+        copy.ahead = block.ahead;
+        copy.waived = block.waived;
+        copy.cold = block.cold;
+        chosen_ += copy.chosen;
+        ahead_ += copy.ahead;
+        cold_ += copy.cold;
+        returned_ += in_returned_segment(copy);
+        if (last_chosen_ == &block) last_chosen_ = &copy;
+        if (last_cold_ == &block) last_cold_ = &copy;
+        if (table_ != nullptr) table_->note_replaced(block, copy);
+    }
     // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
     void insert_coldest(Block& block) { order_.push_front(block); }
     void access(Block& block) {
@@ -131,7 +149,9 @@ class Lru {
         order_.insert_after(ahead ? nullptr : last_chosen_, block);
         note_queued(block, Queue::chosen);
         block.chosen = true;
+        block.ahead = ahead;
         ++chosen_;
+        ahead_ += ahead;
         if (!ahead || last_chosen_ == nullptr) last_chosen_ = &block;
         const Block* after = order_.after(block);
         if (after == nullptr || !after->cold) return false;
@@ -140,6 +160,7 @@ class Lru {
         return !was_cold;
     }
     size_t chosen() const { return chosen_; }
+    size_t chosen_ahead() const { return ahead_; }
     // The next victim after all chosen blocks, or null.
     Block* first_not_chosen() const { return last_chosen_ == nullptr ? order_.front() : order_.after(*last_chosen_); }
     // Mark blocks cold, in eviction order, until `wanted` are, and call `show` on each. Does nothing if eviction is off.
@@ -200,14 +221,15 @@ class Lru {
     // Whether the chosen blocks and the cold blocks each form a prefix of the list, and the returned blocks a suffix.
     // O(size). For tests.
     bool in_order() const {
-        size_t chosen = 0, cold = 0, at = 0;
+        size_t chosen = 0, ahead = 0, cold = 0, at = 0;
         for (const Block* block = order_.front(); block != nullptr; block = order_.after(*block), ++at) {
             if (block->unneeded || block->reasons != 0 || block->deferred || (block->chosen && chosen++ != at)) return false;
+            if (block->ahead && ahead++ != at) return false;
             if (block->cold && cold++ != at) return false;
             if (block->returned != (at + returned_ >= order_.size())) return false;
             if ((block == first_returned_) != (at + returned_ == order_.size())) return false;
         }
-        return chosen == chosen_ && cold == cold_;
+        return chosen == chosen_ && ahead == ahead_ && cold == cold_;
     }
 
   private:
@@ -240,7 +262,8 @@ class Lru {
     }
     void clear_marks(Block& block) {
         if (block.chosen) {
-            block.chosen = block.waived = false;
+            ahead_ -= block.ahead;
+            block.chosen = block.ahead = block.waived = false;
             --chosen_;
             if (last_chosen_ == &block) last_chosen_ = order_.before(block);
         }
@@ -259,6 +282,7 @@ class Lru {
     size_t cold_ = 0;
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix
     size_t chosen_ = 0;
+    size_t ahead_ = 0;  // the first blocks of the chosen prefix
     Block* first_returned_ = nullptr;  // the coldest block of the returned segment
     size_t returned_ = 0;
     size_t short_scans_ = 0;

@@ -91,6 +91,10 @@ class SlotTable {
         records_[block.record].rank = records_[hotter.record].rank - 1;
         note_use(block);
     }
+    void note_replaced(const Block& block, const Block& copy) {
+        records_[copy.record].rank = records_[block.record].rank;
+        note_use(copy);
+    }
 
   private:
     static constexpr uint64_t kSequenceMask = (uint64_t{1} << kQueueShift) - 1;

@@ -99,6 +99,8 @@ class Slots {
     uint32_t units() const { return units_; }
     // The number of slots of this size that can be allocated without evicting.
     uint64_t free_slots(const SlotSize& size) const;
+    // Whether the pool has enough adjacent units for a slot of this size.
+    bool can_assign(const SlotSize& size) const { return pool_units_ >= size.units_min && find_run(size.units_min) >= 0; }
     uint64_t pool_bytes() const { return pool_units_ * extent_bytes_; }
     uint64_t free_slot_bytes() const { return free_slot_bytes_; }
 

@@ -167,24 +167,28 @@ bool Store::commit_move(Block& from, Block& to) {
         to_verify_.push_back(slots_.occupant(to));
         ++unverified_;
     }
-    Lru& lru = from.home->size.lru;
-    Block* next_returned = Lru::in_returned_segment(from) ? lru.hotter(from) : nullptr;
+    to.used_at.store(from.used_at.load(kRelaxed), kRelaxed);
+    from.home->size.lru.insert_copy(from, to);
+    if (to.cold) chosen_cold_.push_back(slots_.occupant(to));  // a demotion that reads the old slot will fail
     unlist_quietly(from);
     to.home->blocks.insert(to);
-    list(to, from.checksum, from.used_at.load(kRelaxed));
-    if (next_returned != nullptr && !to.unneeded) lru.move_behind(to, *next_returned);  // keeps its prompt in order
+    make_visible(to, from.checksum);
     return true;
 }
 
-// Make a written block visible.
+// Make a written block visible, as the most recently used.
 void Store::list(Block& block, const Digest& checksum, double used_at) {
+    block.used_at.store(used_at, kRelaxed);
+    block.home->size.lru.insert(block);
+    make_visible(block, checksum);
+}
+
+void Store::make_visible(Block& block, const Digest& checksum) {
     Space& space = *block.home;
     block.checksum = checksum;
     block.has_checksum.store(true, std::memory_order_release);
-    block.used_at.store(used_at, kRelaxed);
     block.state.store(State::live, kRelaxed);
     space.listed.push_back(block);
-    space.size.lru.insert(block);
     space.size.retained += block.retained;
     space.returned += block.returned;
     update_record(block);

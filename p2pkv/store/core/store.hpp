@@ -78,7 +78,7 @@ struct PinnedBlocks {
     Blocks blocks;
 };
 
-// A retained or protected block, and the slot that is reserved for its copy.
+// A block in an extent that another slot size takes, and the slot that is reserved for its copy.
 struct Move {
     BlockRef from, to;
 };
@@ -107,7 +107,7 @@ class Store {
     // End a lease, and return whether it was still valid. Another holder's lease is not released, and yields false.
     bool release(uint64_t lease, double now, uint64_t holder);
     // Reserve a slot for a new block. The caller must commit, abort or park it exactly once.
-    // If retained blocks are in the way, this may return no_space and fill the empty `moves`. The caller then copies each
+    // If blocks of another size are in the way, this may return no_space and fill the empty `moves`. The caller then copies each
     // block, calls `commit_move` or aborts the destination, and reserves again.
     Reserved reserve(uint64_t space, std::string_view key, double now, BlockRef* out, Moves* moves = nullptr);
     // Make a written block visible. Returns false, and frees the slot, if its namespace has been dropped.
@@ -365,6 +365,7 @@ class Store {
     void use(Block& block, double now);
     bool take_direct_read(Block& block, double now);
     void list(Block& block, const Digest& checksum, double used_at);
+    void make_visible(Block& block, const Digest& checksum);
     void unlist(Block& block);
     void unlist_quietly(Block& block);
     void add_to_directory(Block& block);
@@ -404,7 +405,7 @@ class Store {
     bool is_protected(Block& block) const {
         return !protections_.empty() && !ignore_protections_ && !block.unneeded && !block.waived && protections_.covers(block);
     }
-    // Whether a block is moved instead of evicted when another slot size takes its extent.
+    // Whether a block is never evicted with its extent when another slot size takes that.
     bool must_move(Block& block) const {
         return block.retained || is_protected(block) || (Lru::in_returned_segment(block) && returned_blocks_nearly_fit());
     }
@@ -419,7 +420,10 @@ class Store {
     // ---- eviction (eviction.cpp)
     bool make_room(SizeClass& size, double now, Moves* moves);
     bool evict_unprotected(SizeClass& size, double now, Moves* moves);
-    SizeClass* surplus_donor(const SizeClass& size) const;
+    Block* next_victim(SizeClass& size, double now);
+    uint64_t window_slots(const SizeClass& donor, const SizeClass& size) const;
+    SizeClass* surplus_donor(const SizeClass& size, const Block* own) const;
+    bool shrink(SizeClass& donor, const SizeClass& size, bool only_queued, double now, Moves& moves);
     bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
     bool reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves);
     // The units [first, end), and the blocks of the extents that overlap them.
@@ -428,9 +432,10 @@ class Store {
         std::vector<Block*> blocks;
     };
     Window coldest_window(SizeClass& donor, const SizeClass& size, bool with_moves);
+    Window emptiest_window(const SizeClass& donor, const SizeClass& size) const;
     Window window_at(uint64_t unit, const SizeClass& size, bool with_moves) const;
     bool plan_compaction(const SizeClass& size, Moves& moves);
-    bool plan_moves(const Window& window, Moves& moves);
+    bool plan_moves(const Window& window, Moves& moves, bool moves_all = false);
 
     std::string problem_of_blocks() const;
     std::string problem_of_sums() const;
@@ -448,7 +453,7 @@ class Store {
     std::vector<const Space*> retired_spaces_;
     std::vector<std::unique_ptr<SizeClass>> sizes_;  // the oldest first
     std::unordered_map<uint64_t, std::vector<Block*>> parked_;
-    Blocks chosen_cold_;  // made cold by `choose`, and not yet reported by `cool`
+    Blocks chosen_cold_;  // made cold by `choose` or moved, and not yet reported by `cool`
     std::unique_ptr<Directory> directory_;  // if null, engines must request every block from the agent
     std::unique_ptr<SlotTable> table_;  // null unless the memory is kept
     std::unordered_map<uint32_t, std::vector<Block*>> fenced_;  // by the earliest run that may access them

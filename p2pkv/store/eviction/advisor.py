@@ -24,10 +24,6 @@ from p2pkv.store.eviction.policy import Key, Policy
 
 HEADROOM_FRACTION: Final = 1 / 16
 """Eviction headroom: the fraction of the store's capacity that is kept either free or queued for eviction."""
-SURPLUS_FACTOR: Final = 2
-"""Multiple of the headroom at which selection stops even though one slot size has no victims queued. The store then
-moves memory to that size from the sizes that have a surplus.
-"""
 EXPECTED_FRACTION: Final = 1 / 4
 """Maximum fraction of the store that is set aside for expected blocks. Many never come, such as recurrent states."""
 ONE_PROMPT_FRACTION: Final = 3 / 4
@@ -198,7 +194,10 @@ class EvictionAdvisor:
         return total > VICTIMS_PER_STEP or (total > 0 >= shortfall and len(self._sizes) > 1)
 
     def _shortfalls(self, now: float) -> dict[int, int]:
-        """Return the number of victims that each slot size in use lacks, keyed by a namespace of that size."""
+        """Return the number of victims that each slot size in use lacks, keyed by a namespace of that size.
+
+        The store moves memory to a size that has no victims queued, so the victims of all sizes count together.
+        """
         self._sizes = {size: last for size, last in self._sizes.items() if self._dram.block_bytes(last[0])}
         rooms = [self.room(namespace) for namespace, _ in self._sizes.values()]
         live, latest = sum(room.live for room in rooms), max((at for _, at in self._sizes.values()), default=now)
@@ -215,6 +214,7 @@ class EvictionAdvisor:
             wanted_bytes += wanted * room.slot_bytes
             in_use = self._sizes[room.slot_bytes][1] > latest - ARRIVAL_TIMEOUT_S
             if in_use and (needed > available or wanted - available > headroom // 2):
-                shortfalls[room.namespace] = wanted - available
-        queued_bytes = sum(room.queued * room.slot_bytes for room in rooms)
-        return shortfalls if queued_bytes < SURPLUS_FACTOR * wanted_bytes else {}
+                shortfalls[room] = wanted - available
+        lacking_bytes = wanted_bytes - sum(room.queued * room.slot_bytes for room in rooms)
+        counts = {room.namespace: min(count, lacking_bytes // room.slot_bytes) for room, count in shortfalls.items()}
+        return {namespace: count for namespace, count in counts.items() if count > 0}

@@ -217,7 +217,7 @@ def test_rejected_prompt_displaces_others_only_for_a_lower_tier(
 def test_kv_groups_of_different_sizes_keep_a_prompt_equally_long(layout: Callable[..., Layout]) -> None:
     """Half of the prompts come again long before the store has been refilled, and need all three groups."""
     sizes, rng = [16 * PAGE, 8 * PAGE, PAGE], random.Random(1)
-    store = SingleBlockStore(128 * 256 * PAGE // 2, extent_bytes=128 * PAGE)
+    store = SingleBlockStore(128 * 256 * PAGE // 2, extent_bytes=128 * PAGE, copy=lambda block, slot: None)
     namespaces = [store.register(layout(size).replace(group=group)) for group, size in enumerate(sizes)]
     advisor, fit = EvictionAdvisor(store, namespaces[0], ReuseAware), store.stats().capacity_bytes // (4 * sum(sizes))
     again = [(n + rng.uniform(0.05, 0.5) * fit, n) for n in range(4 * fit) if rng.random() < 0.5]

@@ -7,43 +7,20 @@ from contextlib import closing
 import pytest
 
 from p2pkv.store.disk import DiskStore
-from p2pkv.types import Status
 from tests.unit.store.disk_blocks import MIB, content, get, put
-from tests.unit.store.single_blocks import SingleBlockStore
-
-PAGE = 4096
-PAGES = 256
+from tests.unit.store.pages import PAGE, PAGES, Pages
 
 
-class Memory:
+class Memory(Pages):
     """A store of 32 extents, full of one-page blocks of which every fourth is retained. Each page records its key."""
 
     def __init__(self, layout, key):
-        self.pages, self.now, self.after_copy = [b""] * PAGES, 0.0, lambda block: None
-        self.store = SingleBlockStore(PAGES * PAGE, extent_bytes=8 * PAGE, copy=self.copy)
+        super().__init__()
         self.small = self.store.register(layout(PAGE, model="small"))
         self.kept = [key(i) for i in range(0, PAGES, 4)]
         assert all(self.put(self.small, key(i)) for i in range(PAGES))
         self.store.core.retain(self.small, self.kept, True)
         self.now = 1e6
-
-    def span(self, block):
-        return slice(block.offset // PAGE, (block.offset + block.length) // PAGE)
-
-    def copy(self, block, slot):
-        self.pages[self.span(slot)] = self.pages[self.span(block)]
-        self.after_copy(block)
-
-    def put(self, namespace, key):
-        self.now += 1
-        if isinstance(slot := self.store.reserve(namespace, key, self.now), Status):
-            return False
-        self.pages[self.span(slot)] = [key] * (slot.length // PAGE)
-        return self.store.commit(slot, bytes(16), self.now)
-
-    def has(self, namespace, key):
-        block = self.store.lookup(namespace, key)
-        return block is not None and set(self.pages[self.span(block)]) == {key}
 
 
 @pytest.mark.parametrize("pages", [2, 8, 16])

@@ -1,0 +1,113 @@
+"""Memory moves between slot sizes at the cost of the blocks that one size would have evicted, wherever they lie."""
+
+import random
+
+import pytest
+
+from p2pkv.agent.placement.copies import Reason
+from tests.unit.store.pages import PAGE, PAGES, Pages
+
+SMALL_BLOCKS = PAGES // 2
+
+
+class TwoSizes(Pages):
+    """A full store. Half of it has one-page blocks, and the other half newer blocks of ``pages`` pages."""
+
+    def __init__(self, layout, key, pages=2):
+        super().__init__()
+        self.small = self.store.register(layout(PAGE, model="small"))
+        self.large = self.store.register(layout(pages * PAGE, model="large"))
+        self.small_keys = [key(i) for i in range(SMALL_BLOCKS)]
+        self.large_keys = [key(1_000 + i) for i in range(SMALL_BLOCKS // pages)]
+        self.now = 1e3
+        assert all(self.put(self.small, each) for each in self.small_keys)
+        assert all(self.put(self.large, each) for each in self.large_keys)
+
+    def lost(self, namespace, keys):
+        self.store.check_integrity()
+        return [each for each in keys if not self.has(namespace, each)]
+
+
+GIVE_UP = {
+    "superseded": lambda store, namespace, keys: store.core.choose_ahead(namespace, keys),
+    "spare": lambda store, namespace, keys: store.core.add_reasons(namespace, keys, Reason.PEER),
+    "deleted": lambda store, namespace, keys: store.delete_range(namespace, keys),
+}
+
+
+@pytest.mark.parametrize("pages", [2, 8, 16])
+@pytest.mark.parametrize("how", GIVE_UP)
+def test_scattered_unneeded_blocks_go_before_the_policys_victims_of_another_size(layout, key, pages, how):
+    memory = TwoSizes(layout, key, pages)
+    GIVE_UP[how](memory.store, memory.small, memory.small_keys[::2])
+    memory.store.core.choose(memory.large, memory.large_keys[:2])
+    added = [key(2_000 + i) for i in range(48 // pages)]
+    assert all(memory.put(memory.large, each) for each in added)
+    assert not memory.lost(memory.large, memory.large_keys + added)
+    assert not memory.lost(memory.small, memory.small_keys[1::2])
+
+
+def test_size_with_superseded_blocks_takes_no_older_blocks_of_another(layout, key):
+    memory = TwoSizes(layout, key)
+    memory.now += 1e6
+    memory.store.touch(memory.large, memory.large_keys, memory.now)
+    memory.store.core.choose_ahead(memory.large, memory.large_keys[:1])
+    assert memory.put(memory.large, key(2_000))
+    assert not memory.lost(memory.small, memory.small_keys)
+
+
+@pytest.mark.parametrize("chosen", [0, 3, 40])
+def test_size_loses_its_blocks_in_eviction_order(layout, key, chosen):
+    memory = TwoSizes(layout, key)
+    order = random.Random(1).sample(memory.small_keys, SMALL_BLOCKS)
+    memory.store.touch(memory.small, order[::-1], memory.now)
+    memory.store.core.choose(memory.small, order[:chosen])
+    memory.now += 1e6
+    memory.store.touch(memory.large, memory.large_keys, memory.now)
+    assert all(memory.put(memory.large, key(2_000 + i)) for i in range(16))
+    assert memory.lost(memory.small, order) == order[:32]
+    assert memory.store.evictable(memory.small, PAGES) == order[32:]
+    assert not memory.lost(memory.large, memory.large_keys)
+
+
+def test_moved_block_keeps_its_reasons_and_is_offered_for_demotion_again(layout, key):
+    memory = TwoSizes(layout, key)
+    core = memory.store.core
+    core.add_reasons(memory.small, memory.small_keys[::2], Reason.PEER)
+    core.cool_ranges(1.0)
+    memory.store.delete_range(memory.small, memory.small_keys[::16])
+    moved = []
+    memory.after_copy = lambda block: moved.append(block.key)
+    assert memory.put(memory.large, key(2_000))
+    needed = set(moved) & set(memory.small_keys[1::2])
+    assert needed and len(needed) < len(moved)
+    assert core.needed(memory.small, moved) == bytes(each in needed for each in moved)
+    assert needed <= {each for blocks in core.cool_ranges(1.0) for each in blocks.hashes()}
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_random_traffic_damages_no_stored_or_leased_block(layout, key, seed):
+    memory = Pages()
+    store = memory.store
+    rng = random.Random(seed)
+    spaces = [store.register(layout(pages * PAGE, model=str(pages))) for pages in (1, 2, 5, 11)]
+    hints = [*GIVE_UP.values(), lambda store, namespace, keys: store.core.choose(namespace, keys)]
+    leases = []
+    moved = []
+    memory.after_copy = moved.append
+    for i in range(800):
+        memory.put(rng.choice(spaces[i // 100 % 3 :][:2]), key(i))
+        namespace = rng.choice(spaces)
+        stored = store.keys(namespace, PAGES)
+        assert all(memory.has(namespace, each) for each in stored)
+        picked = rng.sample(stored, min(len(stored), 1))
+        if i % 20:
+            rng.choice(hints)(store, namespace, picked)
+        else:
+            leases.append(store.pin(namespace, picked, 30.0, 1e9, 1))
+            store.core.cool_ranges(0.2)
+        if len(leases) > 3:
+            store.release(leases.pop(0).lease_id, 1e9)
+        assert all(set(memory.pages[memory.span(block)]) == {block.key} for each in leases for block in each.blocks)
+        store.check_integrity()
+    assert moved and store.stats().blocks_writing == 0
