@@ -34,7 +34,7 @@ from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore, StoreChanges
 from p2pkv.transport.io_workers import IoWorkers
-from p2pkv.types import Layout, Tier
+from p2pkv.types import Tier
 
 FEATURE: Final = "disk"
 """The feature flag that a node advertises if it has a disk tier."""
@@ -128,12 +128,7 @@ class DiskTier:
         reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)
         transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=on_read)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
-
-        def layouts_without_quota() -> list[Layout]:
-            # A quota would evict older returned checkpoints before the superseded ones (store/core/returned.cpp).
-            return [layout for layout in store.layouts() if quotas.limit(layout.tenant) is None]
-
-        checkpoints = DiskCheckpoints(disk, prompts, layouts_without_quota)
+        checkpoints = DiskCheckpoints(disk, prompts, store.layouts)
         demotion = Demotion(
             store,
             arena,

@@ -76,11 +76,12 @@ Blocks Store::merge_victims(const Space& space, const Candidates& others, const 
         const size_t remaining = space.listed.size() - out.size();
         const bool exceeds_share = static_cast<double>(returned_left) > share * static_cast<double>(remaining);
         if (!has_other && (!others.complete || !has_returned)) break;
-        if (!has_returned && !returned.complete && exceeds_share) break;
+        const bool has_unneeded = has_other && (*next_other)->unneeded;
+        if (!has_unneeded && !has_returned && !returned.complete && exceeds_share) break;
         const bool returned_is_older = has_returned && (!has_other || is_older(**next_returned, **next_other));
-        const bool takes_returned = returned_is_older && (exceeds_share || !has_other);
+        const bool takes_returned = returned_is_older && !has_unneeded && (exceeds_share || !has_other);
         out.push_back(takes_returned ? *next_returned++ : *next_other++);
-        returned_left -= takes_returned;
+        returned_left -= out.back()->returned;
         remember_victim(*out.back(), returned_is_older);
     }
     return out;

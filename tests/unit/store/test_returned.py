@@ -99,3 +99,13 @@ def test_after_a_restart_ended_chats_beyond_the_share_go_before_first_turns():
     assert restarted.stored(SMALL, first_turns) == 8
     assert restarted.stored(SMALL, ended[16:]) == 40
     restarted.core.check_integrity()
+
+
+def test_quota_takes_unneeded_blocks_before_older_returned_ones():
+    disk = Metadata(64)
+    returned = disk.write(SMALL, 20)
+    disk.mark(SMALL, returned)
+    superseded = disk.write(SMALL, 4)
+    disk.mark(SMALL, superseded[:2])
+    disk.core.add_reasons(SMALL, superseded, 1)
+    assert disk.core.evictable(SMALL, 5).hashes() == [*superseded[::-1], returned[-1]]

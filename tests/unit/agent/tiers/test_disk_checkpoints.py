@@ -163,23 +163,6 @@ class Engine:
         return request.found
 
 
-@pytest.mark.parametrize("quotas", [(), ("default=50%",)])
-async def test_checkpoints_are_not_superseded_under_a_disk_quota(start, tmp_path, quotas):
-    settings = Disk(path=(str(tmp_path),), capacity=str(192 * BLOCK), stop_s=0, quotas=quotas)
-    node = await start(disk=settings, store=Store(capacity=str(32 * BLOCK), keeper=""))
-    with AgentClient(str(node.config.socket_path)) as client:
-        engine = Engine(node, client)
-        evicted = Chain.of(STATES[-1].namespace, new_keys(4))
-        chat = new_keys(8)
-        await engine.request(chat[:1])
-        for hit in 3, 0:
-            engine.disk.checkpoints.on_lookup(evicted, CachedPrefix(hit, hit))
-        for blocks in range(2, 9):
-            await engine.request(chat[:blocks])
-        superseded = engine.disk.checkpoints.superseded(Chain.of(STATES[0].namespace, chat).keys)
-        assert bool(superseded) == (not quotas)
-
-
 async def test_a_short_disk_evicts_superseded_checkpoints_before_an_older_conversation(start, tmp_path, monkeypatch):
     monkeypatch.setattr(disk, "REORDER_S", 0.0)
     monkeypatch.setattr(tier_order, "IDLE_S", 0.0)
