@@ -532,3 +532,21 @@ def test_stop_fills_the_arena_with_whole_recent_prompts_of_both_stages(hosts, st
         are_whole = [all(hosts.saved_by_group(engine, each, each.num_prompt_tokens)) for each in requests]
         hosts.engines.pop().close()
     assert are_whole[-(fitting - 2) :] == [True] * (fitting - 2)
+
+
+@pytest.mark.long
+def test_stop_keeps_whole_new_prompts_although_the_policy_prefers_the_conversations_in_the_arena(hosts):
+    layout = {"kinds": ("window",) * 3 + ("full",), "stages": [[0, 1], [2, 3]], "max_num_batched_tokens": 64}
+    block_bytes = side_of(hosts.start((0, 0), **layout)).pool.layouts[0].block_bytes
+    with Cluster() as cluster:
+        hosts.agents = cluster.start(1, program=switched_agent.PROGRAM, capacity=str(256 * slot_bytes_for(block_bytes)))
+        engine = hosts.start_late((0, 0), short=[0], blocks=512, **layout)
+        conversations = [new_prompt(12) for _ in range(28)]
+        for turn_blocks, prompt in itertools.product(range(4, 13, 2), conversations):
+            engine.computes(prompt[: turn_blocks * BLOCK_TOKENS + TAIL_TOKENS])
+        requests = [answered(engine, new_prompt(7)) for _ in range(30)]
+        engine.shutdown_state = EngineShutdownState.REQUESTED
+        assert not engine._handle_shutdown()
+        are_whole = [all(hosts.saved_by_group(engine, each, each.num_prompt_tokens)) for each in requests]
+        hosts.engines.pop().close()
+    assert are_whole[-15:] == [True] * 15  # 19 would fill the arena

@@ -37,6 +37,8 @@ STOP_STALL_S: Final = 5.0
 """Time in seconds without progress after which a stopping engine no longer waits for its saves. The first report may
 take 1.5 s to arrive, and one batch 1 s if the arena is not registered with the GPU.
 """
+STOP_PROTECTION_S: Final = 60.0
+"""Time in seconds for which a stop's saves do not evict each other. The engine waits no longer for them."""
 STOP_CHECK_INTERVAL_S: Final = 0.01
 RECHECK_S: Final = 60.0
 """Interval in seconds at which a node looks for resident blocks whose written copy is gone. Peers do not tell it."""
@@ -160,6 +162,9 @@ class LateSaves:
         if fitting_share < 1:
             fitting = max(0, int(fitting_share * self._needed_blocks(engine.pool)) - engine.stop_pages)
         engine.stop_pages += len(pages)
+        # The policy ranks prompts differently, and cannot keep up with such a burst. It would leave only fragments.
+        for blocks in self._contents(engine.pool, pages[:fitting]):
+            self._store.core.protect(blocks.keys, STOP_PROTECTION_S, self._eviction.clock())
         self._save(engine, pages[:fitting])
         self._dropped.add("no_space", self.on_lost(engine.pool, pages[fitting:]).entirely)
 
