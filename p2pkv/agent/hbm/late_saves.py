@@ -164,7 +164,7 @@ class LateSaves:
         engine.stop_pages += len(pages)
         # The policy ranks prompts differently, and cannot keep up with such a burst. It would leave only fragments.
         for blocks in self._contents(engine.pool, pages[:fitting]):
-            self._store.core.protect(blocks.keys, STOP_PROTECTION_S, self._eviction.clock())
+            self._eviction.protect_saves(blocks, STOP_PROTECTION_S)
         self._save(engine, pages[:fitting])
         self._dropped.add("no_space", self.on_lost(engine.pool, pages[fitting:]).entirely)
 

@@ -171,6 +171,14 @@ class Eviction:
             self.schedule_step()  # to replace the victims that it took back
         return Protected(blocks)
 
+    def protect_saves(self, blocks: Chain, ttl_s: float) -> None:
+        """Evict blocks that are about to be saved only after all others, whatever the policy selects."""
+        now = self.clock()
+        self._store.core.protect(blocks.keys, ttl_s, now)
+        advisor = self.pooled(blocks.namespace)
+        if advisor is not None:
+            advisor.on_unknown_protection(now + ttl_s)
+
     def _enqueue(self, chain: Chain, batch: StoreBatch | None) -> None:
         if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:
             return

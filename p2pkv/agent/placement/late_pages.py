@@ -75,10 +75,11 @@ class LatePages:
         pool.discarded.clear()
         self.were_used |= is_late
 
-    def on_report(self, number: int, expiring: Iterable[int], renewed: Iterable[int] = ()) -> None:
+    def on_report(self, number: int, expiring: Iterable[int], renewed: Sequence[int] = ()) -> None:
         """Record which pages requests have hit again, and then which ones expire."""
         pool = self._pools[number]
         pool.expiring.difference_update(renewed)
+        pool.discarded.difference_update(renewed)
         pool.expiring.update(expiring)
 
     def on_reused(self, number: int, pages: Sequence[int]) -> list[int]:

@@ -127,6 +127,7 @@ void bind_policy(nb::module_& m) {
             },
             "namespace"_a, "hashes"_a, "keys"_a, "until"_a)
         .def("recall", [](TrackedBlocks& self, nb::handle keys) { self.recall(to_chain(keys)); }, "keys"_a)
+        .def("set_knows_protection", &TrackedBlocks::set_knows_protection, "knows"_a)
         .def("forget", [](TrackedBlocks& self, nb::handle keys) { self.forget(to_chain(keys)); }, "keys"_a)
         .def("forget_retired", &TrackedBlocks::forget_retired, "policy"_a, "most"_a, "now"_a)
         .def("on_stored", [](TrackedBlocks& self, nb::handle keys) { self.on_stored(to_chain(keys)); }, "keys"_a)

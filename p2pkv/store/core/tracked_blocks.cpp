@@ -77,7 +77,6 @@ size_t TrackedBlocks::track(uint64_t space, KeySpan hashes, IndexKeys keys, doub
 }
 
 void TrackedBlocks::recall(IndexKeys keys) {
-    knows_protection_ = true;
     std::vector<std::string_view> hashes;
     uint64_t space = 0;
     each(keys, [&](size_t, Entry* entry) {

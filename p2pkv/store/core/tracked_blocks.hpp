@@ -25,8 +25,9 @@ class TrackedBlocks {
     // decreases, and return their number. Throws std::invalid_argument unless each key has a hash.
     size_t track(uint64_t space, KeySpan hashes, IndexKeys keys, double until);
     // Keep the victims among a prompt's blocks again, and take them out of the eviction queue.
-    // A policy that calls this selects protected blocks only if it has no others, so the store then follows its choice.
     void recall(IndexKeys keys);
+    // A policy that knows all protections selects protected blocks only if it has no others, so the store follows its choice.
+    void set_knows_protection(bool knows) { knows_protection_ = knows; }
     // Stop keeping and expecting blocks, without queueing them.
     void forget(IndexKeys keys);
     // Forget about `most` blocks of retired or dropped namespaces, here and in the policy. Returns their number.

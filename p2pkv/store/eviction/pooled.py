@@ -72,6 +72,7 @@ class PooledAdvisor(EvictionAdvisor):
         self._leaves = self._reuse.leaves
         self._leaves.watch_queue(self._tracked)
         self._missed = 0
+        self._unknown_protection_until = 0.0
         self._peers_with_room = 1.0  # a moving average over polls of 1 if any peer had room, or else 0
         self.checkpoints = CheckpointTable(store, self._leaves, self._tracked, self._track)
 
@@ -98,7 +99,13 @@ class PooledAdvisor(EvictionAdvisor):
         now = self._advance(now)
         depth = self._leaves.protect(keys, now + seconds, now)
         self._tracked.recall(keys[: depth * KEY_BYTES])
+        self._tracked.set_knows_protection(now >= self._unknown_protection_until)
         return depth
+
+    def on_unknown_protection(self, until: float) -> None:
+        """Let the store overrule the policy for a while, because it protects blocks of which the policy is not told."""
+        self._unknown_protection_until = until
+        self._tracked.set_knows_protection(False)
 
     def forget_retired(self, now: float) -> bool:
         """Forget some prompts of retired layouts. Return whether more may be left."""
