@@ -86,7 +86,7 @@ class DiskCheckpoints:
             # An edited or repeated turn loads or computes checkpoints that may have been superseded.
             for position in {hit, cached.attention_blocks, len(prompt)}:
                 self._mark(prompt, _window(position, window_blocks), is_superseded=False)
-        if hit and self._is_short and self._is_on_disk(prompt[:hit], layout, widest):
+        if hit and self._is_short and self._is_on_disk(prompt[:hit]):
             positions = self._newly_superseded(prompt[:hit], window_blocks, _spacing_blocks(layout, windowed))
             self._mark(prompt, positions, is_superseded=True)
             self._reviewed.assign(prompt[hit - 1 : hit].keys, True)
@@ -113,10 +113,11 @@ class DiskCheckpoints:
         if hit < attention < len(prompt) and not is_partly_evicted:
             self._resumed.assign(prompt[attention - 1 : attention].keys, True)
 
-    def _is_on_disk(self, prefix: Chain, layout: Layout, windowed: Layout) -> bool:
-        """Return whether a prefix's end has been written. Until then, the earlier checkpoints are the disk's last."""
-        last = prefix.hashes[-1:]
-        return all(1 in self._disk.present(namespace_of(each), last) for each in (layout, windowed))
+    def _is_on_disk(self, prefix: Chain) -> bool:
+        """Return whether all groups and ranks have written a prefix's end. Until then, earlier checkpoints count."""
+        self._walk.restart(1)
+        parts = [part for walked in self._walk.prompts(prefix.namespace, prefix.hashes[-1:]) for part in walked.parts()]
+        return bool(parts) and all(1 in self._disk.present(namespace, hashes[-1:]) for namespace, hashes in parts)
 
     def _newly_superseded(self, prefix: Chain, window_blocks: int, spacing_blocks: int) -> Ranges:
         """Return the positions in a resumed prefix whose windowed blocks have become superseded since its last review.

@@ -174,13 +174,17 @@ def _candidates(core: Store, namespace: int, count: int) -> Iterator[tuple[float
 
 
 def _protected(store: DramStore, cache: Sequence[Layout], size_bytes: int) -> dict[int, list[bytes]]:
-    """Return the hashes of a cache's protected blocks that take ``size_bytes``, by namespace."""
+    """Return the hashes of a cache's protected blocks that take ``size_bytes``, by namespace.
+
+    Each layout loses the same share of its oldest ones, and so about the same prompts.
+    """
+    stored_bytes = {namespace_of(each): store.count(namespace_of(each)) * slot_bytes_in(store, each) for each in cache}
+    total_bytes = max(1, sum(stored_bytes.values()))
     victims = {}
     for layout in cache:
-        if size_bytes > 0:
-            keys = store.core.deferred(namespace_of(layout), _blocks_for(store, layout, size_bytes)).hashes()
-            victims[namespace_of(layout)] = keys
-            size_bytes -= len(keys) * slot_bytes_in(store, layout)
+        namespace = namespace_of(layout)
+        share_bytes = -(-size_bytes * stored_bytes[namespace] // total_bytes)
+        victims[namespace] = store.core.deferred(namespace, _blocks_for(store, layout, share_bytes)).hashes()
     return victims
 
 
