@@ -134,6 +134,10 @@ class Disks:
             disk.compact_journal()
         return outcomes
 
+    def take_moved_bytes(self) -> int:
+        """Return the bytes that were written since the last call to move blocks within a disk."""
+        return sum(file.take_moved_bytes() for file in self.files)
+
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         return [key for disk in self.all for key in disk.delete(namespace, keys)]
 

@@ -77,6 +77,7 @@ class Demotion:
         elsewhere: callback that flags, given index keys, the cold blocks that need no write because a peer has them.
         superseded: callback that returns, given index keys, the indices of the checkpoints that need no write.
         on_written: callback invoked with each batch whose write has ended.
+        take_moved_bytes: callback that returns how much the tier has written since the last call to move its blocks.
     """
 
     def __init__(
@@ -101,9 +102,11 @@ class Demotion:
         elsewhere: Callable[[bytes], bytes] | None = None,
         superseded: Callable[[bytes], Ranges] = lambda keys: Ranges(),
         on_written: Callable[[BlockRange], None] = lambda blocks: None,
+        take_moved_bytes: Callable[[], int] = lambda: 0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._report_written = on_written
+        self._take_moved_bytes = take_moved_bytes
         self._store = store
         self._arena = arena
         self._tier = tier
@@ -296,15 +299,21 @@ class Demotion:
             self._order.on_used(blocks.namespace, blocks.select(present) if 0 in present else blocks)
         return blocks.select(present.translate(_NOT))
 
-    def _count_missed(self) -> None:
-        """Count the blocks that were evicted before their write, unless the tier or memory has another copy."""
-        for lost in self._queue.take_lost():
+    def _handle_lost(self) -> None:
+        """Queue the blocks again that moved to another slot before their write, and count those that were evicted."""
+        for lost, priority in self._queue.take_lost():
             if self._store.is_retired(lost.namespace):
                 continue
-            self._backlog.on_overtaken()
-            in_tier = self._tier.has_copies(lost)
-            in_memory = self._store.present(lost.namespace, lost.hashes())
-            missed = len(Ranges.where(in_tier, 0) & Ranges.where(in_memory, 0))
+            in_memory = self._store.lookup_range(lost.namespace, lost.hashes())
+            evicted = Ranges.where(in_memory.found, 0)
+            unwritten = Ranges.where(self._tier.has_copies(lost), 0)
+            moved = Ranges.where(lost.in_state(BlockState.LIVE), 0) - evicted
+            if evicted:
+                self._backlog.on_overtaken()
+            if moved & unwritten:
+                self._queue.add(in_memory.select((moved & unwritten).flags(len(lost))), priority)
+                self._step_soon()
+            missed = len(evicted & unwritten)
             self.missed_blocks += missed
             if self._backlog_paused or self.budget.holds_back(self._planner.share(lost.namespace)):
                 self.missed_while_paused += missed
@@ -320,15 +329,18 @@ class Demotion:
                 if not self._start_batch():
                     break
             elif time.monotonic() >= yield_at:
-                self._next_step = self._next_step or asyncio.get_running_loop().call_soon(self._step)
+                self._step_soon()
                 break
             elif not self._backlog.schedule_next():
                 self._backlog_paused |= bool(self._backlog)
                 break
-        self._count_missed()
+        self._handle_lost()
         if not self._backlog and not self._began_at:
             self._backlog_paused = False
             self._backlog.on_idle()
+
+    def _step_soon(self) -> None:
+        self._next_step = self._next_step or asyncio.get_running_loop().call_soon(self._step)
 
     def _step(self) -> None:
         self._next_step = None
@@ -369,6 +381,7 @@ class Demotion:
         batch = self._writing.pop(future)
         was_queued_again = self._began_at.pop(future, None) is None
         share = self._planner.share(batch.namespace)
+        self.budget.spend(self._take_moved_bytes(), None)
         if future.cancelled():
             return
         if was_queued_again:

@@ -147,6 +147,7 @@ class DiskTier:
             elsewhere=on_peer_disks,
             superseded=checkpoints.superseded,
             on_written=on_written,
+            take_moved_bytes=disk.take_moved_bytes,
         )
         budget_file = None
         if state_dir is not None and demotion.budget.bytes_per_day:

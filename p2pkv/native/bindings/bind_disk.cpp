@@ -112,6 +112,7 @@ void bind_disk(nb::module_& m) {
                  return nb::make_tuple(file.written_blocks.load(), file.written_bytes.load(), file.read_blocks.load(),
                                        file.read_bytes.load());
              })
+        .def("take_moved_bytes", [](BlockFile& file) { return file.moved_bytes.exchange(0); })
         .def("take_results", [](BlockFile& file) {
             nb::list out;
             for (const IoResult& each : file.take_results()) out.append(nb::make_tuple(static_cast<int>(each.operation), each.error));
@@ -180,5 +181,10 @@ void bind_disk(nb::module_& m) {
             [](WriteQueue& self, const BlockRange& range, nb::bytes follow_ups) { self.finish(range.blocks, bytes_view(follow_ups)); },
             "blocks"_a, "follow_ups"_a)
         .def("sweep", &WriteQueue::sweep)
-        .def("take_lost", &WriteQueue::take_lost);
+        .def("take_lost", [](WriteQueue& self) {
+            nb::list out;
+            for (auto& [key, blocks] : self.take_lost())
+                out.append(nb::make_tuple(std::move(blocks), static_cast<int>(key.second)));
+            return out;
+        });
 }

@@ -148,7 +148,7 @@ store::BlockRef BlockFile::reserve(const store::Block& block) {
     return metadata.reserve_range(block.space_id, {&key, 1}, monotonic_s(), move_all).slots.blocks.front();
 }
 
-// Move a retained block, because a layout with another block size needs its extent.
+// Move a block, because a layout with another block size needs its extent.
 void BlockFile::move(const store::Move& move) {
     const uint64_t length = move.from->length;
     char* const buffer = static_cast<char*>(std::aligned_alloc(kPageBytes, whole_pages(length)));
@@ -158,9 +158,13 @@ void BlockFile::move(const store::Move& move) {
     if (error != 0) {
         metadata.abort(*move.to);
         report(Operation::move, error);
-    } else if (metadata.commit_move(*move.from, *move.to)) {
-        append_to_journal(metadata.record(*move.to));
+        return;
     }
+    if (metadata.commit_move(*move.from, *move.to)) append_to_journal(metadata.record(*move.to));
+    written_bytes += whole_pages(length);
+    moved_bytes += whole_pages(length);
+    const std::lock_guard lock(mutex_);
+    totals_[true].bytes += length;
 }
 
 // A block whose record cannot be written stays readable, but is lost on restart.

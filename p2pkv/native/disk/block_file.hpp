@@ -53,6 +53,7 @@ class BlockFile {
 
     store::Store& metadata;
     std::atomic<uint64_t> written_blocks{0}, written_bytes{0}, read_blocks{0}, read_bytes{0};
+    std::atomic<uint64_t> moved_bytes{0};  // the part of `written_bytes` that moves caused, until the caller resets it
 
   private:
     class InFlight;

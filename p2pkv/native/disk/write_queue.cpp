@@ -126,13 +126,6 @@ void WriteQueue::sweep() {
     attempted_swept_ = attempted_.size();
 }
 
-std::vector<store::BlockRange> WriteQueue::take_lost() {
-    std::vector<store::BlockRange> out;
-    for (auto& [space, blocks] : lost_) out.push_back(std::move(blocks));
-    lost_.clear();
-    return out;
-}
-
 WriteQueue::Entries& WriteQueue::list_of(Stage stage, Priority priority) {
     switch (stage) {
         case Stage::queued: return queued_[static_cast<size_t>(priority)];
@@ -158,7 +151,7 @@ void WriteQueue::move(Entries::iterator entry, Stage stage, Priority priority, b
 }
 
 void WriteQueue::erase(Entries::iterator entry, bool lost) {
-    if (lost) lost_[entry->block->space_id].blocks.push_back(entry->block);
+    if (lost) lost_[{entry->block->space_id, entry->priority}].blocks.push_back(entry->block);
     entries_.erase(entry->block.get());
     list_of(entry->stage, entry->priority).erase(entry);
 }

@@ -3,7 +3,9 @@
 #pragma once
 #include <array>
 #include <list>
+#include <map>
 #include <unordered_map>
+#include <utility>
 
 #include "store.hpp"
 
@@ -39,8 +41,9 @@ class WriteQueue {
 
     // Forget evicted blocks. The time is amortized over the additions.
     void sweep();
-    // Return the blocks that were found evicted before their write, by namespace.
-    std::vector<store::BlockRange> take_lost();
+    // Return the blocks that were found evicted or moved before their write, by namespace and priority.
+    using Lost = std::map<std::pair<uint64_t, Priority>, store::BlockRange>;
+    Lost take_lost() { return std::exchange(lost_, {}); }
     // The number of queued blocks. It includes evicted ones until they are swept.
     size_t size() const { return entries_.size() - writing_.size() - attempted_.size(); }
     // The number of blocks that `take` can return.
@@ -66,7 +69,7 @@ class WriteQueue {
     std::array<Entries, static_cast<size_t>(Priority::early) + 1> queued_;  // by priority
     Entries scheduled_, writing_, attempted_;
     std::unordered_map<const store::Block*, Entries::iterator> entries_;
-    std::unordered_map<uint64_t, store::BlockRange> lost_;
+    Lost lost_;
     size_t queued_swept_ = 0, attempted_swept_ = 0;  // the lists' sizes after their last sweeps
 };
 

@@ -156,10 +156,11 @@ void Directory::prefetch(uint32_t number, uint64_t space, std::string_view key) 
     if (number != kNoEntry) __builtin_prefetch(&entry(number));
 }
 
-bool Directory::take_mark(uint32_t number) {
-    auto* mark = reinterpret_cast<std::atomic<unsigned char>*>(marks_ + directory::marks_at() + number);
-    return mark->load(kRelaxed) != 0 && mark->exchange(0, kRelaxed) != 0;
+std::atomic<unsigned char>& Directory::mark(uint32_t number) const {
+    return *reinterpret_cast<std::atomic<unsigned char>*>(marks_ + directory::marks_at() + number);
 }
+
+bool Directory::take_mark(uint32_t number) { return mark(number).load(kRelaxed) != 0 && mark(number).exchange(0, kRelaxed) != 0; }
 
 }  // namespace store
 }  // namespace p2pkv

@@ -33,6 +33,7 @@ class Directory {
     void prefetch(uint32_t entry, uint64_t space, std::string_view key) const;
     // Return and clear the mark that says that an engine has read the block.
     bool take_mark(uint32_t entry);
+    void set_mark(uint32_t entry) { mark(entry).store(1, std::memory_order_relaxed); }
 
     uint64_t blocks_read() const { return counts().blocks.load(std::memory_order_relaxed); }
     uint64_t bytes_read() const { return counts().bytes.load(std::memory_order_relaxed); }
@@ -40,6 +41,7 @@ class Directory {
   private:
     directory::Bucket& bucket(uint64_t hash) const;
     directory::Entry& entry(uint32_t number) const;
+    std::atomic<unsigned char>& mark(uint32_t number) const;
     directory::Counts& counts() const { return *reinterpret_cast<directory::Counts*>(marks_); }
     directory::Way* free_way(directory::Bucket& bucket, size_t* taken) const;
 

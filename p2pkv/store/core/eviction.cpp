@@ -84,7 +84,8 @@ uint64_t Store::window_slots(const SizeClass& donor, const SizeClass& size) cons
 // Return the other slot size with the largest surplus, if that is enough for an extent. A surplus consists of free slots,
 // and of the blocks that would be evicted before `own` if all had one size.
 SizeClass* Store::surplus_donor(const SizeClass& size, const Block* own) const {
-    const bool own_is_queued = own != nullptr && queued(*own);
+    // The newest unneeded blocks are victims only for lack of chosen ones. Other workers may be about to read them.
+    const bool own_is_queued = own != nullptr && (own->unneeded ? size.lru.unneeded_surplus() != 0 : own->chosen);
     SizeClass* donor = nullptr;
     uint64_t most_bytes = 0;
     for (const auto& other : sizes_) {
@@ -122,9 +123,36 @@ bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, do
         if (!is_worth_copying) evict(*block);
         return !is_worth_copying;
     });
+    return vacate(window, size, moves);
+}
+
+// Plan to move all blocks of a window, unless there is room for a slot of `size` already.
+bool Store::vacate(const Window& window, const SizeClass& size, Moves& moves) {
     const bool is_vacated = slots_.can_assign(size.slots) || plan_moves(window, moves, true);
     counters_.extents_reclaimed += is_vacated;
     return is_vacated;
+}
+
+// Take an extent from a slot size that loses only queued blocks. Unless moves are cheap, less than half of the extent may be
+// copied, and nothing once the caller's budget is spent.
+bool Store::take_surplus(SizeClass& donor, const SizeClass& size, double now, Moves& moves) {
+    if (moves_are_cheap(&moves)) return shrink(donor, size, true, now, moves);
+    const uint64_t window_bytes = window_slots(donor, size) * donor.slots.slot_bytes;
+    const auto stays = [this](Block* block) { return must_move(*block) || !queued(*block); };
+    const auto is_affordable = [&](const Window& window) {
+        uint64_t copied_bytes = 0;
+        for (Block* block : window.blocks) copied_bytes += stays(block) ? block->home->size.slots.slot_bytes : 0;
+        return !window.blocks.empty() && (moves.is_over_budget ? copied_bytes == 0 : 2 * copied_bytes < window_bytes);
+    };
+    Window window = emptiest_window(donor, size);
+    if (!is_affordable(window)) window = coldest_window(donor, size, true);
+    if (!is_affordable(window)) return false;
+    std::erase_if(window.blocks, [&](Block* block) {
+        const bool is_copied = stays(block);
+        if (!is_copied) evict(*block);
+        return !is_copied;
+    });
+    return vacate(window, size, moves);
 }
 
 // Take an extent from another slot size that has a surplus, or else from the one with the coldest block, if that block is
@@ -135,11 +163,12 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     for (const auto& other : sizes_) {
         const bool fills_extent = retired_blocks(*other) * other->slots.slot_bytes >= slots_.extent_bytes();
         if (other.get() == &size || !fills_extent) continue;
-        if (moves != nullptr ? shrink(*other, size, true, now, *moves) : reclaim_from(*other, size, moves)) return true;
+        if (moves != nullptr && take_surplus(*other, size, now, *moves)) return true;
+        if (!moves_are_cheap(moves) && reclaim_from(*other, size, moves)) return true;
     }
     if (own != nullptr && queued(*own) && size.lru.chosen_ahead() != 0) return false;  // it has blocks that it does not need
     SizeClass* with_surplus = moves == nullptr ? nullptr : surplus_donor(size, own);
-    if (with_surplus != nullptr && shrink(*with_surplus, size, true, now, *moves)) return true;
+    if (with_surplus != nullptr && take_surplus(*with_surplus, size, now, *moves)) return true;
     const bool own_has_returned = own != nullptr && Lru::in_returned_segment(*own);
     const bool are_exempt = own_has_returned ? returned_blocks_fit() : returned_blocks_nearly_fit();
     SizeClass* donor = nullptr;
@@ -169,9 +198,8 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         const bool colder = !(queued(*own) && donor_queued) && now - coldest > age_ratio * own_idle_s;
         if (!colder) return false;
     }
-    // On a disk, a move costs a read and a write, so the neighbors of a cold block are evicted with it.
-    const bool moves_are_cheap = moves != nullptr && !returned_share_.enabled();
-    if (moves_are_cheap && shrink(*donor, size, false, now, *moves)) return true;
+    // Without cheap moves, the neighbors of a cold block are evicted with it.
+    if (moves_are_cheap(moves) && shrink(*donor, size, false, now, *moves)) return true;
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
     return reclaim_from(*donor, size, moves);
 }
@@ -282,8 +310,10 @@ bool Store::plan_moves(const Window& window, Moves& moves, bool moves_all) {
             unused.push_back(std::move(to));
         }
     };
-    if (!std::ranges::all_of(window.blocks, plan))
-        for (Move& move : std::exchange(moves, {})) unused.push_back(std::move(move.to));
+    if (!std::ranges::all_of(window.blocks, plan)) {
+        for (Move& move : moves) unused.push_back(std::move(move.to));
+        moves.clear();
+    }
     for (const BlockRef& block : unused) free_slot(*block);
     writing_ += moves.size();
     return !moves.empty();

@@ -31,9 +31,11 @@ void Store::prefetch_removal(const Block& block) const {
 ReservedRange Store::reserve_range(uint64_t id, KeySpan keys, double now, const Mover& mover) {
     ReservedRange out{{Blocks(keys.size())}, std::vector<Reserved>(keys.size())};
     int rounds = 0;
+    uint64_t moved_bytes = 0;
     try {
         for (size_t i = 0; i < keys.size();) {
             Moves moves;
+            moves.is_over_budget = moved_bytes >= options_.extent_bytes;  // the copies may block an event loop
             std::unique_lock lock(mutex_);
             Space* space = find(id);
             const KeySpan batch = batch_at(keys, i);
@@ -48,6 +50,7 @@ ReservedRange Store::reserve_range(uint64_t id, KeySpan keys, double now, const 
             lock.unlock();
             if (moves.empty()) continue;
             ++rounds;
+            for (const Move& move : moves) moved_bytes += move.from->length;
             mover(moves);
         }
     } catch (...) {

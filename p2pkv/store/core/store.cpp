@@ -170,9 +170,12 @@ bool Store::commit_move(Block& from, Block& to) {
     to.used_at.store(from.used_at.load(kRelaxed), kRelaxed);
     from.home->size.lru.insert_copy(from, to);
     if (to.cold) chosen_cold_.push_back(slots_.occupant(to));  // a demotion that reads the old slot will fail
+    if (table_ != nullptr) (*table_)[to.record].marked = (*table_)[from.record].marked;
+    const bool was_read = from.entry != Directory::kNoEntry && directory_->take_mark(from.entry);
     unlist_quietly(from);
     to.home->blocks.insert(to);
     make_visible(to, from.checksum);
+    if (was_read && to.entry != Directory::kNoEntry) directory_->set_mark(to.entry);
     return true;
 }
 

@@ -82,7 +82,9 @@ struct PinnedBlocks {
 struct Move {
     BlockRef from, to;
 };
-using Moves = std::vector<Move>;
+struct Moves : std::vector<Move> {
+    bool is_over_budget = false;  // set by the caller: plan only the moves of blocks that must not be evicted
+};
 // Carries out moves as Store::reserve describes. Called without the store's mutex.
 using Mover = std::function<void(const Moves&)>;
 
@@ -138,6 +140,7 @@ class Store {
 
     // ---- ranges (ranges.cpp). Each acts like its single-block variant on every entry in order, and skips holes.
 
+    // Once a call has moved an extent's worth of bytes, it moves only the blocks that must not be evicted.
     ReservedRange reserve_range(uint64_t space, KeySpan keys, double now, const Mover& mover = {});
     // `checksums` has one element per entry. The outcome of a hole is `dropped`.
     std::vector<Ended> commit_range(std::span<const BlockRef> slots, const Digest* checksums, double now);
@@ -424,6 +427,11 @@ class Store {
     uint64_t window_slots(const SizeClass& donor, const SizeClass& size) const;
     SizeClass* surplus_donor(const SizeClass& size, const Block* own) const;
     bool shrink(SizeClass& donor, const SizeClass& size, bool only_queued, double now, Moves& moves);
+    // On a disk, a move costs a read and a write.
+    bool moves_are_cheap(const Moves* moves) const {
+        return moves != nullptr && !moves->is_over_budget && !returned_share_.enabled();
+    }
+    bool take_surplus(SizeClass& donor, const SizeClass& size, double now, Moves& moves);
     bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
     bool reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves);
     // The units [first, end), and the blocks of the extents that overlap them.
@@ -434,6 +442,7 @@ class Store {
     Window coldest_window(SizeClass& donor, const SizeClass& size, bool with_moves);
     Window emptiest_window(const SizeClass& donor, const SizeClass& size) const;
     Window window_at(uint64_t unit, const SizeClass& size, bool with_moves) const;
+    bool vacate(const Window& window, const SizeClass& size, Moves& moves);
     bool plan_compaction(const SizeClass& size, Moves& moves);
     bool plan_moves(const Window& window, Moves& moves, bool moves_all = false);
 

@@ -10,6 +10,7 @@ import random
 import threading
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 import xxhash
@@ -38,10 +39,10 @@ def bytes_of(key: bytes, length: int) -> bytes:
 class Scene:
     """A store with a directory over a real arena, and a reader of it."""
 
-    def __init__(self, slots: int, block_bytes: int = PAGE, *, unchecked: bool = False) -> None:
+    def __init__(self, slots: int, block_bytes: int = PAGE, *, unchecked: bool = False, **options: Any) -> None:
         self.block_bytes = block_bytes
         self.arena = Arena.create(slots * block_bytes, huge="none")
-        self.store = SingleBlockStore(self.arena.capacity_bytes, extent_bytes=block_bytes)
+        self.store = SingleBlockStore(self.arena.capacity_bytes, **({"extent_bytes": block_bytes} | options))
         self.files = DirectoryFiles(self.store, self.arena.capacity_bytes)
         self.namespace = self.store.register(layout_of(block_bytes))
         table, marks = self.files.descriptors()
@@ -125,6 +126,20 @@ def test_direct_reads_update_lru_order(
     assert scene.store.hot(scene.namespace, 10) == chain + cold[::-1]
     assert scene.store.hot(scene.namespace, 10, chain[0]) == [chain[1], *cold[::-1]]
     assert scene.store.hot(scene.namespace, 1, cold[0]) == []
+
+
+def test_direct_read_of_a_block_that_then_moves_counts() -> None:
+    moved: list[bytes] = []
+    scene = Scene(8, extent_bytes=4 * PAGE, copy=lambda block, slot: moved.append(block.key))
+    for key in KEYS[:8]:
+        scene.put(key)
+    scene.store.delete_range(scene.namespace, KEYS[:8:2])
+    read = [KEYS[1], KEYS[5]]
+    assert all(scene.read(key) for key in read)
+    other = scene.store.register(layout_of(2 * PAGE, "other"))
+    assert isinstance(scene.store.reserve(other, KEYS[0], 1.0), Reservation)
+    assert len(moved) == 2
+    assert scene.store.core.reused(scene.namespace, moved, 2.0) == bytes(key in read for key in moved)
 
 
 def test_constant_marking_does_not_block_eviction(scene: Scene) -> None:

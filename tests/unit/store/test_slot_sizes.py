@@ -1,11 +1,15 @@
 """Memory moves between slot sizes at the cost of the blocks that one size would have evicted, wherever they lie."""
 
 import random
+from contextlib import closing
 
 import pytest
 
 from p2pkv.agent.placement.copies import Reason
+from p2pkv.store.disk import DiskStore
+from tests.unit.store.disk_blocks import MIB, content, get, put
 from tests.unit.store.pages import PAGE, PAGES, Pages
+from tests.unit.store.single_blocks import SingleBlockStore, put_unwritten
 
 SMALL_BLOCKS = PAGES // 2
 
@@ -83,6 +87,77 @@ def test_moved_block_keeps_its_reasons_and_is_offered_for_demotion_again(layout,
     assert needed and len(needed) < len(moved)
     assert core.needed(memory.small, moved) == bytes(each in needed for each in moved)
     assert needed <= {each for blocks in core.cool_ranges(1.0) for each in blocks.hashes()}
+
+
+@pytest.mark.parametrize("how", [*GIVE_UP, "cold"])
+def test_one_range_copies_about_one_extent(layout, key, how):
+    memory = TwoSizes(layout, key)
+    if how == "cold":
+        memory.store.touch(memory.small, memory.small_keys[::2], memory.now)
+        memory.now += 1e6
+        memory.store.touch(memory.large, memory.large_keys, memory.now)
+    else:
+        GIVE_UP[how](memory.store, memory.small, memory.small_keys[::2])
+    moved = []
+    memory.after_copy = moved.append
+    slots, _ = memory.store.reserve_range(memory.large, [key(2_000 + i) for i in range(32)], memory.now)
+    assert slots.count == 32
+    assert 0 < len(moved) < 2 * 8
+    memory.store.check_integrity()
+
+
+def test_range_that_has_spent_its_copies_still_takes_extents_that_need_none(layout, key):
+    memory = TwoSizes(layout, key)
+    scattered = memory.small_keys[:32:2]
+    adjacent = memory.small_keys[64:]
+    memory.store.core.choose_ahead(memory.small, adjacent)
+    memory.store.core.choose_ahead(memory.small, scattered)
+    slots, _ = memory.store.reserve_range(memory.large, [key(2_000 + i) for i in range(32)], memory.now)
+    assert slots.count == 32
+    assert not memory.lost(memory.large, memory.large_keys)
+    assert set(memory.lost(memory.small, memory.small_keys)) <= {*scattered, *adjacent}
+
+
+def test_newest_borrowed_block_outlasts_the_victims_of_another_size(layout, key):
+    store = SingleBlockStore(1024 * PAGE, extent_bytes=8 * PAGE, copy=lambda block, slot: None)
+    small = store.register(layout(PAGE, model="small"))
+    large = store.register(layout(2 * PAGE, model="large"))
+    put_unwritten(store, small, [key(i) for i in range(512)])
+    put_unwritten(store, large, [key(i) for i in range(256)])
+    store.core.add_reasons(small, [key(511)], Reason.PEER)
+    store.core.choose(large, [key(i) for i in range(32)])
+    put_unwritten(store, small, [key(512)])
+    assert store.count(small) == 513
+
+
+@pytest.mark.parametrize("is_retired", [False, True])
+@pytest.mark.parametrize(("unneeded_of_eight", "moved_blocks"), [(2, 0), (6, 2)])
+def test_disk_copies_only_from_a_mostly_unneeded_extent_and_counts_that(
+    tmp_path, layout, key, is_retired, unneeded_of_eight, moved_blocks
+):
+    size = MIB // 4
+    live = layout(size, model="live")
+    old = layout(size, model="old")
+    large = layout(MIB, model="large")
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        disk.resist_scans(0.5)
+        assert all(disk.register(each) for each in (live, old, large))
+        assert all(put(disk, large.namespace, key(i), bytes(MIB)) for i in range(2))
+        count = disk.stats().free_bytes // (2 * MIB) * 8
+        needed = [i for i in range(count) if i % 8 >= unneeded_of_eight]
+        assert all(put(disk, (live if i in needed else old).namespace, key(i), content(i, size)) for i in range(count))
+        disk.core.set_retired(old.namespace, is_retired)
+        disk.evict_first(old.namespace, disk.keys(old.namespace), True)
+        written_bytes = disk.counters.written_bytes
+
+        assert put(disk, large.namespace, key(2), bytes(MIB))
+
+        assert disk.file.take_moved_bytes() == moved_blocks * size
+        assert disk.counters.written_bytes == written_bytes + MIB + moved_blocks * size
+        assert disk.activity(writing=True).moved_bytes == disk.counters.written_bytes
+        assert disk.count(large.namespace) == (3 if is_retired or moved_blocks else 2)
+        if moved_blocks:
+            assert all(get(disk, live.namespace, key(i), size) == content(i, size) for i in needed)
 
 
 @pytest.mark.parametrize("seed", range(10))

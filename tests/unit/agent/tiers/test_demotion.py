@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -43,9 +45,9 @@ class Node:
 
     paused = full = write_failing = False
 
-    def __init__(self, write: Any = "through", **limits: Any) -> None:
+    def __init__(self, write: Any = "through", store: DramStore | None = None, **limits: Any) -> None:
         self.writes: list[bytes] = []
-        self.store = DramStore(MEMORY * SIZE)
+        self.store = store or DramStore(MEMORY * SIZE)
         self.store.register(LAYOUT)
         arena: Any = SimpleNamespace(capacity_bytes=0, view=lambda offset, length: None)
         tier: Any = self
@@ -125,6 +127,41 @@ async def test_each_lost_block_is_missed_once() -> None:
     await node.resume()
     assert node.demotion.missed_blocks == node.demotion.missed_while_paused == len(KEYS) - MEMORY
     assert sorted(node.writes) == KEYS[-MEMORY:], "every block that is still in memory is written"
+
+
+@pytest.mark.parametrize("how", ["queued", "required", "in flight"])
+async def test_blocks_that_move_before_their_write_are_written(monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+    moved: list[bytes] = []
+    store = DramStore(MEMORY * SIZE, extent_bytes=8 * SIZE, copy=lambda block, slot: moved.append(block.key))
+    node = Node("reused" if how == "required" else "through", store, batch_bytes_min=MEMORY * SIZE)
+    large = store.register(LAYOUT.replace(block_bytes=2 * SIZE))
+    kept = KEYS[:MEMORY:2]
+    has_moved = threading.Event()
+    overtaken = Mock()
+
+    def write(blocks: BlockRange, *_: object) -> bytes:
+        assert has_moved.wait(60)
+        is_live = blocks.in_state(BlockState.LIVE)
+        Node.write_range(node, blocks.select(is_live))
+        return bytes(WriteOutcome.WRITTEN if live else WriteOutcome.EVICTED for live in is_live)
+
+    monkeypatch.setattr(node, "write_range", write)
+    monkeypatch.setattr(node.demotion._backlog, "on_overtaken", overtaken)
+    node.commit(KEYS[:MEMORY])
+    store.delete_range(LAYOUT.namespace, KEYS[1:MEMORY:2])
+    node.full = how != "in flight"
+    (node.demotion.write_now if how == "required" else node.demotion.stored)(LAYOUT.namespace, kept)
+    assert store.reserve_range(large, KEYS[:1], 0.0)[0].count == 1
+    has_moved.set()
+    await node.resume()
+    assert moved and sorted(node.writes) == kept
+    assert not overtaken.called and node.demotion.missed_blocks == 0
+
+
+async def test_moves_within_the_tier_count_against_the_daily_limit() -> None:
+    node = Node(write_max=100 * SIZE, take_moved_bytes=lambda: 3 * SIZE)
+    await node.put(KEYS[:1])
+    assert node.demotion.budget.left_bytes() == 96 * SIZE
 
 
 async def test_deleted_blocks_are_not_missed() -> None:
