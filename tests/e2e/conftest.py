@@ -88,6 +88,14 @@ def hybrid_model(vllm_python: Path, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 @pytest.fixture(scope="session")
+def gemma_model(vllm_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build a tiny Gemma 3 once per session."""
+    folder = tmp_path_factory.mktemp("models") / "gemma"
+    subprocess.run([vllm_python, Path(__file__).with_name("tiny_gemma.py"), folder], check=True)
+    return folder
+
+
+@pytest.fixture(scope="session")
 def newest_collector() -> Iterator[Collector]:
     """Yield the OTLP receiver of the :func:`newest` fleet."""
     with Collector("grpc") as made:

@@ -35,14 +35,6 @@ pytestmark = [
 ]
 
 TOKENS = 4096
-GEMMA = """
-import sys, torch, transformers
-torch.manual_seed(0)
-config = transformers.Gemma3TextConfig(
-    vocab_size=1024, hidden_size=256, intermediate_size=512, num_hidden_layers=4, head_dim=64, sliding_window=300,
-    layer_types=["sliding_attention", "full_attention"] * 2, max_position_embeddings=8192, initializer_range=0.06)
-transformers.Gemma3ForCausalLM(config).save_pretrained(sys.argv[1])
-"""
 _seeds = itertools.count(70_000)
 
 
@@ -243,9 +235,8 @@ def test_replicas_of_different_tensor_parallelism_read_each_others_pages(vllm_py
         assert [agent_metric(agent, "p2pkv_blocks") for agent in cluster.agents] == [0, 0]
 
 
-def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_model, tmp_path):
-    subprocess.run([vllm_python, "-c", GEMMA, tmp_path], check=True)
-    with two_nodes(vllm_python, tmp_path) as cluster:
+def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_model, gemma_model):
+    with two_nodes(vllm_python, gemma_model) as cluster:
         a, b = (start(cluster, node, "--tokenizer", str(small_model)) for node in (0, 1))
         cluster.wait_for(a, b)
         prompt, _ = computed(cluster, a, 2048)
