@@ -1,6 +1,5 @@
 """Late saves of engines with several shards, under vLLM's own scheduler and with real agents."""
 
-import asyncio
 import itertools
 import threading
 import warnings
@@ -23,15 +22,12 @@ with warnings.catch_warnings():
     from tests.vllm.paged_engine import connector
     from tests.vllm.sharded_engine import WINDOW_TOKENS, ShardedEngine, ShardedExecutor
 
-from p2pkv.config import Config, Peer
 from p2pkv.connectors.pages import expiry, save_wait
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.query.kv_groups import needed_range
-from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.wire.pages import LATE_SAVES
-from p2pkv.wire.protect import Protect
 from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
 
@@ -538,18 +534,6 @@ def test_stop_fills_the_arena_with_whole_recent_prompts_of_both_stages(hosts, st
     assert are_whole[-(fitting - 2) :] == [True] * (fitting - 2)
 
 
-async def protect_anything(agent):
-    router = Observer(Config(peer=Peer(port=0, seeds=(agent.address,))))
-    await router.start()
-    try:
-        while not any(map(router.index.count, range(router.index.top))):
-            await asyncio.sleep(0.02)
-        slot = max(range(router.index.top), key=router.index.count)
-        assert await router.protect(slot, Protect(bytes(8), 1)) is not None
-    finally:
-        await router.stop()
-
-
 @pytest.mark.long
 def test_stop_keeps_whole_new_prompts_although_the_policy_prefers_the_conversations_in_the_arena(hosts):
     layout = {"kinds": ("window",) * 3 + ("full",), "stages": [[0, 1], [2, 3]], "max_num_batched_tokens": 64}
@@ -560,7 +544,6 @@ def test_stop_keeps_whole_new_prompts_although_the_policy_prefers_the_conversati
         conversations = [new_prompt(12) for _ in range(28)]
         for turn_blocks, prompt in itertools.product(range(4, 13, 2), conversations):
             engine.computes(prompt[: turn_blocks * BLOCK_TOKENS + TAIL_TOKENS])
-        asyncio.run(protect_anything(hosts.agents[0]))  # the policy then overrules protections that it knows
         requests = [answered(engine, new_prompt(7)) for _ in range(30)]
         engine.shutdown_state = EngineShutdownState.REQUESTED
         assert not engine._handle_shutdown()

@@ -12,6 +12,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import Key
+from p2pkv.wire.protect import Protect
 from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, keys_of, put, turns
 from tests.unit.store.single_blocks import SingleBlockStore
 
@@ -49,6 +50,22 @@ async def test_failing_policy_is_logged_once_and_lru_takes_over(caplog: pytest.L
         await turns()
     assert [record.levelname for record in caplog.records] == ["ERROR"]
     assert all(store.present(namespace, keys)) and store.stats().evictions_total == 200
+
+
+async def test_protected_saves_stay_although_the_policy_selects_them() -> None:
+    store = SingleBlockStore(100 * PAGE, extent_bytes=100 * PAGE)
+    namespace, policy = store.register(LAYOUT), Eviction(store, "lru")
+    prompts = [Chain.of(namespace, keys_of(f"prompt {number}", 20)) for number in range(10)]
+    policy.protect_saves(prompts[0], 3_600)
+    for prompt in prompts:
+        policy.on_lookup(prompt)
+        await turns()
+        policy.on_protect(Protect(bytes(8), 1))  # as a router does for any waiting request
+        put(store, namespace, prompt.hashes)
+        policy.on_blocks_stored(prompt.unpacked)
+        await turns()
+    assert all(store.present(namespace, prompts[0].hashes))
+    assert not any(store.present(namespace, prompts[1].hashes))
 
 
 async def test_lookup_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
