@@ -274,6 +274,8 @@ def test_default_agent_keeps_many_requests_in_flight(proxy: Proxy) -> None:
         cache = writer.open(make_layout(SIZE))
         assert all(cache.put(keys[:1], blocks_of(keys[:1], SIZE), deadline_ms=60_000))
         eventually(lambda: writer.metric("p2pkv_shared_written_blocks_total"), PATIENCE_S)
+        # The agent knows the latency only once that write has ended.
+        eventually(lambda: not writer.metric("p2pkv_shared_waiting_blocks"), PATIENCE_S)
         assert all(cache.put(keys[1:], blocks_of(keys[1:], SIZE), deadline_ms=60_000))
         eventually(lambda: writer.metric("p2pkv_shared_written_blocks_total") == len(keys), PATIENCE_S)
         assert writer.terminate() == 0
