@@ -114,10 +114,21 @@ class DiskCheckpoints:
             self._resumed.assign(prompt[attention - 1 : attention].keys, True)
 
     def _is_on_disk(self, prefix: Chain) -> bool:
-        """Return whether all groups and ranks have written a prefix's end. Until then, earlier checkpoints count."""
+        """Return whether a prefix's end has been written. Until then, the earlier checkpoints are the disk's last.
+
+        A rank of which no group has been written may be on another host, and does not count.
+        """
+        ranks = {namespace_of(layout): layout.rank for layout in self._layouts()}
+        written_ranks = set()
+        unwritten_ranks = set()
         self._walk.restart(1)
-        parts = [part for walked in self._walk.prompts(prefix.namespace, prefix.hashes[-1:]) for part in walked.parts()]
-        return bool(parts) and all(1 in self._disk.present(namespace, hashes[-1:]) for namespace, hashes in parts)
+        for walked in self._walk.prompts(prefix.namespace, prefix.hashes[-1:]):
+            for namespace, hashes in walked.parts():
+                if 1 in self._disk.present(namespace, hashes[-1:]):
+                    written_ranks.add(ranks[namespace])
+                else:
+                    unwritten_ranks.add(ranks[namespace])
+        return bool(written_ranks) and written_ranks.isdisjoint(unwritten_ranks)
 
     def _newly_superseded(self, prefix: Chain, window_blocks: int, spacing_blocks: int) -> Ranges:
         """Return the positions in a resumed prefix whose windowed blocks have become superseded since its last review.

@@ -29,7 +29,7 @@ class Conversation:
         self.layouts = layouts or with_states(BASE)
         self.attention = next(each for each in self.layouts if not each.window_tokens)
         self.is_written = True
-        self.unwritten_namespace = None
+        self.unwritten_namespaces = set()
         self.first_to_go = set()
         order = PromptOrder()
         record(order, self.layouts, "chat", 200 * self.attention.block_tokens)
@@ -38,7 +38,7 @@ class Conversation:
             self.miss_evicted(20)
 
     def present(self, namespace, keys):
-        return bytes([self.is_written and namespace != self.unwritten_namespace]) * len(keys)
+        return bytes([self.is_written and namespace not in self.unwritten_namespaces]) * len(keys)
 
     def evict_first(self, namespace, keys, is_first):
         blocks = {(namespace, key) for key in keys}
@@ -103,9 +103,16 @@ def test_a_checkpoint_stays_until_the_disk_has_a_later_one():
 def test_a_checkpoint_stays_while_any_group_lacks_a_later_one():
     for layout in SHAPES["hybrid"]:
         chat = Conversation(SHAPES["hybrid"])
-        chat.unwritten_namespace = layout.namespace
+        chat.unwritten_namespaces = {layout.namespace}
         chat.turns(4, 20, 40)
         assert not chat.first_to_go
+
+
+def test_the_rank_of_another_host_holds_up_no_checkpoint():
+    chat = Conversation(SHAPES["hybrid"])
+    chat.unwritten_namespaces = {layout.namespace for layout in chat.layouts if layout.rank == 1}
+    chat.turns(4, 20, 40)
+    assert chat.first_to_go
 
 
 @pytest.mark.parametrize("hit", [5, 10])
