@@ -201,7 +201,9 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     // Without cheap moves, the neighbors of a cold block are evicted with it.
     if (moves_are_cheap(moves) && shrink(*donor, size, false, now, *moves)) return true;
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
-    return reclaim_from(*donor, size, moves);
+    if (reclaim_from(*donor, size, moves)) return true;
+    // Those extents may be leased. Exceeding the limit on copies is better than failing the put.
+    return own == nullptr && moves != nullptr && moves->is_over_budget && shrink(*donor, size, false, now, *moves);
 }
 
 // Evict an extent around one of the donor's coldest blocks, or plan the moves that must come first.

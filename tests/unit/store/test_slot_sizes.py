@@ -118,6 +118,19 @@ def test_range_that_has_spent_its_copies_still_takes_extents_that_need_none(layo
     assert set(memory.lost(memory.small, memory.small_keys)) <= {*scattered, *adjacent}
 
 
+def test_range_that_has_spent_its_copies_passes_over_leased_extents(layout, key):
+    memory = Pages()
+    small = memory.store.register(layout(PAGE, model="small"))
+    large = memory.store.register(layout(2 * PAGE, model="large"))
+    keys = [key(i) for i in range(PAGES)]
+    assert all(memory.put(small, each) for each in keys)
+    memory.store.delete_range(small, keys[PAGES // 2 :: 2])
+    memory.store.pin(small, keys[: PAGES // 2 : 8], 1e6, memory.now, 1)
+    slots, _ = memory.store.reserve_range(large, [key(1_000 + i) for i in range(16)], memory.now)
+    assert slots.count == 16
+    memory.store.check_integrity()
+
+
 def test_newest_borrowed_block_outlasts_the_victims_of_another_size(layout, key):
     store = SingleBlockStore(1024 * PAGE, extent_bytes=8 * PAGE, copy=lambda block, slot: None)
     small = store.register(layout(PAGE, model="small"))
