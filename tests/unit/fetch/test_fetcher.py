@@ -539,7 +539,8 @@ async def test_dead_connection_to_a_responsive_holder_is_retried() -> None:
     assert asked > 1 and bench.is_clean()
 
 
-async def test_paused_holder_resumes_when_another_fetch_succeeds() -> None:
+async def test_paused_holder_resumes_when_another_fetch_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.fetch.breaker.PAUSE_S", 30.0)  # so that only the success can end the pause
     served, asked = asyncio.Event(), 0
 
     async def pull(request: PullRequest) -> PullResult:
