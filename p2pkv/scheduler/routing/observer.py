@@ -207,8 +207,9 @@ class Observer:
         match = self._describe(prompt, coverage.tokens // lead.block_tokens, nodes)
         if isinstance(lead, UnitView):
             match = match._replace(page_blocks=lead.block_units)
-        if states := [_page_tokens(each) for each in prompt.groups if each.window_tokens == 1]:
-            step = math.lcm(_page_tokens(lead), *states)
+        state_page_tokens = [_page_tokens(group) for group in prompt.groups if group.window_tokens == 1]
+        if state_page_tokens:
+            step = math.lcm(_page_tokens(lead), *state_page_tokens)
             match = match._replace(checkpoint=prompt.limit_tokens // step * step // lead.block_tokens)
         if lead.engine != PAGED_ENGINE or lead.world == 1:
             return match

@@ -103,7 +103,7 @@ class PooledAdvisor(EvictionAdvisor):
         return depth
 
     def on_unknown_protection(self, until: float) -> None:
-        """Let the store overrule the policy for a while, because it protects blocks of which the policy is not told."""
+        """Until a time, let the store keep protected blocks that the policy selects as victims."""
         self._unknown_protection_until = until
         self._tracked.set_knows_protection(False)
 
