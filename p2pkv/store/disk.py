@@ -77,7 +77,7 @@ PROBE_CANDIDATES: Final = 256
 """A probe reads a random sample of this many recently used blocks, so that one bad sector cannot fail every probe."""
 _EVICT_FIRST: Final = 1
 """The only reason (store/core/block.hpp) that a disk's blocks can have."""
-_OPERATIONS: Final = ("read", "write to", "move a retained block in", "write the journal of")
+_OPERATIONS: Final = ("read", "write to", "move a block in", "write the journal of")
 """The text for each ``Operation`` of native/disk/block_file.hpp."""
 
 

@@ -103,7 +103,7 @@ SizeClass* Store::surplus_donor(const SizeClass& size, const Block* own) const {
 }
 
 // Take an extent from a slot size that loses only its next victims, wherever they lie. The blocks that are left in its
-// emptiest extent then move to the victims' slots.
+// emptiest extent then move to the victims' slots, or are evicted once the caller's budget for copies is spent.
 bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, double now, Moves& moves) {
     const uint64_t pool_bytes = slots_.pool_bytes();
     while (slots_.free_slots(donor.slots) < window_slots(donor, size)) {
@@ -118,8 +118,9 @@ bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, do
     Window window = emptiest_window(donor, size);
     if (window.blocks.empty()) window = coldest_window(donor, size, true);
     if (window.blocks.empty()) return slots_.can_assign(size.slots);
-    std::erase_if(window.blocks, [this](Block* block) {
-        const bool is_worth_copying = must_move(*block) || !(block->ahead || block->home->retired);
+    std::erase_if(window.blocks, [&](Block* block) {
+        const bool is_next_victim = block->ahead || block->home->retired;
+        const bool is_worth_copying = must_move(*block) || !(is_next_victim || moves.is_over_budget);
         if (!is_worth_copying) evict(*block);
         return !is_worth_copying;
     });
@@ -202,7 +203,7 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     if (moves_are_cheap(moves) && shrink(*donor, size, false, now, *moves)) return true;
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
     if (reclaim_from(*donor, size, moves)) return true;
-    // Those extents may be leased. Exceeding the limit on copies is better than failing the put.
+    // Those extents may be leased. Evicting a warmer one is better than failing the put.
     return own == nullptr && moves != nullptr && moves->is_over_budget && shrink(*donor, size, false, now, *moves);
 }
 

@@ -131,6 +131,22 @@ def test_range_that_has_spent_its_copies_passes_over_leased_extents(layout, key)
     memory.store.check_integrity()
 
 
+def test_leased_extent_does_not_lift_the_limit_on_copies(layout, key):
+    extent_pages = 64  # more than the store tries before it gives up on the coldest blocks
+    moved = []
+    store = SingleBlockStore(
+        16 * extent_pages * PAGE, extent_bytes=extent_pages * PAGE, copy=lambda block, slot: moved.append(block)
+    )
+    small = store.register(layout(PAGE, model="small"))
+    large = store.register(layout(2 * PAGE, model="large"))
+    put_unwritten(store, small, [key(i) for i in range(16 * extent_pages)])
+    store.pin(small, [key(0)], 1e6, 1e3, 1)
+    slots, _ = store.reserve_range(large, [key(i) for i in range(4 * extent_pages)], 1e3)
+    assert slots.count == 4 * extent_pages
+    assert len(moved) < 2 * extent_pages
+    store.check_integrity()
+
+
 def test_newest_borrowed_block_outlasts_the_victims_of_another_size(layout, key):
     store = SingleBlockStore(1024 * PAGE, extent_bytes=8 * PAGE, copy=lambda block, slot: None)
     small = store.register(layout(PAGE, model="small"))
