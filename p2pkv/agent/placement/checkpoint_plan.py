@@ -103,7 +103,7 @@ class CheckpointPlanner:
         if is_prompt:
             cached = self._cached_prefix(lookup)
             self._prompt = lookup
-            self._positions = dict(self._plan(lookup, cached))
+            self._positions = dict(self._plan(lookup, cached, table))
         else:
             self._lookups[lookup.namespace] = lookup
         groups = self._windowed if is_prompt else [lookup.namespace]
@@ -122,7 +122,7 @@ class CheckpointPlanner:
         usable_steps = (window + cached).rindex(window)
         return CachedPrefix(usable_steps * stride, attention_steps * stride)
 
-    def _plan(self, prompt: Chain, cached: CachedPrefix) -> Iterator[tuple[int, int]]:
+    def _plan(self, prompt: Chain, cached: CachedPrefix, table: CheckpointTable) -> Iterator[tuple[int, int]]:
         """Yield the positions of the hit, the branch point and the end, each with the branches that it gains."""
         hit = cached.usable_blocks * self._block_tokens
         attention = cached.attention_blocks * self._block_tokens
@@ -130,11 +130,22 @@ class CheckpointPlanner:
         if 0 < hit < end:
             yield hit, 1
         if hit < attention < end:
-            # The rest of a partly evicted prompt looks like a prefix that it shares with another one.
-            is_rest = self._has_left(prompt[cached.attention_blocks :])
-            yield attention, 0 if is_rest else SHARED_BRANCHES
+            yield attention, SHARED_BRANCHES if self._is_shared_prefix(prompt, cached, table) else 0
         if end:
             yield end, 0
+
+    def _is_shared_prefix(self, prompt: Chain, cached: CachedPrefix, table: CheckpointTable) -> bool:
+        """Return whether the cached attention blocks after a prompt's hit are those of another prompt.
+
+        They are its own if it was partly evicted, or if no other prompt has continued from its hit. Some engines leave
+        no checkpoint at an answer's end, or leave it one block early.
+        """
+        if self._has_left(prompt[cached.attention_blocks :]):
+            return False
+        if not cached.usable_blocks:
+            return True
+        from_hit = prompt[cached.usable_blocks - 1 : cached.attention_blocks]
+        return any(checkpoint.branches for checkpoint in table.anchored_in(from_hit))
 
     def _anchor(self, tokens: int) -> Chain:
         return self._prompt[tokens // self._block_tokens - 1 : tokens // self._block_tokens]

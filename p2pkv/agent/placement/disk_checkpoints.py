@@ -11,7 +11,7 @@ The arena's table of checkpoints (:mod:`.superseded`) forgets a prompt that leav
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 from p2pkv.agent.placement.checkpoint_plan import CachedPrefix, groups_of
@@ -20,7 +20,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import RecentKeys
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.index.prompt_walk import PromptWalk
-from p2pkv.query.kv_groups import namespace_of
+from p2pkv.query.kv_groups import common_fields, namespace_of
 from p2pkv.ranges import Ranges
 from p2pkv.types import Layout
 
@@ -38,6 +38,10 @@ class CheckpointDisk(Protocol):
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return a byte per block: 1 if a disk has it."""
+        ...
+
+    def count(self, namespace: int) -> int:
+        """Return the number of a namespace's blocks on the disks."""
         ...
 
     def evict_first(self, namespace: int, keys: Sequence[bytes], is_first: bool) -> None:
@@ -82,13 +86,15 @@ class DiskCheckpoints:
         hit = cached.usable_blocks
         self._count_losses(prompt, cached)
         self._record(prompt, cached)
+        # The disk may still have blocks of the model's earlier layouts, which no new prompt reaches.
+        engine = {namespace_of(each): each for each in layouts if common_fields(each) == common_fields(layout)}
         if self._superseded:
             # An edited or repeated turn loads or computes checkpoints that may have been superseded.
             for position in {hit, cached.attention_blocks, len(prompt)}:
-                self._mark(prompt, _window(position, window_blocks), is_superseded=False)
-        if hit and self._is_short and self._is_on_disk(prompt[:hit]):
+                self._mark(engine, prompt, _window(position, window_blocks), is_superseded=False)
+        if hit and self._is_short and self._is_on_disk(engine, prompt[:hit]):
             positions = self._newly_superseded(prompt[:hit], window_blocks, _spacing_blocks(layout, windowed))
-            self._mark(prompt, positions, is_superseded=True)
+            self._mark(engine, prompt, positions, is_superseded=True)
             self._reviewed.assign(prompt[hit - 1 : hit].keys, True)
 
     def _count_losses(self, prompt: Chain, cached: CachedPrefix) -> None:
@@ -104,31 +110,30 @@ class DiskCheckpoints:
             self._lost_to_checkpoints += lost_blocks
 
     def _record(self, prompt: Chain, cached: CachedPrefix) -> None:
-        """Remember where a request resumes, and where it leaves the cached prompts."""
+        """Remember where a request resumes, and where it leaves the cached prompts.
+
+        The first prompt that continues from a checkpoint leaves no other one. The blocks after its hit are an answer.
+        """
         hit, attention = cached
+        is_first_to_continue = hit > 0 and 1 not in self._resumed.has(prompt[hit - 1 : attention].keys)
         if 0 < hit < len(prompt):
             anchor = prompt[hit - 1 : hit].keys
             self._resumed.assign(anchor, 1 in self._resumed.has(anchor))
         is_partly_evicted = 1 in self._resumed.has(prompt[attention:].keys)
-        if hit < attention < len(prompt) and not is_partly_evicted:
+        if hit < attention < len(prompt) and not (is_partly_evicted or is_first_to_continue):
             self._resumed.assign(prompt[attention - 1 : attention].keys, True)
 
-    def _is_on_disk(self, prefix: Chain) -> bool:
+    def _is_on_disk(self, engine: Mapping[int, Layout], prefix: Chain) -> bool:
         """Return whether a prefix's end has been written. Until then, the earlier checkpoints are the disk's last.
 
-        A rank of which no group has been written may be on another host, and does not count.
+        A rank of which the disk has no block at all is on another host, and does not count.
         """
-        ranks = {namespace_of(layout): layout.rank for layout in self._layouts()}
-        written_ranks = set()
-        unwritten_ranks = set()
+        local_ranks = {layout.rank for namespace, layout in engine.items() if self._disk.count(namespace)}
+        local = {namespace for namespace, layout in engine.items() if layout.rank in local_ranks}
         self._walk.restart(1)
-        for walked in self._walk.prompts(prefix.namespace, prefix.hashes[-1:]):
-            for namespace, hashes in walked.parts():
-                if 1 in self._disk.present(namespace, hashes[-1:]):
-                    written_ranks.add(ranks[namespace])
-                else:
-                    unwritten_ranks.add(ranks[namespace])
-        return bool(written_ranks) and written_ranks.isdisjoint(unwritten_ranks)
+        parts = [part for walked in self._walk.prompts(prefix.namespace, prefix.hashes[-1:]) for part in walked.parts()]
+        ends = [(namespace, hashes[-1:]) for namespace, hashes in parts if namespace in local]
+        return bool(ends) and all(1 in self._disk.present(namespace, end) for namespace, end in ends)
 
     def _newly_superseded(self, prefix: Chain, window_blocks: int, spacing_blocks: int) -> Ranges:
         """Return the positions in a resumed prefix whose windowed blocks have become superseded since its last review.
@@ -154,9 +159,9 @@ class DiskCheckpoints:
             previous = position
         return superseded
 
-    def _mark(self, prompt: Chain, positions: Ranges, *, is_superseded: bool) -> None:
+    def _mark(self, engine: Mapping[int, Layout], prompt: Chain, positions: Ranges, *, is_superseded: bool) -> None:
         """Mark the windowed blocks at some positions of a prompt in all ranks, or remove their marks."""
-        windowed = {namespace_of(each) for each in self._layouts() if each.window_tokens}
+        windowed = {namespace for namespace, layout in engine.items() if layout.window_tokens}
         for run in positions.runs:
             self._walk.restart(len(run))
             for walked in self._walk.prompts(prompt.namespace, prompt.hashes[run.stop - 1 : run.stop]):

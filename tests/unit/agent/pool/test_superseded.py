@@ -93,6 +93,26 @@ async def test_rest_of_a_partly_evicted_prompt_is_no_branch(continuation, stay):
     assert kept(node, STATE) == stay
 
 
+async def test_end_of_an_answer_without_a_checkpoint_is_no_branch():
+    cell = short_of_memory(HybridCell(1, BLOCKS, STATES))
+    node = cell.nodes[0]
+    for end in 10, 20, 30:
+        await serve(cell, CHAT[:end])
+        await node.save(hashes(CHAT[end : end + 2]), node.namespace)
+    assert await serve(cell, CHAT[:40]) == 30
+    assert kept(node, STATE) == [40]
+
+
+async def test_document_after_a_shared_system_prompt_is_a_branch():
+    cell = short_of_memory(HybridCell(1, BLOCKS, STATES))
+    for name in 2, 3:
+        await serve(cell, CHAT[:8] + prompt(name, 5))
+    for name in 4, 5:
+        assert await serve(cell, CHAT[:20] + prompt(name, 5)) == 8
+    await flush_queued(cell)
+    assert await serve(cell, CHAT[:20] + prompt(6, 5)) == 20
+
+
 async def test_frequent_edits_get_their_checkpoints_back_and_lose_them_when_they_end(monkeypatch):
     monkeypatch.setattr(superseded, "RECENT_CHECKPOINTS", 4)
     cell = short_of_memory(HybridCell(1, 2 * BLOCKS, STATES))

@@ -30,6 +30,7 @@ class Conversation:
         self.attention = next(each for each in self.layouts if not each.window_tokens)
         self.is_written = True
         self.unwritten_namespaces = set()
+        self.remote_namespaces = set()
         self.first_to_go = set()
         order = PromptOrder()
         record(order, self.layouts, "chat", 200 * self.attention.block_tokens)
@@ -39,6 +40,9 @@ class Conversation:
 
     def present(self, namespace, keys):
         return bytes([self.is_written and namespace not in self.unwritten_namespaces]) * len(keys)
+
+    def count(self, namespace):
+        return 0 if namespace in self.remote_namespaces else 100
 
     def evict_first(self, namespace, keys, is_first):
         blocks = {(namespace, key) for key in keys}
@@ -81,6 +85,21 @@ def test_branches_stay():
     assert chat.kept([10, 20, 30, 40]) == [10, 20, 40]
 
 
+def test_the_end_of_an_answer_without_a_checkpoint_is_no_branch():
+    chat = Conversation()
+    for hit in 5, 10, 20, 30:
+        chat.fork(hit, hit + 2)
+    assert chat.kept([12, 22]) == []
+
+
+def test_an_earlier_layout_of_the_model_holds_up_no_checkpoint():
+    earlier = with_states(BASE.replace(kv_dtype="fp8"))
+    chat = Conversation(with_states(BASE) + earlier)
+    chat.unwritten_namespaces = {layout.namespace for layout in earlier}
+    chat.turns(5, 10, 20, 30)
+    assert chat.kept([10, 20, 30]) == [30]
+
+
 def test_the_rest_of_a_partly_evicted_prompt_is_no_branch():
     chat = Conversation(is_short=False)
     chat.turns(5, 22)
@@ -108,11 +127,14 @@ def test_a_checkpoint_stays_while_any_group_lacks_a_later_one():
         assert not chat.first_to_go
 
 
-def test_the_rank_of_another_host_holds_up_no_checkpoint():
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_an_unwritten_rank_holds_up_checkpoints_unless_it_is_on_another_host(is_remote):
     chat = Conversation(SHAPES["hybrid"])
     chat.unwritten_namespaces = {layout.namespace for layout in chat.layouts if layout.rank == 1}
+    if is_remote:
+        chat.remote_namespaces = chat.unwritten_namespaces
     chat.turns(4, 20, 40)
-    assert chat.first_to_go
+    assert bool(chat.first_to_go) == is_remote
 
 
 @pytest.mark.parametrize("hit", [5, 10])
