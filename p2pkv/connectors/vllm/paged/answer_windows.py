@@ -1,6 +1,7 @@
 """Caches the sliding windows at the end of an answer, so that a prompt that includes the answer can hit it.
 
-vLLM does that for recurrent state, but retains windows only at a prompt's end. Runs on the scheduler thread.
+Newer versions of vLLM do that for recurrent state, but all retain windows only at a prompt's end. Runs on the
+scheduler thread.
 
 These windows displace other cached pages, and neither single turns nor templates that strip the reasoning hit them.
 They are therefore cached only while prompts include recent answers.
@@ -113,7 +114,8 @@ class AnswerWindows:
         end = self._cached_end(manager, request_id)
         is_decoding = request is not None and request.num_tokens - tokens <= self._alignment_tokens
         is_recent = tokens - end <= HELD_ALIGNMENTS_MAX * self._alignment_tokens
-        original(request_id, min(tokens, end) if is_decoding and is_recent else tokens, *more)
+        holds_checkpoint = is_decoding and is_recent and self._reuse.is_common
+        original(request_id, min(tokens, end) if holds_checkpoint else tokens, *more)
         is_narrow = manager.get_num_skipped_tokens(end + HELD_ALIGNMENTS_MAX * self._alignment_tokens) > end
         if not is_narrow:
             return
