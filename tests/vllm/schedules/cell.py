@@ -78,15 +78,18 @@ class Cell:
         """Make an agent's memory short or ample."""
         switched_agent.set_short(self.agents[node].socket, is_short)
 
-    def restart(self, node: int) -> None:
-        """Kill an agent, and start another one on its socket."""
+    def restart(self, node: int, meanwhile: Callable[[], None] = lambda: None) -> None:
+        """Kill an agent, call ``meanwhile``, and start another agent on the same socket."""
         agent = self.agents[node]
         agent.end()
-        seeds = [each.address for each in self.agents if each is not agent]
-        agent.arguments = agent_arguments(capacity=_CAPACITY, transport="tcp", seeds=seeds, settings=_SETTINGS)
-        agent.launch()
-        agent.ready()
-        self._connect()
+        try:
+            meanwhile()
+        finally:  # later scenarios need the agent
+            seeds = [each.address for each in self.agents if each is not agent]
+            agent.arguments = agent_arguments(capacity=_CAPACITY, transport="tcp", seeds=seeds, settings=_SETTINGS)
+            agent.launch()
+            agent.ready()
+            self._connect()
 
     def spread(self, source: int, nodes: Collection[int]) -> None:
         """Wait until other agents have learned of a new block of ``source``, and so of its earlier ones."""

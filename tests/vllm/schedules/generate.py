@@ -6,6 +6,7 @@ Each seed enables only some kinds of operations, so that the remaining ones inte
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections.abc import Iterator
 from typing import Final
@@ -34,7 +35,7 @@ from tests.vllm.schedules.scenario import (
     Update,
     WriteAdapter,
 )
-from tests.vllm.schedules.texts import IMAGE_TOKENS, TEXT_TOKENS, TEXTS
+from tests.vllm.schedules.texts import IMAGE_TOKENS, TEXT_TOKENS, TEXTS, TOKENS_MAX
 
 MODELS: Final = (
     *[("full",)] * 5, ("window",), ("full", "window"), ("full", "fine"), ("state",), ("state", "full"),
@@ -43,6 +44,8 @@ MODELS: Final = (
 ADAPTERS: Final = 2
 COPIED_PAGES: Final = 3
 """The further pages that a request takes for copies of partial blocks, and for a checkpoint inside a step."""
+FRESH_TEXT: Final = 1_000
+"""The first of the texts that only :func:`_with_turns_and_stalls` uses."""
 
 
 def generate(seed: int) -> Scenario:
@@ -74,8 +77,83 @@ def generate(seed: int) -> Scenario:
         settings = replace(settings, hosts=2)
         operations = list(_on_two_hosts(rng, operations))
     if settings.connector == "paged" and settings.kinds == ("state", "full") and rng.random() < 0.6:
-        return _with_partial_hits(rng, settings, operations)
-    return Scenario(settings, operations)
+        scenario = _with_partial_hits(rng, settings, operations)
+    else:
+        scenario = Scenario(settings, operations)
+    if settings.connector == "paged" and rng.random() < (0.1 if settings.kinds == ("full",) else 0.7):
+        settings = _hybrid_settings(rng, scenario.settings)
+        scenario = Scenario(settings, list(_with_turns_and_stalls(rng, settings, scenario.operations)))
+    return scenario
+
+
+def _hybrid_settings(rng: random.Random, settings: Settings) -> Settings:
+    """Add a drafter, a group that is not shared or a second host, or leave no page to spare."""
+    settings = replace(settings, retention=rng.choice((0, settings.retention)))
+    if settings.kinds == ("full", "fine") and rng.random() < 0.35:
+        step_tokens = rng.choice((8, 63))  # too few to hold an answer's window, and chunks that end inside blocks
+        window_pages = math.ceil((31 + step_tokens) / 4) + 1  # as vLLM reserves them
+        pages = 1 + TOKENS_MAX // 16 + window_pages  # with the null page
+        alone = {"asynchronous": False, "lagging": False, "drafts": 0, "other": "", "encoder_tokens": 0}
+        return replace(settings, pages=pages, step_tokens=step_tokens, chunk_tokens=0, **alone)
+    kinds = settings.kinds
+    if rng.random() < 0.5:
+        kinds = tuple("narrow" if kind == "fine" else kind for kind in kinds)
+    # A drafter's window of whole blocks would keep vLLM from ending hits inside a block.
+    has_drafter = kinds == ("full",) or (not settings.match_unit and rng.random() < 0.3)
+    added = ("drafter",) * has_drafter + ("ring",) * (rng.random() < 0.2)
+    lookahead = rng.random() < 0.3
+    return replace(
+        settings,
+        kinds=kinds + added,
+        pages=settings.pages + _pages_of_one_request(added),
+        drafts=rng.choice((1, 3)) if has_drafter or lookahead else settings.drafts,
+        lookahead=lookahead,
+        hosts=2 if rng.random() < 0.2 else settings.hosts,
+    )
+
+
+def _with_turns_and_stalls(rng: random.Random, settings: Settings, operations: list[Operation]) -> Iterator[Operation]:
+    """Yield the operations with next turns, with saves that a request overtakes, and with steps without an agent."""
+    fresh_texts = itertools.count(FRESH_TEXT, 2)
+    for operation in operations:
+        if isinstance(operation, Ask) and operation.text < TEXTS and rng.random() < 0.2:
+            conversation = _turns_in_one_block if settings.match_unit and rng.random() < 0.7 else _turn_after_answer
+            first = replace(operation, text=next(fresh_texts), tokens=rng.randint(1, 150), turn=False)
+            yield from (operation, *conversation(rng, settings, first))
+        elif isinstance(operation, Read) and rng.random() < 0.25:
+            yield operation
+            outputs = rng.randint(60, 190)  # only a running request takes pages without waiting for their saves
+            yield Ask(operation.replica, next(fresh_texts), rng.randint(1, 16), outputs)
+            yield from (Step(operation.replica, 2), Step(operation.replica, outputs, stalls=True))
+            yield replace(operation, replica=_next_replica(settings, operation.replica), blocks=rng.choice((1, 2)))
+        elif isinstance(operation, RestartAgent):
+            yield replace(operation, host=rng.randrange(settings.hosts), steps=rng.choice((0, 8, 48)))
+        elif isinstance(operation, Shortage) and settings.hosts > 1:
+            yield from _on_two_hosts(rng, [operation])
+        else:
+            yield operation
+
+
+def _next_replica(settings: Settings, replica: int) -> int:
+    return (replica + 1) % len(settings.nodes)
+
+
+def _turn_after_answer(rng: random.Random, settings: Settings, first: Ask) -> Iterator[Operation]:
+    """Let another replica continue an answer that ends near a block boundary. Its last token has no KV."""
+    outputs = -first.tokens % 16 + rng.choice((16, 32)) + rng.choice((-1, 0, 0, 1))
+    yield from (replace(first, outputs=outputs), Finish(first.replica))
+    reader = _next_replica(settings, first.replica)
+    yield from (replace(first, replica=reader, turn=True), Finish(reader))
+
+
+def _turns_in_one_block(rng: random.Random, settings: Settings, first: Ask) -> Iterator[Operation]:
+    """Let another replica ask for a prompt that ends at or just after the last of two close checkpoints."""
+    unit = settings.match_unit
+    second = replace(first, tokens=first.tokens + unit, outputs=rng.choice((1, 20)))  # which replaces its page's hash
+    yield from (replace(first, outputs=1), Finish(first.replica), second, Finish(first.replica))
+    checkpoint = (second.tokens - 1) // unit * unit
+    reader = _next_replica(settings, first.replica)
+    yield from (replace(first, replica=reader, tokens=checkpoint + rng.choice((0, 1, unit))), Finish(reader))
 
 
 def _with_partial_hits(rng: random.Random, settings: Settings, operations: list[Operation]) -> Scenario:
@@ -159,7 +237,7 @@ def has_shortage(seed: int) -> bool:
 
 
 def _pages_of_one_request(kinds: tuple[str, ...]) -> int:
-    return sum({"full": 14, "window": 14, "fine": 54, "state": 4}[kind] for kind in kinds)
+    return sum({"full": 14, "window": 14, "fine": 54, "state": 4, "drafter": 14, "ring": 1}[kind] for kind in kinds)
 
 
 def _settings(rng: random.Random) -> Settings:

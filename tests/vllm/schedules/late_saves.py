@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from vllm.v1.core.kv_cache_utils import get_group_id
+
 
 class WrongLead(AssertionError):
     """The connector has lost track of the pages that vLLM reuses next."""
@@ -20,11 +22,19 @@ def _check_expiring(publisher: Any, expected: set[int], allowed: set[int]) -> No
             raise WrongLead(f"the expiring pages of shard {publisher.layouts[0].rank} are {expiring}, not {expected}")
 
 
+def _ask_agent(publisher: Any) -> None:
+    with publisher._changed:
+        publisher._expiry._has_switched = True
+        publisher._changed.notify()
+
+
 class LateSavesProbe:
     """Reads the private state of a ``SchedulerSide`` that can save late, and of its other shards' ``mirrors``."""
 
-    def __init__(self, side: Any, mirrors: Sequence[Any], counts: Counter[str]) -> None:
+    def __init__(self, side: Any, mirrors: Sequence[Any], counts: Counter[str], kinds: Sequence[str]) -> None:
         self._pool = side.pool
+        self._kinds = kinds
+        self._blocks = side._manager.block_pool.blocks
         self._late_saves = side.late_saves
         self._queue = side._manager.block_pool.free_block_queue
         self._counts = counts
@@ -50,15 +60,29 @@ class LateSavesProbe:
         publisher.poll_saves()
         if publisher.is_memory_short == is_short:
             return True
-        with publisher._changed:
-            publisher._expiry._has_switched = True
-            publisher._changed.notify()
+        _ask_agent(publisher)
         return False
 
-    def finish(self) -> None:
+    def ask_agents(self) -> None:
+        """Ask for the unneeded pages, which an engine with nothing to report learns only after a timer."""
+        for publisher in self._publishers:
+            if publisher._expiry.is_reporting:
+                _ask_agent(publisher)
+
+    def has_answers(self) -> bool:
+        """Return whether each agent has answered all reports, unless it is away or overdue."""
+        for publisher in self._publishers:
+            expiry = publisher._expiry
+            if expiry.is_reporting and publisher.poll_saves():
+                with publisher._changed:
+                    if expiry.has_unsent or expiry._in_flight:
+                        return False
+        return True
+
+    def finish(self, unless: Callable[[], bool] = lambda: False) -> None:
         """Wait until each agent has confirmed the reported pages, unless it is away or overdue."""
         for publisher in self._publishers:
-            while publisher._expiry.unconfirmed and publisher.poll_saves():
+            while publisher._expiry.unconfirmed and publisher.poll_saves() and not unless():
                 connection = publisher.connection
                 if connection is not None:
                     connection.wait_readable(0.001)
@@ -76,6 +100,8 @@ class LateSavesProbe:
                 raise WrongLead("an agent relies on reports, but the engine has no lead")
             return
         self.count("steps")
+        self.count("steps with drafts", bool(planned.scheduled_spec_decode_tokens))
+        self.count("steps with an unshared group", "ring" in self._kinds)
         self.count("preemptions", len(planned.preempted_req_ids or ()))
         lead = self._late_saves._lead
         pages = list(lead._blocks)
@@ -100,7 +126,9 @@ class LateSavesProbe:
             self.count("updates of another shard", publisher.is_reporting)
 
     def _counted_expire(self, expiring: list[int], renewed: list[int]) -> None:
-        self.count("expired pages", len(self._pool.published(set(expiring))))
+        for page in self._pool.published(set(expiring)):
+            self.count("expired pages")
+            self.count(f"expired {self._kinds[get_group_id(self._blocks[page].block_hash)]} pages")
         self.count("renewed pages", len(renewed))
         self._expire(expiring, renewed)
 

@@ -12,8 +12,13 @@ from typing import Final, NamedTuple
 from tests.vllm.offloading_engine import WINDOWS
 from tests.vllm.schedules.texts import IMAGE_TOKENS, IMAGES, TOKENS_MAX, Image
 
-SPANS: Final = {"full": TOKENS_MAX, "state": 1} | {kind: tokens - 1 for kind, tokens in WINDOWS.items()}
+NARROW_TOKENS: Final = 7
+"""A window that is much shorter than the distance between checkpoints, as in DeepSeek-V4."""
+_WINDOW_SPANS: Final = {kind: tokens - 1 for kind, tokens in WINDOWS.items()}
+SPANS: Final = _WINDOW_SPANS | {"full": TOKENS_MAX, "state": 1, "narrow": NARROW_TOKENS - 1, "drafter": 0, "ring": 0}
 """The number of earlier tokens whose KV a token reads, by kind of KV cache group."""
+DRAFTER_SPAN: Final = _WINDOW_SPANS["drafter"]
+"""The same for the drafter, which reads its group only after a token is sampled, as DFlash does."""
 
 
 class Version(NamedTuple):
@@ -46,7 +51,8 @@ class Context:
 
     def advance(self, version: Version, embedding: int) -> int:
         """Append the KV of one token, and return the token that the model samples after it."""
-        hidden = hash((version, embedding, *(tuple(own[-span:]) for own, span in zip(self.values, self._spans))))  # noqa: B905
+        attended = (tuple(own[-span:]) for own, span in zip(self.values, self._spans, strict=True) if span)
+        hidden = hash((version, embedding, *attended))
         for group, own in enumerate(self.values):
             own.append(hash((hidden, group)))
         return hidden % 100 + 2

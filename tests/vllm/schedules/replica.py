@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import itertools
@@ -9,27 +10,31 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from unittest.mock import patch
 
 from vllm import SamplingParams
 from vllm.config import KVTransferConfig, SpeculativeConfig
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
-from vllm.v1.core.single_type_kv_cache_manager import MambaManager
+from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.engine import core as engine_core
 from vllm.v1.request import Request, RequestStatus
 
 from p2pkv.connectors.vllm.paged import worker as paged_worker
 from tests.vllm.engine import make_config
-from tests.vllm.offloading_engine import PAGE_BYTES, make_cache
+from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, WINDOWS, make_cache
 from tests.vllm.paged_engine import connector
 from tests.vllm.schedules import other_connector
+from tests.vllm.schedules.model import NARROW_TOKENS
 from tests.vllm.schedules.oracle import Oracle, Query
 from tests.vllm.schedules.runner import Chunk
 from tests.vllm.schedules.scenario import Ask, Settings
 from tests.vllm.schedules.texts import IMAGE_TOKENS, TOKENS_MAX, Prompt
 from tests.vllm.schedules.transfers import OffloadingTransfers, PagedTransfers, Transfers
 from tests.vllm.schedules.worker import Executor, Plan, Worker, children
+
+LOOKUP_WAIT_MS: Final = 20_000
+"""Lets each lookup end in the step in which it begins, so that runs are repeatable."""
 
 _arrivals = itertools.count()
 
@@ -44,7 +49,7 @@ def _resolved_config(model: Path, adapter_slots: int) -> Any:
 
 
 def _transfer_config(settings: Settings, socket: str, tenant: str) -> KVTransferConfig:
-    own = connector(socket, tenant=tenant, lookup_wait_ms=20_000 if settings.transfer_steps else 1)
+    own = connector(socket, tenant=tenant, lookup_wait_ms=LOOKUP_WAIT_MS if settings.transfer_steps else 1)
     if settings.connector == "paged":
         own["kv_connector_extra_config"] |= {"save": settings.save, "direct": False}
     else:
@@ -82,15 +87,28 @@ def _config(model: Path, settings: Settings, socket: str, tenant: str, rank: int
             target_model_config=config.model_config,
             target_parallel_config=config.parallel_config,
         )
+    if settings.lookahead:
+        config.num_hash_lookahead_tokens = 1
     return config
 
 
 def _make_cache(config: Any, settings: Settings) -> Any:
-    if not settings.kernel_checkpoints:
-        return make_cache(config, settings.kinds, settings.pages)
-    checkpoints = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1}
-    with patch.object(MambaManager, "layer_config", functools.partial(MambaManager.layer_config, **checkpoints)):
-        return make_cache(config, settings.kinds, settings.pages)
+    with contextlib.ExitStack() as stack:
+        if settings.kernel_checkpoints:
+            checkpoints = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1}
+            stack.enter_context(_with_parameters(managers.MambaManager, checkpoints))
+        if "drafter" in settings.kinds and HAS_LAYER_CONFIGS:
+            margin = {"num_speculative_tokens": settings.drafts, "max_in_flight_steps": config.max_concurrent_batches}
+            stack.enter_context(_with_parameters(managers.DFlashSlidingWindowManager, margin))
+        if "narrow" in settings.kinds:
+            stack.enter_context(patch.dict(WINDOWS, fine=NARROW_TOKENS))
+        kinds = ["fine" if kind == "narrow" else kind for kind in settings.kinds]
+        return make_cache(config, kinds, settings.pages)
+
+
+def _with_parameters(manager: Any, parameters: dict[str, int]) -> Any:
+    """Return a context in which the layers of a KV cache manager's class get further parameters."""
+    return patch.object(manager, "layer_config", functools.partial(manager.layer_config, **parameters))
 
 
 class _Core(engine_core.EngineCore):
@@ -220,7 +238,7 @@ class Replica:
         workers = [children(worker.connector)[own] for worker in self._workers]
         if self._settings.connector == "paged":
             pages = [worker.pages for worker in self._workers]
-            return PagedTransfers(scheduler, workers, pages, self._oracle, self._counts)
+            return PagedTransfers(scheduler, workers, pages, self._oracle, self._counts, self._settings.kinds)
         return OffloadingTransfers(scheduler, workers[0], self._counts)
 
     def _pace_transfers(self) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import vllm
 from msgspec.structs import replace
 from packaging.version import Version
+from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
@@ -42,6 +43,8 @@ ROLLS_BACK_ENCODER: Final = Version(vllm.__version__).release >= (0, 35)
 """Whether a priority preemption undoes that step's encoder allocations. Otherwise the worker later crashes."""
 HAS_KERNEL_CHECKPOINTS: Final = Version(vllm.__version__).release >= (0, 36)
 """Whether vLLM names the pages for the states inside a step in the way that the hash model reads."""
+HAS_LOOKAHEAD: Final = hasattr(VllmConfig, "num_hash_lookahead_tokens")
+"""Whether block hashes can cover a drafter's next token."""
 
 
 def run(cell: Cell, scenario: Scenario) -> Counter[str]:
@@ -58,6 +61,8 @@ def run(cell: Cell, scenario: Scenario) -> Counter[str]:
         scenario = replace(scenario, settings=replace(scenario.settings, drafts=0))
     if not HAS_KERNEL_CHECKPOINTS:
         scenario = replace(scenario, settings=replace(scenario.settings, kernel_checkpoints=False))
+    if not HAS_LOOKAHEAD:
+        scenario = replace(scenario, settings=replace(scenario.settings, lookahead=False))
     if scenario.settings.connector != "paged":
         scenario = replace(scenario, settings=replace(scenario.settings, hosts=1))
     with contextlib.ExitStack() as stack:
@@ -103,6 +108,9 @@ class _Run:
                 self._ask(operation, self._prompt(operation.text, operation.turn, operation.tokens))
             case op.Read():
                 self._read(operation, self._prompt(operation.text, operation.turn, TOKENS_MAX))
+            case op.Step(count=count, stalls=True):
+                with replica.transfers.stalled():
+                    self._run(number, count)
             case op.Step(count=count):
                 self._run(number, count)
             case op.Finish():
@@ -128,8 +136,9 @@ class _Run:
                     core.remove_lora(adapter) if unload else core.add_lora(self._adapter(adapter, inplace=True))
             case op.FailLoad():
                 replica.transfers.fail_next_load = True
-            case op.RestartAgent(host=host):
-                self._cell.restart(self._nodes[number][host % self._settings.hosts])
+            case op.RestartAgent(host=host, steps=steps):
+                node = self._nodes[number][host % self._settings.hosts]
+                self._cell.restart(node, meanwhile=lambda: self._run(number, steps) if steps else None)
                 self.counts["agent restarts"] += 1
                 replica.count_if_late("agent restarts")
             case op.Shortage(is_short=is_short, host=host):
@@ -184,6 +193,9 @@ class _Run:
             for node in self._nodes[number]:
                 self._cell.spread(node, set().union(*self._nodes))
         self._stepped &= {reader}
+        if (probe := self._replicas[reader].transfers.late_saves) is not None:
+            probe.ask_agents()
+            self._cell.wait_until(probe.has_answers, f"the agents of replica {reader} have answered")
 
     def _prompt(self, number: int, turn: bool, tokens: int) -> Prompt:
         for ask, prompt, request in reversed(self._requests if turn else ()):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from tests.vllm.schedules.model import SPANS, Context, Version, embed, encode
+from tests.vllm.schedules.model import DRAFTER_SPAN, SPANS, Context, Version, embed, encode
 from tests.vllm.schedules.oracle import Oracle, Query
 from tests.vllm.schedules.other_connector import Load
 from tests.vllm.schedules.pages import GARBAGE, Pages
 from tests.vllm.schedules.texts import IMAGE_TOKENS
+
+NULL_PAGE: Final = 0
 
 
 class Chunk(NamedTuple):
@@ -70,8 +72,17 @@ class Runner:
             query.wrong_under = version.weights
         running.state_at = start + chunk.count - 1
         for group, values in enumerate(context.values):
-            write = self._write_state if self._kinds[group] == "state" else self._write_attention
+            kind = self._kinds[group]
+            if kind == "ring":  # scratch space, which no hit may depend on
+                self._pages.zero(running.tables[group])
+                continue
+            write = self._write_state if kind == "state" else self._write_attention
             write(group, running, start, values[start - end :], truth[group][start:end])
+            if kind == "drafter":
+                self._pages.zero([NULL_PAGE])  # which stands in for the blocks before a chunk's tail
+            if kind == "drafter" and sampled:
+                window = range(max(0, end - DRAFTER_SPAN), end)
+                self._oracle.read(query, version, tokens[:end], self._pages, group, running.tables[group], window)
         for group, (offset, page) in chunk.checkpoints.items():
             position = start + offset - 1
             value = context.values[group][position - end]
@@ -82,6 +93,8 @@ class Runner:
         """Write the valid blocks of the other connector's load, and garbage in place of the others."""
         truth = self._oracle.truth(query, Version(0, 0), load.tokens)
         for group, table in enumerate(load.tables):
+            if self._kinds[group] == "ring":
+                continue
             size = self._pages.block_tokens[group]
             for at in range(load.start, load.end, size):
                 if table[at // size]:

@@ -24,7 +24,7 @@ class Settings(_Value):
     hosts: int = 1
     """The hosts of a ``paged`` replica, each with one tensor-parallel rank and the next agent."""
     kinds: tuple[str, ...] = ("full",)
-    """The KV cache groups, as in ``offloading_engine.make_group``."""
+    """The KV cache groups, as in ``offloading_engine.make_group``. ``narrow`` is a ``fine`` window of few tokens."""
     pages: int = 64
     priorities: bool = False
     step_tokens: int = 256
@@ -43,6 +43,8 @@ class Settings(_Value):
     lagging: bool = False
     """Whether the worker runs a step only when the scheduler waits for it, as a worker in another process may."""
     drafts: int = 0
+    lookahead: bool = False
+    """Whether each block hash also covers the next token, as with an EAGLE drafter."""
     encoder_tokens: int = 0
     """The size of the encoder cache. Prompts have images unless it is 0."""
     adapter_slots: int = 0
@@ -108,10 +110,11 @@ class Audit(_Value):
 
 
 class Step(_Value):
-    """Run some steps."""
+    """Run some steps. With ``stalls``, the workers copy no page for a load or a save until the last one has ended."""
 
     replica: int
     count: int = 1
+    stalls: bool = False
 
 
 class Finish(_Value):
@@ -186,10 +189,11 @@ class FailLoad(_Value):
 
 
 class RestartAgent(_Value):
-    """Kill the replica's agent and start a new one."""
+    """Kill the replica's agent, run ``steps`` steps without it, and start a new one."""
 
     replica: int
     host: int = 0
+    steps: int = 0
 
 
 class Shortage(_Value):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from typing import Any
 
@@ -36,6 +37,11 @@ class Transfers:
     def release(self) -> None:
         """Stop holding transfers back."""
 
+    @contextlib.contextmanager
+    def stalled(self) -> Iterator[None]:
+        """Hold the copies of pages back, even in :meth:`finish`."""
+        yield
+
     def is_attached(self, nodes: Sequence[int]) -> bool:
         """Return whether the connector has a session with each host's agent, under its current layouts."""
         return True
@@ -49,7 +55,13 @@ class PagedTransfers(Transfers):
     """The loads of a ``P2PKVConnector``, which start only in :meth:`finish` until they are released."""
 
     def __init__(
-        self, scheduler: Any, workers: Sequence[Any], pages: Sequence[Pages], oracle: Oracle, counts: Counter[str]
+        self,
+        scheduler: Any,
+        workers: Sequence[Any],
+        pages: Sequence[Pages],
+        oracle: Oracle,
+        counts: Counter[str],
+        kinds: Sequence[str],
     ) -> None:
         assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
         self._workers = [worker.p2pkv_worker for worker in workers]
@@ -57,14 +69,32 @@ class PagedTransfers(Transfers):
         self._publishers = [scheduler._scheduler.pool, *(mirror._publisher for mirror in mirrors)]
         self._pace, self._oracle = scheduler._scheduler._pace, oracle
         self._counts, self._allowed, self._released = counts, threading.Event(), False
+        self._may_save = threading.Event()
+        self._may_save.set()
+        self._has_stalled_save = False
         for worker, own_pages in zip(self._workers, pages, strict=True):
             worker._pages.load = functools.partial(self._paced_load, worker._pages.load, own_pages)
+            worker._pages._save = functools.partial(self._paced_save, worker._pages._save)
         requests = scheduler._scheduler.requests
         requests._queue_load = functools.partial(self._counted_load, requests._queue_load)
         if self._publishers[0]._can_save_late:
-            self.late_saves = LateSavesProbe(scheduler._scheduler, mirrors, counts)
+            self.late_saves = LateSavesProbe(scheduler._scheduler, mirrors, counts, kinds)
+
+    @contextlib.contextmanager
+    def stalled(self) -> Iterator[None]:
+        self._has_stalled_save = False
+        self._may_save.clear()
+        try:
+            yield
+        finally:
+            self._may_save.set()
+        self._counts["stalled saves"] += self._has_stalled_save
 
     def finish(self) -> None:
+        if not self._may_save.is_set():
+            if self.late_saves is not None:  # the agent must order a save before it learns of the page's reuse
+                self.late_saves.finish(unless=lambda: self._has_stalled_save)
+            return
         self._allowed.set()
         futures.wait([load for worker in self._workers for load in worker._loads])
         if not self._released:
@@ -90,7 +120,14 @@ class PagedTransfers(Transfers):
 
     def _counted_load(self, queue_load: Callable[..., None], request: Any, blocks: Any, tokens: int) -> None:
         self._counts["loads that end inside a block"] += tokens % BLOCK_TOKENS != 0
+        if self.late_saves is not None:
+            self.late_saves.count("loads that end inside a block", tokens % BLOCK_TOKENS != 0)
         queue_load(request, blocks, tokens)
+
+    def _paced_save(self, save: Callable[[Any, Any], None], agent: Any, order: Any) -> None:
+        self._has_stalled_save |= not self._may_save.is_set()
+        self._may_save.wait()
+        save(agent, order)
 
     def _paced_load(
         self,

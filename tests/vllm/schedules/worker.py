@@ -59,7 +59,8 @@ class Worker:
         self._model.weight = torch.nn.Parameter(torch.zeros(2), requires_grad=False)
         self.weights = 0
         self._count = cache.num_blocks
-        self.pages = Pages(self._count, settings.kinds, [4 if kind == "fine" else 16 for kind in settings.kinds])
+        block_tokens = [4 if kind in ("fine", "narrow") else 16 for kind in settings.kinds]
+        self.pages = Pages(self._count, settings.kinds, block_tokens)
         self._runner = Runner(replica, settings.kinds, self.pages, oracle)
         self.connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
         for child in children(self.connector):
