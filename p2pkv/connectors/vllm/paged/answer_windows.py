@@ -77,7 +77,9 @@ class AnswerWindows:
         # vLLM reserves a window and a full step for each request. An answer leaves most of that step unused.
         has_room = (HELD_ALIGNMENTS_MAX + 1) * self._alignment_tokens <= step_tokens
         for manager in self._managers:
-            if has_room and type(manager) is SlidingWindowManager:
+            # vLLM reserves only a second window for a drafter, so its checkpoint may lie only a few pages behind.
+            is_aligned = isinstance(manager, SlidingWindowManager) and manager.block_size == self._alignment_tokens
+            if has_room and (type(manager) is SlidingWindowManager or is_aligned):
                 manager.remove_skipped_blocks = functools.partial(self._remove, manager, manager.remove_skipped_blocks)
 
     def on_new_request(self, request: Any) -> None:
@@ -117,7 +119,7 @@ class AnswerWindows:
         holds_checkpoint = is_decoding and is_recent and self._reuse.is_common
         original(request_id, min(tokens, end) if holds_checkpoint else tokens, *more)
         is_narrow = manager.get_num_skipped_tokens(end + HELD_ALIGNMENTS_MAX * self._alignment_tokens) > end
-        if not is_narrow:
+        if not is_narrow or type(manager) is not SlidingWindowManager:  # a drafter frees past gaps by itself
             return
         # The window can leave its checkpoint behind. vLLM frees backward, and stops at the first page that is gone.
         block_tokens = manager.block_size
