@@ -1,14 +1,18 @@
 """Prompts and engine parts for the tests of late saves."""
 
+import contextlib
+import dataclasses
 import itertools
 import random
 from types import SimpleNamespace
 
 from vllm.v1.engine.core import EngineCoreProc, EngineShutdownState
 
+from p2pkv.connectors.pages import expiry
+from p2pkv.connectors.vllm.paged import late_saves
 from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, eventually
-from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_model
+from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_kv_cache, make_model
 from tests.vllm.paged_engine import PagedEngine, connector
 from tests.vllm.sharded_engine import ShardedEngine
 
@@ -79,3 +83,22 @@ class Node:
         engine.step()
         eventually(lambda: not pool._expiry.has_unsent)
         return engine
+
+
+def _make_default_kv_cache(*arguments, **named):
+    """Return a cache that retains windows only at checkpoints, as vLLM's planner does by default."""
+    return dataclasses.replace(make_kv_cache(*arguments, **named), prefix_cache_retention_interval=0)
+
+
+@contextlib.contextmanager
+def hybrid_node(agents, folder, monkeypatch):
+    """Yield a node on the first agent, for engines with vLLM's default retention. Memory starts out ample."""
+    monkeypatch.setattr("tests.vllm.paged_engine.make_kv_cache", _make_default_kv_cache)
+    for module in (expiry, late_saves):  # so that a busy machine loses no save
+        monkeypatch.setattr(module, "SAVE_S_MAX", FOREVER_MS / 1000)
+    for agent in agents:
+        switched_agent.set_short(agent.socket, False)
+    node = Node(agents[0], folder)
+    yield node
+    for engine in node.engines:
+        engine.close()

@@ -100,16 +100,17 @@ class ShardedExecutor(Executor):
                 kind, replicated = self.kinds[group], parallel.prefill_context_parallel_size == 1
                 part = rank % parallel.decode_context_parallel_size if kind == "mla" and replicated else rank
                 salt = zlib.crc32(f"{self.weights}/{layer}/{part}".encode())
-                self._run_layer(group, self.kv.ranks[rank, 0], pages[group], tokens[:end], end - new, salt)
+                self._run_layer(group, self.kv.ranks[rank, 0], pages[group], tokens, end - new, end, salt)
         return [zlib.crc32(tokens) % 100 + 2] if end == request.num_tokens else []
 
-    def _run_layer(self, group, memory, table, tokens, start, salt):
-        kind, manager, end = self.kinds[group], self._managers[group], len(tokens)
+    def _run_layer(self, group, memory, table, all_tokens, start, end, salt):
+        kind, manager, tokens = self.kinds[group], self._managers[group], all_tokens[:end]
         size = manager.block_size
         if kind == "ring":
             memory[table[0]] = -1
             return
-        first = manager.get_num_skipped_tokens(end if kind == "drafter" else start) // size
+        # A drafter attends only after the prompt's last chunk.
+        first = manager.get_num_skipped_tokens(len(all_tokens) if kind == "drafter" else start) // size
         for block in range(first, -(-start // size) if kind == "state" else start // size) if start else ():
             expected = zlib.crc32(tokens[: min((block + 1) * size, start)], salt) >> 1
             assert (memory[table[block]] == expected).all(), f"WRONG KV in block {block} of the {kind} group"

@@ -3,7 +3,6 @@
 The model checks every byte that it attends to.
 """
 
-import dataclasses
 import warnings
 
 import pytest
@@ -14,14 +13,12 @@ with warnings.catch_warnings():
     from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
     from vllm.v1.request import RequestStatus
 
-    from p2pkv.connectors.vllm.paged import late_saves
-    from tests.vllm.engine import BLOCK_TOKENS, make_kv_cache
-    from tests.vllm.late_engine import TAIL_TOKENS, Node, fill, new_prompt, side_of
+    from tests.vllm.engine import BLOCK_TOKENS
+    from tests.vllm.late_engine import TAIL_TOKENS, fill, hybrid_node, new_prompt, side_of
     from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS
 
-from p2pkv.connectors.pages import expiry
 from tests.cluster import switched_agent
-from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
+from tests.cluster.agents import Cluster, eventually, in_arena
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 NEWEST = pytest.mark.skipif(not HAS_LAYER_CONFIGS, reason="needs the KV cache groups of vLLM 0.35")
@@ -35,22 +32,10 @@ def agents():
         yield cluster.start(2, program=switched_agent.PROGRAM)
 
 
-def make_default_kv_cache(*arguments, **named):
-    """Return a cache that retains windows only at checkpoints, as vLLM's planner does by default."""
-    return dataclasses.replace(make_kv_cache(*arguments, **named), prefix_cache_retention_interval=0)
-
-
 @pytest.fixture
 def node(agents, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.vllm.paged_engine.make_kv_cache", make_default_kv_cache)
-    for module in (expiry, late_saves):  # so that a busy machine loses no save
-        monkeypatch.setattr(module, "SAVE_S_MAX", FOREVER_MS / 1000)
-    for agent in agents:
-        switched_agent.set_short(agent.socket, False)
-    started = Node(agents[0], tmp_path)
-    yield started
-    for engine in started.engines:
-        engine.close()
+    with hybrid_node(agents, tmp_path, monkeypatch) as started:
+        yield started
 
 
 def answered(engine, prompt, tokens=1):

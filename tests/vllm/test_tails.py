@@ -1,6 +1,5 @@
 """The blocks that requests leave beyond their prompt's last block boundary, under vLLM's scheduler with real agents."""
 
-import dataclasses
 import warnings
 
 import pytest
@@ -11,13 +10,11 @@ with warnings.catch_warnings():
     from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
-    from p2pkv.connectors.vllm.paged import late_saves
-    from tests.vllm.engine import BLOCK_TOKENS, make_kv_cache
-    from tests.vllm.late_engine import TAIL_TOKENS, Node, fill, new_prompt, side_of
+    from tests.vllm.engine import BLOCK_TOKENS
+    from tests.vllm.late_engine import TAIL_TOKENS, fill, hybrid_node, new_prompt, side_of
 
-from p2pkv.connectors.pages import expiry
 from tests.cluster import switched_agent
-from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
+from tests.cluster.agents import Cluster, eventually, in_arena
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 PARTIAL_HITS = pytest.mark.skipif(HAS_KNOWN_FAULTS, reason="vLLM 0.31 shares only whole blocks")
@@ -36,20 +33,10 @@ def agents():
         yield cluster.start(1, program=switched_agent.PROGRAM)
 
 
-def make_default_kv_cache(*arguments, **named):
-    return dataclasses.replace(make_kv_cache(*arguments, **named), prefix_cache_retention_interval=0)
-
-
 @pytest.fixture
 def node(agents, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.vllm.paged_engine.make_kv_cache", make_default_kv_cache)
-    for module in (expiry, late_saves):  # so that a busy machine loses no save
-        monkeypatch.setattr(module, "SAVE_S_MAX", FOREVER_MS / 1000)
-    switched_agent.set_short(agents[0].socket, False)
-    started = Node(agents[0], tmp_path)
-    yield started
-    for engine in started.engines:
-        engine.close()
+    with hybrid_node(agents, tmp_path, monkeypatch) as started:
+        yield started
 
 
 def open_group(node, engine, *, windowed):
