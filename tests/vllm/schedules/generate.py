@@ -132,6 +132,19 @@ def _with_turns_and_stalls(rng: random.Random, settings: Settings, operations: l
             yield from _on_two_hosts(rng, [operation])
         else:
             yield operation
+    if settings.save and rng.random() < 0.3:
+        yield from _after_superseded_checkpoint(rng, rng.randrange(len(settings.nodes)), fresh_texts)
+
+
+def _after_superseded_checkpoint(rng: random.Random, replica: int, texts: Iterator[int]) -> Iterator[Operation]:
+    """Let vLLM hit or reuse the pages of a superseded checkpoint before they have moved to the head of its queue."""
+    yield from (Reset(replica), Shortage(replica))  # they move only once vLLM runs out of empty pages
+    first = Ask(replica, next(texts), rng.randint(17, 48))
+    for ask in (first, replace(first, tokens=first.tokens + 48), Ask(replica, next(texts), 1)):
+        yield from (ask, Finish(replica))
+    yield rng.choice((replace(first, outputs=8), Update(replica, 3)))  # after an update, no request waits for saves
+    for _ in range(3):
+        yield Ask(replica, next(texts), TEXT_TOKENS)
 
 
 def _next_replica(settings: Settings, replica: int) -> int:
