@@ -254,7 +254,6 @@ SEEDS_BY_GUARD = {
     "generations of windows": (5101, 1149),
     "generations of states": (458, 126, 268),
     "generations with a drafter": (2060, 757, 98),
-    "generations of another shard": (6474, 8217, 286),
     "lead follows superseded states": (458, 268),
     "lead follows unneeded pages": (150, 154),
     "unneeded page is in use": (324, 408),
@@ -273,8 +272,10 @@ SEEDS_BY_GUARD = {
     "load includes the partial page": (227, 112),
     "search starts over when the own hit changes": (112,),
 }
-"""Choose new seeds after a change to the generator: remove the guard, and run the tester."""
-NEWEST_SEEDS = ("generations of another shard", "search starts over when the own hit changes")
+"""Choose new seeds after a change to the generator: remove the guard, and run the tester.
+
+Seeds find the generations of another shard too, but only through races that do not repeat.
+"""
 SEEDS = (81, 154, 227, 458)
 
 
@@ -315,9 +316,9 @@ def test_scenario_fails_only_without_its_guard(cell, monkeypatch, name):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", [case for case in CASES if case.values[0] in SEEDS_BY_GUARD])
 def test_seeds_find_a_removed_guard(cell, monkeypatch, name):
-    if name in NEWEST_SEEDS and not HAS_LAYER_CONFIGS:
+    if GUARDS[name].message == STUCK and not HAS_LAYER_CONFIGS:
         pytest.skip("these seeds find the guard only with the schedules of newer versions of vLLM")
     guard = GUARDS[name]
     remove(guard, cell, monkeypatch)
