@@ -1,5 +1,6 @@
 // Python bindings of the reuse-aware eviction policy and the advisor's table. Callers use them through p2pkv/store/eviction.
 #include <nanobind/nanobind.h>
+#include <nanobind/stl/optional.h>
 #include <nanobind/stl/tuple.h>
 #include <nanobind/stl/vector.h>
 
@@ -132,7 +133,7 @@ void bind_policy(nb::module_& m) {
         .def("forget_retired", &TrackedBlocks::forget_retired, "policy"_a, "most"_a, "now"_a)
         .def("on_stored", [](TrackedBlocks& self, nb::handle keys) { self.on_stored(to_chain(keys)); }, "keys"_a)
         .def("expire", &TrackedBlocks::expire, "now"_a)
-        .def("queue_untracked", &TrackedBlocks::queue_untracked, "namespace"_a, "count"_a)
+        .def("queue_untracked", &TrackedBlocks::queue_untracked, "namespace"_a, "count"_a, "colder_than"_a = nb::none())
         .def("queue_victims", [](TrackedBlocks& self, nb::handle keys, double now) { return self.queue_victims(to_chain(keys), now); },
              "keys"_a, "now"_a)
         .def("keeps", [](const TrackedBlocks& self, nb::handle keys) { return pack(self.keeps(to_chain(keys))); }, "keys"_a)

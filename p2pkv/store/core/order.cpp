@@ -197,15 +197,19 @@ void Store::choose_ahead(uint64_t id, KeySpan keys) {
     }
 }
 
-size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps) {
+size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps, std::optional<uint64_t> colder_than) {
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);
     if (space == nullptr) return 0;
     Lru& lru = space->size.lru;
+    const Space* other = colder_than ? find(*colder_than) : nullptr;
+    const Block* limit = other == nullptr ? nullptr : other->size.lru.first_not_chosen();
+    const auto used_at = [](const Block& block) { return block.used_at.load(std::memory_order_relaxed); };
     std::vector<Block*> blocks;
     std::vector<uint64_t> keys;
     for (Block* block = lru.first_not_chosen(); block != nullptr && blocks.size() < most; block = lru.hotter(*block)) {
         if (block->deferred) break;
+        if (limit != nullptr && used_at(*block) >= used_at(*limit)) break;
         prefetch_hotter(*block);
         blocks.push_back(block);
         keys.push_back(index::index_key(block->space_id, block->key()));

@@ -216,9 +216,10 @@ class Store {
     // Queue blocks to be evicted before those that are queued already, from the last one, unless spared later.
     void choose_ahead(uint64_t space, KeySpan keys);
     // Of the next `most` victims that are not queued, spare those that `keeps` flags by index key, and queue the others.
-    // Returns the number queued. `keeps` runs under the mutex.
+    // Returns the number queued. `keeps` runs under the mutex. With `colder_than`, stop at the first block that was used no
+    // earlier than the next such victim of that namespace's slot size.
     using Keeps = std::function<std::vector<uint8_t>(std::span<const uint64_t>)>;
-    size_t choose_next(uint64_t space, size_t most, const Keeps& keeps);
+    size_t choose_next(uint64_t space, size_t most, const Keeps& keeps, std::optional<uint64_t> colder_than);
     // Move blocks to the most recently used end, in reverse order. Returns one byte per key: 1 if moved.
     // With `unneeded_too`, they lose all reasons but kInPages. A block with that one moves within the unneeded blocks.
     std::vector<uint8_t> spare(uint64_t space, KeySpan keys, bool unneeded_too);

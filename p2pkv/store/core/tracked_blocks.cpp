@@ -148,8 +148,8 @@ void TrackedBlocks::expire(double now) {
     }
 }
 
-size_t TrackedBlocks::queue_untracked(uint64_t space, size_t count) {
-    return store_.choose_next(space, count, [&](IndexKeys keys) { return keeps(keys); });
+size_t TrackedBlocks::queue_untracked(uint64_t space, size_t count, std::optional<uint64_t> colder_than) {
+    return store_.choose_next(space, count, [&](IndexKeys keys) { return keeps(keys); }, colder_than);
 }
 
 size_t TrackedBlocks::queue_victims(IndexKeys victims, double now) {

@@ -35,8 +35,8 @@ class TrackedBlocks {
     // Stop waiting for blocks, and queue the rejected ones for eviction.
     void on_stored(IndexKeys keys);
     void expire(double now);
-    // Among the next `count` victims, spare the kept blocks and queue the others. Returns the number queued.
-    size_t queue_untracked(uint64_t space, size_t count);
+    // Among the next `count` victims, spare the kept blocks and queue the others. See Store::choose_next.
+    size_t queue_untracked(uint64_t space, size_t count, std::optional<uint64_t> colder_than);
     // Queue the policy's victims, or reject those that are expected. Returns the number of slots that this frees.
     size_t queue_victims(IndexKeys victims, double now);
 

@@ -184,7 +184,7 @@ class EvictionAdvisor:
         total = sum(shortfalls.values())
         shortfall = min(total, VICTIMS_PER_STEP)
         for namespace, count in shortfalls.items():
-            shortfall -= self._tracked.queue_untracked(namespace, min(count, shortfall))
+            shortfall -= self._queue_untracked(namespace, min(count, shortfall))
         for _ in range(ATTEMPTS_PER_STEP):
             count = min(shortfall, self._tracked.kept)
             if count <= 0:
@@ -192,6 +192,17 @@ class EvictionAdvisor:
             shortfall -= self._tracked.queue_victims(pack_keys(self._policy.evict(count, now)), now)
         # The victims may have had other sizes than the one that is short.
         return total > VICTIMS_PER_STEP or (total > 0 >= shortfall and len(self._sizes) > 1)
+
+    def _queue_untracked(self, namespace: int, count: int) -> int:
+        """Queue the untracked blocks among a slot size's next victims, and the colder ones of the other sizes.
+
+        Otherwise the policy would give up another size's prompts, while older blocks of that size stay.
+        """
+        queued = self._tracked.queue_untracked(namespace, count)
+        for other, _ in self._sizes.values():
+            if other != namespace:
+                queued += self._tracked.queue_untracked(other, count - queued, colder_than=namespace)
+        return queued
 
     def _shortfalls(self, now: float) -> dict[int, int]:
         """Return the number of victims that each slot size in use lacks, keyed by a namespace of that size.

@@ -18,7 +18,7 @@ from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import POLICIES, Key, Policy, policy_class
 from p2pkv.store.eviction.reuse import ReuseAware
 from p2pkv.types import Layout
-from tests.unit.store.single_blocks import SingleBlockStore
+from tests.unit.store.single_blocks import SingleBlockStore, put_unwritten
 from tests.unit.store.test_dram_model import KEY, World, run
 
 PAGE = 4096
@@ -171,6 +171,26 @@ def test_untracked_blocks_are_evicted_in_lru_order(layout: Callable[..., Layout]
         advisor.select_victims(4.0)
         small.put(keys_of(f"new {number}", 1), 4.0)
     assert small.here(keys[:100]) == keys[:100] and len(small.here(known)) == 500
+
+
+def test_old_untracked_blocks_of_another_size_go_before_its_prompts(layout: Callable[..., Layout]) -> None:
+    store = SingleBlockStore(2048 * PAGE, extent_bytes=32 * PAGE, copy=lambda block, slot: None)
+    small = store.register(layout(PAGE, model="small"))
+    large = store.register(layout(8 * PAGE, model="large"))
+    advisor = EvictionAdvisor(store, small, ReuseAware)
+    untracked = keys_of("never looked up", 1536)
+    prompt = keys_of("looked up", 512)
+    put_unwritten(store, small, untracked + prompt, 1.0)
+    advisor.use(Chain.of(small, prompt), 100.0)
+    for number in range(16):
+        keys = keys_of(f"other model {number}", 4)
+        advisor.use(Chain.of(large, keys), 101.0 + number)
+        while advisor.select_victims(101.0 + number):
+            pass
+        put_unwritten(store, large, keys, 101.0 + number)
+        advisor.on_blocks_stored(store.take_changes().dram)
+    assert all(store.present(small, prompt))
+    assert store.count(large) == 16 * 4
 
 
 class Newest(Lru):
