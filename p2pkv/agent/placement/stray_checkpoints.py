@@ -44,10 +44,14 @@ class StrayCheckpoints:
         return strays
 
     def review(self, advisor: PooledAdvisor, checkpoint: Checkpoint, now: float) -> list[int]:
-        """Return the peers to offer a checkpoint to in this sweep. Evict it if its anchor has left memory."""
+        """Return the peers to offer a checkpoint to in this sweep. Evict it if its anchor has left memory.
+
+        That includes an incomplete one, whose missing blocks may have been evicted and then never arrive.
+        """
         anchor = checkpoint.anchor
         stored = present(self._store, checkpoint)
-        if 0 in stored and now < checkpoint.used_at + ARRIVAL_TIMEOUT_S:
+        may_arrive = 0 in stored and now < checkpoint.used_at + ARRIVAL_TIMEOUT_S
+        if may_arrive and not self._was_computed(checkpoint):
             return []
         if 1 not in stored:
             advisor.checkpoints.remove(checkpoint)
@@ -55,16 +59,24 @@ class StrayCheckpoints:
         holders = self._peers.holders(anchor.keys)
         if holders or 1 in in_memory(self._store, self._pages, anchor):
             self._orphaned_at.pop(checkpoint, None)
-        elif not self._peers.announce_all():
-            advisor.checkpoints.remove(checkpoint)
         elif now >= self._orphaned_at.setdefault(checkpoint, now) + ANNOUNCEMENT_S:
-            advisor.checkpoints.evict(checkpoint)
-        if not holders:
+            if self._peers.announce_all():
+                advisor.checkpoints.evict(checkpoint)
+            else:
+                advisor.checkpoints.remove(checkpoint)
+        if may_arrive or not holders:
             return []
         self._offered[checkpoint] += 1
         sweeps = self._offered[checkpoint]
         is_due = sweeps <= OFFERS_IN_A_ROW or sweeps % RETRY_SWEEPS == 0
         return [node for node, _ in holders[:HOLDERS_TRIED]] if is_due else []
+
+    def _was_computed(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the arena has a block that ends with the anchor, which was then computed too.
+
+        A window's earlier blocks prove nothing, because they may belong to an earlier checkpoint.
+        """
+        return any(1 in self._store.present(each.namespace, each.hashes[-1:]) for each in checkpoint.windows.values())
 
     def end_sweep(self, advisor: PooledAdvisor) -> None:
         """Evict the least recently used of the checkpoints that no peer has taken, if they exceed their share."""

@@ -182,6 +182,31 @@ async def test_checkpoint_is_evicted_once_its_anchor_has_surely_left(
     assert (advisor(node).room(STATE.namespace).queued, kept(node, STATE)) == (0 if sampled else 3, [])
 
 
+async def test_checkpoint_that_has_lost_a_group_is_evicted_with_its_anchor() -> None:
+    cell = HybridCell(1, BLOCKS, STATES)
+    node, chain = cell.nodes[0], Chain.of(LAYOUT.namespace, hashes(CHAT[:30]))
+    await serve(cell, CHAT[:30])
+    node.store.delete_range(STATES[1].namespace, chain.hashes)
+    advisor(node).release(chain, 0, cell.now)
+    node.store.delete_range(node.namespace, chain.hashes)
+    for _ in range(2):
+        await sweep(cell, after_s=2)
+    assert (advisor(node).room(STATE.namespace).queued, kept(node, STATE)) == (2, [])
+
+
+async def test_checkpoint_that_is_still_computed_waits_although_its_window_has_begun() -> None:
+    cell = HybridCell(1, BLOCKS, WINDOWS)
+    node = cell.nodes[0]
+    await serve(cell, CHAT[:30])
+    anchor = Chain.of(node.namespace, hashes(CHAT[30:31]))
+    window = Chain.of(WINDOW.namespace, hashes(CHAT[29:31]))
+    advisor(node).checkpoints.add(Checkpoint(anchor, {WINDOW.namespace: window}, 0, cell.now))
+    for _ in range(2):
+        await sweep(cell, after_s=2)
+    assert 30 in owned(node, WINDOW)
+    assert 31 in kept(node, WINDOW)
+
+
 @pytest.mark.parametrize(("limit", "value"), [("CHECKPOINTS_MAX", 2), ("BLOCKS_MAX", 6)])
 async def test_table_is_bounded(limit: str, value: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"p2pkv.store.eviction.checkpoints.{limit}", value)
