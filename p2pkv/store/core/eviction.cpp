@@ -157,7 +157,8 @@ bool Store::take_surplus(SizeClass& donor, const SizeClass& size, double now, Mo
 }
 
 // Take an extent from another slot size that has a surplus, or else from the one with the coldest block, if that block is
-// cold enough. A policy may queue a young block, so such a victim's age says nothing.
+// cold enough. A policy may queue a young block, so such a victim's age says nothing. It may also keep an old one, which then
+// outlasts the queued blocks of all sizes.
 bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves) {
     if (!options_.evict || (own != nullptr && own->home->retired)) return false;
     // Retired blocks go first, whatever their age. Fewer than an extent's worth would take live blocks with them.
@@ -187,6 +188,8 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         victim = victim_or_returned(*other, victim, are_exempt);
         // The second chances are used up, but a victim that is still marked must count as just used.
         if (victim != nullptr && chances == 0 && take_direct_read(*victim, now)) other->lru.access(*victim);
+        const bool is_kept_by_policy = victim != nullptr && other->has_policy && !queued(*victim);
+        if (is_kept_by_policy && own != nullptr && queued(*own)) continue;
         if (victim == nullptr || (donor != nullptr && used_at(*victim) >= coldest)) continue;
         coldest = used_at(*victim);
         donor = other.get();

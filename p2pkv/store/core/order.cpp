@@ -201,6 +201,7 @@ size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps, std::opt
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);
     if (space == nullptr) return 0;
+    space->size.has_policy = true;
     Lru& lru = space->size.lru;
     const Space* other = colder_than ? find(*colder_than) : nullptr;
     const Block* limit = other == nullptr ? nullptr : other->size.lru.first_not_chosen();

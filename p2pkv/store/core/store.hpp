@@ -36,6 +36,7 @@ struct SizeClass {
     uint32_t namespaces = 0;
     size_t retained = 0;   // live blocks that are exempt from eviction
     double horizon_s = 0;  // the longest idle time among the blocks evicted recently
+    bool has_policy = false;  // whether an eviction policy queues its victims, also those that it does not track
 };
 
 // A namespace, with its committed blocks and its reservations.

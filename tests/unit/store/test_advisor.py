@@ -200,6 +200,26 @@ class Newest(Lru):
         return [self._order.popitem(last=True)[0] for _ in range(count)]
 
 
+def test_old_blocks_that_the_policy_keeps_outlast_another_sizes_victims(layout: Callable[..., Layout]) -> None:
+    store = SingleBlockStore(2048 * PAGE, extent_bytes=32 * PAGE, copy=lambda block, slot: None)
+    small = store.register(layout(PAGE, model="small"))
+    large = store.register(layout(2 * PAGE, model="large"))
+    advisor = EvictionAdvisor(store, small, Newest)
+
+    def serve(namespace: int, keys: list[bytes], now: float) -> None:
+        advisor.use(Chain.of(namespace, keys), now)
+        while advisor.select_victims(now):
+            pass
+        put_unwritten(store, namespace, keys, now)
+        advisor.on_blocks_stored(store.take_changes().dram)
+
+    serve(small, old := keys_of("old", 512), 1.0)
+    for number in range(128):
+        serve(large, keys_of(f"new {number}", 16), 1000.0 + number)
+    assert store.count(large) < 128 * 16
+    assert all(store.present(small, old))
+
+
 def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> None:
     small = SmallStore(layout, 100)
     advisor = EvictionAdvisor(small.store, small.namespace, Newest)
