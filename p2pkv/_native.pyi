@@ -697,6 +697,9 @@ class Store:
     def mark_returned(self, namespace: int, keys: Sequence[bytes], now: float) -> bytes:
         """Mark blocks as belonging to a prompt that was requested again. Return journal records for the new marks."""
 
+    def forget_victims(self, keys: bytes) -> None:
+        """Keep the next commit of the evicted blocks with these packed index keys from adapting the returned share."""
+
     def records(self) -> bytes:
         """Return the journal records of all stored blocks."""
 

@@ -337,6 +337,10 @@ class DiskStore:
             if len(self._unjournaled_marks) < UNJOURNALED_MARKS_BYTES_MAX:
                 self._unjournaled_marks += records
 
+    def forget_victims(self, keys: bytes) -> None:
+        """Keep the next write of evicted blocks, given by packed index keys, from counting as a miss."""
+        self._core.forget_victims(keys)
+
     def evict_first(self, namespace: int, keys: Sequence[bytes], is_first: bool) -> None:
         """Evict blocks before all others, even if they are used, or undo that. A restart undoes it too."""
         if is_first:

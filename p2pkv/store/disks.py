@@ -80,6 +80,10 @@ class Disks:
         for disk in self.all:
             disk.mark_returned(namespace, keys)
 
+    def forget_victims(self, keys: bytes) -> None:
+        for disk in self.all:
+            disk.forget_victims(keys)
+
     def evict_first(self, namespace: int, keys: Sequence[bytes], is_first: bool) -> None:
         for disk in self.all:
             disk.evict_first(namespace, keys, is_first)

@@ -32,6 +32,7 @@ _NOT: Final = bytes([1]) + bytes(255)
 _SAME: Final = {tier: bytes(other == tier for other in range(256)) for tier in Tier}
 _SLOWER: Final = {tier: bytes(other == Tier.GONE or other > tier for other in range(256)) for tier in Tier}
 """Translation tables that flag the blocks that are announced in a tier, and in a slower one or not at all."""
+_IN_MEMORY: Final = bytes(tier in (Tier.HBM, Tier.DRAM) for tier in range(256))
 
 
 class Announcer:
@@ -42,6 +43,7 @@ class Announcer:
         below: the lower tiers, fastest first.
         hide_deleted: given packed index keys and their tiers, returns the tiers with GONE for deleted blocks.
         on_left_disk: callback invoked with the packed index keys of blocks that the disk tier has lost.
+        on_kept_in_memory: callback invoked with those of them that are still in the arena or in GPU pages.
         on_left_tiers: callback invoked with those of blocks that have left every tier, if there is a lower one.
         on_published: callback invoked after the announced tier of some blocks has changed.
     """
@@ -57,6 +59,7 @@ class Announcer:
         *,
         hide_deleted: Callable[[bytes, Sequence[int]], Sequence[int]] = lambda keys, tiers: tiers,
         on_left_disk: Callable[[bytes], None] = lambda keys: None,
+        on_kept_in_memory: Callable[[bytes], None] = lambda keys: None,
         on_left_tiers: Callable[[bytes], None] = lambda keys: None,
         on_published: OnPublished | None = None,
     ) -> None:
@@ -68,6 +71,7 @@ class Announcer:
         self._below = below
         self._hide_deleted = hide_deleted
         self._on_left_disk = on_left_disk
+        self._on_kept_in_memory = on_kept_in_memory
         self._on_left_tiers = on_left_tiers
         self._on_published = on_published
         self._published = array("Q")
@@ -93,6 +97,7 @@ class Announcer:
                 self._advertise_next_tier(self._announced_in(gone, _SAME[each.tier]), below[n:])
             if gone and each.tier is Tier.SSD:
                 self._on_left_disk(pack_keys(gone))
+                self._on_kept_in_memory(self._announced_in(gone, _IN_MEMORY))
             if added:
                 self._advertise(self._announced_in(added, _SLOWER[each.tier]), each.tier)
             if namespaces:

@@ -196,6 +196,7 @@ async def open_tiers(
         list(lower),
         hide_deleted=hide_deleted,
         on_left_disk=on_left_disk,
+        on_kept_in_memory=lower.forget_disk_victims,
         on_left_tiers=reuse.evicted.add,
         on_published=on_blocks_changed,
     )

@@ -77,6 +77,14 @@ class LowerTiers:
         if self.disk is not None and self.disk.checkpoints is not None:
             self.disk.checkpoints.on_lookup(prompt, cached)
 
+    def forget_disk_victims(self, keys: bytes) -> None:
+        """Handle blocks that the disk has evicted, but that memory still has, given by packed index keys.
+
+        They will be written again without a request, which must not adapt the share of returned prompts as a miss does.
+        """
+        if keys and self.disk is not None:
+            self.disk.store.forget_victims(keys)
+
     def offer_early(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Offer blocks that have arrived from a peer to the tiers that are written early."""
         for demotion in self._demotions:

@@ -421,6 +421,7 @@ void bind_store(nb::module_& m) {
                 return to_bytes(store.mark_returned(space, Keys(keys).views(), now));
             },
             "namespace"_a, "keys"_a, "now"_a)
+        .def("forget_victims", [](Store& store, nb::handle keys) { store.forget_victims(unpack<uint64_t>(keys)); }, "keys"_a)
         .def("restore", &restore, "records"_a, "now"_a)
         .def("adopt", &adopt, "table_fd"_a, "run"_a, "keep_directory"_a, "now"_a)
         .def("lift_fence", &Store::lift_fence, "since"_a, "except_offsets"_a)

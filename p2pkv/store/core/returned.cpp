@@ -95,6 +95,12 @@ void Store::remember_victim(const Block& block, bool spares_older) {
     returned_share_.on_selected(key, block.home->size.slots.slot_bytes, used_at(block), victim);
 }
 
+void Store::forget_victims(std::span<const uint64_t> keys) {
+    const std::lock_guard lock(mutex_);
+    if (!returned_share_.enabled()) return;
+    for (const uint64_t key : keys) returned_share_.forget(key);
+}
+
 // Return when the coldest returned block of any slot size was used, or infinity if there is none.
 double Store::oldest_returned_at() const {
     double oldest = std::numeric_limits<double>::infinity();

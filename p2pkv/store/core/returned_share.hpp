@@ -30,6 +30,9 @@ class ReturnedShare {
     void on_selected(uint64_t key, uint64_t slot_bytes, double used_at, Victim victim) {
         if (victim != Victim::oldest && is_sampled(key, slot_bytes)) entry_of(key) = {key, evicted_bytes_, used_at, victim};
     }
+    void forget(uint64_t key) {
+        if (Entry& entry = entry_of(key); entry.key == key) entry = {};
+    }
     void on_removed(uint64_t slot_bytes) { evicted_bytes_ += slot_bytes; }
 
     // Adapt the share if the block was evicted recently. The last two arguments describe all returned blocks.

@@ -251,6 +251,8 @@ class Store {
     void resist_scans(uint64_t returned_bytes_max);
     // Mark blocks as belonging to a prompt that was requested again. Returns a journal record for each newly marked one.
     std::string mark_returned(uint64_t space, KeySpan keys, double now);
+    // Keep the next commit of the evicted blocks with these index keys from adapting the share.
+    void forget_victims(std::span<const uint64_t> keys);
 
     // ---- protection (protections.cpp)
 

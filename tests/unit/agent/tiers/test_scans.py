@@ -161,6 +161,36 @@ async def test_a_read_without_a_lookup_counts_as_a_return(start_engine):
     assert engine.on_disk(prompt) == len(prompt)
 
 
+@pytest.mark.parametrize("stays_in_memory", [True, False])
+async def test_an_evicted_block_shrinks_the_share_only_if_it_is_missed(start_engine, stays_in_memory):
+    engine = await start_engine()
+    chats = [new_keys(PROMPT_BLOCKS) for _ in range(13)]
+    for chat in chats:
+        await engine.request(chat)
+        await engine.request(chat)
+    await engine.batch(ARENA_BLOCKS)
+    prompt = new_keys(2 * PROMPT_BLOCKS)
+    await engine.request(prompt)
+    arena = engine.blocks.store
+    arena.core.retain(LAYOUT.namespace, prompt, stays_in_memory)
+    await until(lambda: engine.on_disk(prompt) == len(prompt))
+    for _ in range(DISK_BLOCKS // PROMPT_BLOCKS):
+        await engine.batch(PROMPT_BLOCKS)
+        if not engine.on_disk(prompt):
+            break
+    assert not engine.on_disk(prompt)
+
+    engine.blocks.publish()
+    if stays_in_memory:
+        engine.blocks.lower.offer_cold([arena.lookup_range(LAYOUT.namespace, prompt)])
+    else:
+        assert await engine.request(prompt) == 0
+    await until(lambda: engine.on_disk(prompt) == len(prompt))
+    await engine.batch(DISK_BLOCKS // 2)
+    are_chats_whole = all(engine.on_disk(chat) == len(chat) for chat in chats)
+    assert are_chats_whole == stays_in_memory
+
+
 @pytest.mark.parametrize(("arenas", "share"), [(0.2, 0.0), (0.5, 0.5), (1, 0.75), (2, 0.5), (4, 0.75), (30, 0.75)])
 def test_new_blocks_keep_room_until_they_leave_the_arena(arenas, share):
     assert disk.returned_share_max(int(arenas * 1000), 1000) == share
