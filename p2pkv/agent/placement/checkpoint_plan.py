@@ -138,14 +138,14 @@ class CheckpointPlanner:
         """Return whether the cached attention blocks after a prompt's hit are those of another prompt.
 
         They are its own if it was partly evicted, or if no other prompt has continued from its hit. Some engines leave
-        no checkpoint at an answer's end, or leave it one block early.
+        no checkpoint at an answer's end, or leave it one block early. Only the node that keeps the hit can tell.
         """
         if self._has_left(prompt[cached.attention_blocks :]):
             return False
         if not cached.usable_blocks:
             return True
-        from_hit = prompt[cached.usable_blocks - 1 : cached.attention_blocks]
-        return any(checkpoint.branches for checkpoint in table.anchored_in(from_hit))
+        known = table.anchored_in(prompt[cached.usable_blocks - 1 : cached.attention_blocks])
+        return not known or any(checkpoint.branches for checkpoint in known)
 
     def _anchor(self, tokens: int) -> Chain:
         return self._prompt[tokens // self._block_tokens - 1 : tokens // self._block_tokens]

@@ -103,14 +103,14 @@ async def test_end_of_an_answer_without_a_checkpoint_is_no_branch():
     assert kept(node, STATE) == [40]
 
 
-async def test_document_after_a_shared_system_prompt_is_a_branch():
-    cell = short_of_memory(HybridCell(1, BLOCKS, STATES))
+@pytest.mark.parametrize("reader", [0, 1], ids=["same node", "another node"])
+async def test_document_after_a_shared_system_prompt_is_a_branch(reader):
+    cell = short_of_memory(HybridCell(2, BLOCKS, STATES))
     for name in 2, 3:
         await serve(cell, CHAT[:8] + prompt(name, 5))
-    for name in 4, 5:
-        assert await serve(cell, CHAT[:20] + prompt(name, 5)) == 8
-    await flush_queued(cell)
-    assert await serve(cell, CHAT[:20] + prompt(6, 5)) == 20
+    assert await serve(cell, CHAT[:20] + prompt(4, 5)) == 8
+    assert await serve(cell, CHAT[:20] + prompt(5, 5), reader) == 8
+    assert 20 in kept(cell.nodes[reader], STATE)
 
 
 async def test_frequent_edits_get_their_checkpoints_back_and_lose_them_when_they_end(monkeypatch):
