@@ -112,7 +112,7 @@ class DiskCheckpoints:
     def _record(self, prompt: Chain, cached: CachedPrefix) -> None:
         """Remember where a request resumes, and where it leaves the cached prompts.
 
-        The first prompt that continues from a checkpoint leaves no other one. The blocks after its hit are an answer.
+        The first prompt that continues from a checkpoint is no branch. The cached blocks after its hit are an answer.
         """
         hit, attention = cached
         is_first_to_continue = hit > 0 and 1 not in self._resumed.has(prompt[hit - 1 : attention].keys)
