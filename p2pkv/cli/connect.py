@@ -46,4 +46,4 @@ def connect(
     notes: list[str] = []
     objects = connect_all(documents.load(data, manifest.name), options, notes.append)
     sys.stdout.write(documents.dump(objects, as_json=as_json))
-    print(*notes, sep="\n", file=sys.stderr)
+    print(*dict.fromkeys(notes), sep="\n", file=sys.stderr)

@@ -28,6 +28,7 @@ MODEL = ROOT / ".cache" / "demo-model"
 FLAGS = ("--trust-request-chat-template", "--enable-auto-tool-choice", "--tool-call-parser", "hermes")
 ORDER = {
     "test_causes.py": 0,
+    "test_connect.py": 0,
     "test_demo.py": 0,
     "test_data_parallel.py": 0,
     "test_disaggregation.py": 0,

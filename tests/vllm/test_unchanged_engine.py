@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from p2pkv.cli.manifests import command_lines, engines
+from p2pkv.cli.manifests import engines
+from p2pkv.cli.manifests.transfer_configs import MULTI_END, MULTI_START
 from p2pkv.connectors import plugin
 from tests.unit.docs.transfer_configs import transfer_configs
 from tests.vllm.whole_config import unintended_differences
@@ -126,7 +127,7 @@ def test_the_whole_configuration_stays_the_same(tmp_path, kind, monkeypatch):
 def test_a_disaggregated_engine_stays_as_it_is_with_nixl_alone(tmp_path, role):
     model = make_model(tmp_path, **MULTIMODAL)
     nixl = {"kv_connector": "NixlConnector", "kv_role": role}
-    both = json.loads(command_lines._combined(json.dumps(nixl), quote=""))
+    both = json.loads(MULTI_START + json.dumps(nixl) + MULTI_END)
     connected = resolve(model, both)
     assert unintended_differences(resolve(model, nixl), connected) == {}
     assert connected.model_config.multimodal_config.enable_mm_embeds == (role != "kv_producer")

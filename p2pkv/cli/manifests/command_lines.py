@@ -7,20 +7,23 @@ import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
-from typing import Final
+from itertools import pairwise
+from typing import Final, NamedTuple
 
+from p2pkv.cli.manifests import images, transfer_configs
 from p2pkv.cli.manifests.documents import Object, entries, find
 from p2pkv.cli.manifests.engines import (
-    CONNECTOR,
-    DYNAMO_SHUTDOWN,
+    DETAILS_OPTION,
     DYNAMO_VLLM,
-    OLDEST_VLLM,
     SHUTDOWN_OPTION,
     TRANSFER_OPTION,
     VLLM,
     Engine,
     engine_of,
 )
+from p2pkv.cli.manifests.quoting import UNKNOWN, Field, Insertion, Text, insert_all, plain
+from p2pkv.cli.manifests.shell import Command, commands_of, script_position
+from p2pkv.connectors.vllm.common.unsupported import Unsupported, lacks_direct_reads, settings_of, unsupported
 from p2pkv.errors import InvalidArgument
 
 NIXL_HOST: Final[Object] = {
@@ -28,99 +31,81 @@ NIXL_HOST: Final[Object] = {
     "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}},
 }
 """Dynamo sets this variable for a ``NixlConnector``, but not within a ``MultiConnector``. The default is localhost."""
-SHELLS: Final = frozenset({"sh", "bash", "dash", "ash", "zsh"})
+ADDITIONAL_ARGS: Final = "VLLM_ADDITIONAL_ARGS"
+"""The variable from which KServe's scripts take further options, with ``eval``."""
 
-_MULTI_START: Final = (
-    '{"kv_connector":"MultiConnector","kv_role":"kv_both","kv_load_failure_policy":"recompute",'
-    '"kv_connector_extra_config":{"connectors":['
-)
-_MULTI_END: Final = "," + CONNECTOR + "]}}"
 _PREFILL: Final = re.compile("disaggregation.mode[ =]prefill|--is-prefill-worker", re.IGNORECASE)
 _DECODE: Final = re.compile("disaggregation.mode[ =]decode|--is-decode-worker", re.IGNORECASE)
-_ENGINE_VARIABLES: Final = ("_DISAGGREGATION_MODE", "_ALLOC_CONF")
-"""The endings of the variables that engines read themselves."""
-_VARIABLE: Final = re.compile(r"\$[({]?(\w+)")
-_MODE_VARIABLE: Final = re.compile(r"(?<=disaggregation.mode[ =])\$[({]?(?P<name>\w+)(?::?[-=])?", re.IGNORECASE)
-"""The start of ``$MODE``, ``$(MODE)``, ``${MODE}`` or ``${MODE:-default}`` as the mode. The default follows it."""
-_OPTION_LISTS: Final = re.compile(
-    r"""
-    ^ [ \t]* (?:export[ ])? \w+ \+? =   # a line that assigns or extends a variable
-    ( \([^)]* | '[^']* | ".* )          # an array or quoted text, which may hold options
-    """,
-    re.MULTILINE | re.VERBOSE,
-)
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
-_VLLM_IMAGE: Final = re.compile(r"(^|/)vllm-(openai|cpu)[^/]*$")  # their entrypoint is the server
-_VLLM_RELEASE: Final = re.compile(r"(?:^|/)vllm-(?:openai|cpu)[\w-]*:v?(\d{1,4})\.(\d{1,4})\.\d[^/]*$")
-_SHUTDOWN_TIMEOUT: Final = re.compile(
-    r"--shutdown[-_]timeout[=\s\\]+(?:\$[({]?(?P<variable>\w+)(?::?[-=])?)?(?P<seconds>\d*)"
-)
-"""The option with a number, a variable, or a variable and its default, as in ``${NAME:-60}``."""
+_OPTION_LIST: Final = re.compile("(ARGS|FLAGS|OPTIONS|OPTS)$")
+"""The usual names of variables that hold options."""
+_SHORT_OPTIONS: Final = {"-pp": "--pipeline-parallel-size", "-n": "--nnodes", "-ac": "--attention-config"}
+_STACK_HINTS: Final = {
+    "--no-enable-prefix-caching": "With production-stack, set vllmConfig.enablePrefixCaching: true.",
+}
+"""The options that a stack writes by default, and how to stop that."""
 _SLEEP: Final = re.compile(r"(?:exec )?(?:\S*/)?sleep (?P<count>\d{1,9}(?:\.\d+)?)(?P<unit>[smh]?) ?;?")
 _UNIT_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600}
-_SHELL_TOKEN: Final = re.compile(
-    r"""
-      [ \t]++ | \\\n | \#.*+
-    | (?: \d*+[<>]++&? | &>++ ) [ \t]*+ (?: "[^"]*+" | [^\s;&|()"] )*+
-    | (?P<word> (?: '[^']*+' | `[^`]*+` | \$\{[^{}]*+\} | \\.
-                  | \$\( (?: [^()] | \( (?: [^()] | \([^()]*+\) )*+ \) )*+ \)
-                  | " (?: \$\([^()]*+\) | \\(?s:.) | [^"\\] )*+ "
-                  | (?!\$\() [^\s'"`\\;&|<>()] )++ )
-    | (?P<end> [\n;&|()] )
-    | (?P<unknown> . )
-    """,
-    re.VERBOSE,
-)
 
 
 class Excluded(InvalidArgument):
     """Raised for an engine that cannot use the connector, and that keeps working beside connected ones."""
 
 
-def enable_connector(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> Engine | None:
+class Reporter(NamedTuple):
+    """The functions that print a warning, and a note that needs no action."""
+
+    warn: Callable[[str], None]
+    note: Callable[[str], None]
+
+
+def enable_connector(container: Object, reporter: Reporter, *, uses_entrypoint: bool) -> Engine | None:
     """Add the connector's options to a container, and return the engine that it runs, if any.
 
     ``uses_entrypoint`` tells whether a container without a command runs its image's entrypoint.
 
     Raises:
         Excluded: the container was left unchanged.
-        InvalidArgument: the engine has another connector.
+        InvalidArgument: the engine has another connector, or would not receive the options.
     """
-    arguments = _arguments(container)
-    position = _script_position(arguments)
-    engine = None if position is None else _enable_in_script(container, position, warn)
-    runs_arguments = position is None or re.search(r"\$\{?@", arguments[position])
-    if engine is None and runs_arguments:
-        engine = _enable_in_arguments(container, warn, uses_entrypoint=uses_entrypoint)
+    launches = list(_launches(container, uses_entrypoint=uses_entrypoint))
+    if not launches:
+        return None
+    insertions: list[Insertion] = []
+    arguments: list[str] = []
+    for launch in launches:
+        insertions += _check_and_combine(launch, container)
+        options = _missing_options(launch, reporter.warn)
+        if launch.command.end is None:
+            arguments = options
+        elif options:
+            insertions.append(_add_to_script(launch, container, options))
+        _report_limits(launch, container, reporter)
+    insert_all(insertions)
+    if arguments:
+        entries(container, "args").extend(arguments)
+    if not all(launch.is_connected for launch in _launches(container, uses_entrypoint=uses_entrypoint)):
+        raise InvalidArgument(
+            "its script would not pass the connector's options to the engine",
+            hint="Add them to the script (docs/engines.md). Then run this again.",
+        )
+    engine = launches[0].engine
     if engine is DYNAMO_VLLM and "NixlConnector" in str(container) and not find(container, "env", NIXL_HOST["name"]):
         entries(container, "env").append(deepcopy(NIXL_HOST))
-    if engine is not None and _has_unsupported_vllm(container):
-        oldest = ".".join(map(str, OLDEST_VLLM))
-        warn(f"the vLLM of the image {container['image']} is unsupported; use vLLM {oldest} or later")
     return engine
 
 
 def shutdown_timeout_s(container: Object) -> int:
     """Return the longest shutdown timeout that a container may pass to vLLM, or 0 if none can be read."""
-    words = _arguments(container)
-    position = _script_position(words)
-    script = ""
-    if position is not None:
-        script = words.pop(position)
-        words += [token[0] for tokens in _simple_commands(script) for token in tokens]
-    variables = _variables(container, script)
-    values: list[str] = []
-    for option in _SHUTDOWN_TIMEOUT.finditer(_settings(container, words, script)):
-        values.append(option["seconds"])
-        for assigned in variables.get(option["variable"], "").split():
-            values.append(_literal(assigned).rstrip("}'\""))
+    options = (option for command in commands_of(container) for option in _options(command.words))
+    values = [plain(value) for name, value in options if name == SHUTDOWN_OPTION]
     return max((int(value) for value in values if re.fullmatch("[0-9]{1,9}", value)), default=0)
 
 
 def sleep_duration_s(action: Object) -> int | None:
     """Return the duration of a hook's ``exec`` action, or None unless its command only sleeps."""
-    words = _arguments(action)
-    position = _script_position(words)
+    words = [str(word) for word in action["command"]]
+    position = script_position(words)
     command = " ".join(words) if position is None else words[position]
     sleep = _SLEEP.fullmatch(" ".join(command.split()))
     if sleep is None:
@@ -128,192 +113,162 @@ def sleep_duration_s(action: Object) -> int | None:
     return math.ceil(float(sleep["count"]) * _UNIT_S[sleep["unit"]])
 
 
-def _has_unsupported_vllm(container: Object) -> bool:
-    release = _VLLM_RELEASE.search(container.get("image") or "")
-    return release is not None and (int(release[1]), int(release[2])) < OLDEST_VLLM
+class _Launch:
+    """A command that starts an engine."""
+
+    def __init__(self, engine: Engine, command: Command) -> None:
+        self.engine = engine
+        self.command = command
+        self.options = dict(_options(command.words))
+        """The value of each option. As in the engines' parsers, the last one counts."""
+        modes = [f"{name}={value}" for name, value in command.environ.items() if name.endswith("_DISAGGREGATION_MODE")]
+        self.settings = " ".join([*command.arguments, *modes])
+        """The arguments, and the variables from which Dynamo takes options."""
+        self.given = {name.partition(".")[0].replace("--no-", "--") for name in self.options}
+        self.is_connected = any(_CONNECTED.search(plain(value)) for value in self.options.values())
+
+    def flags(self) -> dict[str, str | None]:
+        """Return the options with their values, or None where the manifest has none."""
+        values = {name: plain(value) for name, value in self.options.items()}
+        return {name: None if value in ("", UNKNOWN) else value for name, value in values.items()}
 
 
-def _enable_in_arguments(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> Engine | None:
-    arguments = _arguments(container)
+def _launches(container: Object, *, uses_entrypoint: bool) -> Iterator[_Launch]:
     runs_entrypoint = uses_entrypoint and not container.get("command")
-    is_vllm_image = _VLLM_IMAGE.search(container.get("image") or "")
-    engine = engine_of(arguments) or (VLLM if runs_entrypoint and is_vllm_image else None)
-    if engine is None:
-        return None
-    settings = _settings(container, arguments)
-    _check_exclusions(engine, settings)
-    nixl_at = _nixl_position(engine, arguments, settings)
-    if nixl_at is not None:
-        _replace_argument(container, nixl_at, _combined(arguments[nixl_at], quote=""))
-        options = _missing_dynamo_timeout(settings)
-    else:
-        options = _missing_options(engine, container, settings, warn)
-    if options:
-        entries(container, "args").extend(options)
-    return engine
+    for command in commands_of(container):
+        engine = engine_of(command.arguments)
+        if engine is None and runs_entrypoint and command.end is None and images.starts_vllm(container):
+            engine = VLLM
+        if engine is not None and command.arguments[:1] not in (["echo"], ["printf"]):
+            yield _Launch(engine, command)
 
 
-def _enable_in_script(container: Object, position: int, warn: Callable[[str], None]) -> Engine | None:
-    script = _arguments(container)[position]
-    original = script
-    found = None
-    for tokens in reversed(list(_simple_commands(script))):  # a change moves all later offsets
-        command = [token[0].strip("'\"") for token in tokens]
-        is_evaluated = "eval" in command
-        executed = _evaluated(command) if is_evaluated else command
-        engine = engine_of(executed)
-        if engine is None or command[0] in ("echo", "printf"):
+def _options(words: Sequence[Text]) -> Iterator[tuple[str, Text]]:
+    """Yield each option's long name, with dashes, and the text that may be its value."""
+    for word, following in pairwise([*words, []]):
+        written, equals, _ = plain(word).partition("=")
+        name = _SHORT_OPTIONS.get(written, written).replace("_", "-")
+        if not name.startswith("--"):
             continue
-        found = engine
-        settings = _settings(container, executed, original)
-        _check_exclusions(engine, settings)
-        nixl_at = None if is_evaluated else _nixl_position(engine, [token[0] for token in tokens], settings)
-        if nixl_at is not None:
-            replaced = tokens[nixl_at]
-            replacement = " ".join([_combined(replaced[0], quote="'"), *_missing_dynamo_timeout(settings)])
+        if equals:
+            yield name, word[len(written) + 1 :]
         else:
-            options = _missing_options(engine, container, settings, warn)
-            if is_evaluated:  # the shell parses them twice
-                options = list(map(shlex.quote, options))
-            replaced = tokens[-1]
-            replacement = " ".join([replaced[0], *map(shlex.quote, options)])
-        script = script[: replaced.start()] + replacement + script[replaced.end() :]
-    if found is None:
-        return None
-    if re.search(r"\bPYTHONPATH=(?!\S*(PYTHONPATH|/p2pkv))", script):
-        raise InvalidArgument("its script replaces PYTHONPATH", hint="Append :$PYTHONPATH to that value.")
-    _replace_argument(container, position, script)
-    return found
+            yield name, [] if plain(following).startswith("--") else following
 
 
-def _arguments(container: Object) -> list[str]:
-    return [str(word) for key in ("command", "args") for word in container.get(key) or []]
+def _check_and_combine(launch: _Launch, container: Object) -> list[Insertion]:
+    """Return the changes that add p2pkv to the engine's own connector, if it has one.
 
-
-def _replace_argument(container: Object, position: int, word: str) -> None:
-    command = container.get("command") or []
-    if position < len(command):
-        command[position] = word
-    else:
-        container["args"][position - len(command)] = word
-
-
-def _script_position(arguments: Sequence[str]) -> int | None:
-    """Return the index of SCRIPT in ``sh -c SCRIPT``."""
-    is_shell = has_script = False
-    for at, argument in enumerate(arguments):
-        if has_script and not argument.startswith("-"):
-            return at
-        is_shell |= argument.rpartition("/")[2] in SHELLS
-        has_script |= is_shell and re.fullmatch("-[a-z]+", argument) is not None and "c" in argument
-    return None
-
-
-def _simple_commands(script: str) -> Iterator[list[re.Match[str]]]:
-    """Yield each command's words. Stops at syntax that it does not know."""
-    words: list[re.Match[str]] = []
-    for token in _SHELL_TOKEN.finditer(script + "\n\n"):
-        if token["unknown"]:
-            return
-        if token["word"]:
-            words.append(token)
-        elif token["end"] and words:
-            yield words
-            words = []
-
-
-def _evaluated(command: Sequence[str]) -> list[str]:
-    """Return the words that ``eval`` runs, if they are one command that would receive further arguments."""
-    text = " ".join(command[command.index("eval") + 1 :]).replace("\\\n", "")
-    return [] if re.search(r"[\n;&|#]", text) else text.split()
-
-
-def _variables(container: Object, script: str) -> dict[str, str]:
-    """Return the variables that a container or its script sets."""
-    values = {variable["name"]: str(variable.get("value", "")) for variable in container.get("env") or []}
-    for tokens in _simple_commands(script):
-        for token in tokens:
-            name, equals, value = token[0].partition("=")
-            if equals and name.isidentifier():
-                values[name] = f"{value} {values.get(name, '')}"  # the earlier value may be extended, or still apply
-    return values
-
-
-def _settings(container: Object, command: Sequence[str], script: str = "") -> str:
-    """Return the text in which to search for an engine's options: its command and variables, without quotes."""
-    variables = _variables(container, script)
-    line = " ".join(command)
-    used = set(_VARIABLE.findall(script or line))
-    parts = [line]
-    parts += [f"{name}={value}" for name, value in variables.items() if name.endswith(_ENGINE_VARIABLES)]
-    parts += [str(variable.get("value", "")) for variable in container.get("env") or [] if variable["name"] in used]
-    parts += _OPTION_LISTS.findall(script)
-    text = re.sub("['\"]", "", " ".join(parts))
-    return _MODE_VARIABLE.sub(lambda match: _literal(variables.get(match["name"], "")), text)
-
-
-def _literal(assigned: str) -> str:
-    """Return text that starts with an assigned value, or with its default if it is ``${NAME:-default}``."""
-    return re.sub(r"^\$\{\w+:?[-=]", "", assigned.lstrip("'\""))
-
-
-def _check_exclusions(engine: Engine, settings: str) -> None:
-    for exclusion in engine.exclusions:
-        if exclusion.applies_to(settings) and not _CONNECTED.search(settings):
+    Raises:
+        Excluded, InvalidArgument: the engine would not share. The error lists every reason.
+    """
+    for exclusion in launch.engine.exclusions:
+        if exclusion.applies_to(launch.settings) and not launch.is_connected:
             raise Excluded(exclusion.reason)
+    reasons = _unsupported(launch, container)
+    try:
+        insertions = _combine(launch)
+        _require_variables(launch, container)
+    except InvalidArgument as error:
+        raise InvalidArgument(**_explanation([Unsupported(error.message, error.hint), *reasons])) from None
+    if reasons:
+        raise Excluded(**_explanation(reasons))
+    return insertions
 
 
-def _given_options(settings: str) -> list[str]:
-    return [option.replace("_", "-").replace("--no-", "--") for option in re.findall(r"--[\w-]+", settings)]
+def _explanation(reasons: list[Unsupported]) -> dict[str, str]:
+    return {"message": "; ".join(each.reason for each in reasons), "hint": " ".join(each.hint for each in reasons)}
 
 
-def _nixl_position(engine: Engine, words: Sequence[str], settings: str) -> int | None:
-    """Return the index of the word that configures a Dynamo worker's only connector, if that is ``NixlConnector``."""
-    conflicts = [option for option in _given_options(settings) if option in engine.conflicts]
-    has_only_nixl = conflicts == [TRANSFER_OPTION] and set(re.findall(r"\w+Connector", settings)) == {"NixlConnector"}
-    # vLLM makes only a top-level engine_id unique among data-parallel ranks.
-    if engine is not DYNAMO_VLLM or not has_only_nixl or "engine_id" in settings:
-        return None
-    for at, word in enumerate(words):
-        if word.startswith(f"{TRANSFER_OPTION}="):
-            return at
-        if at and words[at - 1] == TRANSFER_OPTION:
-            return at
-    return None
-
-
-def _combined(word: str, quote: str) -> str:
-    """Put a connector and p2pkv's into a ``MultiConnector``. The value is not parsed, since it may use variables."""
-    value = word.removeprefix(f"{TRANSFER_OPTION}=")
-    option = word.removesuffix(value)
-    if quote and re.fullmatch("'[^']*'", value):
-        return f"{option}'{_MULTI_START}{value[1:-1]}{_MULTI_END}'"
-    return f"{option}{quote}{_MULTI_START}{quote}{value}{quote}{_MULTI_END}{quote}"
-
-
-def _missing_dynamo_timeout(settings: str) -> list[str]:
-    return [] if SHUTDOWN_OPTION in _given_options(settings) else list(DYNAMO_SHUTDOWN)
-
-
-def _missing_options(engine: Engine, container: Object, settings: str, warn: Callable[[str], None]) -> list[str]:
-    given = set(_given_options(settings))
-    conflicts = sorted(given.intersection(engine.conflicts))
-    if conflicts and _CONNECTED.search(settings):
+def _unsupported(launch: _Launch, container: Object) -> list[Unsupported]:
+    """Return the reasons why vLLM would serve without sharing, or not start with the connector."""
+    if not launch.engine.is_vllm:
         return []
+    reasons = []
+    uses_other_connector = "P2PKVOffloadingConnector" in launch.settings or "P2PKVTier" in launch.settings
+    if not uses_other_connector:
+        for reason, hint in unsupported(settings_of(launch.flags(), launch.command.environ)):
+            stack_hints = [text for option, text in _STACK_HINTS.items() if option in reason]
+            reasons.append(Unsupported(reason, " ".join([hint, *stack_hints])))
+    return reasons + images.unsupported(container)
+
+
+def _combine(launch: _Launch) -> list[Insertion]:
+    if launch.is_connected:
+        return []
+    engine = launch.engine
+    conflicts = sorted(launch.given.intersection(engine.conflicts) - {TRANSFER_OPTION})
     if conflicts:
-        raise InvalidArgument(f"it already has {conflicts[0]}", hint=engine.conflict_hint)
-    if engine is DYNAMO_VLLM and _PREFILL.search(settings):
+        raise InvalidArgument(f"it already has {conflicts[0]}", hint="Remove that option, and run this again.")
+    if engine.is_vllm and TRANSFER_OPTION in launch.given:
+        # vLLM lets options such as --kv-transfer-config.kv_role replace the whole value.
+        has_dotted_options = any(name.startswith(f"{TRANSFER_OPTION}.") for name in launch.options)
+        return transfer_configs.add_connector([] if has_dotted_options else launch.options[TRANSFER_OPTION])
+    if engine is DYNAMO_VLLM and _PREFILL.search(launch.settings):
         raise InvalidArgument(
             f"it is a prefill worker without {TRANSFER_OPTION}",
             hint="Give it NixlConnector in that option, which hands the KV over. Then run this again.",
         )
-    if engine is DYNAMO_VLLM and _DECODE.search(settings):
+    return []
+
+
+def _require_variables(launch: _Launch, container: Object) -> None:
+    """Check that a script keeps the variables that the pod will get for the package."""
+    unchanged = next(commands_of({"env": container.get("env")})).environ
+    for name, separator, item in (("PYTHONPATH", ":", "/p2pkv"), ("VLLM_PLUGINS", ",", "p2pkv")):
+        if launch.command.environ.get(name) == unchanged.get(name):
+            continue
+        connected = container | {"env": [*(container.get("env") or []), {"name": name, "value": item}]}
+        values = [each.command.environ[name] for each in _launches(connected, uses_entrypoint=False)]
+        if not all(item in re.split(f"[ {separator}]", value) for value in values):
+            raise InvalidArgument(f"its script replaces {name}", hint=f"Append {separator}{item} to that value.")
+
+
+def _missing_options(launch: _Launch, warn: Callable[[str], None]) -> list[str]:
+    engine = launch.engine
+    if launch.is_connected and not engine.is_vllm:  # SGLang has several connectors, which exclude each other's options
+        return []
+    given = set(launch.given)
+    if engine is DYNAMO_VLLM and TRANSFER_OPTION not in given and _DECODE.search(launch.settings):
         warn(f"this decode worker has no NixlConnector in {TRANSFER_OPTION}, so it prefills each prompt again")
-    if _has_unsupported_vllm(container):
-        given.add(SHUTDOWN_OPTION)  # that vLLM may refuse it
+    if "--headless" in given:  # it has no HTTP server
+        given.add(DETAILS_OPTION)
     if "--config" in given:
-        warn("the added options override any connector in its --config file")
+        if TRANSFER_OPTION not in given:
+            warn("the added options override any connector in its --config file")
         if engine is VLLM and SHUTDOWN_OPTION not in given:
             warn("set shutdown-timeout in its --config file, and allow for it in terminationGracePeriodSeconds")
         given.add(SHUTDOWN_OPTION)  # the file may allow more time
     return [word for option in engine.options if option[0] not in given for word in option]
+
+
+def _add_to_script(launch: _Launch, container: Object, options: list[str]) -> Insertion:
+    command = launch.command
+    assert command.end is not None
+    text = shlex.join(options)
+    variable = find(container, "env", ADDITIONAL_ARGS) or {}
+    script = command.end.field.parent[command.end.field.key]
+    if command.evaluations == 1 and isinstance(variable.get("value"), str) and ADDITIONAL_ARGS in script:
+        used = variable["value"].rstrip()
+        return Insertion(Field(variable, "value"), len(used), f" {text}" if used else text)
+    # An evaluated variable may end the command with a newline, or bring another connector that must take precedence.
+    if command.evaluations:
+        written = [plain(token) for token in command.tokens]
+        for at, token in enumerate(command.tokens):
+            is_own_option = written[at].startswith("--") and not token[0].is_variable
+            if is_own_option and engine_of(written[:at]):
+                return token[0].before(f"{text} ")
+    for _ in range(command.evaluations):
+        text = shlex.quote(text)
+    return command.end.after(f" {text}")
+
+
+def _report_limits(launch: _Launch, container: Object, reporter: Reporter) -> None:
+    for variable in container.get("env") or []:
+        if variable.get("valueFrom") and _OPTION_LIST.search(variable["name"]):
+            reporter.warn(f"{variable['name']} uses valueFrom, so any connector or other option in it was not checked")
+    if not launch.engine.is_vllm:
+        return
+    reason = lacks_direct_reads(settings_of(launch.flags(), launch.command.environ))
+    if reason:
+        reporter.note(f"it shares without direct reads of its GPU memory, because {reason}")

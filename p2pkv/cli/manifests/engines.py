@@ -9,8 +9,7 @@ from typing import Final, NamedTuple
 
 TRANSFER_OPTION: Final = "--kv-transfer-config"
 SHUTDOWN_OPTION: Final = "--shutdown-timeout"
-OLDEST_VLLM: Final = (0, 31)
-"""A copy of the connectors' ``versions.OLDEST``, whose module imports vLLM. A test keeps the two equal."""
+DETAILS_OPTION: Final = "--enable-prompt-tokens-details"
 
 
 class Exclusion(NamedTuple):
@@ -42,7 +41,6 @@ class Engine(NamedTuple):
     modules: tuple[str, ...]
     conflicts: tuple[str, ...] = ()
     options: tuple[tuple[str, ...], ...] = ()
-    conflict_hint: str = "Remove that option, and run this again."
     exclusions: tuple[Exclusion, ...] = ()
 
     @property
@@ -50,15 +48,12 @@ class Engine(NamedTuple):
         """Whether the engine gets its requests from Dynamo's frontend, and not over HTTP."""
         return self.modules[0].startswith("dynamo.")
 
+    @property
+    def is_vllm(self) -> bool:
+        """Whether the engine is vLLM, alone or in a Dynamo worker."""
+        return TRANSFER_OPTION in self.conflicts
 
-_NO_PREFIX_CACHE: Final = Exclusion(
-    "the connector does not work with --no-enable-prefix-caching", "--no.enable.prefix.caching"
-)
-_MOVABLE_PAGES: Final = Exclusion(
-    "with PyTorch's expandable_segments:True, the connector needs --enable-cumem-allocator",
-    "expandable_segments: ?True",
-    unless="--enable.cumem.allocator|--enable.sleep.mode",  # sleep mode enables that allocator
-)
+
 _SGLANG_DECODE: Final = Exclusion(
     "SGLang's decode workers run without a prefix cache",
     "disaggregation.mode[ =]decode",
@@ -67,16 +62,14 @@ _SGLANG_DECODE: Final = Exclusion(
 
 VLLM: Final = Engine(
     "vllm",
-    ("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
+    ("vllm.entrypoints.openai.api_server", "vllm.entrypoints.launchers.api_server.entry", "vllm.entrypoints.cli.main"),
     (TRANSFER_OPTION, "--kv-offloading-size"),
     (
-        ("--enable-prompt-tokens-details",),
+        (DETAILS_OPTION,),
         # Without it, a stop loses the blocks that only the GPU holds. A pod's default grace period is 30 s.
         (SHUTDOWN_OPTION, "25"),
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
-    "Remove that option, or put both connectors into a MultiConnector (docs/engines.md). Then run this again.",
-    (_NO_PREFIX_CACHE, _MOVABLE_PAGES),
 )
 SGLANG: Final = Engine(
     "sglang",
@@ -111,8 +104,7 @@ DYNAMO_VLLM: Final = Engine(
     ("dynamo.vllm",),
     (*VLLM.conflicts, "--connector"),
     (DYNAMO_SHUTDOWN, (TRANSFER_OPTION, CONNECTOR)),  # it rejects the options of vLLM's HTTP server
-    "Remove that option, or put both connectors into a MultiConnector (docs/dynamo.md). Then run this again.",
-    (_NO_KV_CACHE, *VLLM.exclusions),
+    (_NO_KV_CACHE,),
 )
 DYNAMO_SGLANG: Final = Engine(
     None,

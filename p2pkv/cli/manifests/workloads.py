@@ -8,14 +8,21 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from p2pkv.cli.manifests import dynamo, restricted
-from p2pkv.cli.manifests.command_lines import Excluded, enable_connector
+from p2pkv.cli.manifests import dynamo, kserve, restricted
+from p2pkv.cli.manifests.command_lines import Excluded, Reporter, enable_connector
 from p2pkv.cli.manifests.documents import Object, pod_specs
 from p2pkv.cli.manifests.field_types import type_errors
 from p2pkv.cli.manifests.pods import connect_container, delay_stop
 from p2pkv.errors import InvalidArgument
 
 SERVICE_NAME: Final = re.compile("[a-z][-a-z0-9]{0,62}")
+WITHOUT_POD_TEMPLATE: Final = {
+    "ServingRuntime": "Connect the InferenceService that uses it.",
+    "ClusterServingRuntime": "Connect the InferenceService that uses it.",
+    "VLLMRuntime": "Set vllmConfig.enablePrefixCaching: true and lmCacheConfig.enabled: false, and connect the "
+    "Deployment that the operator makes from it.",
+}
+"""The custom resources that describe an engine, but cannot hold an init container, and what to do instead."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,12 +44,12 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
         InvalidArgument: there is no engine, or one cannot be connected.
     """
     added: dict[str, Object] = {}
-    excluded: list[str] = []
+    excluded: list[InvalidArgument] = []
     connected = False
     for each in objects:
         workload = _Workload(each, options, report)
         try:
-            if workload.connect():
+            if workload.connect(objects):
                 connected = True
                 added |= {_identity(new): new for new in workload.companions()}
         except InvalidArgument as error:
@@ -51,7 +58,7 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
             raise _malformed(workload.label, each, error) from None
         excluded += workload.excluded
     if not connected and excluded:
-        raise InvalidArgument(f"cannot connect {excluded[0]}")
+        raise excluded[0]
     if not connected and options.container:
         raise InvalidArgument(f"the manifest has no container named {options.container}")
     if not connected:
@@ -85,12 +92,30 @@ class _Workload:
         self._name = f"{source['kind']}/{source['metadata'].get('name', '')}".lower()
         self.label = self._name
         """The object, and the Dynamo component that is being changed."""
-        self.excluded: list[str] = []
-        """The label and the reason of each engine that was left unchanged."""
+        self.excluded: list[InvalidArgument] = []
+        """The error for each engine that was left unchanged."""
 
-    def connect(self) -> bool:
+    def connect(self, manifest: list[Object]) -> bool:
         """Connect every engine of the object, and return whether it has any."""
-        if self._source["kind"] not in dynamo.KINDS:
+        try:
+            connected = self._connect_by_kind(manifest)
+        except Excluded as reason:
+            self._skip("it", reason)
+            return False
+        for owner in self._source["metadata"].get("ownerReferences") or []:
+            if connected and owner.get("controller"):
+                self._warn(f"the controller of its owner, {owner['kind']}/{owner['name']}, may undo the change")
+        return connected
+
+    def _connect_by_kind(self, manifest: list[Object]) -> bool:
+        kind = self._source["kind"]
+        if kind in kserve.KINDS:
+            with kserve.pods(self._source, manifest, self._warn) as pods:
+                return self._connect_pods(pods)
+        describes_engine = kind in WITHOUT_POD_TEMPLATE and re.search("(?i)vllm|sglang|huggingface", str(self._source))
+        if describes_engine:
+            raise Excluded("it has no pod template, which the init container needs", hint=WITHOUT_POD_TEMPLATE[kind])
+        if kind not in dynamo.KINDS:
             return self._connect_pods(list(pod_specs(self._source)))
         connected = False
         for component in dynamo.workers_of(self._source):
@@ -123,7 +148,8 @@ class _Workload:
         for container in engines:
             connect_container(pod, container, image=options.image, socket_volume=volume, group=options.group)
             # Dynamo stops routing to a worker only on SIGTERM, and then lets its requests finish.
-            if self._serves_http and self._source["kind"] not in dynamo.KINDS:
+            # KServe's presets have their own hook.
+            if self._serves_http and self._source["kind"] not in (*dynamo.KINDS, *kserve.KINDS):
                 delay_stop(pod, container)
             self._report(f"{self.label}: connected the container {container['name']}")
         if options.restricted:
@@ -166,21 +192,27 @@ class _Workload:
                 elif not dynamo.is_auxiliary(container):
                     unknown.append(container)
             except Excluded as reason:
-                self.excluded.append(f"{self.label}: {reason.message}")
-                self._warn(f"skipped the container {container['name']}: {reason.message}")
+                self._skip(f"the container {container['name']}", reason)
         return servers, unknown
+
+    def _skip(self, what: str, reason: Excluded) -> None:
+        self.excluded.append(InvalidArgument(f"cannot connect {self.label}: {reason.message}", hint=reason.hint))
+        self._warn(f"skipped {what}: {reason}")
 
     def _enable(self, container: Object) -> bool:
         if self._options.container not in ("", container["name"]):
             return False
         is_ray = self._source["kind"].startswith("Ray")  # KubeRay supplies the command
-        engine = enable_connector(container, self._warn, uses_entrypoint=not is_ray)
+        engine = enable_connector(container, Reporter(self._warn, self._note), uses_entrypoint=not is_ray)
         if engine is None:
             if not self._options.container or dynamo.is_auxiliary(container):
                 return False
             self._warn("the engine's command line was not found; add the connector's options to it (docs/engines.md)")
         self._serves_http |= engine is None or not engine.is_dynamo_worker
         return True
+
+    def _note(self, text: str) -> None:
+        self._report(f"{self.label}: {text}")
 
     def _warn(self, text: str) -> None:
         self._report(f"warning: {self.label}: {text}")

@@ -10,7 +10,7 @@ import yaml
 
 from p2pkv import __version__
 from p2pkv.cli import main
-from p2pkv.cli.manifests.engines import OLDEST_VLLM
+from p2pkv.cli.manifests.images import OLDEST_VLLM
 from p2pkv.cli.manifests.pods import DEFAULT_GRACE_S, PRE_STOP_S
 from p2pkv.scheduler.engines.fleet import DNS_INTERVAL_S
 
@@ -88,7 +88,8 @@ def test_a_shell_passes_the_options_to_the_engine(connect, tmp_path, script):
     once = connect(deployment(command=["/bin/sh", "-ec"], args=[script])).out
     engine, path = pod_of(once)["containers"][0], f"{tmp_path}:{os.environ['PATH']}"
     received = subprocess.check_output(engine["command"] + engine["args"], env={"PATH": path}, text=True)
-    assert received.splitlines() == ["serve", "m", "--port", "1", *OPTIONS]
+    options = [*OPTIONS, "--port", "1"] if script.startswith("eval") else ["--port", "1", *OPTIONS]
+    assert received.splitlines() == ["serve", "m", *options]
     assert connect(once).out == once
 
 
@@ -178,6 +179,7 @@ def test_a_named_container_gets_the_mounts_and_a_warning(connect):
         (deployment({"hostIPC": True}), ["--restricted", "-n", "a"], "forbids hostIPC"),
         ("name: {{ .Release.Name }}", [], "helm template"),
         ("{kind: ServingRuntime, metadata: {}, spec: {containers: [{name: a, args: [vllm, serve]}]}}", [], "template"),
+        ("{kind: Runtime, metadata: {}, spec: {containers: [{name: a, args: [vllm, serve]}]}}", [], "template"),
         ("replicas: 2", [], "lacks kind"),
         pytest.param("{kind: A, metadata: {a: " + "[" * 300 + "]" * 300 + "}}", [], "within 100 levels", id="deep"),
         ("a: &a [*a]", [], "YAML nodes"),
@@ -239,15 +241,16 @@ def test_the_grace_period_covers_the_hook_and_the_shutdown(connect, container, g
     [
         ("vllm/vllm-openai:v0.10.0", True),
         ("mirror:5000/vllm-cpu-release-repo:v0.9.2-x86@sha256:00", True),
+        ("ghcr.io/llm-d/llm-d-cuda:v0.9.0", True),
+        ("lmcache/vllm-openai:v0.5.0", False),
         ("vllm/vllm-openai:v0.31.0", False),
         ("vllm/vllm-openai:v1.0.0", False),
         ("team/server:v0.10.0", False),
     ],
 )
-def test_an_unsupported_vllm_gets_a_warning_and_no_shutdown_timeout(connect, command, image, is_unsupported):
-    printed = connect(deployment(image=image, command=command))
-    assert ("is unsupported" in printed.err) == is_unsupported
-    assert ("--shutdown-timeout" in printed.out) != is_unsupported
+def test_an_unsupported_vllm_is_refused(connect, command, image, is_unsupported):
+    printed = connect(deployment(image=image, command=command), code=2 if is_unsupported else 0)
+    assert ("Use an image with vLLM 0.31 or later" in printed.err) == is_unsupported
 
 
 def test_the_oldest_vllm_is_that_of_the_connectors():

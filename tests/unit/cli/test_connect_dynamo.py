@@ -104,8 +104,9 @@ def test_inherited_variables_are_extended_only_for_the_worker(graph):
 def test_the_operators_shell_passes_both_connectors(graph, value):
     script = f"""python3() {{ printf '%s\\n' "$@"; }}; A=$(echo "f(g(1))"); python3 -m dynamo.vllm {OPTION}{value} -x"""
     main = main_of(connect(graph({"args": [script], "env": [{"name": "KV", "value": NIXL}]})))
-    received = subprocess.check_output(["/bin/sh", "-c", *main["args"]], env={"KV": NIXL}, text=True).splitlines()
-    assert received[-3:] == ["--shutdown-timeout", "20", "-x"]
+    environ = {"KV": main["env"][0]["value"]}
+    received = subprocess.check_output(["/bin/sh", "-c", *main["args"]], env=environ, text=True).splitlines()
+    assert received[-3:] == ["-x", "--shutdown-timeout", "20"]
     config = json.loads(received[-4].removeprefix(f"{OPTION}="))
     assert config["kv_connector_extra_config"]["connectors"] == [json.loads(NIXL), OURS]
     assert config["kv_load_failure_policy"] == "recompute"
@@ -145,7 +146,7 @@ def test_other_pods_of_the_same_image_are_not_taken_for_ray_workers():
         (container(module="trtllm"), "configuration file"),
         (container("--embedding-worker"), "does not generate text"),
         (container("--disaggregation-mode=decode", module="sglang"), "without a prefix cache"),
-        (container(env=[{"name": "PYTORCH_CUDA_ALLOC_CONF", "value": "expandable_segments:True"}]), "expandable"),
+        (container("--no-enable-prefix-caching"), "prefix-caching"),
         (container(env=[{"name": "DYN_VLLM_DISAGGREGATION_MODE", "value": "prefill"}]), "prefill worker without"),
         (container("--connector", "kvbm"), "already has --connector"),
         (container(OPTION, '{"kv_connector": "PdConnector", "connectors": ["NixlConnector"]}'), "already has"),
@@ -172,12 +173,12 @@ def test_the_example_lacks_nothing():
         {"args": ['python3 -m dynamo.sglang --disaggregation-mode "${MODE:-decode}"']},
         {"args": ['MODE="${ROLE:-decode}"\npython3 -m dynamo.sglang --disaggregation-mode $MODE']},
         container("--disaggregation-mode", "$(MODE)", module="sglang", env=[{"name": "MODE", "value": "decode"}]),
-        {"args": ["export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True && python3 -m dynamo.vllm"]},
+        {"args": ["export FLAGS=--no-enable-prefix-caching && python3 -m dynamo.vllm $FLAGS"]},
         {"args": ["export DYN_VLLM_DISAGGREGATION_MODE='encode'\npython3 -m dynamo.vllm"]},
     ],
 )
 def test_exclusions_are_found_in_quotes_and_variables(worker):
-    with pytest.raises(InvalidArgument, match=r"decode workers|expandable_segments|does not generate"):
+    with pytest.raises(InvalidArgument, match=r"decode workers|prefix-caching|does not generate"):
         connect(beta(worker))
 
 
@@ -185,20 +186,13 @@ def test_exclusions_are_found_in_quotes_and_variables(worker):
     "command",
     [
         "vllm serve model --no-enable-prefix-caching",
-        "export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True && vllm serve model",
         "python3 -m sglang.launch_server --disaggregation-mode decode",
     ],
 )
-def test_engines_without_dynamo_are_also_left_alone_if_they_would_not_start(command):
+def test_engines_without_dynamo_are_also_left_alone_if_they_would_not_share(command):
     server = {"image": "engine", "command": ["sh", "-c", command]}
-    with pytest.raises(InvalidArgument, match=r"prefix.cach|expandable_segments"):
+    with pytest.raises(InvalidArgument, match=r"prefix.cach"):
         connect(resource({"template": template(server)}, "Deployment"))
-
-
-@pytest.mark.parametrize("option", ["--enable-cumem-allocator", "--enable-sleep-mode"])
-def test_expandable_segments_are_accepted_with_vllms_own_allocator(option):
-    variable = {"name": "PYTORCH_CUDA_ALLOC_CONF", "value": "expandable_segments:True"}
-    assert OPTION in main_of(connect(beta(container(option, env=[variable]))))["args"]
 
 
 @pytest.mark.parametrize(
