@@ -13,7 +13,7 @@ import queue
 import resource
 import threading
 import time
-from collections.abc import Iterator
+from collections import deque
 from typing import Any, Final
 
 import numpy as np
@@ -35,10 +35,18 @@ processes of a node share, and without which no GPU memory can be allocated.
 """
 CHUNK_BYTES_MAX: Final = 384 << 20
 """The largest chunk, which holds the driver's lock for about 40 ms. An arena above 1.5 TiB has more chunks instead."""
+BURST_S: Final = 0.04
+"""The time after a burst's first call in which further calls may start."""
 PAUSE_FACTOR: Final = 2.0
-"""Length of the pause after each ``cudaHostRegister`` call, as a multiple of the call's duration. The pause lets the
-engine acquire the CUDA driver's lock.
+"""The shortest pause after a burst of calls, as a multiple of the burst's duration. The pause lets the engine acquire
+the CUDA driver's lock.
 """
+PERIOD_S: Final = 0.18
+"""The shortest period at which bursts begin. It fits a burst of 60 ms and its pause."""
+PERIOD_MAX_S: Final = 32 * PERIOD_S
+"""The longest period. It fits the largest chunks of over 40 workers that wait for each other."""
+RECENT_BURSTS: Final = 4
+"""Number of bursts that the period must fit. One may be short only because its worker got the driver's locks first."""
 RETRY_S: Final = 1.0
 """Interval at which a registration that has run out of budget tries to continue."""
 READ_ONLY: Final = 8
@@ -90,11 +98,38 @@ def side_stream() -> Any:
     return torch.cuda.Stream(priority=-1)
 
 
-@contextlib.contextmanager
-def _throttled() -> Iterator[None]:
-    start = time.monotonic()
-    yield
-    time.sleep(PAUSE_FACTOR * (time.monotonic() - start))
+class _Pacer:
+    """Groups one thread's calls into bursts, which begin at multiples of a period on the wall clock.
+
+    A call stalls its worker, and thereby all ranks that run in lockstep with it. Their bursts must coincide, or eight
+    ranks would hardly ever run. Across hosts, this assumes clocks that agree within a few milliseconds.
+
+    NVIDIA's driver takes node-wide locks for an unknown part of a call, so simultaneous calls may wait for each other.
+    That lengthens a burst, and the period doubles until the burst fits. Bursts of different periods still coincide.
+    """
+
+    def __init__(self) -> None:
+        self._recent_bursts_s: deque[float] = deque(maxlen=RECENT_BURSTS)
+        self.begin_burst()  # so that a small buffer is registered at once
+
+    def begin_burst(self) -> None:
+        """Let calls start now, after the thread has been idle."""
+        self._burst_began = time.monotonic()
+
+    def wait(self) -> None:
+        """Return when the next call may start. All time since the previous return counts as part of the burst."""
+        burst_s = time.monotonic() - self._burst_began
+        if burst_s < BURST_S:
+            return
+        self._recent_bursts_s.append(burst_s)
+        needed_s = min((1 + PAUSE_FACTOR) * max(self._recent_bursts_s), PERIOD_MAX_S)
+        period_s = PERIOD_S
+        while period_s < needed_s:
+            period_s *= 2
+        pause_s = min(PAUSE_FACTOR * burst_s, PERIOD_MAX_S)
+        until_multiple_s = -(time.time() + pause_s) % period_s
+        time.sleep(pause_s + until_multiple_s)
+        self.begin_burst()
 
 
 def _chunk_bytes_for(length: int) -> int:
@@ -198,8 +233,9 @@ class HostRegistration:
 
     def _run(self) -> None:
         enter_device(self._device)
+        pacer = _Pacer()
         for chunk in range(len(self._registered)):
-            if not self._register_when_allowed(chunk):
+            if not self._register_when_allowed(chunk, pacer):
                 break
         else:
             self.problem = ""
@@ -208,15 +244,16 @@ class HostRegistration:
             self._wakeup.get()
         self._unregister()
 
-    def _register_when_allowed(self, chunk: int) -> bool:
+    def _register_when_allowed(self, chunk: int, pacer: _Pacer) -> bool:
         while not self._ended:
-            with _throttled():
-                if self._register(chunk):
-                    return True
+            pacer.wait()
+            if self._register(chunk):
+                return True
             if self.problem:
                 self._finished.set()
             with contextlib.suppress(queue.Empty):
                 self._wakeup.get(timeout=RETRY_S)
+            pacer.begin_burst()
         return False
 
     @property
@@ -277,8 +314,10 @@ class HostRegistration:
     def _unregister(self) -> None:
         with _registering:
             self._budget.releasing += 1
+        pacer = _Pacer()
         for chunk in np.flatnonzero(self._registered).tolist():
-            with _throttled(), _registering:
+            pacer.wait()
+            with _registering:
                 if _exiting.is_set():
                     return
                 self._registered[chunk] = False

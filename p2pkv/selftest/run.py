@@ -45,10 +45,10 @@ SAVE_MS: Final = 30_000
 VISIBLE_S: Final = 15.0
 POLL_S: Final = 0.02
 REGISTER_S: Final = 120.0
-REGISTER_S_PER_GB: Final = 0.5
+REGISTER_S_PER_GB: Final = 1.0
 """Additional timeout for registering the agent's shared-memory arena with the GPUs, in seconds per GB of arena and per
-rank. The value is five times the time that the driver takes on an H200. The timeout scales with the rank count because
-ranks register sequentially.
+rank. The value is ten times the time that the driver takes on an H200, and pauses multiply that time by up to six. The
+timeout scales with the rank count because the driver may serialize the ranks' calls.
 """
 PAIR_EXTRA_BYTES: Final = 128 << 20
 

@@ -38,7 +38,7 @@ GUARDS = [
     Guard("cuda_runtime", "self._budget.refusal(length)", "''", f"{LATE_AGENT}[None]", "margin is used"),
     Guard("vllm.paged.worker", "self._spare_memory.before_step()", "pass", f"{LATE_AGENT}[0.97]", "margin is used"),
     Guard("cuda_runtime", "    torch.cuda.set_device(device)", "", LOAD, "another device's"),
-    Guard("cuda_runtime", "enter_device(self._device)\n        for", "for", LOAD, CONTEXT),
+    Guard("cuda_runtime", "enter_device(self._device)\n        pacer", "pacer", LOAD, CONTEXT),
     Guard("cuda_runtime", "enter_device(self._device)\n        return", "return", REQUIRE, CONTEXT),
     Guard(
         "cuda_runtime",

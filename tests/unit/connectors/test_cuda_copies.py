@@ -10,6 +10,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from tests.unit.connectors.lockstep import Ranks
+
 NODE_HANDLES = 1 << 19
 WORKERS = 8
 UNMAPPED = 1 << 60
@@ -74,7 +76,7 @@ def gpu(monkeypatch):
     load("registration_budget").available_memory = lambda: SimpleNamespace(bytes=1 << 40, total_bytes=4 << 40)
     runtime = load("cuda_runtime")
     runtime.enter_device = lambda device: None
-    runtime._throttled = contextlib.nullcontext
+    runtime.time = SimpleNamespace(monotonic=lambda: 0.0)  # no burst of calls ends
     return SimpleNamespace(stream=stream, driver=driver, runtime=runtime, cuda=load("vllm.paged.cuda"))
 
 
@@ -107,6 +109,32 @@ def test_a_nodes_workers_register_a_large_arena_with_a_quarter_of_the_handles(gp
     assert sum(lengths) == arena_bytes
     assert WORKERS * len(lengths) <= NODE_HANDLES // 4
     assert max(lengths) <= 512 << 20, "a call holds the driver's lock for too long"
+
+
+@pytest.mark.parametrize("chunk_mib", [pytest.param(16, marks=pytest.mark.long), 128, 256, 384])
+def test_eight_ranks_stall_their_replica_little_more_than_one_does(gpu, chunk_mib):
+    ranks = Ranks(gpu.runtime, gpu.driver, WORKERS, chunk_mib << 20, hosts=2)
+    for calls in ranks.register_and_release():
+        assert calls.stalled_share < 0.36
+        assert calls.stalled_s < 2 * calls.own_s
+        assert calls.duration_s < 7 * calls.own_s
+
+
+@pytest.mark.parametrize("chunk_mib", [128, 384])
+@pytest.mark.parametrize("serial_share", [0.3, 1.0])
+def test_a_replica_runs_most_of_the_time_if_the_driver_serializes_its_ranks(gpu, chunk_mib, serial_share):
+    ranks = Ranks(gpu.runtime, gpu.driver, WORKERS, chunk_mib << 20, serial_share=serial_share)
+    for calls in ranks.register_and_release():
+        assert calls.stalled_share < 0.36
+        assert calls.duration_s < 6 * serial_share * WORKERS * calls.own_s
+
+
+@pytest.mark.parametrize("slow_s", [0.5, 3_600.0])
+def test_a_rank_rejoins_the_others_soon_after_a_slow_call(gpu, slow_s):
+    ranks = Ranks(gpu.runtime, gpu.driver, WORKERS, 256 << 20, slow_s=slow_s)
+    for calls in ranks.register_and_release():
+        assert calls.stalled_s < slow_s + 2 * calls.own_s
+        assert calls.duration_s < slow_s + 4 * calls.own_s + min(30 * slow_s, 30)
 
 
 @pytest.mark.parametrize("read_only", [False, True])
