@@ -188,10 +188,10 @@ router:
     externalTrafficPolicy: ""
     loadBalancerClass: ""
     loadBalancerSourceRanges: []
-  # The engines' headless Service and port, such as vllm.llm.svc:8000. Other router settings, such as queue_size, go
-  # in config.router.
+  # The engines' headless Service and port, such as vllm.llm.svc:8000, or a list of them. If each data-parallel rank has
+  # its own port, name all: vllm.llm.svc:8000-8007. Other router settings, such as queue_size, go in config.router.
   engines: ""
-  # The headless Service and port of the engines that only prefill (docs/router-disaggregation.md). Empty: there are none.
+  # The headless Service and ports of the engines that only prefill (docs/router-disaggregation.md). Empty: there are none.
   prefillers: ""
   apiKey:
     # The Secret, and the entry in it, that holds the engines' API key, if they require one.

@@ -21,6 +21,7 @@ from p2pkv.cli.verification.run import TOKENS, TOKENS_MAX, Result, verify_pair
 from p2pkv.cli.verification.server import URL_HINT, Server, base_url
 from p2pkv.cli.verification.sglang import SglangEngine
 from p2pkv.cli.verification.vllm import VllmEngine
+from p2pkv.config import expand_ports
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.monitor.findings import Finding
 
@@ -58,7 +59,8 @@ def verify(
 
     Exits with 1, and names the cause, if an engine has no hit or loads wrong KV.
     """
-    urls = [base_url(text) for text in re.findall(r"[^,\s]+", ",".join(engines))]
+    listed = re.findall(r"[^,\s]+", ",".join(engines))
+    urls = [base_url(text) for text in expand_ports(listed, key="--engines")]
     if twice := [url for url in urls if urls.count(url) > 1]:
         raise InvalidArgument("--engines names the same engine twice", url=twice[0], hint=URL_HINT)
     if not re.fullmatch(r"[ -~]*", api_key := api_key.strip()):  # the HTTP library's error would print the key

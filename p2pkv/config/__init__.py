@@ -9,6 +9,7 @@ validates all sources, and ``without_effect`` lists obsolete settings that are s
 """
 
 from p2pkv.config.files import SettingValue, decode
+from p2pkv.config.ports import expand_ports
 from p2pkv.config.settings import (
     Config,
     Disk,
@@ -24,7 +25,7 @@ from p2pkv.config.settings import (
     Transport,
 )
 from p2pkv.config.sources import changed, load, pairs, service_variables
-from p2pkv.config.values import is_loopback, parse_address, parse_size
+from p2pkv.config.values import is_loopback, parse_address, parse_addresses, parse_size
 from p2pkv.config.without_effect import WITHOUT_EFFECT
 
 __all__ = [
@@ -44,10 +45,12 @@ __all__ = [
     "Transport",
     "changed",
     "decode",
+    "expand_ports",
     "is_loopback",
     "load",
     "pairs",
     "parse_address",
+    "parse_addresses",
     "parse_size",
     "service_variables",
 ]

@@ -12,6 +12,7 @@ import msgspec
 from p2pkv.config.values import (
     ENDPOINT,
     ENGINE_EVENTS,
+    ENGINE_NAMES,
     GROUP,
     GRPC_ADDRESS,
     HEADER_NAME,
@@ -414,14 +415,16 @@ class Router(Section, frozen=True):
     port: Port = 7843
     """Port that the router listens on. 0: any free port."""
     endpoints: Annotated[tuple[str, ...], text("a URL")] = ()
-    """Engine URLs, as `http://host:port`. If an engine does not report its agent's node ID, append `=NODE_ID`."""
-    dns: Annotated[str, address(or_host=True)] = ""
+    """Engine URLs, as `http://host:port`, or with up to 64 ports as `http://host:8000-8007`. If an engine does not
+    report its agent's node ID, append `=NODE_ID`.
+    """
+    dns: Annotated[str, ENGINE_NAMES] = ""
     """DNS name and port for discovering engines, such as a Kubernetes headless service. The name is resolved every 5 s,
-    and each address is treated as an engine.
+    and each port of each address is treated as an engine.
     """
     prefill_endpoints: Annotated[tuple[str, ...], text("a URL")] = ()
     """URLs of the engines that [compute prompts for the others](router-disaggregation.md), as in `endpoints`."""
-    prefill_dns: Annotated[str, address(or_host=True)] = ""
+    prefill_dns: Annotated[str, ENGINE_NAMES] = ""
     """DNS name and port for discovering prefillers. An address that `dns` also has counts as a prefiller."""
     handoff: Literal["auto", "nixl", "cell"] = "auto"
     """How a vLLM decoder gets a prefiller's KV blocks: with `NixlConnector`'s handshake, or from the agents' cache.

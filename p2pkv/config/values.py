@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 from p2pkv.config.durations import SCHEMA_PATTERN, parse_duration
+from p2pkv.config.ports import expand_ports
 from p2pkv.errors import ConfigError
 
 _SIZE = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([KMGT]i?B?|B)?\s*$", re.IGNORECASE)
@@ -247,6 +248,18 @@ def address(*, or_host: bool = False, or_srv: bool = False) -> Kind:
     return Kind("host:port" + " or host" * or_host + " or _service._proto.name" * or_srv, read, schema)
 
 
+def _engine_names(text: str) -> str:
+    try:
+        return str(address(or_host=True).read(text))  # agents have always accepted a host without a port here
+    except ValueError:
+        parse_addresses(text, key="the value")
+        return text
+
+
+ENGINE_NAMES: Final = Kind("host:port or host:first-last, separated by commas", _engine_names)
+"""The setting type for the DNS names of engines, with their ports."""
+
+
 def _check_socket_address(text: str) -> None:
     """Raise ValueError unless text is ``host:port``, where the host may be ``*`` and the port 0."""
     host, _, port = text.rpartition(":")
@@ -410,6 +423,16 @@ def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
     ):
         raise ConfigError(f"{key} is not host:port", value=text, hint='Examples: "10.0.0.5:7841", "[::1]:7841".')
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def parse_addresses(text: str, *, key: str) -> list[tuple[str, int]]:
+    """Parse a comma-separated list of addresses, which may have port ranges, into one host and port for each port.
+
+    Raises:
+        ConfigError: an address or a range is invalid.
+    """
+    items = filter(str.strip, text.split(","))
+    return [parse_address(each, key=key) for each in expand_ports(items, key=key)]
 
 
 def is_loopback(host: str) -> bool:

@@ -89,7 +89,7 @@ def test_notes_warn_about_non_headless_service(server: ApiServer, tmp_path: Path
     release(server, "install", "warned", str(CHART), "--create-namespace")
     run_script(server, tmp_path, "kubectl -n llm create service clusterip virtual --tcp=8000")
     run_script(server, tmp_path, "kubectl -n llm create service clusterip headless --clusterip=None")
-    for engines, warns in (("virtual.llm.svc:8000", True), ("virtual:8000", True), ("headless.llm.svc:8000", False)):
+    for engines, warns in (("virtual.llm.svc:8000", True), ("virtual:1-8", True), ("headless.llm.svc:8000", False)):
         notes = release(server, "upgrade", "warned", str(CHART), **ROUTER | {"router.engines": engines})
         assert ("is not headless" in notes) == warns
     release(server, "uninstall", "warned")

@@ -27,7 +27,7 @@ def tokens_of(body: dict[str, Any]) -> list[int]:
 class Engine:
     """A fake engine with an HTTP server in a thread. Use it as a context manager."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, port: int = 0) -> None:
         self.name = name
         self.waiting: int
         self.status: int
@@ -247,7 +247,7 @@ class Engine:
 
             def log_message(self, *_: object) -> None: ...
 
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self._server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
         self._server.handle_error = lambda *_: None  # the router hangs up on responses that it does not use
         self.address = f"127.0.0.1:{self._server.server_port}"
         self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.01})

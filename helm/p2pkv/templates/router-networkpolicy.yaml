@@ -36,9 +36,12 @@ spec:
     - ports:
         - {port: {{ $peerPort }}}
         - {port: {{ $peerPort }}, protocol: UDP}
-        - {port: {{ regexFind "[0-9]+$" .Values.router.engines }}}
-        {{- with .Values.router.prefillers }}
-        - {port: {{ regexFind "[0-9]+$" . }}}
+        {{- range $value := list "engines" "prefillers" }}
+        {{- if get $.Values.router $value }}
+        {{- range include "p2pkv.enginePorts" (list $ $value) | splitList " " }}
+        - {port: {{ . }}}
+        {{- end }}
+        {{- end }}
         {{- end }}
     - ports: # DNS, as for the agents
         - {port: 53, protocol: UDP}

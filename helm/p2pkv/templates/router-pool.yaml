@@ -3,10 +3,13 @@
 {{- if and $gateway (not $pool.selector) }}
 {{- fail "router.pool.gateway: requires router.pool.selector, the labels of the engine pods" }}
 {{- end }}
-{{- if and .Values.router.replicas $pool.selector }}
+{{- if and .Values.router.replicas .Values.router.engines $pool.selector }}
 {{- $name := include "p2pkv.fullname" . }}
 {{- $picker := include "p2pkv.picker" . }}
-{{- $enginePort := regexFind "[0-9]+$" .Values.router.engines }}
+{{- $ports := include "p2pkv.enginePorts" (list . "engines") | splitList " " }}
+{{- if gt (len $ports) 8 }}
+{{- fail (printf "router.engines: has %d ports, but an InferencePool takes at most 8. Name fewer, or remove router.pool and use the router as a proxy" (len $ports)) }}
+{{- end }}
 {{- $failureMode := default "FailOpen" $pool.failureMode }}
 {{- if and (has $gateway (list "agentgateway" "envoy-ai-gateway")) (dig "router" "ext_proc_fallbacks" 0 .Values.config | int) }}
 {{- fail (printf "config.router.ext_proc_fallbacks: must be 0, because %s fails requests that name several endpoints" $gateway) }}
@@ -22,7 +25,10 @@ spec:
   selector:
     matchLabels:
       {{- toYaml $pool.selector | nindent 6 }}
-  targetPorts: [{number: {{ $enginePort }}}]
+  targetPorts:
+    {{- range $ports }}
+    - {number: {{ . }}}
+    {{- end }}
   endpointPickerRef:
     name: {{ $picker }}
     port: {number: 9002}
@@ -56,7 +62,11 @@ spec:
   default:
     config:
       type: HTTP
-      httpHealthCheck: {requestPath: /health, portSpecification: USE_FIXED_PORT, port: {{ $enginePort }}}
+      {{- if eq (len $ports) 1 }}
+      httpHealthCheck: {requestPath: /health, portSpecification: USE_FIXED_PORT, port: {{ first $ports }}}
+      {{- else }}
+      httpHealthCheck: {requestPath: /health, portSpecification: USE_SERVING_PORT} # each rank has its own health
+      {{- end }}
 ---
 # By default the load balancer cuts a response off after 30 s.
 apiVersion: networking.gke.io/v1

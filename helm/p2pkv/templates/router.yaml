@@ -3,6 +3,11 @@
 {{- if not .Values.router.engines }}
 {{- fail "router.engines: must be set to the engines' headless Service and port, such as vllm.llm.svc:8000" }}
 {{- end }}
+{{- range $value := list "engines" "prefillers" }}
+{{- if get $.Values.router $value }}
+{{- $_ := include "p2pkv.enginePorts" (list $ $value) }}{{/* fails on ports with which the router would not start */}}
+{{- end }}
+{{- end }}
 {{- $leaving := add 10
       (dig "router" "leave_s" 5 .Values.config | float64 | ceil | int64)
       (dig "router" "finish_s" 600 .Values.config | float64 | ceil | int64) }}
@@ -71,9 +76,9 @@ spec:
           command: [p2pkv, router, --set, peer.port={{ .Values.config.peer.port }}]
           env:
             - {name: P2PKV_CONFIG, value: /etc/p2pkv/config/p2pkv.yaml}
-            - {name: P2PKV_ROUTER_DNS, value: {{ .Values.router.engines | quote }}}
+            - {name: P2PKV_ROUTER_DNS, value: {{ join "," .Values.router.engines | quote }}}
             {{- with .Values.router.prefillers }}
-            - {name: P2PKV_ROUTER_PREFILL_DNS, value: {{ . | quote }}}
+            - {name: P2PKV_ROUTER_PREFILL_DNS, value: {{ join "," . | quote }}}
             {{- end }}
             - {name: P2PKV_ROUTER_HOST, value: {{ .Values.config.peer.host | quote }}}
             - {name: P2PKV_ROUTER_PORT, value: "7843"}

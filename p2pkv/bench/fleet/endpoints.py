@@ -19,6 +19,7 @@ from p2pkv.bench.fleet.scenarios import GENERATED, Scenario, scripts
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.paced.client import RESPONSE_BYTES_MAX, Frontend, Usage, random_prompt, request_body
+from p2pkv.config import expand_ports
 from p2pkv.errors import ConfigError, InvalidArgument, Unavailable
 
 NAME: Final = re.compile(r"\w[\w.+-]{0,39}", re.ASCII)
@@ -58,12 +59,13 @@ def parse_engines(settings: Sequence[str]) -> dict[str, list[str]]:
 
     Raises:
         InvalidArgument: a value has another form, or a name is repeated.
+        ConfigError: a port range is invalid.
     """
     hint = "Write it as --engines p2pkv=http://10.0.0.5:8000,http://10.0.0.6:8000."
     found = {}
     for setting in settings:
         name, _, listed = (part.strip() for part in setting.partition("="))
-        urls = [_base_url(url) for url in listed.replace(",", " ").split()]
+        urls = [_base_url(url) for url in expand_ports(listed.replace(",", " ").split(), key="--engines")]
         if "=" in listed:
             raise InvalidArgument("--engines takes one system", hint="Repeat the flag for each system.")
         if not NAME.fullmatch(name):

@@ -116,7 +116,7 @@ async def _run(urls: Sequence[str], settings: Config, progress: Progress) -> tup
         try:
             played = _EngineReplay(observer, fleet, client)
             await played.chooser(RoutingPolicy()).wait_informed()
-            if len(fleet.usable("")) < max(2, len(urls)):
+            if len(fleet.usable("")) < max(2, len(fleet.all)):
                 raise Unavailable(
                     "too few engines are reachable",
                     engines=", ".join(urls),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum, auto
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -163,6 +163,27 @@ class Endpoint:
         self.seen_at = -math.inf
         self.paused_until = -math.inf
         self.lacks_route_until: dict[str, float] = {}
+
+    @property
+    def host(self) -> str:
+        """The host of the engine's address. An IPv6 address has no brackets."""
+        return self.address.rpartition(":")[0].strip("[]")
+
+    @property
+    def server(self) -> str:
+        """A name that only the ranks of one vLLM server share. If each has a port, ports and ranks rise together."""
+        host, _, port = self.address.rpartition(":")
+        numbers = self.engine.load.rank_numbers
+        if len(numbers) != 1 or not port.isdecimal():
+            return self.address
+        return f"{host}:{int(port) - numbers[0]}"
+
+    def is_fallback_for(self, servers: Collection[str], now: float) -> bool:
+        """Return whether the engine is likely to serve a request that these servers failed. A server's ranks usually
+        fail together.
+        """
+        is_serving = self.availability(now) is Availability.SERVING and not self.draining
+        return is_serving and not self.is_prefiller and self.server not in servers
 
     @property
     def nodes(self) -> set[int]:

@@ -12,12 +12,12 @@ import math
 import random
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.config import parse_address
+from p2pkv.config import expand_ports, parse_addresses
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.limited_log import LimitedLog
@@ -25,6 +25,7 @@ from p2pkv.scheduler.engines.aborts import STOPPING_S
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, decode_response, reason, status_of
 from p2pkv.scheduler.engines.endpoint import PAUSE_S, SLOW_PROBE_S, Endpoint, ServedModel, parse_endpoint
 from p2pkv.scheduler.engines.load import EngineLoad, read_load
+from p2pkv.scheduler.engines.missing_ranks import MissingRanks
 from p2pkv.scheduler.engines.pauses import probe_paused, probe_stopping
 from p2pkv.scheduler.engines.read_rates import reads_of
 from p2pkv.wire.peer import Address, NodeStats
@@ -41,6 +42,7 @@ loop with inference requests.
 """
 MODELS_INTERVAL_S: Final = 10.0
 DNS_INTERVAL_S: Final = 5.0
+RANKS_INTERVAL_S: Final = 5.0
 MODELS_TIMEOUT_S: Final = 30.0
 METRICS_TIMEOUT_S: Final = 5.0
 RELIST_TIMEOUT_S: Final = 2.0
@@ -82,7 +84,7 @@ class Fleet:
 
     Args:
         settings: the engines' URLs. The form ``URL=NODE`` also gives the node id of the engine's agent, for engines
-            that do not report that id.
+            that do not report that id. Here and in the DNS names, each port of a range is an engine.
         dns: a ``name:port`` that resolves to additional engines, or "".
         prefillers: the URLs of the engines that only compute prompts. They may also be in ``settings``.
         prefill_dns: a ``name:port`` that resolves to additional prefillers, or "". ``dns`` may resolve to them too.
@@ -106,13 +108,18 @@ class Fleet:
         node_stats: Callable[[int], NodeStats | None] = lambda node: None,
         is_alive: Callable[[int], bool] = lambda node: True,
     ) -> None:
-        listed_prefillers = list(map(parse_endpoint, prefillers))
-        self.all = list({each.url: each for each in (*map(parse_endpoint, settings), *listed_prefillers)}.values())
+        listed = list(map(parse_endpoint, expand_ports(settings, key="the list of engines")))
+        listed_prefillers = list(map(parse_endpoint, expand_ports(prefillers, key="the list of prefillers")))
+        self.all = list({each.url: each for each in (*listed, *listed_prefillers)}.values())
         self._prefiller_urls = {each.url for each in listed_prefillers}
         for each in listed_prefillers:
             each.listed_as_prefiller = True
         names = {"router.dns": dns, "router.prefill_dns": prefill_dns}
-        self._dns = {key: parse_address(name, key=key) for key, name in names.items() if name}
+        self._dns: dict[tuple[str, str], list[int]] = {}  # the ports, by setting and name
+        for key, text in names.items():
+            for name, port in parse_addresses(text, key=key):
+                self._dns.setdefault((key, name), []).append(port)
+        self._has_prefill_dns = bool(prefill_dns)
         if not self.all and not self._dns:
             hint = "p2pkv router --endpoint http://10.0.0.5:8000"
             raise ConfigError("the router has no engine to send requests to", hint=hint)
@@ -124,6 +131,7 @@ class Fleet:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._looked_up = not self._dns
         self._dns_faults: dict[str, str] = {}
+        self.missing_ranks = MissingRanks()
         self._complete = False
         self._cached: dict[str, Candidates] = {}
         self._unlisted_served: set[str] = set()
@@ -135,6 +143,7 @@ class Fleet:
         """Start probing the engines and resolving the DNS name."""
         for endpoint in self.all:
             self._tasks[endpoint.url] = asyncio.create_task(self._watch(endpoint))
+        self._tasks["ranks"] = asyncio.create_task(self._watch_ranks())
         if self._dns:
             self._tasks["dns"] = asyncio.create_task(self._watch_dns())
 
@@ -257,17 +266,21 @@ class Fleet:
 
     @property
     def faults(self) -> list[str]:
-        """One message for each engine that currently has a problem, plus one if the engines' DNS name cannot be
-        resolved.
+        """One message for each engine that currently has a problem, each DNS name that cannot be resolved, and each
+        gap in the data-parallel ranks.
         """
-        return [*(f"engine {each.url} {each.fault}" for each in self.all if each.fault), *self._dns_faults.values()]
+        return [
+            *(f"engine {each.url} {each.fault}" for each in self.all if each.fault),
+            *self._dns_faults.values(),
+            *(gap.message for gap in self.missing_ranks.gaps.values()),
+        ]
 
     @property
     def disaggregated(self) -> bool:
         """Whether the settings name prefillers, or an engine reports that it only prefills or only decodes."""
         return (
             bool(self._prefiller_urls)
-            or "router.prefill_dns" in self._dns
+            or self._has_prefill_dns
             or any(each.mode in ("prefill", "decode") for each in self.all)
         )
 
@@ -321,10 +334,10 @@ class Fleet:
         lookup leaves that name's engines unchanged.
         """
         found: dict[str, Endpoint] = {}
-        resolved: dict[str, set[str]] = {}
+        resolved: dict[tuple[str, str], set[str]] = {}
         while True:
-            for key, (name, port) in self._dns.items():
-                resolved[key] = await self._resolve(name, port) or resolved.get(key, set())
+            for (key, name), ports in self._dns.items():
+                resolved[key, name] = await self._resolve(name, ports) or resolved.get((key, name), set())
             urls = set[str]().union(*resolved.values())
             for url in found.keys() - urls:
                 self._tasks.pop(url).cancel()
@@ -333,28 +346,37 @@ class Fleet:
                 found[url] = Endpoint(url)
                 self.all.append(found[url])
                 self._tasks[url] = asyncio.create_task(self._watch(found[url]))
-            prefillers = self._prefiller_urls | resolved.get("router.prefill_dns", set())
+            prefillers = self._prefiller_urls.union(
+                *(named for (key, _), named in resolved.items() if key == "router.prefill_dns")
+            )
             for each in self.all:
                 each.listed_as_prefiller = each.url in prefillers
             self._looked_up = True
             await asyncio.sleep(DNS_INTERVAL_S)
 
-    async def _resolve(self, name: str, port: int) -> set[str]:
+    async def _resolve(self, name: str, ports: Sequence[int]) -> set[str]:
         """Return the URLs of the engines behind a DNS name. The result is empty if the lookup fails."""
         try:
-            entries = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
+            entries = await asyncio.get_running_loop().getaddrinfo(name, ports[0], type=socket.SOCK_STREAM)
         except OSError as error:
             if name not in self._dns_faults:
                 self._dns_faults[name] = f"cannot resolve {name} ({error.strerror})"
                 log.warning("%s", self._dns_faults[name])
             return set()
         self._dns_faults.pop(name, None)
-        urls = {f"http://{format_address(Address(str(entry[4][0]), port))}" for entry in entries}
-        if len(urls) == 1 and not self._looked_up:
+        hosts = {str(entry[4][0]) for entry in entries}
+        if len(hosts) == 1 and not self._looked_up:
             log.warning(
                 "%s resolves to only one address; if several engines are behind it, make it a headless Service", name
             )
-        return urls
+        return {f"http://{format_address(Address(host, port))}" for host in hosts for port in ports}
+
+    async def _watch_ranks(self) -> None:
+        """Periodically look for data-parallel ranks whose ports the router was not given."""
+        while True:
+            await asyncio.sleep(RANKS_INTERVAL_S)
+            for gap in self.missing_ranks.update(self.all, time.monotonic()):
+                log.warning("%s", gap.message)
 
     async def _watch(self, endpoint: Endpoint) -> None:
         listed_at = -math.inf
@@ -434,7 +456,8 @@ class Fleet:
             for each in (endpoint, *endpoint.ranks):
                 each.on_scrape()
             if endpoint.failed_scrapes > 1:  # its last report is too old
-                endpoint.load = EngineLoad(cache=endpoint.load.cache, tenant=endpoint.load.tenant)
+                last = endpoint.load
+                endpoint.load = EngineLoad(cache=last.cache, tenant=last.tenant, rank_numbers=last.rank_numbers)
                 endpoint.memory.forget_metrics()
                 endpoint.ranks.clear()
             endpoint.check_agents(self._is_alive, time.monotonic())

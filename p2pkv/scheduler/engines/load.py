@@ -113,6 +113,7 @@ class EngineLoad(NamedTuple):
     reports several shards. ``former_nodes`` lists the agents that shards used earlier, as (shard, node id).
 
     ``ranks`` has the load of each data-parallel rank. It is empty unless a vLLM server reports several.
+    ``rank_numbers`` has the global numbers of a vLLM server's ranks, even if it has only one.
 
     ``mode`` is SGLang's disaggregation mode, such as ``prefill``, ``decode`` or ``unified``. For vLLM, it is ``nixl``
     if the engine has ``NixlConnector``.
@@ -137,6 +138,7 @@ class EngineLoad(NamedTuple):
     layout: int | None = None
     kv_capacity_tokens: float = 0.0
     kv_used_tokens: float = 0.0
+    rank_numbers: tuple[int, ...] = ()
 
 
 def read_load(text: str) -> EngineLoad:
@@ -145,7 +147,9 @@ def read_load(text: str) -> EngineLoad:
     configs = [labels for name, labels, _ in samples if name == _CACHE_CONFIG]
     samples = [sample for sample in samples if sample[0] != _CACHE_CONFIG]
     samples += [(_CACHE_CONFIG, labels, _capacity_tokens(labels, len(configs))) for labels in configs]
-    return _load_of(samples)._replace(ranks=tuple(map(_load_of, _by_rank(samples))))
+    numbers = _rank_numbers(samples)
+    ranks = tuple(map(_load_of, _by_rank(samples, numbers)))
+    return _load_of(samples)._replace(ranks=ranks, rank_numbers=numbers)
 
 
 def _capacity_tokens(config: dict[str, str], ranks: int) -> float:
@@ -155,15 +159,22 @@ def _capacity_tokens(config: dict[str, str], ranks: int) -> float:
     return int(config.get("num_gpu_blocks", 0)) * int(config.get("block_size", 0)) / ranks
 
 
-def _by_rank(samples: Sequence[_Sample]) -> list[list[_Sample]]:
+def _rank_numbers(samples: Sequence[_Sample]) -> tuple[int, ...]:
+    """Return the numbers of a vLLM server's data-parallel ranks, or nothing unless they are consecutive."""
+    listed = {labels.get("engine", "") for name, labels, _ in samples if name == "vllm:num_requests_running"}
+    numbers = sorted(int(each) for each in listed if _SHARD.fullmatch(each))
+    if not numbers or numbers != list(range(numbers[0], numbers[0] + len(listed))):
+        return ()
+    return tuple(numbers)
+
+
+def _by_rank(samples: Sequence[_Sample], numbers: Sequence[int]) -> list[list[_Sample]]:
     """Split a vLLM server's samples by data-parallel rank. Return an empty list unless there are several ranks.
 
     A server that manages only some ranks labels them with their global numbers, but counts from 0 in requests. SGLang's
     ranks are not split, because its metrics do not prove that they list all of them.
     """
-    listed = {labels.get("engine", "") for name, labels, _ in samples if name == "vllm:num_requests_running"}
-    numbers = sorted(int(each) for each in listed if _SHARD.fullmatch(each))
-    if len(numbers) < 2 or numbers != list(range(numbers[0], numbers[0] + len(listed))):
+    if len(numbers) < 2:
         return []
     ranks: dict[str, list[_Sample]] = {str(number): [] for number in numbers}
     for sample in samples:

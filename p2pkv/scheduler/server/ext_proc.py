@@ -304,6 +304,10 @@ class _Stream:
             prefiller, model = prefill.handoff.prefiller.endpoint, routed.fields.string("model")
             others = [each for each in others if each.mode == first.mode and same_weights((prefiller, each), model)]
             self._model = model
+        if self._traffic.settings.ext_proc_fallbacks:
+            servers = {first.server}
+            now = time.monotonic()
+            others.sort(key=lambda each: not each.is_fallback_for(servers, now))
         names = ",".join(each.address for each in (first, *others[: self._traffic.settings.ext_proc_fallbacks]))
         headers = _set([(DESTINATION, names), *added])
         headers.remove_headers.extend(name for name in hidden if name in self._headers.keys() - dict(added))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -98,6 +99,7 @@ class Retries:
         self._has_live_engine = False
         self._outcomes: list[int] = []
         self._base_models: set[str] = set()
+        self._failed_servers: set[str] = set()
         self.options: list[Candidate] = []
         """The engines that may take the retry that :meth:`after` has last proposed, best first."""
 
@@ -126,6 +128,8 @@ class Retries:
             self._has_live_engine |= not is_gone and not engine.engine.generation_paused
             if self._has_live_engine:  # its error is better than a wait of unknown length
                 untried = [candidate for candidate in untried if not candidate.endpoint.engine.generation_paused]
+            if outcome != 429:  # each rank has its own queue
+                untried = self._avoiding_server_of(engine, untried)
         elif outcome != 404:
             return None
         if not untried:
@@ -133,6 +137,14 @@ class Retries:
         self.options, self._current = list(untried), untried[0]
         self._untried.remove(self._current)
         return self._current
+
+    def _avoiding_server_of(self, failed: Endpoint, untried: list[Candidate]) -> list[Candidate]:
+        """Omit the other ranks of the servers that have failed the request, if another server can take it."""
+        self._failed_servers.add(failed.server)
+        now = time.monotonic()
+        if not any(each.endpoint.is_fallback_for(self._failed_servers, now) for each in untried):
+            return untried
+        return [each for each in untried if each.endpoint.server not in self._failed_servers]
 
     def take(self, engine: Endpoint) -> None:
         """Record that the retry goes to this one of :attr:`options`, instead of the proposed one."""

@@ -22,7 +22,7 @@ class EngineSelection:
     """The engines that may serve one request.
 
     Args:
-        only: the addresses that a gateway allows, or None.
+        only: the addresses that a gateway allows, or None. An IP address alone allows all of its ports.
         has_sidecar: True if a gateway forwards the request, and llm-d's sidecar runs the engines' handshake.
 
     Attributes:
@@ -131,7 +131,10 @@ class EngineSelection:
     def _within_subset(self, engines: Engines) -> Engines:
         if (only := self._only) is None:
             return engines
-        decoders, spare = ([e for e in some if e.address in only] for some in (engines.decoders, engines.spare))
+        decoders, spare = (
+            [each for each in some if each.address in only or each.host in only]
+            for some in (engines.decoders, engines.spare)
+        )
         return engines._replace(decoders=decoders or spare, spare=spare if decoders else ())
 
 

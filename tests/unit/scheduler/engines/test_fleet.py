@@ -10,6 +10,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.client import EngineClient
 from p2pkv.scheduler.engines.fleet import Fleet
 from p2pkv.scheduler.engines.load import EngineLoad, read_load
+from p2pkv.scheduler.engines.missing_ranks import GRACE_S
 
 
 class UnreachableClient(EngineClient):
@@ -34,7 +35,7 @@ vllm:p2pkv_agent_node{engine="0",model_name="demo",node="00ff000000000022"} 0.0
 
 def test_vllm_metrics_are_summed_over_ranks() -> None:
     assert read_load(VLLM)._replace(ranks=()) == EngineLoad(
-        1, 7, 0.75, node=0x00FF000000000011, cache='a "b}', tenant="t", generated=9
+        1, 7, 0.75, node=0x00FF000000000011, cache='a "b}', tenant="t", generated=9, rank_numbers=(0, 1)
     )
 
 
@@ -131,3 +132,33 @@ async def test_unreachable_engine_is_not_closed_by_unstreamed_requests():
         await asyncio.sleep(0)
     await fleet.stop()
     assert engine.has_capacity(0.0), "waiting requests must fail, instead of waiting until their timeout"
+
+
+async def test_every_port_of_every_pod_is_an_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    records = {"decode": ["10.0.0.2", "fd00::2"], "prefill": ["10.0.0.3"], "more": ["10.0.0.4"]}
+    lookups: list[str] = []
+
+    async def look_up(name: str, port: int, **_: object) -> list[tuple[object, ...]]:
+        lookups.append(name)
+        return [(0, 0, 0, "", (address, port)) for address in records[name]]
+
+    monkeypatch.setattr("p2pkv.scheduler.engines.fleet.DNS_INTERVAL_S", 3600)
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+    async with UnreachableClient() as client, asyncio.timeout(10):
+        fleet = Fleet([], client, dns="decode:1-2", prefill_dns="prefill:1,more:1,prefill:3")
+        fleet.start()
+        while not fleet.all:
+            await asyncio.sleep(0.001)
+        await fleet.stop()
+    decoders = dict.fromkeys(["10.0.0.2:1", "10.0.0.2:2", "[fd00::2]:1", "[fd00::2]:2"], False)
+    prefillers = dict.fromkeys(["10.0.0.3:1", "10.0.0.3:3", "10.0.0.4:1"], True)
+    assert {each.address: each.is_prefiller for each in fleet.all} == decoders | prefillers
+    assert lookups == list(records)
+
+
+def test_missing_ranks_are_a_fault() -> None:
+    fleet = Fleet(["10.0.0.2:8001"], EngineClient())
+    fleet.all[0].load = EngineLoad(rank_numbers=(1,))
+    for now in (0, GRACE_S):
+        fleet.missing_ranks.update(fleet.all, now)
+    assert "starting with rank 0" in str(fleet.faults)
