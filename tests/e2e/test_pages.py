@@ -71,7 +71,7 @@ def two_nodes(python, model):
                 print(f"--- {name}\n{tail}")
 
 
-def start(cluster, node, *flags, save=False, cores="", beside=None):
+def start(cluster, node, *flags, save=False, cores="", beside=None, variables=None):
     transfer = {
         "kv_connector": "P2PKVConnector",
         "kv_connector_module_path": "p2pkv.connectors.vllm",
@@ -81,9 +81,10 @@ def start(cluster, node, *flags, save=False, cores="", beside=None):
     if beside:
         children = {"connectors": [transfer, beside]}
         transfer = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": children}
-    flags = ["--kv-transfer-config", json.dumps(transfer | {"kv_load_failure_policy": "recompute"}), *flags]
+    flags = ["--kv-transfer-config", json.dumps(transfer), *flags]
     flags += ["--max-model-len", "4608", "--max-num-batched-tokens", "2048"]
-    return cluster.start_replica(None, name=f"replica {len(cluster.replicas)}", cores=cores, flags=flags)
+    name = f"replica {len(cluster.replicas)}"
+    return cluster.start_replica(None, name=name, cores=cores, flags=flags, variables=variables)
 
 
 def visible(cluster, prompt, tokens):
@@ -260,3 +261,17 @@ def test_prefill_replica_reuses_blocks_of_decode_replica(vllm_python, small_mode
         visible(cluster, turn, 640)
         pulled = complete(prefill.url, turn)
         assert (pulled.tokens, pulled.cached_tokens) == (complete(prefill.url, turn, salt="cold").tokens, 640)
+
+
+def test_engines_start_with_settings_that_limit_sharing(vllm_python, small_model):
+    expandable = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
+    with two_nodes(vllm_python, small_model) as cluster:
+        a = start(cluster, 0, variables=expandable)
+        b = start(cluster, 1, variables=expandable)
+        uncached = start(cluster, 1, "--no-enable-prefix-caching")
+        cluster.wait_for(a, b, uncached)
+        prompt, cold = computed(cluster, a, 1024)
+        pulled = complete(b.url, prompt)
+        assert (pulled.tokens, pulled.cached_tokens) == (cold.tokens, 1024)
+        assert complete(uncached.url, prompt).tokens == cold.tokens
+        assert engine_metric(uncached, "vllm:p2pkv_sharing_disabled", check="unsupported") == 1

@@ -369,24 +369,9 @@ def test_an_engine_works_without_its_agent(fleet):
         fleet.agents[B].continue_tree()
 
 
-@pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
-        ({"around": lambda transfer: multi(transfer) | {"kv_load_failure_policy": "fail"}}, '"recompute"'),
-        ({"options": {"sokcet": "x"}}, "Did you mean socket"),
-        ({"enable_prefix_caching": False}, "--no-enable-prefix-caching"),
-    ],
-)
-def test_unsupported_settings_are_rejected_at_startup(fleet, arguments, words):
-    with pytest.raises(ConfigError, match=words):
-        fleet.start(A, **arguments)
-
-
-@pytest.mark.parametrize("variable", ["PYTORCH_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF"])
-def test_pages_that_the_allocator_may_remap_are_never_registered(fleet, monkeypatch, variable):
-    monkeypatch.setenv(variable, "max_split_size_mb:512, expandable_segments: True")
-    with pytest.raises((ConfigError, ValueError), match="expandable_segments"):  # newer vLLMs refuse it themselves
-        fleet.start(A)
+def test_an_invalid_option_is_rejected_at_startup(fleet):
+    with pytest.raises(ConfigError, match="Did you mean socket"):
+        fleet.start(A, {"sokcet": "x"})
 
 
 def test_updated_engine_does_not_keep_its_old_layout_in_use(fleet):

@@ -3,6 +3,7 @@
 import abc
 import sys
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,8 +22,11 @@ from vllm.v1.request import Request
 
 from p2pkv.connectors.pages.device import HostDevice, copy_on_host
 from p2pkv.connectors.vllm import P2PKVConnector
-from p2pkv.connectors.vllm.common import introspection, source_names
+from p2pkv.connectors.vllm.common import introspection, source_names, transfer_config
+from p2pkv.connectors.vllm.common.unsupported import ALLOCATOR_VARIABLES
 from p2pkv.connectors.vllm.paged import support
+from p2pkv.connectors.vllm.paged.worker import WorkerSide
+from p2pkv.errors import ConfigError
 from tests.cluster.agents import eventually
 from tests.vllm.paged_engine import connector
 from tests.vllm.sharded_engine import ShardedEngine
@@ -135,6 +139,67 @@ def test_failed_startup_check_turns_sharing_off(fleet, monkeypatch, fault):
     assert b.pool.get_num_free_blocks() == 63
     workers = [f'p2pkv_hbm_workers{{way="{way}"}}' for way in ("direct", "staged")]
     eventually(lambda: [sum(map(agent.metric, workers)) for agent in fleet.agents] == [1, 0])
+
+
+UNSUPPORTED = {
+    "--no-enable-prefix-caching": {"enable_prefix_caching": False},
+    "PYTHONHASHSEED": {"prefix_caching_hash_algo": "xxhash"},
+}
+
+
+@pytest.mark.parametrize("named", UNSUPPORTED)
+def test_unsupported_engine_serves_without_sharing(fleet, monkeypatch, named):
+    with monkeypatch.context() as patch:
+        patch.delenv("PYTHONHASHSEED", raising=False)
+        b = fleet.start(B, ranks=2, **UNSUPPORTED[named])
+    a = fleet.start(A)  # last, because vLLM keeps one hash seed for the whole process
+    expect_no_sharing(fleet, a, b, watch_gauge(b), "unsupported")
+    assert named in fleet.agents[B].http("/v1/status")[1].decode()
+
+
+def test_unsupported_pages_in_a_worker_turn_sharing_off(fleet, monkeypatch):
+    a = fleet.start(A)
+    monkeypatch.setattr(WorkerSide, "attach", Mock(side_effect=ConfigError("a KV page is not contiguous")))
+    b = fleet.start(B, ranks=2)
+    expect_no_sharing(fleet, a, b, watch_gauge(b), "unsupported")
+
+
+def failing_multi(transfer):
+    return multi(transfer) | {"kv_load_failure_policy": "fail"}
+
+
+def test_multi_connector_recomputes_failed_loads_by_default(fleet):
+    prompt = fleet.computed_by(fleet.start(A))
+    b = fleet.start(B, around=failing_multi)
+    assert b.scheduler.recompute_kv_load_failures
+    assert b.computes(prompt) == 5
+
+
+def test_multi_connector_that_fails_requests_does_not_load(fleet, monkeypatch):
+    prompt = fleet.computed_by(fleet.start(A))
+    monkeypatch.setattr(transfer_config, "_recompute_failed_loads", Mock())
+    assert fleet.start(B, around=failing_multi).computes(prompt) == 165
+
+
+@pytest.mark.parametrize("variable", ALLOCATOR_VARIABLES)
+def test_pages_that_the_allocator_may_remap_are_shared_but_never_registered(fleet, monkeypatch, variable):
+    monkeypatch.setenv(variable, "max_split_size_mb:512,expandable_segments:True")
+    a, b = fleet.start(A), fleet.start(B)
+    assert b.computes(fleet.computed_by(a)) == 5
+    for agent in fleet.agents:
+        eventually(lambda agent=agent: agent.metric('p2pkv_hbm_workers{way="staged"}') == 1)
+        eventually(lambda agent=agent: agent.metric('p2pkv_hbm_workers{way="direct"}') == 0)
+
+
+def test_vllm_still_refuses_expandable_segments_for_other_connectors(fleet, monkeypatch):
+    def beside_nixl(transfer):
+        both = multi(transfer)
+        both["kv_connector_extra_config"]["connectors"].append({"kv_connector": "NixlConnector", "kv_role": "kv_both"})
+        return both
+
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+    with pytest.raises(ValueError, match="expandable_segments"):
+        fleet.start(A, around=beside_nixl)
 
 
 def test_failed_check_leaves_a_multi_connector_working(fleet, monkeypatch):

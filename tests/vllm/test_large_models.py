@@ -17,6 +17,7 @@ with warnings.catch_warnings():
     from vllm.v1.core.sched.interface import PauseState
     from vllm.v1.request import RequestStatus
 
+    from p2pkv.connectors.vllm.common.checks import CheckFailed
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from tests.vllm.engine import PATIENCE_MS, make_model
     from tests.vllm.paged_engine import connector
@@ -27,7 +28,6 @@ from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
-from p2pkv.errors import ConfigError
 from tests.cluster.agents import Cluster, eventually
 from tests.cluster.transports import HAVE_NIXL
 from tests.vllm.test_connector import prompt_of
@@ -135,14 +135,14 @@ def test_branching_prompt_retains_both_its_branch_point_and_its_end(fleet):
     fleet.wait_seen(branching[:170], 160)
 
 
-def test_vllm_that_may_mislabel_states_is_refused(monkeypatch):
+def test_vllm_that_may_mislabel_states_does_not_share(monkeypatch):
     state = SimpleNamespace(cache_hit_alignment_tokens=16, has_prefill_checkpoint_blocks=True)
     coordinator = SimpleNamespace(single_type_managers=[state], scheduler_block_size=64)
     monkeypatch.setattr("vllm.__version__", "0.1.dev1+g0123abc")  # an untagged build, which only its source identifies
     monkeypatch.setattr("p2pkv.connectors.vllm.common.versions.RELEASE", (0, 35))
     Checkpoints(coordinator, 0)
     monkeypatch.setattr("p2pkv.connectors.vllm.common.versions.RELEASE", (0, 34))
-    with pytest.raises(ConfigError, match="prefix-match-unit"):
+    with pytest.raises(CheckFailed, match="prefix-match-unit"):
         Checkpoints(coordinator, 0)
 
 

@@ -44,4 +44,5 @@ def __getattr__(name: str) -> type:
             hint=f"Install p2pkv's wheel for Python {platform.python_version()} in vLLM's environment.",
         ) from error
     importlib.import_module(".common.client_inputs", __name__).repair_without_plugin()
+    importlib.import_module(".common.transfer_config", __name__).install()
     return exported

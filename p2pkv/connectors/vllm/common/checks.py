@@ -1,7 +1,7 @@
 """The building blocks of the connectors' startup checks.
 
 vLLM changes faster than p2pkv is released, so a connector tests its assumptions about vLLM in the running engine. If a
-check fails, the engine serves without sharing. Invalid settings are different: they raise ``ConfigError`` and stop it.
+check fails, the engine serves without sharing. A connector's invalid option is different: it stops the engine.
 """
 
 from __future__ import annotations

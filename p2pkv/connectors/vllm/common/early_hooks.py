@@ -15,7 +15,7 @@ from vllm.engine.arg_utils import EngineArgs
 from p2pkv.connectors.files.model import ModelFiles
 from p2pkv.connectors.files.record import Record
 from p2pkv.connectors.files.source import Part, Source
-from p2pkv.connectors.vllm.common import client_inputs
+from p2pkv.connectors.vllm.common import client_inputs, transfer_config
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
 from p2pkv.connectors.vllm.common.media_hashes import replace_path
@@ -30,6 +30,8 @@ def install() -> None:
     """Prepare the engine that is starting in this process, and those that it configures."""
     with _logged("keep vLLM from accepting clients' embeddings"):
         client_inputs.install()
+    with _logged("adapt vLLM's defaults for KV connectors"):
+        transfer_config.install()
     _hook_configuration()
     # Only an engine core or a worker has a configuration by now.
     config = find_in_callers("vllm_config", lambda value: isinstance(value, VllmConfig))

@@ -34,6 +34,7 @@ from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
 from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 from p2pkv.connectors.vllm.common.sizes import require_chunk_fits
 from p2pkv.connectors.vllm.common.token_records import token_record_items
+from p2pkv.connectors.vllm.common.unsupported import random_block_hashes
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.errors import ConfigError
 from p2pkv.index.vllm_hashes import VllmHasher
@@ -243,13 +244,11 @@ def hash_identity(vllm_config: VllmConfig) -> tuple[str, str]:
         ConfigError: vLLM seeds its block hashes randomly, so the hashes cannot match those of any other engine.
     """
     algorithm = str(_required(vllm_config.cache_config.prefix_caching_hash_algo, "the block hash algorithm"))
+    random_hashes = random_block_hashes(algorithm, os.environ)
+    if random_hashes is not None:
+        raise ConfigError(random_hashes.reason, hint=random_hashes.hint)
     seed = os.environ.get("PYTHONHASHSEED")
     if seed is None:
-        if not algorithm.startswith("sha256"):
-            raise ConfigError(
-                f"with --prefix-caching-hash-algo {algorithm}, block hashes differ in every process",
-                hint="Set PYTHONHASHSEED to the same value for all replicas, or use sha256_cbor.",
-            )
         seed = _required(getattr(kv_cache_utils, "DEFAULT_NONE_HASH_SEED", None), "the default seed of block hashes")
     return algorithm, VllmHasher(algorithm, str(seed)).none_hash.hex()
 

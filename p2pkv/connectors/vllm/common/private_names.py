@@ -84,6 +84,13 @@ TABLE: Final = (
         upstream="Let a connector declare that it is only a cache.",
     ),
     Reliance(
+        "start with PyTorch's expandable segments, and recompute the failed loads of a MultiConnector",
+        [Names(_CONFIG, "_verify_kv_transfer_compat")],
+        check=NO_GUARD,
+        upstream="Let a connector declare that it does not register the KV cache, and that its loads may fail.",
+        only="paged",
+    ),
+    Reliance(
         "keep loads from deadlocking the engine",
         [
             Names(_SCHEDULER, "_inflight_prefills"),

@@ -23,9 +23,11 @@ from p2pkv.connectors.verify_reports import report_failed_check
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.common.unsupported import lacks_direct_reads
 from p2pkv.connectors.vllm.common.versions import check_version
 from p2pkv.connectors.vllm.paged.metadata import Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorMetrics, ConnectorStats
+from p2pkv.errors import ConfigError
 
 if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheConfig
@@ -42,10 +44,10 @@ REQUIRED_HOOKS: Final = (
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     """A vLLM KV connector that shares the engine's GPU KV pages with peer engines. See ``ConnectorOptions`` for its
-    options. If one of its startup checks fails, the engine serves without sharing.
+    options. If the engine is unsupported, or another startup check fails, it serves without sharing.
 
     Raises:
-        ConfigError: an option is invalid, or this engine's KV pages cannot be shared.
+        ConfigError: an option is invalid.
     """
 
     requires_kv_delivery = False
@@ -78,9 +80,14 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
             with checking(name):
                 yield
         except CheckFailed as failure:
-            self.p2pkv_failure = failure
-            if self.role == KVConnectorRole.SCHEDULER:
-                self._notice.disable(failure.check, failure.detail)
+            self._serve_without_sharing(failure)
+        except ConfigError as error:
+            self._serve_without_sharing(CheckFailed("unsupported", str(error)))
+
+    def _serve_without_sharing(self, failure: CheckFailed) -> None:
+        self.p2pkv_failure = failure
+        if self.role == KVConnectorRole.SCHEDULER:
+            self._notice.disable(failure.check, failure.detail)
 
     def _check_interface(self) -> None:
         own = type(self)
@@ -91,15 +98,15 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def _configure(self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> None:
         with checking("imports"):
-            from p2pkv.connectors.vllm.paged.support import require_supported
+            from p2pkv.connectors.vllm.paged.support import engine_settings, require_supported
+        require_supported(vllm_config, kv_cache_config)
         if self._options.canonical_kv:  # a discarded direct read can leave another KV cache group's bytes in a page
             self._options = msgspec.structs.replace(self._options, direct=False)
-        if self._options.direct and vllm_config.model_config.enable_sleep_mode:
-            # Memory that is registered with a NIC is not freed by sleep, and peers would keep reading it afterwards.
+        reason = lacks_direct_reads(engine_settings(vllm_config))
+        if self._options.direct and reason:
             self._options = msgspec.structs.replace(self._options, direct=False)
             if self.role == KVConnectorRole.SCHEDULER:
-                log.info("p2pkv: sleep mode is enabled, so blocks go through the arena instead of GPU to GPU")
-        require_supported(vllm_config, kv_cache_config, self._options)
+                log.info("p2pkv: blocks go through the arena instead of GPU to GPU, because %s", reason)
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:

@@ -50,7 +50,6 @@ from p2pkv.connectors.vllm.paged.support import (
     USE_OFFLOADING,
     parallelism_of,
     require_recompute_policy,
-    require_reports_from_all_stages,
 )
 from p2pkv.connectors.vllm.paged.tails import TailReports
 from p2pkv.connectors.vllm.paged.tensors import BlockShape
@@ -142,7 +141,6 @@ class SchedulerSide:
         self._core, self._manager, self._notice = EngineCore(manager), manager, notice
         executor = self._core.executor
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
-        require_reports_from_all_stages(config, executor)
         check_scheduler(self._core, manager)
         guard_known_faults(self._core.scheduler, config, cache)
         self._adapter_admission = AdapterAdmission(config)

@@ -1,5 +1,5 @@
-"""Startup checks that reject vLLM configurations that ``P2PKVConnector`` does not support. The checks run in the
-workers as well as in the scheduler, because vLLM creates the workers first.
+"""Startup checks for the vLLM configurations that ``P2PKVConnector`` does not support. The checks run in the workers
+as well as in the scheduler, because vLLM creates the workers first.
 """
 
 from __future__ import annotations
@@ -7,12 +7,13 @@ from __future__ import annotations
 import os
 from typing import Any, Final
 
-from vllm.config import VllmConfig, get_current_vllm_config_or_none
+from vllm.config import VllmConfig
+from vllm.v1.executor.abstract import Executor
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.layout import require_shareable
-from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.common.unsupported import EngineSettings, unsupported
 from p2pkv.connectors.vllm.paged.shards import Parallelism
 from p2pkv.errors import ConfigError
 
@@ -24,12 +25,7 @@ MANAGERS: Final = (
 """Class names of the supported vLLM KV cache managers, which never modify a block once it has the hash of a full block.
 Other subclasses are not supported, because they do not guarantee this.
 """
-KINDS: Final = {
-    "CrossAttentionManager": "cross-attention",
-    "RSWAManager": "reference sliding-window attention",
-    **dict.fromkeys(("HiSparseSourceManager", "HiSparseHotManager", "HiSparseResidentManager"), "HiSparse"),
-    **dict.fromkeys(("HiSparseHostManager", "HiSparseDeviceManager"), "HiSparse"),  # from vLLM 0.36 on
-}
+KINDS: Final = {"CrossAttentionManager": "cross-attention", "RSWAManager": "reference sliding-window attention"}
 
 
 def parallelism_of(config: VllmConfig) -> Parallelism:
@@ -40,7 +36,22 @@ def parallelism_of(config: VllmConfig) -> Parallelism:
     )
 
 
-def require_supported(config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions) -> None:
+def engine_settings(config: VllmConfig) -> EngineSettings:
+    """Return the settings of a running engine that decide whether it shares."""
+    has_pipeline = config.parallel_config.pipeline_parallel_size > 1
+    uses_ray = has_pipeline and config.parallel_config.use_ray
+    return EngineSettings(
+        has_prefix_caching=config.cache_config.enable_prefix_caching,
+        hash_algorithm=config.cache_config.prefix_caching_hash_algo,
+        has_hisparse=config.attention_config.hisparse_config is not None,
+        has_pipeline_on_first_ray_executor=uses_ray and Executor.get_class(config).__name__ == "RayDistributedExecutor",
+        has_sleep_mode=config.model_config.enable_sleep_mode,
+        has_cumem_allocator=config.model_config.enable_cumem_allocator,
+        environ=os.environ,
+    )
+
+
+def require_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
     """Check that the connector supports the engine's flags and KV-cache groups.
 
     Raises:
@@ -48,8 +59,9 @@ def require_supported(config: VllmConfig, cache: KVCacheConfig, options: Connect
         CheckFailed: the model uses a KV cache manager that p2pkv does not know.
     """
     require_shareable(config, cache)
-    if (whole := get_current_vllm_config_or_none()) is not None and whole.kv_transfer_config is not None:
-        require_recompute_policy(whole)  # in a worker; the scheduler checks it once it has found its executor
+    reasons = unsupported(engine_settings(config))
+    if reasons:
+        raise ConfigError(reasons[0].reason, hint=reasons[0].hint)
     groups = cache.kv_cache_groups
     if not cache.prefix_cacheable_group_ids:
         raise ConfigError("this model has no KV cache to share", hint="Run it without p2pkv.")
@@ -60,16 +72,6 @@ def require_supported(config: VllmConfig, cache: KVCacheConfig, options: Connect
     if kinds:
         what = " and ".join(sorted(kinds))
         raise ConfigError(f"P2PKVConnector does not support models with {what}", hint=USE_OFFLOADING)
-    if not config.cache_config.enable_prefix_caching:
-        raise ConfigError(
-            "P2PKVConnector does not work with --no-enable-prefix-caching",
-            hint="Remove that, or use P2PKVOffloadingConnector.",
-        )
-    if options.direct and _pages_may_move(config):
-        raise ConfigError(
-            "P2PKVConnector does not work with PyTorch's expandable_segments:True",
-            hint='Remove that, add --enable-cumem-allocator, or set "direct": false in the connector\'s options.',
-        )
     if unknown:
         raise CheckFailed("cache_managers", f"p2pkv does not know when {' and '.join(sorted(unknown))} rewrites a page")
 
@@ -77,7 +79,7 @@ def require_supported(config: VllmConfig, cache: KVCacheConfig, options: Connect
 def require_recompute_policy(config: VllmConfig) -> None:
     """Check that a ``MultiConnector`` is configured to recompute the blocks that fail to load.
 
-    On its own, the connector selects that policy itself. Here the policy also governs the other connectors' loads.
+    p2pkv's plugin selects that policy. A child of the ``MultiConnector`` can change only a copy of the configuration.
 
     Raises:
         ConfigError: vLLM would fail a request when its load fails.
@@ -91,19 +93,6 @@ def require_recompute_policy(config: VllmConfig) -> None:
         )
 
 
-def require_reports_from_all_stages(config: VllmConfig, executor: object) -> None:
-    """Check that vLLM's executor returns the connector output of every pipeline stage.
-
-    Raises:
-        ConfigError: it returns only the last stage's output, so no load or step would ever be complete.
-    """
-    if config.parallel_config.pipeline_parallel_size > 1 and type(executor).__name__ == "RayDistributedExecutor":
-        raise ConfigError(
-            "P2PKVConnector does not work with pipeline parallelism on vLLM's first Ray executor",
-            hint="Set VLLM_USE_RAY_V2_EXECUTOR_BACKEND=1, or use --nnodes.",
-        )
-
-
 def _manager_name(group: Any) -> str:
     if hasattr(group, "manager_cls"):  # from vLLM 0.35 on
         return str(group.manager_cls.__name__)
@@ -112,11 +101,3 @@ def _manager_name(group: Any) -> str:
     spec = group.kv_cache_spec
     spec = next(iter(getattr(spec, "kv_cache_specs", {}).values()), spec)  # a worker has one for each layer
     return str((KVCacheSpecRegistry.get_manager_class(spec, group.role) or type(spec)).__name__)
-
-
-def _pages_may_move(config: VllmConfig) -> bool:
-    """Return whether PyTorch's ``expandable_segments`` option may remap GPU memory that is registered with a NIC.
-    vLLM's own check reads only ``PYTORCH_CUDA_ALLOC_CONF``, and misses the other variables that enable the option.
-    """
-    given = ",".join(os.environ.get(f"PYTORCH_{kind}ALLOC_CONF", "") for kind in ("CUDA_", "HIP_", ""))
-    return "expandable_segments:True" in given.replace(" ", "") and not config.model_config.enable_cumem_allocator
