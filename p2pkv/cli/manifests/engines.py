@@ -54,6 +54,7 @@ class Engine(NamedTuple):
         return TRANSFER_OPTION in self.conflicts
 
 
+_ENCODER: Final = Exclusion("it only encodes media, and has no KV cache", "--(mm.)?encoder.only")
 _SGLANG_DECODE: Final = Exclusion(
     "SGLang's decode workers run without a prefix cache",
     "disaggregation.mode[ =]decode",
@@ -70,6 +71,7 @@ VLLM: Final = Engine(
         (SHUTDOWN_OPTION, "25"),
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
+    (_ENCODER,),
 )
 SGLANG: Final = Engine(
     "sglang",
@@ -87,7 +89,7 @@ SGLANG: Final = Engine(
             '{"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "class_name": "P2PKVStorage"}',
         ),
     ),
-    exclusions=(_SGLANG_DECODE,),
+    exclusions=(_ENCODER, _SGLANG_DECODE),
 )  # fmt: skip
 
 # Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space
@@ -104,7 +106,7 @@ DYNAMO_VLLM: Final = Engine(
     ("dynamo.vllm",),
     (*VLLM.conflicts, "--connector"),
     (DYNAMO_SHUTDOWN, (TRANSFER_OPTION, CONNECTOR)),  # it rejects the options of vLLM's HTTP server
-    (_NO_KV_CACHE,),
+    (_NO_KV_CACHE, *VLLM.exclusions),
 )
 DYNAMO_SGLANG: Final = Engine(
     None,

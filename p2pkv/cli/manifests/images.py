@@ -10,6 +10,7 @@ from p2pkv.connectors.vllm.common.unsupported import Unsupported
 
 OLDEST_VLLM: Final = (0, 31)
 """A copy of the connectors' ``versions.OLDEST``, whose module imports vLLM. A test keeps the two equal."""
+USE_NEWER_VLLM: Final = f"Use an image with vLLM {OLDEST_VLLM[0]}.{OLDEST_VLLM[1]} or later."
 LLM_D_TOO_OLD: Final = (0, 9)
 """The last release of llm-d that is known to have an older vLLM: 0.26."""
 
@@ -37,8 +38,7 @@ def unsupported(container: Object) -> list[Unsupported]:
     is_old_vllm = vllm is not None and vllm < OLDEST_VLLM
     is_old_llm_d = llm_d is not None and llm_d <= LLM_D_TOO_OLD
     if is_old_vllm or is_old_llm_d:
-        oldest = ".".join(map(str, OLDEST_VLLM))
-        return [Unsupported(f"the vLLM of {image} is unsupported", f"Use an image with vLLM {oldest} or later.")]
+        return [Unsupported(f"the vLLM of {image} is unsupported", USE_NEWER_VLLM)]
     return []
 
 

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from typing import Final
 
+from p2pkv.cli.manifests import images
 from p2pkv.cli.manifests.command_lines import ADDITIONAL_ARGS, Excluded
 from p2pkv.cli.manifests.documents import Object, entries, find, section
 from p2pkv.errors import InvalidArgument
@@ -57,8 +58,8 @@ def pods(resource: Object, manifest: list[Object], warn: Callable[[str], None]) 
         parent[key] = _without_inherited(completed[at], originals[at], own[at])
         if resource["kind"] == CONFIG:
             warn(f"this does not connect a service that sets its own connector or {ADDITIONAL_ARGS}; connect it too")
-        elif not (find(completed[at], "containers", MAIN) or {}).get("image"):
-            warn("KServe's preset chooses the image; check that p2pkv supports its version of vLLM")
+        elif not (find(originals[at], "containers", MAIN) or {}).get("image"):
+            warn(f"KServe's preset chooses the image, whose vLLM may be too old. {images.USE_NEWER_VLLM}")
 
 
 def _configs(resource: Object, manifest: list[Object]) -> dict[str, Object | None]:

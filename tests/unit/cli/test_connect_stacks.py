@@ -128,6 +128,7 @@ def test_sidecars_are_unchanged(original):
             production_stack("--no-enable-prefix-caching", OPTION, '{"kv_connector": "LMCacheConnectorV1"}'),
             "lmcacheConfig.enabled: false.*enablePrefixCaching",
         ),
+        (production_stack("--mm-encoder-only", "--no-enable-prefix-caching"), "only encodes media"),
         (production_stack("--prefix-caching-hash-algo", "xxhash"), "PYTHONHASHSEED"),
         (workload(script_container("VLLM_USE_RAY_V2_EXECUTOR_BACKEND=0 vllm serve -pp 2")), "Ray executor"),
         (production_stack(OPTION, multi(NIXL, OFFLOADING)), "already has OffloadingConnector"),
@@ -181,7 +182,9 @@ def test_what_cannot_be_checked_gets_a_warning():
 
 
 def test_a_service_without_pod_specs_connects_the_presets_of_both_roles(tmp_path):
-    [service] = connect(kserve_resource(prefill={}))
+    notes = []
+    [service] = connect(kserve_resource(prefill={}), notes=notes)
+    assert "preset chooses the image" in notes[-1]
     for pod in service["spec"]["template"], service["spec"]["prefill"]["template"]:
         assert pod["containers"][0].keys() == {"name", "env", "volumeMounts"}
         arguments = received(kserve_container(kserve_preset(), pod), tmp_path)
@@ -193,8 +196,10 @@ def test_a_service_extends_what_it_inherits(tmp_path):
     inherited = [from_field("POD_IP"), *variables(A="b", VLLM_ADDITIONAL_ARGS=f"--host $(POD_IP) {QUOTED}")]
     base = kserve_pod(env=inherited, args=["--seed=1"]) | {"securityContext": {"supplementalGroups": [5]}}
     config = kserve_resource(CONFIG, "base", template=base, worker=base)
-    unchanged, service = connect(config, kserve_resource(baseRefs=[{"name": "base"}]))
+    notes = []
+    unchanged, service = connect(config, kserve_resource(baseRefs=[{"name": "base"}]), notes=notes)
     assert unchanged == config
+    assert not any(note.startswith("warning") for note in notes)
     for pod in service["spec"]["template"], service["spec"]["worker"]:
         arguments = received(kserve_container(kserve_preset(), base, pod), tmp_path)
         assert connectors(arguments) == [NIXL, OURS]
