@@ -10,6 +10,7 @@ from __future__ import annotations
 import bisect
 from collections import defaultdict
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -103,12 +104,38 @@ def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequen
     """
     if not shared or not pages:
         return np.empty((0, 3), np.int64)
-    length, address, stride, other_address, other_stride = np.array(shared, np.int64).T[:, :, None]
-    own, others = np.asarray(pages, np.int64), np.asarray(other_pages, np.int64)
-    by_page = np.argsort(own, kind="stable")  # leaves the sort of all ranges one sorted run per layer
-    local, remote = (address + stride * own[by_page]).ravel(), (other_address + other_stride * others[by_page]).ravel()
-    order = np.argsort(local, kind="stable")
-    local, remote, lengths = local[order], remote[order], np.repeat(length, len(pages))[order]
-    joined = (np.diff(local) == lengths[:-1]) & (np.diff(remote) == lengths[:-1])
+    runs = _unmerged_runs(shared, pages, other_pages)
+    if (runs[1:, 0] < runs[:-1, 0]).any():
+        runs = runs[np.argsort(runs[:, 0], kind="stable")]
+    local, remote, lengths = runs.T
+    joined = local[:-1] + lengths[:-1] == local[1:]
+    if joined.any():
+        joined &= remote[:-1] + lengths[:-1] == remote[1:]
+    if not joined.any():
+        return runs
     starts = np.flatnonzero(np.concatenate(([True], ~joined)))
     return np.column_stack((local[starts], remote[starts], np.add.reduceat(lengths, starts)))
+
+
+def _unmerged_runs(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequence[int]) -> Runs:
+    """Return a byte range for each page and overlap. They need no sorting if each layer has a tensor of its own, or if
+    a page has its layers side by side.
+    """
+    by_address = sorted(shared, key=attrgetter("address"))
+    length, address, stride, other_address, other_stride = np.array(list(zip(*by_address, strict=True)), np.int64)
+    own = np.asarray(pages, np.int64)
+    by_page = np.argsort(own, kind="stable")
+    own = own[by_page, None]
+    others = np.asarray(other_pages, np.int64)[by_page, None]
+    columns = np.empty((3, len(pages) * len(shared)), np.int64)
+    if address[-1] - address[0] < stride[0]:
+        by_page_and_overlap = columns.reshape(3, len(pages), len(shared))
+    else:
+        by_page_and_overlap = columns.reshape(3, len(shared), len(pages)).swapaxes(1, 2)
+    local, remote, lengths = by_page_and_overlap
+    np.multiply(stride, own, out=local)
+    local += address
+    np.multiply(other_stride, others, out=remote)
+    remote += other_address
+    lengths[:] = length
+    return columns.T
