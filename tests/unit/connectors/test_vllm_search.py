@@ -60,6 +60,11 @@ def test_search_matches_brute_force(seed: int, monkeypatch: pytest.MonkeyPatch) 
             assert search.end == loadable[-1]
 
 
+def test_no_window_is_looked_up_further_back_than_the_group_with_the_most_blocks() -> None:
+    queries = PrefixSearch(groups_of(DEEPSEEK_V4, 200_192)).advance(0)
+    assert {group: sum(map(len, runs)) for group, runs in queries.items()} == {0: 782, 1: 128, 2: 1_024, 3: 128}
+
+
 @pytest.mark.parametrize(
     ("full_tokens", "window_end", "rounds_max"),
     [(0, 0, 1), (1 << 20, 1 << 20, 1), (700_160, 700_160, 2), (1 << 20, 256, 7)],

@@ -81,7 +81,7 @@ class PrefixSearch:
             self.end = min(gaps)  # every end between a missing block and this end needs that block too
         if all(self._first(_UNKNOWN, number) is None for number in numbers):
             return {}
-        queries = {number: runs for number in numbers if (runs := self._unknown(number))}
+        queries = self._next_queries()
         self._window_keys = min(KEYS_MAX, self._window_keys * WINDOW_KEYS_GROWTH)
         return queries
 
@@ -133,20 +133,37 @@ class PrefixSearch:
         at = self._sources[number].find(source, needed.start, needed.stop)
         return None if at < 0 else at * self.groups[number].block_tokens
 
-    def _unknown(self, number: int) -> list[range]:
-        """Return the block ranges of one KV-cache group to look up next.
+    def _next_queries(self) -> dict[int, list[range]]:
+        """Return the block ranges to look up next, in the order of the groups.
+
+        A prefix needs the windows of all groups. No group therefore looks further back than one that has more blocks
+        per prefix, and has reached the round's limit.
+        """
+        numbers = range(len(self.groups))
+        floor = self._have
+        by_group = {}
+        for number in sorted(numbers, key=self._blocks_per_step, reverse=True):
+            by_group[number], floor = self._unknown(number, floor)
+        return {number: by_group[number] for number in numbers if by_group[number]}
+
+    def _blocks_per_step(self, number: int) -> int:
+        """Return how many blocks of a group to look up for each further prefix."""
+        return min(len(self._needed(number, self.end)), self.step // self.groups[number].block_tokens)
+
+    def _unknown(self, number: int, floor: int) -> tuple[list[range], int]:
+        """Return the block ranges of one KV-cache group to look up next, and the ``floor`` for the other groups.
 
         For full attention, the range starts at the first block that has not been looked up. For a sliding window, the
-        ranges cover the windows of the candidate prefix and of shorter prefixes.
+        ranges cover the windows of the candidate prefix and of shorter prefixes that are longer than ``floor`` tokens.
         """
         group, sources, needed = self.groups[number], self._sources[number], self._needed(number, self.end)
         if not group.windowed:
             first = sources.find(_UNKNOWN, needed.start, needed.stop)
-            return [] if first < 0 else [range(first, min(needed.stop, first + KEYS_MAX))]
+            return ([] if first < 0 else [range(first, min(needed.stop, first + KEYS_MAX))]), floor
         runs: list[range] = []
         end, below = self.end, needed.stop
         left = min(KEYS_MAX, max(self._window_keys, len(needed)))
-        while end > self._have and left:
+        while end > floor and left:
             needed = self._needed(number, end)
             last = sources.rfind(_UNKNOWN, needed.start, min(below, needed.stop))
             if last >= 0:
@@ -155,4 +172,4 @@ class PrefixSearch:
             below = needed.start
             # The windows of the ends in between lie within this window and the next one.
             end = min(end - self.step, -(-below * group.block_tokens // self.step) * self.step)
-        return runs[::-1]
+        return runs[::-1], max(floor, end)
