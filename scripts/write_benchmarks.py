@@ -108,13 +108,35 @@ def gossip_table(report: Report) -> str:
 
 
 def node_table(report: Report) -> str:
-    """Return each path's figure beside its simulated device's limit."""
-    rows = []
+    """Return each path's figures beside its simulated device's limit, and those of the hybrid models."""
+
+    def value_of(row: Report, name: str = "value") -> str:
+        return "**failed**" if row[name] is None else figure(row[name])
+
+    timed = [row for row in report["rows"] if row.get("unit") == "GB/s"]
+    versions = list(dict.fromkeys(version for row in timed for version in row.get("baseline", ())))
+    rows = [
+        [row["path"], row["ranks"], value_of(row), row.get("real_time"),
+         *map(row.get("baseline", {}).get, versions),
+         f"{figure(row['simulated_limit'])} ({row['device']})"]
+        for row in timed
+    ]  # fmt: skip
+    parts = [table(["GB/s", "GPUs", "Slowed clock", "Real time", *versions, "Limit"], rows)]
+
+    head = ["ms"]
+    by_path: dict[str, list[Any]] = {}
     for row in report["rows"]:
-        measured = "**failed**" if row["value"] is None else f"{figure(row['value'])} {row['unit']}"
-        limit = f"{figure(row['simulated_limit'])} ({row['device']})" if row["unit"] == "GB/s" else None
-        rows.append([row["path"], row["ranks"], measured, limit, row["loop_ms_per_gb"]])
-    return table(["Path", "GPUs", "p2pkv", "Simulated limit", "Event loop, ms/GB"], rows)
+        if "model" not in row:
+            continue
+        if row["model"] not in head:
+            head += [row["model"], *row["baseline_ms"], "Limit"]
+        cells = by_path.setdefault(row["path"], [row["path"]])
+        cells += [value_of(row, "median_ms"), *row["baseline_ms"].values(), row["device_ms"]]
+    if by_path:
+        parts.append(table(head, by_path.values()))
+
+    shares = [f"{row['path']}: {value_of(row)} %." for row in report["rows"] if row.get("unit") == "%"]
+    return "\n\n".join(filter(None, [*parts, " ".join(shares)]))
 
 
 def pool_table(report: Report) -> str:

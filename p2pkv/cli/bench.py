@@ -403,33 +403,40 @@ def node(
         list[str] | None,
         typer.Option(
             help="registration, pool, memory, peer, full-arena, pages, disk, peer-disk, s3, s3-slow-get, prefill, "
-            "prefill-to-disk or prefill-to-s3; repeatable; default: all."
+            "prefill-to-disk, prefill-to-s3, window or state; repeatable; default: all."
         ),
     ] = None,
-    blocks: Annotated[list[str] | None, typer.Option(help="Has no effect: blocks have 16 MiB.")] = None,
+    blocks: Annotated[list[str] | None, typer.Option(help="Has no effect: blocks have their real size.")] = None,
     path: Annotated[Path | None, typer.Option(help="A directory for the simulated storage's sparse files.")] = None,
+    baseline: Annotated[
+        Path | None, typer.Option(metavar="DIRECTORY", help="Another installed p2pkv, to measure in real time too.")
+    ] = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Measure hits and saves of 26 GB, beside the limits of simulated GPUs, NICs, drives and S3. Needs a C compiler."""
+    """Measure hits and saves at full size, on simulated GPUs, NICs, drives and S3. Needs a C compiler."""
     if blocks:
         print("warning: --blocks has no effect, because all blocks have their real size", file=sys.stderr)
-    _simulated_node("node", source or [], path, quick=quick, json=json, check=check)
+    _simulated_node("node", source or [], path, baseline, quick=quick, json=json, check=check)
 
 
 @app.command()
 def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure the throughput of saving KV pages. The same as `p2pkv bench node --source prefill`."""
-    _simulated_node("saves", ["prefill"], None, quick=quick, json=json, check=check)
+    _simulated_node("saves", ["prefill"], None, None, quick=quick, json=json, check=check)
 
 
-def _simulated_node(name: str, sources: list[str], path: Path | None, *, quick: bool, json: bool, check: bool) -> None:
-    from p2pkv.bench.node.run import NodeRow, run
+def _simulated_node(
+    name: str, sources: list[str], path: Path | None, baseline: Path | None, *, quick: bool, json: bool, check: bool
+) -> None:
+    from p2pkv.bench.node.run import FAILED_CASES, run
+    from p2pkv.bench.paced.baseline import find_baseline
 
+    installed = None if baseline is None else find_baseline(baseline)
     with interruptible():
-        measured = run(sources, storage=path, quick=quick, name=name)
-    unmeasured = any(isinstance(row, NodeRow) and row.value is None for row in measured.rows)
+        measured = run(sources, storage=path, quick=quick, name=name, baseline=installed)
+    unmeasured = any(claim.id == FAILED_CASES and not claim.ok for claim in measured.claims)
     finish(measured, json=json, check=check or unmeasured)
 
 

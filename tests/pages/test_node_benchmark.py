@@ -9,7 +9,7 @@ import pytest
 
 from p2pkv.bench.harness import goals
 from p2pkv.bench.node import run
-from p2pkv.bench.node.cases import CASES, SOURCES, Measured
+from p2pkv.bench.node.cases import CASES, FULL_SIZE, SOURCES, Measured
 from p2pkv.bench.node.simulated import preload
 from p2pkv.bench.node.simulated.hardware import Channel
 from p2pkv.errors import InvalidArgument, Unavailable
@@ -18,6 +18,7 @@ IN_EVERY_RUN = ("registration", "peer-disk", "s3")
 """Together, these use every simulated device."""
 UNTIMED_TARGETS = ("node.registration", "node.failed", "node.from_source", "node.of_limit")
 PEER = next(case for case in CASES if case.source == "peer")
+HYBRID = {case.name: case for case in CASES if case.is_hybrid}
 CONCURRENT_READS = """
 import os, sys, time
 from concurrent.futures import ThreadPoolExecutor
@@ -41,7 +42,8 @@ def test_a_row_takes_its_path_within_the_limit(source, tmp_path):
     options = ["--quick", "--json", "--source", source, "--blocks", "real", "--path", tmp_path]
     report = json.loads(subprocess.check_output([sys.executable, "-m", "p2pkv.cli", "bench", "node", *options]))
     assert {row["case"].partition(".")[0] for row in report["rows"]} == {source}
-    assert all(0 < row["value"] <= row["simulated_limit"] for row in report["rows"])
+    for row in report["rows"]:
+        assert row["median_ms"] >= row["device_ms"] if "model" in row else 0 < row["value"] <= row["simulated_limit"]
     assert [claim for claim in report["claims"] if claim["id"].startswith(UNTIMED_TARGETS) and not claim["ok"]] == []
     assert list(tmp_path.iterdir()) == []
 
@@ -74,14 +76,46 @@ def test_concurrent_reads_share_a_drive_in_slow_motion(tmp_path, monkeypatch):
     ],
 )
 def test_a_slow_or_invalid_result_misses_a_target(measured, missed):
-    assert {claim.id for claim in run.report({PEER: measured}).claims if not claim.ok} == missed
+    assert {claim.id for claim in run.report({PEER: run.Runs(measured)}).claims if not claim.ok} == missed
+
+
+def test_a_hybrid_hit_has_all_attention_blocks_and_one_checkpoint():
+    window = HYBRID["window.memory"].prompt(FULL_SIZE)
+    assert window.blocks == 782 + 2 + 2 + 2 + 16
+    assert window.rank_bytes == window.arena_bytes
+    assert HYBRID["state.memory"].prompt(FULL_SIZE).blocks == 184 + 3
+
+
+@pytest.mark.parametrize(
+    ("name", "added_ms", "missed"),
+    [
+        ("window.peer", 49, set()),
+        ("window.peer", 51, {"node.hybrid.hit"}),
+        ("state.peer", 60, set()),
+        ("state.peer", 70, {"node.hybrid.hit"}),
+        ("window.prefill", 240, set()),
+        ("window.prefill", 260, {"node.hybrid.save"}),
+    ],
+)
+def test_a_hybrid_row_may_add_a_fixed_time_or_a_share_to_its_device(name, added_ms, missed):
+    case = HYBRID[name]
+    size_bytes = case.replicas * case.prompt(FULL_SIZE).arena_bytes
+    seconds = size_bytes / case.bottleneck()[1] + added_ms / 1000
+    runs = run.Runs(real_time=Measured(gb_s=[size_bytes / seconds / 1e9], from_source=1))
+    assert {claim.id for claim in run.report({case: runs}).claims if not claim.ok} == missed
+
+
+def test_a_failed_baseline_is_a_failed_case():
+    good = Measured(gb_s=[45], from_source=1)
+    report = run.report({PEER: run.Runs(good, good, {"1.4.0": Measured()})})
+    assert {claim.id for claim in report.claims if not claim.ok} == {"node.failed_cases"}
 
 
 def test_registration_and_every_goal_can_miss_a_target():
-    poor = Measured(gb_s=[0.5], from_source=1, percent=6, handles=run.DRIVER_HANDLES)
-    report = run.report(dict.fromkeys(CASES, poor))
+    poor = Measured(gb_s=[0.1], from_source=1, percent=6, handles=run.DRIVER_HANDLES)
+    report = run.report({case: run.Runs(None if case.is_hybrid else poor, poor) for case in CASES})
     missed = {claim.id for claim in report.claims if not claim.ok}
-    assert missed == {"node.registration.share", "node.registration.handles", *goals.NODE}
+    assert missed == {"node.registration.share", "node.registration.handles", *goals.NODE, *goals.NODE_HYBRID}
 
 
 def test_released_sources_stay_and_an_unknown_one_is_named():

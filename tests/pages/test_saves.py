@@ -33,7 +33,7 @@ from tests.cluster.peer_reads import Read, put
 from tests.pages.engine import LAYOUT, PATIENCE_S, block_of
 
 pytestmark = pytest.mark.cluster
-SMALL = Model("small", layers=2, block_bytes=16 << 10, ranks=2)
+SMALL = Model.dense("small", layers=2, block_bytes=16 << 10, ranks=2)
 SAVED = 'p2pkv_put_blocks_total{result="stored"}'
 FREE = 'p2pkv_arena_used_bytes{use="free"}'
 BACKLOG = "p2pkv_hbm_save_backlog_blocks"

@@ -12,17 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.saves_replica import PAGES_ADDRESS, CountingDevice, Model, new_keys
+from p2pkv.bench.saves_replica import CountingDevice, Model, new_keys
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.wire.engine import Matched, MatchKeys
-from p2pkv.wire.pages import PAGES_MAX, PagePart, WorkerPages
+from p2pkv.wire.pages import PAGES_MAX, WorkerPages
 from tests.cluster import switched_agent
 from tests.cluster.agents import eventually
 from tests.pages import large_agent
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(900)]
-MODEL = Model("large", layers=64, block_bytes=512 << 10, ranks=1)
+MODEL = Model.dense("large", layers=64, block_bytes=512 << 10, ranks=1)
+(LAYOUT,) = MODEL.layouts
 PAGES = 1 << 20
 PROMPT_BLOCKS = 4_096
 PATIENCE_S = 300.0
@@ -35,14 +36,13 @@ class Replica:
         self.device = CountingDevice()
         self.pages = pages
         self.prompts = []
-        size = MODEL.block_bytes // MODEL.layers
-        parts = [PagePart(n * size, size, PAGES_ADDRESS + n * pages * size, size) for n in range(MODEL.layers)]
+        parts = MODEL.parts(MODEL.groups[0], 0, pages)
         own = WorkerPages(uuid.uuid4().hex, 0, pages, "DRAM", 0, [parts])
         self.worker = PageWorker(socket, "worker", self.device, own, saved=[parts], allocations=())
-        self.pool = SharedPool(socket, "engine", [MODEL.layout], [own.name], pages=pages, save=True, can_save_late=True)
+        self.pool = SharedPool(socket, "engine", [LAYOUT], [own.name], pages=pages, save=True, can_save_late=True)
 
     def match(self, keys, **options):
-        query = MatchKeys(MODEL.layout.namespace, keys, False, **options)
+        query = MatchKeys(LAYOUT.namespace, keys, False, **options)
         return self.pool.connection.request(query, Matched, deadline=time.monotonic() + PATIENCE_S)
 
     def fill_pages(self):
@@ -68,7 +68,7 @@ def loop_cpu_s(agent):
 @pytest.mark.parametrize("engines", [1, 8])
 def test_stop_saves_a_million_pages_in_full_batches(cluster, monkeypatch, engines):
     monkeypatch.setattr("p2pkv.connectors.pages.pool.FLUSH_S", 60.0)
-    capacity = str(PAGES * MODEL.block_bytes * 5 // 4)
+    capacity = str(PAGES * LAYOUT.block_bytes * 5 // 4)
     [agent] = cluster.start(capacity=capacity, program=large_agent.PROGRAM, settings={"store.huge_pages": "none"})
     with ExitStack() as exits:
         replicas = [exits.enter_context(closing(Replica(agent.socket, PAGES // engines))) for _ in range(engines)]

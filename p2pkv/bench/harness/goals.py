@@ -61,6 +61,11 @@ NODE: Final[Mapping[str, Goal]] = {
     "node.disk.tp1": Goal(">=", 42, "GB/s", tolerance=1.4),  # 44.03 to 46.84
     "node.peer-disk.tp1": Goal(">=", 9, "GB/s", tolerance=0.03),  # 11.30 to 11.36
 }
+NODE_HYBRID: Final[Mapping[str, Goal]] = {
+    # The worst row, in real time. A save keeps up if it ends one batch and one step after its prefill.
+    "node.hybrid.hit": Goal("<=", 50, "ms", tolerance=0),
+    "node.hybrid.save": Goal("<=", 250, "ms", tolerance=0),
+}
 
 RESTART_FIRST_HIT: Final = Goal("<=", 5, "s", tolerance=0.4)  # 2.0 to 2.84 in the last three releases
 INDEX_LOOKUP: Final = Goal("<=", 5, "us", tolerance=0.4)  # 3.09 to 3.92 in three runs

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from p2pkv.bench.harness.agents import fleet
-from p2pkv.bench.node.cases import MODEL, Case, Size
+from p2pkv.bench.node.cases import Case, Size
+from p2pkv.bench.node.simulated import preload
 from p2pkv.bench.node.simulated.gpu import Gpu
-from p2pkv.bench.node.simulated.hardware import VARIABLE, Hardware
-from p2pkv.bench.saves_replica import Replica
+from p2pkv.bench.node.simulated.hardware import CORE_VARIABLE, VARIABLE, Hardware
+from p2pkv.bench.saves_replica import Replica, new_keys
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.launch.agent import LocalAgent
 
@@ -32,11 +34,19 @@ Prompt = list[bytes]
 
 
 class Cell:
-    """The nodes of a case. Their storage is in ``directory``. Agents end with ``exits``, replicas with the process."""
+    """The nodes of a case. Their storage is in ``directory``. Agents end with ``exits``, replicas with the process.
 
-    def __init__(self, case: Case, size: Size, directory: Path, exits: contextlib.ExitStack) -> None:
+    With ``real_time``, the clock is never slowed, and each agent runs on one core, together with its NIXL process.
+    """
+
+    def __init__(
+        self, case: Case, size: Size, directory: Path, exits: contextlib.ExitStack, *, real_time: bool = False
+    ) -> None:
         self.case = case
         self.size = size
+        self.prompt = case.prompt(size)
+        self._real_time = real_time
+        self._cores = sorted(os.sched_getaffinity(0))
         self.agents: list[LocalAgent] = []
         self._replicas: list[Replica] = []  # never closed, which would take many seconds in slow motion
         self._directory = directory
@@ -50,6 +60,20 @@ class Cell:
             return "shared"
         return "disk" if self.case.hardware.drives else ""
 
+    def new_prompt(self) -> Prompt:
+        """Return the hashes of a prompt that no node has."""
+        return new_keys(self.prompt.tokens // self.case.model.hash_tokens)
+
+    def begin_timing(self) -> None:
+        """Slow the clock. In real time, move the replicas to the cores without an agent, or else to the holder's."""
+        if not self._real_time:
+            preload.slow_down(self.case.slowdown)
+            return
+        cores = self._cores[len(self.agents) :] or self._cores[:1]
+        for thread in os.listdir("/proc/self/task"):
+            with contextlib.suppress(ProcessLookupError):  # the thread has ended
+                os.sched_setaffinity(int(thread), cores)
+
     def start_agent(self, name: str, arena_bytes: int, settings: Mapping[str, str] = {}) -> LocalAgent:
         """Start a node's agent, and wait until it has joined the others."""
         agent = self._start(name, arena_bytes, self.case.hardware, settings)
@@ -58,15 +82,15 @@ class Cell:
         return agent
 
     def start_replica(self, agent: LocalAgent, pages: int, *, save: bool = True) -> Replica:
-        """Start a replica with a simulated GPU for each of the case's ranks."""
-        gpus = [Gpu(self.case.hardware.gpu_rate) for _ in range(self.case.ranks)]
-        replica = Replica(agent.socket, MODEL._replace(ranks=len(gpus)), pages=pages, save=save, gpus=gpus)
+        """Start a replica with a simulated GPU for each of the model's ranks."""
+        gpus = [Gpu(self.case.hardware.gpu_rate) for _ in range(self.case.model.ranks)]
+        replica = Replica(agent.socket, self.case.model, pages=pages, save=save, gpus=gpus)
         self._replicas.append(replica)
         return replica
 
-    def fill_arena(self, agent: LocalAgent, prompts: Sequence[Prompt]) -> None:
+    def fill_arena(self, agent: LocalAgent, prompts: Iterable[Prompt]) -> None:
         """Save prompts through a replica that then exits, so that its pages are no source."""
-        with contextlib.closing(Replica(agent.socket, MODEL, pages=self.size.prompt_blocks)) as replica:
+        with contextlib.closing(Replica(agent.socket, self.case.model, pages=self.prompt.blocks)) as replica:
             for prompt in prompts:
                 replica.prefill(prompt)
 
@@ -75,7 +99,7 @@ class Cell:
         writer = self._start(name, self.size.arena_bytes, self.case.hardware.with_instant_writes(), WRITE_THROUGH)
         writer.wait_for_peers(0)
         self.fill_arena(writer, prompts)
-        self.wait_until_written(writer, sum(map(len, prompts)))
+        self.wait_until_written(writer, len(prompts) * self.prompt.blocks)
         writer.stop()
 
     def wait_until_written(self, agent: LocalAgent, blocks: int) -> None:
@@ -96,8 +120,10 @@ class Cell:
             settings["disk.capacity"] = DRIVE_CAPACITY
         if hardware.has_bucket:
             settings["shared.url"] = f"simulated://{self._directory}/bucket"
-        variable = f"{VARIABLE}={msgspec.json.encode(hardware).decode()}"
-        prefix = ["env", variable, sys.executable, "-m", "p2pkv.bench.node.simulated.agent"]
+        variables = [f"{VARIABLE}={msgspec.json.encode(hardware).decode()}"]
+        if self._real_time:
+            variables.append(f"{CORE_VARIABLE}={self._cores[len(self.agents) % len(self._cores)]}")
+        prefix = ["env", *variables, sys.executable, "-m", "p2pkv.bench.node.simulated.agent"]
         agent = self._fleet.start(
             name, capacity_bytes=arena_bytes, transport=transport, settings=settings, prefix=prefix
         )

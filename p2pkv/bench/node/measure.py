@@ -1,4 +1,4 @@
-"""The process that measures one case, and prints the result. Its arguments are a name, a size and a directory.
+"""The process that measures one case, and prints the result. Its arguments are a name, a size, a clock, a directory.
 
 It is the engine of all the case's nodes, so it needs their clock. Its parent's clock keeps the real speed.
 """
@@ -29,11 +29,13 @@ def _measure(cell: Cell) -> Measured:
             return workloads.measure_overflow(cell)
         case Workload.SAVE:
             return workloads.measure_saves(cell)
+        case Workload.PREFILL:
+            return workloads.measure_prefill(cell)
         case _:
             return workloads.measure_hits(cell)
 
 
-def main(name: str, size: str, directory: str) -> None:
+def main(name: str, size: str, clock: str, directory: str) -> None:
     """Measure a case. If that fails, print the cause and the end of the agents' logs."""
     case = next(case for case in CASES if case.name == name)
     is_quick = size == "quick"
@@ -41,7 +43,7 @@ def main(name: str, size: str, directory: str) -> None:
         case = case._replace(samples=1)
     nixl.install(case.hardware)
     with contextlib.ExitStack() as exits:
-        cell = Cell(case, QUICK_SIZE if is_quick else FULL_SIZE, Path(directory), exits)
+        cell = Cell(case, QUICK_SIZE if is_quick else FULL_SIZE, Path(directory), exits, real_time=clock == "real")
         try:
             measured = _measure(cell)
         except P2PKVError as error:

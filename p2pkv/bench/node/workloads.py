@@ -1,15 +1,15 @@
-"""The hits and saves that ``p2pkv bench node`` times. Each prepares its cell at full speed, then slows the clock."""
+"""The hits and saves that ``p2pkv bench node`` times. Each prepares its cell at full speed, then sets the clock."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
-from p2pkv.bench.node.cases import MODEL, Measured, Workload
+from p2pkv.bench.node.cases import PREFILL_TOKENS_PER_S, Measured, Workload
 from p2pkv.bench.node.cell import WRITE_THROUGH, Cell, Prompt
-from p2pkv.bench.node.simulated import preload
+from p2pkv.bench.node.models import DENSE_BLOCK_BYTES
 from p2pkv.bench.node.simulated.hardware import sleep_until
 from p2pkv.bench.saves_replica import new_keys
 from p2pkv.launch.agent import LocalAgent
@@ -19,10 +19,14 @@ SETTLE_S: Final = 1.0
 BETWEEN_SAMPLES_S: Final = 0.05
 PREFILL_BYTES_PER_S: Final = 4e9
 """The KV that a busy node computes: 15,000 tokens/s."""
+STEP_TOKENS: Final = 8_192
+STORED: Final = 'p2pkv_put_blocks_total{result="stored"}'
 ARENA_PROMPTS: Final = 64
 OVERFLOW_PROMPTS: Final = 20
 LEAD_PROMPTS: Final = 4
 """The prompts that still fit into the arena when the node's prefill slows to its real rate."""
+
+T = TypeVar("T")
 
 
 def measure_hits(cell: Cell) -> Measured:
@@ -34,12 +38,10 @@ def measure_hits(cell: Cell) -> Measured:
     if workload is Workload.LOCAL_HIT:
         reader = holder
     elif workload is Workload.FULL_ARENA_HIT:
-        reader = cell.start_agent("reader", size.full_arena_bytes)
-        fitting = size.full_arena_bytes // MODEL.block_bytes // size.prompt_blocks
-        cell.fill_arena(reader, _new_prompts(cell, fitting))
+        reader = _start_full_agent(cell, "reader")
     else:
         reader = cell.start_agent("reader", size.arena_bytes)
-    replica = cell.start_replica(reader, 2 * size.prompt_blocks)
+    replica = cell.start_replica(reader, 2 * cell.prompt.blocks)
     for prompt in prompts:
         replica.wait_until_known(prompt)
 
@@ -52,12 +54,19 @@ def measure_hits(cell: Cell) -> Measured:
     return _time(cell, hit, prompts, reader, f'p2pkv_get_blocks_total{{source="{source}"}}')
 
 
+def _start_full_agent(cell: Cell, name: str) -> LocalAgent:
+    agent = cell.start_agent(name, cell.size.full_arena_bytes)
+    fitting = cell.size.full_arena_bytes // cell.prompt.arena_bytes
+    cell.fill_arena(agent, (cell.new_prompt() for _ in range(fitting)))
+    return agent
+
+
 def _start_holder(cell: Cell, prompts: Sequence[Prompt]) -> LocalAgent:
     if cell.storage:
         cell.fill_storage("holder", prompts)
     holder = cell.start_agent("holder", cell.size.arena_bytes)
     if cell.case.workload is Workload.PAGES_HIT:
-        replica = cell.start_replica(holder, sum(map(len, prompts)), save=False)
+        replica = cell.start_replica(holder, len(prompts) * cell.prompt.blocks, save=False)
         for prompt in prompts:
             replica.step(prompt)
     elif not cell.storage:
@@ -68,30 +77,53 @@ def _start_holder(cell: Cell, prompts: Sequence[Prompt]) -> LocalAgent:
 def measure_saves(cell: Cell) -> Measured:
     """Time how long each prompt takes from GPU pages to the node's lowest tier."""
     agent = cell.start_agent("writer", cell.size.arena_bytes, WRITE_THROUGH if cell.storage else {})
-    replica = cell.start_replica(agent, 2 * cell.size.prompt_blocks)
+    replica = cell.start_replica(agent, 2 * cell.prompt.blocks)
     saved_blocks = 0
 
     def save(prompt: Prompt) -> bool:
         nonlocal saved_blocks
         replica.prefill(prompt)
-        saved_blocks += len(prompt)
+        saved_blocks += cell.prompt.blocks
         if cell.storage:
             cell.wait_until_written(agent, saved_blocks)
         return True
 
-    measured = _time(
-        cell, save, _new_prompts(cell, cell.case.samples), agent, 'p2pkv_put_blocks_total{result="stored"}'
-    )
-    if cell.storage:  # much of the event loop's time went into answering the polls for its metrics
-        return Measured(gb_s=measured.gb_s, from_source=measured.from_source)
-    return measured
+    return _time(cell, save, _new_prompts(cell, cell.case.samples), agent, STORED)
+
+
+def measure_prefill(cell: Cell) -> Measured:
+    """Prefill a prompt on every replica at its real rate, and time how long all take to reach the lowest tier."""
+    if cell.storage:
+        agent = cell.start_agent("writer", cell.size.arena_bytes, WRITE_THROUGH)
+    else:
+        agent = _start_full_agent(cell, "writer")
+    replicas = [cell.start_replica(agent, 2 * cell.prompt.blocks) for _ in range(cell.case.replicas)]
+    tokens = range(cell.prompt.tokens)
+
+    def prefill(prompts: Sequence[Prompt]) -> bool:
+        began = time.monotonic()
+        requests = list(zip(replicas, prompts, strict=True))
+        for replica, prompt in requests:
+            replica.look_up(prompt)
+        for first in tokens[::STEP_TOKENS]:
+            step = tokens[first : first + STEP_TOKENS]
+            sleep_until(began + step.stop / PREFILL_TOKENS_PER_S)
+            for replica, prompt in requests:
+                replica.step(prompt, step)
+        for replica, prompt in requests:
+            replica.wait_until_saved(prompt[-1])
+        if cell.storage:
+            cell.wait_until_written(agent, len(prompts) * cell.prompt.blocks)
+        return True
+
+    return _time(cell, prefill, [_new_prompts(cell, len(replicas))], agent, STORED)
 
 
 def measure_overflow(cell: Cell) -> Measured:
     """Overfill a node beside an empty peer, and return the share of the excess that is still a cached prefix."""
     arena_bytes = cell.size.full_arena_bytes
     prompt_bytes = arena_bytes // ARENA_PROMPTS
-    prompt_blocks = prompt_bytes // MODEL.block_bytes
+    prompt_blocks = prompt_bytes // DENSE_BLOCK_BYTES
     prompts = [new_keys(prompt_blocks) for _ in range(ARENA_PROMPTS + OVERFLOW_PROMPTS)]
     replica = cell.start_replica(cell.start_agent("busy", arena_bytes), prompt_blocks)
     cell.start_replica(cell.start_agent("idle", arena_bytes), prompt_blocks)
@@ -99,7 +131,7 @@ def measure_overflow(cell: Cell) -> Measured:
     first_paced = ARENA_PROMPTS - LEAD_PROMPTS
     for prompt in prompts[:first_paced]:
         replica.prefill(prompt)
-    preload.slow_down(cell.case.slowdown)
+    cell.begin_timing()
     next_at = time.monotonic()
     for prompt in prompts[first_paced:]:
         replica.prefill(prompt)
@@ -111,30 +143,30 @@ def measure_overflow(cell: Cell) -> Measured:
 
 
 def _new_prompts(cell: Cell, count: int) -> list[Prompt]:
-    return [new_keys(cell.size.prompt_blocks) for _ in range(count)]
+    return [cell.new_prompt() for _ in range(count)]
 
 
-def _time(
-    cell: Cell, move: Callable[[Prompt], bool], prompts: Sequence[Prompt], witness: LocalAgent, counter: str
-) -> Measured:
-    """Time ``move``, which returns whether it succeeded, on each prompt. The witness's counter confirms the path."""
+def _time(cell: Cell, move: Callable[[T], bool], samples: Sequence[T], witness: LocalAgent, counter: str) -> Measured:
+    """Time ``move``, which returns whether it succeeded, on each sample. The witness's counter confirms the path."""
     time.sleep(SETTLE_S)
-    preload.slow_down(cell.case.slowdown)
+    cell.begin_timing()
     counted_before = witness.metrics(counter)[counter]
     loop_s_before = {agent: _loop_seconds(agent) for agent in cell.agents}
-    prompt_gb = cell.size.prompt_blocks * MODEL.block_bytes / 1e9
+    sample_gb = cell.case.replicas * cell.prompt.arena_bytes / 1e9
     gb_s = []
-    for prompt in prompts:
+    for sample in samples:
         began = time.monotonic()
-        succeeded = move(prompt)
-        gb_s.append(prompt_gb / (time.monotonic() - began) if succeeded else 0.0)
+        succeeded = move(sample)
+        gb_s.append(sample_gb / (time.monotonic() - began) if succeeded else 0.0)
         time.sleep(BETWEEN_SAMPLES_S)
     loop_s = max(_loop_seconds(agent) - before for agent, before in loop_s_before.items())
     counted = witness.metrics(counter)[counter] - counted_before
+    # While a save to storage is awaited, much of the event loop's time goes into answering the polls for its metrics.
+    was_polled = bool(cell.storage) and counter == STORED
     return Measured(
         gb_s=gb_s,
-        from_source=counted / sum(map(len, prompts)),
-        loop_ms_per_gb=1e3 * loop_s / (prompt_gb * len(prompts)),
+        from_source=counted / (len(samples) * cell.case.replicas * cell.prompt.blocks),
+        loop_ms_per_gb=None if was_polled else 1e3 * loop_s / (sample_gb * len(samples)),
     )
 
 

@@ -18,6 +18,7 @@ from p2pkv.bench.harness.goals import Goal
 from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
 from p2pkv.bench.node.cases import Measured
+from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.launch.child import ProcessFailed
 from tests.unit.bench.test_single import hit_report
 
@@ -95,6 +96,7 @@ def test_published_targets_are_exactly_the_current_goals():
     claims = [claim for report in script.load(script.PUBLISHED).values() for claim in report["claims"]]
     published = {(claim["relation"], claim["goal"], claim["limit"]) for claim in claims if claim["goal"] is not None}
     single = [value for value in vars(goals).values() if isinstance(value, Goal)]
+    single += [goals.NODE_HYBRID[claim["id"]] for claim in claims if claim["id"] in goals.NODE_HYBRID]
     current = [goal.check("", 0, "") for goal in (*goals.FLEET.values(), *goals.NODE.values(), *single)]
     assert published == {(target.relation, target.goal, target.limit) for target in current}
 
@@ -110,16 +112,18 @@ def test_losses_to_baselines_are_bold(script):
 
 
 def test_node_section_survives_a_failed_case(script, monkeypatch):
-    def measure(case, library, storage, quick):
+    def measure(case, library, storage, quick, clock, baseline):
         if case.source == "disk":
             raise ProcessFailed("the disk is full")
-        return Measured(gb_s=[10.0], from_source=1, loop_ms_per_gb=4)
+        return Measured(gb_s=[5.0 if baseline else 8.0 if clock == "real" else 10.0], from_source=1)
 
     monkeypatch.setattr(node, "_measure", measure)
-    page = publish(script, "node", node=node.run(["peer", "disk", "peer-disk"]))
-    assert "| 1 | 10 GB/s | 48 (network) | 4 |" in page
+    report = node.run(["peer", "disk", "peer-disk", "window"], baseline=Baseline(Path(), "1.4.0"))
+    page = publish(script, "node", node=report)
+    assert "| 1 | 10 | 8 | 5 | 48 (network) |" in page
     assert "| Eight local drives | 1 | **failed** |" in page
-    assert "| 1 | 10 GB/s | 11.5 (network) | 4 |" in page
+    assert "| 1 | 10 | 8 | 5 | 11.5 (network) |" in page
+    assert "| Local memory | 98.3 | 157 | 15.7 |" in page
     claims = script.load(script.PUBLISHED)["node"]["claims"]
     assert [each["value"] for each in claims if each["id"] == "node.failed_cases"] == [1]
 

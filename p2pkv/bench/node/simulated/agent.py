@@ -5,6 +5,7 @@ No block is ever read or written, so the kernel allocates none of the arena.
 
 from __future__ import annotations
 
+import os
 import runpy
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from unittest.mock import patch
 
 from p2pkv.bench.node.simulated import nixl, preload
 from p2pkv.bench.node.simulated.checksums import ChecksumThreads
-from p2pkv.bench.node.simulated.hardware import Hardware
+from p2pkv.bench.node.simulated.hardware import CORE_VARIABLE, Hardware
 from p2pkv.bench.node.simulated.host import simulate_memory
 from p2pkv.errors import TransportUnavailable
 from p2pkv.store.disk_files import BLOCKS
@@ -56,6 +57,8 @@ def install(hardware: Hardware) -> None:
 
 
 if __name__ == "__main__":
+    if CORE_VARIABLE in os.environ:
+        os.sched_setaffinity(0, {int(os.environ[CORE_VARIABLE])})
     install(Hardware.from_environment())
     del sys.argv[: sys.argv.index(MAIN_MODULE)]
     runpy.run_module(MAIN_MODULE, run_name="__main__")

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 VARIABLE: Final = "BENCH_NODE_HARDWARE"
+CORE_VARIABLE: Final = "BENCH_NODE_CORE"
 UNLIMITED: Final = 1e18
 
 
