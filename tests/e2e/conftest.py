@@ -40,6 +40,7 @@ ORDER = {
     "test_memory_adds_up.py": 0,
     "test_multi_node.py": 0,
     "test_newest_vllm.py": -1,
+    "test_rank_ports.py": 0,
     "test_router_pause_and_stop.py": 0,
     "test_stop.py": 0,
     "test_tracing.py": -1,
