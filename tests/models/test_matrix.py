@@ -34,7 +34,7 @@ if _vllm is None or not any(Path(_vllm.origin or "").parent.glob("vllm_flash_att
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
-    from tests.models import h200  # noqa: F401 (before vLLM)
+    from tests.models import gpus  # noqa: F401 (before vLLM)
 
     # isort: split
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker import OffloadingConnectorWorker
@@ -169,8 +169,7 @@ def test_the_documented_line_shares_a_128k_prompt(
     monkeypatch.setenv("P2PKV_SOCKET", real)
     with start_at_real_size(config) as replica:
         kinds = kinds_of(replica)
-        groups = replica.model_executor.cache.kv_cache_groups
-        layers = {name for group in groups for name in {s: n for n, s in group.kv_cache_specs.items()}.values()}
+        layers = replica.model_executor.one_layer_of_each_kind()
         assert failed_check(replica, connector) == ""
         if connector == OFFLOADING:
             describe_pool(replica, row, config.model_config.max_model_len)

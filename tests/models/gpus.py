@@ -1,7 +1,8 @@
-"""Makes vLLM believe that it runs on NVIDIA H200s, so that it picks the backends and block sizes that it would there.
+"""Makes vLLM believe that it runs on NVIDIA GPUs, so that it picks the backends and block sizes that it would there.
 
-Import this before anything else imports vLLM. No kernel runs: models are built on PyTorch's meta device, and the CUDA
-driver is an empty library that only lets vLLM's compiled operators load.
+``TEST_GPU`` selects H200, the default, or B200. Import this before anything else imports vLLM.
+No kernel runs: models are built on PyTorch's meta device, and the CUDA driver is an empty library that only lets vLLM's
+compiled operators load.
 """
 
 from __future__ import annotations
@@ -14,14 +15,16 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Final
+from typing import Any, Final
 from unittest.mock import MagicMock, patch
 
 import torch
 
-NAME: Final = "NVIDIA H200"
-MEMORY_BYTES: Final = 141 * 10**9
-PROPERTIES: Final = SimpleNamespace(name=NAME, major=9, minor=0, total_memory=MEMORY_BYTES, multi_processor_count=132)
+PROPERTIES: Final = {
+    "H200": SimpleNamespace(name="NVIDIA H200", major=9, minor=0, total_memory=141 * 10**9, multi_processor_count=132),
+    "B200": SimpleNamespace(name="NVIDIA B200", major=10, minor=0, total_memory=180 * 10**9, multi_processor_count=148),
+}[os.environ.get("TEST_GPU", "H200")]
+CAPABILITY: Final = (PROPERTIES.major, PROPERTIES.minor)
 
 with tempfile.TemporaryDirectory() as folder:
     driver = f"{folder}/libcuda.so.1"
@@ -37,6 +40,7 @@ for name in (
     "qwen3_vl.video_processing_qwen3_vl",
 ):
     sys.modules[f"transformers.models.{name}"] = MagicMock()  # Qwen3.5's module imports them, and they need torchvision
+sys.modules["vllm.transformers_utils.processors.minimax_m3"] = MagicMock()  # likewise
 
 
 def _install() -> None:
@@ -44,14 +48,14 @@ def _install() -> None:
     from vllm.platforms.cuda import NonNvmlCudaPlatform
     from vllm.platforms.interface import DeviceCapability
 
-    class H200(NonNvmlCudaPlatform):
-        get_device_capability = classmethod(lambda cls, device_id=0: DeviceCapability(9, 0))
-        get_device_name = classmethod(lambda cls, device_id=0: NAME)
-        get_device_total_memory = classmethod(lambda cls, device_id=0: MEMORY_BYTES)
+    class SimulatedGpu(NonNvmlCudaPlatform):
+        get_device_capability = classmethod(lambda cls, device_id=0: DeviceCapability(*CAPABILITY))
+        get_device_name = classmethod(lambda cls, device_id=0: PROPERTIES.name)
+        get_device_total_memory = classmethod(lambda cls, device_id=0: PROPERTIES.total_memory)
         num_compute_units = classmethod(lambda cls, device_id=0: PROPERTIES.multi_processor_count)
         device_count = classmethod(lambda cls: 8)
 
-    vllm.platforms.current_platform = vllm.platforms._current_platform = H200()
+    vllm.platforms.current_platform = vllm.platforms._current_platform = SimulatedGpu()
 
 
 _install()
@@ -68,10 +72,14 @@ class _OnMeta(torch.overrides.TorchFunctionMode):
 
 
 @contextlib.contextmanager
-def first_rank(ranks: int) -> Iterator[None]:
-    """Let model code build the layers of rank 0 of a tensor-parallel group, without memory or other ranks."""
+def first_rank(parallel: Any) -> Iterator[None]:
+    """Let model code build the layers of rank 0 of a ``ParallelConfig``, without memory or other ranks.
+
+    The rank gets the layers of all pipeline stages.
+    """
     from vllm.distributed import parallel_state
-    from vllm.v1.attention.ops import shardq
+    from vllm.v1.attention.ops import dcp, shardq
+    from vllm.v1.worker import workspace
 
     def group(size: int) -> MagicMock:
         place = dict.fromkeys(("rank", "rank_in_group", "local_rank"), 0)
@@ -79,7 +87,10 @@ def first_rank(ranks: int) -> Iterator[None]:
         made.device_group.size.return_value, made.device_group.rank.return_value = size, 0
         return made
 
-    sizes = {"_WORLD": ranks, "_TP": ranks, "_EP": ranks, "_PP": 1, "_DP": 1, "_DCP": 1, "_PCP": 1}
+    ranks = parallel.tensor_parallel_size
+    replicas = parallel.data_parallel_size
+    sizes = {"_WORLD": ranks * replicas, "_TP": ranks, "_EP": ranks * replicas, "_PP": 1, "_DP": replicas, "_PCP": 1}
+    sizes["_DCP"] = parallel.decode_context_parallel_size
     with (
         patch.multiple(parallel_state, **{name: group(size) for name, size in sizes.items()}),
         patch.multiple(
@@ -88,10 +99,12 @@ def first_rank(ranks: int) -> Iterator[None]:
             Event=MagicMock,
             current_device=lambda: 0,
             get_device_properties=lambda *_: PROPERTIES,
-            get_device_capability=lambda *_: (9, 0),
+            get_device_capability=lambda *_: CAPABILITY,
         ),
         patch.object(torch.accelerator, "current_device_index", lambda: 0),
         patch.object(shardq, "direct_cp_enabled", lambda *_: False),  # buffers that GPUs share
+        patch.object(dcp.MLADCPManager, "__init__", return_value=None),  # likewise
+        patch.object(workspace, "_manager", MagicMock()),
         torch.device("meta"),
         _OnMeta(),
     ):
