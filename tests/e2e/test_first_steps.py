@@ -27,9 +27,9 @@ SMALL_SHAPE = ["--layers=4", "--hidden=512", "--intermediate=128", "--heads=8", 
 SMALL_SIZES = {
     "16GiB": "256MiB",
     "bytes 4G": "bytes 128M",
-    "32GiB": "128MiB",
-    "600000": "8192",  # the tokens that this arena holds
-    "--prompt-tokens 16000": "--prompt-tokens 2000 --output-tokens 4",
+    "32GiB": "256MiB",
+    "600000": "16384",  # the tokens that this arena holds
+    "--prompt-tokens 16000": "--prompt-tokens 1200 --output-tokens 4",
     '"max_tokens":750': '"max_tokens":40',
 }
 WORKER_BYTES = 720 << 20
