@@ -1,4 +1,4 @@
-"""The disk tier across one or more devices. Each device has its own store, and blocks are distributed by hash.
+"""The disk tier across one or more devices. Each device has its own store, and small blocks are distributed by hash.
 
 Lookups check every device, so devices can be added and reordered. A prompt is striped over all of them, so the loss of
 one breaks nearly every prompt until it is stored again. :mod:`.disk_guard` takes faulty devices out of use.
@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import random
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import reduce
 from operator import or_
 from pathlib import Path
@@ -22,10 +24,20 @@ from p2pkv import _native
 from p2pkv.store.base import BlockRange, StoreStats
 from p2pkv.store.disk import DiskStats, DiskStore
 from p2pkv.store.disk_startup import open_disks
+from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
 
 TIMEOUT_SILENT_S: Final = 0.5
 """A disk that has ended a read within this time is only busy, and is not blamed for a request's timeout."""
+LARGE_BLOCK_BYTES: Final = 8 << 20
+"""Blocks from this size on go to the disks in turn. A prompt has few of them, and its read lasts as long as that of the
+fullest disk. By hash, one of eight disks would get 30 of 187 blocks instead of 24.
+"""
+TURN_WRITES_MAX: Final = 4
+TURN_SILENT_S: Final = 0.1
+"""A disk loses its turn if it has ``TURN_WRITES_MAX`` writes in flight, or has ended none for this long. These are the
+limits from which native/disk/block_file.cpp treats a disk as congested.
+"""
 _Stats = TypeVar("_Stats", DiskStats, StoreStats)
 
 
@@ -48,6 +60,9 @@ class Disks:
         self.all, self.left_out = open_disks(paths, capacity_bytes, state_dir)
         self._is_closed = False
         self._blamed_at = dict.fromkeys(self.all, -math.inf)
+        self._turns: list[DiskStore] = []  # the disks that are left in this round
+        self._writes = dict.fromkeys(self.all, 0)  # in flight, of blocks whose disk was chosen by turn
+        self._turns_lock = threading.Lock()
         self.capacity_bytes = capacity_bytes * len(self.all)
         self.files = tuple(disk.file for disk in self.all)
 
@@ -132,11 +147,56 @@ class Disks:
     def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
         disks = self._writable()
         readable_files = [disk.file for disk in self._readable()]
-        outcomes = _native.write_to_disks([disk.file for disk in disks], readable_files, blocks, memory, seconds)
+
+        def write(candidates: Sequence[DiskStore], part: BlockRange) -> bytes:
+            return _native.write_to_disks([disk.file for disk in candidates], readable_files, part, memory, seconds)
+
+        if len(disks) > 1 and blocks.block_bytes >= LARGE_BLOCK_BYTES:
+            outcomes = self._write_in_turn(disks, blocks, write, seconds)
+        else:
+            outcomes = write(disks, blocks)
         for disk in disks:
             disk.record_results()
             disk.compact_journal()
         return outcomes
+
+    def _write_in_turn(
+        self,
+        disks: Sequence[DiskStore],
+        blocks: BlockRange,
+        write: Callable[[Sequence[DiskStore], BlockRange], bytes],
+        seconds: float,
+    ) -> bytes:
+        """Write each block to the next disk, or to another if that one is congested, fails or has no room."""
+        until = time.monotonic() + seconds
+        outcomes = bytearray([WriteOutcome.POSTPONED]) * len(blocks)
+        for at in range(len(blocks)):
+            block = blocks[at : at + 1]
+            with self._turn(disks) as first_choice:
+                (outcome,) = write(first_choice, block)
+            others = [disk for disk in disks if disk not in first_choice]
+            if others and outcome in (WriteOutcome.FAILED, WriteOutcome.DECLINED):
+                (elsewhere,) = write(others, block)
+                outcome = outcome if elsewhere == WriteOutcome.DECLINED else elsewhere
+            outcomes[at] = outcome
+            if outcome == WriteOutcome.FAILED or time.monotonic() >= until:
+                break
+        return bytes(outcomes)
+
+    @contextlib.contextmanager
+    def _turn(self, disks: Sequence[DiskStore]) -> Iterator[Sequence[DiskStore]]:
+        """Yield the next of the disks for one write, or all of them if it is congested."""
+        with self._turns_lock:
+            # Each round is shuffled, or prompts whose blocks alternate could each keep one disk.
+            self._turns = [disk for disk in self._turns if disk in disks] or random.sample(disks, len(disks))
+            disk = self._turns.pop()
+            is_congested = self._writes[disk] >= TURN_WRITES_MAX or disk.activity(writing=True).silent_s > TURN_SILENT_S
+            self._writes[disk] += not is_congested
+        try:
+            yield disks if is_congested else [disk]
+        finally:
+            with self._turns_lock:
+                self._writes[disk] -= not is_congested
 
     def take_moved_bytes(self) -> int:
         """Return the bytes that were written since the last call to move blocks within a disk."""

@@ -8,7 +8,7 @@ import random
 import shutil
 import zipfile
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,7 +20,7 @@ from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_files import BLOCKS, LOCK, MANIFEST, replace_fd
 from p2pkv.store.disk_manifest import FORMAT
-from p2pkv.store.disks import Disks
+from p2pkv.store.disks import LARGE_BLOCK_BYTES, TURN_WRITES_MAX, Disks
 from p2pkv.store.journal import RECORD_BYTES, count_blocks
 from p2pkv.types import Layout
 from tests.unit.store.disk_blocks import MIB, SIZE, content, get, put
@@ -216,6 +216,30 @@ def test_other_devices_survive_a_failure(tmp_path: Path, layout: MakeLayout, key
     assert all(put(disks, ours.namespace, key(i), content(i)) for i in range(40, 60))
     assert all(get(disks, ours.namespace, key(i)) == content(i) for i in range(40, 60))
     assert (disks.stats().blocks_live, disks.stats().leases) == (60 - ERRORS_IN_A_ROW, 0), "unreadable ones are dropped"
+
+
+def test_large_blocks_go_to_the_disks_in_turn(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours, block = layout(LARGE_BLOCK_BYTES), bytes(LARGE_BLOCK_BYTES)
+    with closing(Disks([str(tmp_path / name) for name in "abcd"], 8 * LARGE_BLOCK_BYTES)) as disks:
+        assert disks.register(ours)
+        for rounds in 1, 2:
+            assert all(put(disks, ours.namespace, key(4 * rounds + i), block) for i in range(4))
+            assert [disk.count(ours.namespace) for disk in disks.all] == [rounds] * 4
+        assert not put(disks, ours.namespace, key(4), block), "a block is written once"
+
+
+def test_a_large_block_goes_to_another_disk_if_one_has_no_room(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours, block = layout(LARGE_BLOCK_BYTES), bytes(LARGE_BLOCK_BYTES)
+    with closing(Disks([str(tmp_path / name) for name in "ab"], 8 * LARGE_BLOCK_BYTES)) as disks:
+        assert disks.all[1].register(ours)
+        assert all(put(disks, ours.namespace, key(i), block) for i in range(2))
+        assert disks.all[1].count(ours.namespace) == 2
+
+
+def test_a_congested_disk_loses_its_turn(tmp_path: Path) -> None:
+    with closing(Disks([str(tmp_path / name) for name in "ab"], 16 * MIB)) as disks, ExitStack() as in_flight:
+        choices = [in_flight.enter_context(disks._turn(disks.all)) for _ in range(2 * TURN_WRITES_MAX + 1)]
+        assert list(map(len, choices)) == [1] * 2 * TURN_WRITES_MAX + [2]
 
 
 def test_a_journal_cut_at_every_byte_keeps_its_whole_records(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
