@@ -141,7 +141,6 @@ def _hybrid_cases(source: str, loading: Model, prefilling: Model) -> list[Case]:
         hit("A peer's memory", Workload.PEER_HIT, ONE_NIC, variant="peer"),
         hit("Eight local drives", Workload.LOCAL_HIT, EIGHT_DRIVES, variant="disk"),
         prefill("Saving to a full arena", Workload.PREFILL, NODE, variant="prefill"),
-        prefill("Saving to eight drives", Workload.PREFILL, EIGHT_DRIVES, variant="prefill-to-disk"),
     ]
 
 

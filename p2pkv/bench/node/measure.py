@@ -1,4 +1,4 @@
-"""The process that measures one case, and prints the result. Its arguments are a name, a size, a clock, a directory.
+"""The process that measures one case, and prints the result. Its arguments are a name, size, clock and directory.
 
 It is the engine of all the case's nodes, so it needs their clock. Its parent's clock keeps the real speed.
 """

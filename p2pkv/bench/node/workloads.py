@@ -92,11 +92,8 @@ def measure_saves(cell: Cell) -> Measured:
 
 
 def measure_prefill(cell: Cell) -> Measured:
-    """Prefill a prompt on every replica at its real rate, and time how long all take to reach the lowest tier."""
-    if cell.storage:
-        agent = cell.start_agent("writer", cell.size.arena_bytes, WRITE_THROUGH)
-    else:
-        agent = _start_full_agent(cell, "writer")
+    """Prefill a prompt on every replica at its real rate, and time how long all take to reach a full arena."""
+    agent = _start_full_agent(cell, "writer")
     replicas = [cell.start_replica(agent, 2 * cell.prompt.blocks) for _ in range(cell.case.replicas)]
     tokens = range(cell.prompt.tokens)
 
@@ -112,8 +109,6 @@ def measure_prefill(cell: Cell) -> Measured:
                 replica.step(prompt, step)
         for replica, prompt in requests:
             replica.wait_until_saved(prompt[-1])
-        if cell.storage:
-            cell.wait_until_written(agent, len(prompts) * cell.prompt.blocks)
         return True
 
     return _time(cell, prefill, [_new_prompts(cell, len(replicas))], agent, STORED)
