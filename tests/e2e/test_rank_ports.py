@@ -64,7 +64,7 @@ def test_router_reaches_every_rank_and_keeps_a_prompt_on_its_own(vllm_python, mo
                 served = 2 * chosen.count(url)
                 eventually(lambda url=url, served=served: total(scrape(url), "vllm:request_success_total") == served)
                 load = read_load(ask(f"{url}/metrics")[1].decode())
-                assert (load.rank_numbers, load.ranks) == ((rank,), ())
+                assert (load.rank_numbers, load.rank_count, load.ranks) == ((rank,), 2, ())
                 assert load.node
             verify = [sys.executable, "-m", "p2pkv.cli", "verify", "--agent", agent.http]
             done = subprocess.run([*verify, "--engines", f"{urls[0]}-{second}"], capture_output=True, timeout=300)

@@ -118,4 +118,4 @@ def test_picker_falls_back_to_another_server_and_obeys_the_subset(ranks):
 def test_ranks_whose_ports_are_not_given_are_reported(ranks, capfd):
     with RouterProcess([ranks[0].address, ranks[3].address], program=["-c", WITHOUT_GRACE]) as router:
         eventually(lambda: total(scrape(router.url), "p2pkv_router_ranks_missing") == 2)
-    assert capfd.readouterr().err.count(f"{ranks[3].address} is data-parallel rank 3") == 1
+    assert capfd.readouterr().err.count(f"{ranks[3].address} is one of at least 4") == 1

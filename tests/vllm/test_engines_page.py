@@ -14,6 +14,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+    from vllm.config import ParallelConfig
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.engine.arg_utils import EngineArgs
     from vllm.plugins import load_general_plugins
@@ -32,7 +33,8 @@ def test_vllm_accepts_every_documented_config(place: str, text: str) -> None:
 
     registry = CollectorRegistry()
     kinds = {kind: partial(kind, registry=registry) for kind in (Counter, Gauge, Histogram)}
-    connector.build_prom_metrics(SimpleNamespace(kv_transfer_config=config), kinds, ["engine"], {0: ["0"]})
+    engine = SimpleNamespace(kv_transfer_config=config, parallel_config=ParallelConfig())
+    connector.build_prom_metrics(engine, kinds, ["engine"], {0: ["0"]})
     assert "vllm:p2pkv_load_failures" in {metric.name for metric in registry.collect()}
     if config.kv_connector.startswith("P2PKV"):
         counters = [metric for metric in registry.collect() if metric.type == "counter" and "p2pkv" in metric.name]

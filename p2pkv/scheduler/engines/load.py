@@ -41,6 +41,7 @@ _FIELDS: Final = {
     "vllm:p2pkv_shard_node": "shard",
     "vllm:p2pkv_layout_id": "layout",
     "vllm:p2pkv_sharing_disabled": "disabled",
+    "vllm:p2pkv_data_parallel_ranks": "rank_count",
     # SGLang has no "generated", which turns stall detection off: it counts generated tokens only when a request ends,
     # and it refreshes its request gauges only periodically, so a healthy engine can look stalled.
     "sglang:num_queue_reqs": "waiting",
@@ -113,7 +114,8 @@ class EngineLoad(NamedTuple):
     reports several shards. ``former_nodes`` lists the agents that shards used earlier, as (shard, node id).
 
     ``ranks`` has the load of each data-parallel rank. It is empty unless a vLLM server reports several.
-    ``rank_numbers`` has the global numbers of a vLLM server's ranks, even if it has only one.
+    ``rank_numbers`` has the global numbers of a vLLM server's ranks, even if it has only one. ``rank_count`` is the
+    number of ranks in its whole deployment, or 0 if unknown.
 
     ``mode`` is SGLang's disaggregation mode, such as ``prefill``, ``decode`` or ``unified``. For vLLM, it is ``nixl``
     if the engine has ``NixlConnector``.
@@ -139,6 +141,7 @@ class EngineLoad(NamedTuple):
     kv_capacity_tokens: float = 0.0
     kv_used_tokens: float = 0.0
     rank_numbers: tuple[int, ...] = ()
+    rank_count: int = 0
 
 
 def read_load(text: str) -> EngineLoad:
@@ -231,6 +234,7 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
         layout=_layout(set(series["layout"].values()), has_reported=bool(agent or total("disabled"))),
         kv_capacity_tokens=capacity_tokens,
         kv_used_tokens=capacity_tokens * sum(usages) / schedulers,
+        rank_count=int(max(series["rank_count"].values(), default=0)),
     )
 
 

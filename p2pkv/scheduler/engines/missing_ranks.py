@@ -1,13 +1,13 @@
 """Detects data-parallel ranks that the router cannot reach. This module performs no I/O.
 
-vLLM labels its metrics with global rank numbers, which start at 0. It does not report the number of ranks, so only
-those below a reported rank are known to exist.
+vLLM labels its metrics with global rank numbers, which start at 0. Only ``P2PKVConnector`` reports the number of ranks.
+Without it, only those below a reported rank are known to exist.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
@@ -53,14 +53,20 @@ class MissingRanks:
         return [gap for group, gap in self.gaps.items() if group not in reported]
 
 
-def _gap(engines: Iterable[Endpoint]) -> Gap:
-    by_rank = {number: engine for engine in engines for number in engine.load.rank_numbers}
-    highest = max(by_rank)
-    missing_count = highest + 1 - len(by_rank)
-    first_missing = next(number for number in range(highest + 2) if number not in by_rank)
+def _gap(engines: Sequence[Endpoint]) -> Gap:
+    known = {number for engine in engines for number in engine.load.rank_numbers}
+    largest = max(engines, key=_rank_count)
+    rank_count = _rank_count(largest)
+    missing_count = rank_count - len(known)
+    first_missing = next(number for number in range(len(known) + 1) if number not in known)
     message = (
-        f"engine {by_rank[highest].url} is data-parallel rank {highest}, but the router has no engine for"
-        f" {missing_count} of the lower ranks, starting with rank {first_missing}; give it every pod and every rank's"
-        " port, as in HOST:8000-8007"
+        f"engine {largest.url} is one of at least {rank_count} data-parallel ranks, but the router has no engine for"
+        f" {missing_count} of them, starting with rank {first_missing}; give it every pod and every rank's port, as in"
+        " HOST:8000-8007"
     )
     return Gap(missing_count, message)
+
+
+def _rank_count(engine: Endpoint) -> int:
+    """Return the least number of ranks that an engine's deployment has."""
+    return max(engine.load.rank_count, engine.load.rank_numbers[-1] + 1)

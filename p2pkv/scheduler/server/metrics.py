@@ -98,7 +98,7 @@ class _RouterCollector(Collector):
         text = "Requests answered by each data-parallel rank."
         answered = {(each.url, str(rank.rank)): rank.answered for each in engines for rank in each.ranks}
         yield counter("p2pkv_router_rank_requests", text, answered, by=(by, "rank"))
-        text = "Data-parallel ranks that must exist below a reported rank, but that are none of the router's engines."
+        text = "Data-parallel ranks that are known to exist, but that are none of the router's engines."
         yield gauge("p2pkv_router_ranks_missing", text, sum(gap.ranks for gap in fleet.missing_ranks.gaps.values()))
         text = "Requests that each engine failed, by cause."
         failures = {(each.url, cause.value): count for each in engines for cause, count in each.failures.items()}

@@ -93,8 +93,8 @@ class ConnectorStats(KVConnectorStats):  # type: ignore[misc]
 class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
     """The connector's Prometheus metrics, in vLLM's front-end process."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, config: Any, *arguments: Any) -> None:
+        super().__init__(config, *arguments)
 
         def make(kind: Any, name: str, documentation: str, *labels: str, **more: str) -> Any:
             labelnames = [*self._labelnames, *labels]
@@ -119,6 +119,10 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
         self._disabled = gauge(
             "vllm:p2pkv_sharing_disabled", "1 while a failed check keeps the engine from sharing.", "check"
         )
+        ranks = gauge("vllm:p2pkv_data_parallel_ranks", "The deployment's data-parallel ranks, or 0 if that may vary.")
+        parallel = config.parallel_config
+        for labels in self.per_engine_labelvalues.values():
+            ranks.labels(*labels).set(0 if parallel.enable_elastic_ep else parallel.data_parallel_size)
         self._counters = {}
         for key, each in COUNTERS.items():
             self._counters[key] = make(self._counter_cls, each.name, each.documentation, each.label)

@@ -7,9 +7,12 @@ from p2pkv.scheduler.engines.load import read_load
 from p2pkv.scheduler.engines.missing_ranks import GRACE_S, MissingRanks
 
 
-def engine(*ranks, model="m", prefiller=False):
+def engine(*ranks, model="m", prefiller=False, of=0):
     made = Endpoint("http://engine:8000")
-    made.load = read_load("\n".join(f'vllm:num_requests_running{{engine="{rank}"}} 0' for rank in ranks))
+    lines = [f'vllm:num_requests_running{{engine="{rank}"}} 0' for rank in ranks]
+    if of:
+        lines += [f'vllm:p2pkv_data_parallel_ranks{{engine="{rank}"}} {of}.0' for rank in ranks]
+    made.load = read_load("\n".join(lines))
     made.models = {model: ServedModel(model)}
     made.listed_as_prefiller = prefiller
     made.down = not ranks
@@ -26,6 +29,8 @@ def engine(*ranks, model="m", prefiller=False):
         ([engine(0), engine(8)], [7]),
         ([engine(0), engine(), engine(8)], [7]),
         ([engine(2, 3)], [2]),
+        ([engine(0, of=8)], [7]),
+        ([engine(0, of=1), engine(0, 1, of=2)], []),
         ([engine(0), engine(2), engine(1, model="other")], [1, 1]),
         ([engine(0), engine(2), engine(0, prefiller=True), engine(1, prefiller=True)], [1]),
     ],
