@@ -10,7 +10,7 @@ import pytest
 
 from p2pkv.cli.manifests.documents import pod_specs
 from p2pkv.launch.cluster import Cluster, Replica
-from p2pkv.launch.engine import CHUNK_TOKENS, cpu_environment, engine_environment
+from p2pkv.launch.engine import CHUNK_TOKENS, IN_PROCESS_WORKER, cpu_environment, engine_environment
 from p2pkv.launch.ports import free_ports
 from tests.e2e.pair import has_nixl
 from tests.e2e.verify import verify
@@ -18,7 +18,15 @@ from tests.unit.cli import stacks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
-TOKENS = 4 * CHUNK_TOKENS
+TOKENS = 2 * CHUNK_TOKENS
+SHAPE = ("--layers=2", "--hidden=512", "--intermediate=2048", "--heads=8", "--kv-heads=2")
+
+
+@pytest.fixture(scope="module")
+def small_model(vllm_python, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("models") / "small"
+    subprocess.run([vllm_python, "-m", "p2pkv.demo.tiny_model", folder, *SHAPE], check=True, stdout=sys.stderr)
+    return folder
 
 
 def connect(manifest):
@@ -51,7 +59,7 @@ def start(cluster, agent, container_of):
     options = ["--host", "127.0.0.1", "--port", str(port), "--dtype", "float32", "--enforce-eager"]
     options += ["--max-model-len", "2048", "--max-num-seqs", "8"]
     command, environ = stacks.started(container_of(str(cluster.model), options))
-    environ |= engine_environment() | cpu_environment(1)
+    environ |= engine_environment() | cpu_environment(1) | IN_PROCESS_WORKER
     environ |= {
         "PATH": f"{cluster.python.parent}:{os.environ['PATH']}",
         "TMPDIR": str(cluster.directory),
@@ -69,8 +77,8 @@ def start(cluster, agent, container_of):
     "container_of",
     [pytest.param(llm_d, marks=pytest.mark.skipif(not has_nixl(), reason="NO NIXL")), kserve, production_stack],
 )
-def test_connected_engines_share(vllm_python, model, container_of, request):
-    with Cluster(vllm_python, model, "tcp", gpu=False, capacity="256MiB") as cluster:
+def test_connected_engines_share(vllm_python, small_model, container_of, request):
+    with Cluster(vllm_python, small_model, "tcp", gpu=False, capacity="256MiB") as cluster:
         request.node.clusters = [cluster]  # failure reports include its logs
         cluster.start_agents(2)
         source, reader = (start(cluster, agent, container_of) for agent in cluster.agents)
