@@ -23,7 +23,13 @@ from p2pkv.cli.manifests.engines import (
 )
 from p2pkv.cli.manifests.quoting import UNKNOWN, Field, Insertion, Text, insert_all, plain
 from p2pkv.cli.manifests.shell import Command, commands_of, script_position
-from p2pkv.connectors.vllm.common.unsupported import Unsupported, lacks_direct_reads, settings_of, unsupported
+from p2pkv.connectors.vllm.common.unsupported import (
+    Unsupported,
+    lacks_direct_reads,
+    random_block_hashes,
+    settings_of,
+    unsupported,
+)
 from p2pkv.errors import InvalidArgument
 
 NIXL_HOST: Final[Object] = {
@@ -37,6 +43,7 @@ ADDITIONAL_ARGS: Final = "VLLM_ADDITIONAL_ARGS"
 _PREFILL: Final = re.compile("disaggregation.mode[ =]prefill|--is-prefill-worker", re.IGNORECASE)
 _DECODE: Final = re.compile("disaggregation.mode[ =]decode|--is-decode-worker", re.IGNORECASE)
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
+_FAIL_POLICY: Final = re.compile(r'"kv_load_failure_policy"\s*:\s*"fail"')
 _OPTION_LIST: Final = re.compile("(ARGS|FLAGS|OPTIONS|OPTS)$")
 """The usual names of variables that hold options."""
 _SHORT_OPTIONS: Final = {"-pp": "--pipeline-parallel-size", "-n": "--nnodes", "-ac": "--attention-config"}
@@ -71,6 +78,7 @@ def enable_connector(container: Object, reporter: Reporter, *, uses_entrypoint: 
     launches = list(_launches(container, uses_entrypoint=uses_entrypoint))
     if not launches:
         return None
+    _require_visible_connector(launches, container)
     insertions: list[Insertion] = []
     arguments: list[str] = []
     for launch in launches:
@@ -139,8 +147,12 @@ def _launches(container: Object, *, uses_entrypoint: bool) -> Iterator[_Launch]:
         engine = engine_of(command.arguments)
         if engine is None and runs_entrypoint and command.end is None and images.starts_vllm(container):
             engine = VLLM
-        if engine is not None and command.arguments[:1] not in (["echo"], ["printf"]):
+        if engine is not None and not _only_prints(command):
             yield _Launch(engine, command)
+
+
+def _only_prints(command: Command) -> bool:
+    return command.arguments[:1] in (["echo"], ["printf"])
 
 
 def _options(words: Sequence[Text]) -> Iterator[tuple[str, Text]]:
@@ -154,6 +166,19 @@ def _options(words: Sequence[Text]) -> Iterator[tuple[str, Text]]:
             yield name, word[len(written) + 1 :]
         else:
             yield name, [] if plain(following).startswith("--") else following
+
+
+def _require_visible_connector(launches: Sequence[_Launch], container: Object) -> None:
+    """Check that no connector reaches an engine indirectly, where the added option would override it."""
+    if any(TRANSFER_OPTION in launch.given for launch in launches):
+        return
+    for command in commands_of(container):
+        value = dict(_options(command.words)).get(TRANSFER_OPTION, [])
+        if "kv_connector" in plain(value) and not _only_prints(command):
+            raise InvalidArgument(
+                f"its script passes {TRANSFER_OPTION} to {command.arguments[0]}, which may pass it on to the engine",
+                hint="Write the option into the engine's command.",
+            )
 
 
 def _check_and_combine(launch: _Launch, container: Object) -> list[Insertion]:
@@ -187,7 +212,10 @@ def _unsupported(launch: _Launch, container: Object) -> list[Unsupported]:
     reasons = []
     uses_other_connector = "P2PKVOffloadingConnector" in launch.settings or "P2PKVTier" in launch.settings
     if not uses_other_connector:
-        for reason, hint in unsupported(settings_of(launch.flags(), launch.command.environ)):
+        environ = launch.command.environ
+        if container.get("envFrom"):  # which may supply the variable that a setting needs
+            environ = {"PYTHONHASHSEED": UNKNOWN} | environ
+        for reason, hint in unsupported(settings_of(launch.flags(), environ)):
             stack_hints = [text for option, text in _STACK_HINTS.items() if option in reason]
             reasons.append(Unsupported(reason, " ".join([hint, *stack_hints])))
     return reasons + images.unsupported(container)
@@ -267,8 +295,28 @@ def _report_limits(launch: _Launch, container: Object, reporter: Reporter) -> No
     for variable in container.get("env") or []:
         if variable.get("valueFrom") and _OPTION_LIST.search(variable["name"]):
             reporter.warn(f"{variable['name']} uses valueFrom, so any connector or other option in it was not checked")
+    for spelling in _unknown_options(launch, container):
+        reporter.warn(f"{spelling} is only known in the pod, so any connector or other option in it was not checked")
     if not launch.engine.is_vllm:
         return
-    reason = lacks_direct_reads(settings_of(launch.flags(), launch.command.environ))
+    settings = settings_of(launch.flags(), launch.command.environ)
+    random_hashes = random_block_hashes(settings.hash_algorithm, settings.environ)
+    if random_hashes is not None:
+        reporter.warn(f"unless envFrom sets PYTHONHASHSEED, it does not share: {random_hashes.reason}")
+    reason = lacks_direct_reads(settings)
     if reason:
         reporter.note(f"it shares without direct reads of its GPU memory, because {reason}")
+    if not launch.is_connected and _FAIL_POLICY.search(launch.settings):
+        reporter.note("its kv_load_failure_policy becomes recompute, so that an evicted block fails no request")
+
+
+def _unknown_options(launch: _Launch, container: Object) -> Iterator[str]:
+    """Yield the spelling of each word that stands where an option can, and comes from a command or from ``envFrom``."""
+    for previous, word in pairwise(launch.command.words):
+        is_value = plain(previous) == "serve" or re.fullmatch("-[^=]+", plain(previous)) is not None
+        first = word[0] if plain(word) == UNKNOWN else None
+        if first is None or is_value or first.start == first.end:  # a variable with valueFrom has no spelling
+            continue
+        spelling = plain(first.field.read()[first.start : first.end])
+        if spelling.startswith(("$(", "`")) or container.get("envFrom"):
+            yield spelling

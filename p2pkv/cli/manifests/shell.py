@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from itertools import chain
+from itertools import chain, dropwhile
 from typing import Final, NamedTuple
 
 from p2pkv.cli.manifests.documents import Object
@@ -20,13 +20,13 @@ SHELLS: Final = frozenset({"sh", "bash", "dash", "ash", "zsh"})
 EXPANDED_MAX: Final = 1 << 20
 """The most characters that a container's variables may expand to. Linux limits each argument to an eighth of that."""
 
-_SUBSTITUTION: Final = r"\$\( (?: [^()] | \( (?: [^()] | \([^()]*+\) )*+ \) )*+ \)"
+_SUBSTITUTION: Final = r"[$<>]\( (?: [^()] | \( (?: [^()] | \([^()]*+\) )*+ \) )*+ \)"
 _BRACES: Final = r"\$\{ (?: [^{}] | \{[^{}]*+\} )*+ \}"
 _TOKEN: Final = re.compile(
     rf"""
       [ \t]++ | \\\n | \#.*+
     | (?<!<) <<-?+ [ \t]*+ ['"]? (?P<delimiter>\w++) ['"]?
-    | (?: \d*+[<>]++&? | &>++ ) [ \t]*+ (?: "[^"]*+" | [^\s;&|()"] )*+
+    | (?![<>]\() (?: \d*+[<>]++&? | &>++ ) [ \t]*+ (?: "[^"]*+" | [^\s;&|()"] )*+
     | (?P<word> (?: '[^']*+' | `[^`]*+` | {_BRACES} | \\. | {_SUBSTITUTION}
                   | " (?: \$\([^()]*+\) | \\(?s:.) | [^"\\] )*+ "
                   | (?!\$\() [^\s'"`\\;&|<>()] )++ )
@@ -155,12 +155,14 @@ class _Block:
     Attributes:
         subject: the word of a ``case``, if it is known.
         runs: whether the current branch runs, or None if that is not known.
+        is_default: whether the subject comes from the script, whose defaults a pod's injected variables can override.
     """
 
     subject: str | None = None
     expects_pattern: bool = False
     has_matched: bool = False
     runs: bool | None = None
+    is_default: bool = False
 
 
 class _Shell:
@@ -213,6 +215,10 @@ class _Shell:
             if tokens and False not in branches:
                 is_conditional = is_chained or None in branches
                 yield from self._execute(tokens, statement.elements, is_conditional=is_conditional)
+            elif all(block.runs is not False or block.is_default for block in self._blocks):
+                # The branch's assignments are unlikely to apply, but its engines must be connected in case it runs.
+                words = list(dropwhile(lambda token: _ASSIGNMENT.match(plain(token)), tokens))
+                yield from self._execute(words, None, is_conditional=True)
             if statement.operator == ";;" and self._blocks:
                 self._blocks[-1].expects_pattern = True
                 self._blocks[-1].runs = None if self._blocks[-1].subject is None else False
@@ -243,7 +249,8 @@ class _Shell:
         is_unknown = self._has_unknown_variables or any(
             each.value == UNKNOWN or each.is_conditional for each in subject
         )
-        block = _Block(None if is_unknown else plain(subject), expects_pattern=True)
+        is_default = not subject or any(each.field is tokens[0][0].field for each in subject)
+        block = _Block(None if is_unknown else plain(subject), expects_pattern=True, is_default=is_default)
         self._blocks.append(block)
         for pattern in tokens[2:]:
             self._match(block, pattern, is_last=operator == ")")
@@ -268,6 +275,9 @@ class _Shell:
         if not words:
             return
         end = tokens[-1][-1]
+        if plain(words[0]) == "read":
+            for name in words[1:]:
+                self._set(plain(name), [[_merged(name, UNKNOWN)]])
         if plain(words[0]) != "eval":
             yield Command(words, self.environ(), tokens, end)
             return

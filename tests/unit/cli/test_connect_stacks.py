@@ -233,3 +233,46 @@ def test_a_predictor_is_connected_and_its_runtime_is_not():
 def test_llm_ds_image_starts_vllm_without_a_command():
     [connected] = connect(workload({"name": "vllm", "image": "ghcr.io/llm-d/llm-d-cuda:main", "args": ["--model=m"]}))
     assert connectors(engine_of(connected)["args"]) == [OURS]
+
+
+@pytest.mark.parametrize("subject", ["${LWS_WORKER_INDEX:-0}", "$INDEX", "$ROLE"])
+def test_every_branch_that_a_pod_may_take_is_connected(subject):
+    script = f"""\
+INDEX=${{LWS_WORKER_INDEX:-0}}
+read ROLE <<< "$LWS_WORKER_INDEX"
+case {subject} in
+  0) vllm serve m ;;
+  *) vllm serve m --headless ;;
+esac"""
+    (manifest,) = connect(workload(script_container(script, env=variables(ROLE="0"))))
+    assert engine_of(manifest)["command"][2].count("P2PKVConnector") == 2
+
+
+@pytest.mark.parametrize("script", ['set -- {}; vllm serve m "$@"', 'run() {{\nvllm serve m "$@"\n}}\nrun {}'])
+def test_a_connector_that_is_passed_on_is_not_overridden(script):
+    with pytest.raises(InvalidArgument, match="may pass it on"):
+        connect(workload(script_container(script.format(QUOTED))))
+
+
+FROM_CONFIG_MAP = {"envFrom": [{"configMapRef": {"name": "engine"}}]}
+
+
+@pytest.mark.parametrize(
+    ("container", "named"),
+    [
+        (script_container("A=$(cat /options); vllm serve m $A"), "$(cat /options)"),
+        (script_container("vllm serve $MODEL --port $PORT $EXTRA") | FROM_CONFIG_MAP, "$EXTRA is"),
+        (script_container("vllm serve m --prefix-caching-hash-algo xxhash") | FROM_CONFIG_MAP, "PYTHONHASHSEED"),
+        (engine_of(llm_d_decoder(nixl=NIXL | {"kv_load_failure_policy": "fail"})), "becomes recompute"),
+    ],
+)
+def test_what_is_unchecked_or_changed_is_reported(container, named):
+    notes = []
+    connect(workload(container), notes=notes)
+    assert sum(named in note for note in notes) == 1, notes
+    assert not any("$MODEL" in note or "$PORT" in note for note in notes)
+
+
+def test_options_follow_a_process_substitution():
+    (manifest,) = connect(workload(script_container("vllm serve m --chat-template <(echo a) --port 1 > log")))
+    assert "--chat-template <(echo a) --port 1 --" in engine_of(manifest)["command"][2]
