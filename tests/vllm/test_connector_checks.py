@@ -21,13 +21,15 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
 from p2pkv.connectors.pages.device import HostDevice, copy_on_host
+from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm import P2PKVConnector
-from p2pkv.connectors.vllm.common import introspection, source_names, transfer_config
+from p2pkv.connectors.vllm.common import early_hooks, introspection, source_names, transfer_config
 from p2pkv.connectors.vllm.common.unsupported import ALLOCATOR_VARIABLES
 from p2pkv.connectors.vllm.paged import support
 from p2pkv.connectors.vllm.paged.worker import WorkerSide
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, InvalidArgument
 from tests.cluster.agents import eventually
+from tests.vllm.engine import make_config
 from tests.vllm.paged_engine import connector
 from tests.vllm.sharded_engine import ShardedEngine
 
@@ -157,11 +159,22 @@ def test_unsupported_engine_serves_without_sharing(fleet, monkeypatch, named):
     assert named in fleet.agents[B].http("/v1/status")[1].decode()
 
 
-def test_unsupported_pages_in_a_worker_turn_sharing_off(fleet, monkeypatch):
+@pytest.mark.parametrize("error", [ConfigError("a page is not contiguous"), InvalidArgument("it isolates tenants")])
+def test_worker_that_cannot_attach_turns_sharing_off(fleet, monkeypatch, error):
     a = fleet.start(A)
-    monkeypatch.setattr(WorkerSide, "attach", Mock(side_effect=ConfigError("a KV page is not contiguous")))
+    monkeypatch.setattr(WorkerSide, "attach", Mock(side_effect=error))
     b = fleet.start(B, ranks=2)
     expect_no_sharing(fleet, a, b, watch_gauge(b), "unsupported")
+
+
+def test_connector_that_vllm_replaces_is_logged(fleet, monkeypatch):
+    early_hooks.install()
+    monkeypatch.setattr(early_hooks, "logger", Mock())
+    make_config(fleet.model, kv_transfer_config=connector("/nowhere"))
+    early_hooks.logger.error.assert_not_called()
+    config = make_config(fleet.model, kv_transfer_config=connector("/nowhere"), kv_offloading_size=1)
+    assert config.kv_transfer_config.kv_connector != "P2PKVConnector"
+    assert "--kv-offloading-size" in str(early_hooks.logger.error.call_args)
 
 
 def failing_multi(transfer):
@@ -184,11 +197,11 @@ def test_multi_connector_that_fails_requests_does_not_load(fleet, monkeypatch):
 @pytest.mark.parametrize("variable", ALLOCATOR_VARIABLES)
 def test_pages_that_the_allocator_may_remap_are_shared_but_never_registered(fleet, monkeypatch, variable):
     monkeypatch.setenv(variable, "max_split_size_mb:512,expandable_segments:True")
+    created = Mock(wraps=PageWorker)
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.worker.PageWorker", created)
     a, b = fleet.start(A), fleet.start(B)
     assert b.computes(fleet.computed_by(a)) == 5
-    for agent in fleet.agents:
-        eventually(lambda agent=agent: agent.metric('p2pkv_hbm_workers{way="staged"}') == 1)
-        eventually(lambda agent=agent: agent.metric('p2pkv_hbm_workers{way="direct"}') == 0)
+    assert [call.kwargs["allocations"] for call in created.call_args_list] == [[], []]
 
 
 def test_vllm_still_refuses_expandable_segments_for_other_connectors(fleet, monkeypatch):

@@ -13,6 +13,7 @@ EXPANDABLE = {"PYTORCH_ALLOC_CONF": "max_split_size_mb:512, expandable_segments:
     [
         ({"--no-enable-prefix-caching": None}, {}, "--no-enable-prefix-caching"),
         ({"--prefix-caching-hash-algo": "xxhash"}, {}, "xxhash"),
+        ({"--kv-offloading-size": "16"}, {}, "--kv-offloading-size"),
         ({"--attention-config": '{"hisparse_config": {}}'}, {}, "HiSparse"),
         ({"--attention-config.hisparse_config.auto_total_host_mem_gib": "64"}, {}, "HiSparse"),
         ({"--kv-transfer-config": '{"kv_connector": "HiSparseConnector"}'}, {}, "HiSparse"),

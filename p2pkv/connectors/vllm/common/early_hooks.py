@@ -20,6 +20,7 @@ from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
 from p2pkv.connectors.vllm.common.media_hashes import replace_path
 from p2pkv.connectors.vllm.common.options import configured_connectors, paged_connector_options
+from p2pkv.connectors.vllm.common.unsupported import REPLACED_BY_OFFLOADING
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -71,7 +72,10 @@ def _hook_configuration() -> None:
         with _logged("record the model's files"):
             if MAY_USE_P2PKV.search(repr(given.kv_transfer_config)):
                 record = Record.take(_sources(_named_files(given), given.kv_transfer_config))
+        had_connector = "'P2PKVConnector'" in repr(given.kv_transfer_config)  # before vLLM changes it in place
         config = create(given, *arguments, **named)
+        if had_connector and config.cache_config.kv_offloading_size is not None:
+            logger.error("p2pkv: this engine does not share, because %s. %s", *REPLACED_BY_OFFLOADING)
         with _logged("keep vLLM from accepting clients' token IDs"):
             client_inputs.ignore_forwarded_tokens(config)
         _hook_cache_sizing(config)  # vLLM does not load plugins again in this process, or in those that it forks

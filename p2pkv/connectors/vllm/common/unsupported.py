@@ -19,6 +19,7 @@ class EngineSettings:
 
     has_prefix_caching: bool
     hash_algorithm: str
+    has_offloading_size: bool
     has_hisparse: bool
     has_pipeline_on_first_ray_executor: bool
     has_sleep_mode: bool
@@ -33,6 +34,11 @@ class Unsupported(NamedTuple):
     hint: str
 
 
+REPLACED_BY_OFFLOADING: Final = Unsupported(
+    "--kv-offloading-size makes vLLM replace P2PKVConnector with its own offloading", "Remove that option."
+)
+
+
 def settings_of(flags: Mapping[str, str | None], environ: Mapping[str, str]) -> EngineSettings:
     """Return the settings of a command line. ``flags`` has long names with dashes, and None in place of no value."""
     stages = flags.get("--pipeline-parallel-size") or "1"
@@ -44,6 +50,7 @@ def settings_of(flags: Mapping[str, str | None], environ: Mapping[str, str]) -> 
     return EngineSettings(
         has_prefix_caching="--no-enable-prefix-caching" not in flags,
         hash_algorithm=flags.get("--prefix-caching-hash-algo") or "sha256",
+        has_offloading_size="--kv-offloading-size" in flags,
         has_hisparse="HiSparseConnector" in connectors or any("hisparse" in option for option in attention),
         has_pipeline_on_first_ray_executor=uses_first_ray_executor and stages != "1",
         has_sleep_mode=has_sleep_mode,
@@ -57,6 +64,8 @@ def unsupported(settings: EngineSettings) -> list[Unsupported]:
     found = []
     if not settings.has_prefix_caching:
         found.append(Unsupported("P2PKVConnector does not work with --no-enable-prefix-caching", "Remove that option."))
+    if settings.has_offloading_size:
+        found.append(REPLACED_BY_OFFLOADING)
     if settings.has_hisparse:
         found.append(Unsupported("P2PKVConnector does not work with HiSparse", "Run the engine without one of them."))
     if settings.has_pipeline_on_first_ray_executor:

@@ -27,7 +27,7 @@ from p2pkv.connectors.vllm.common.unsupported import lacks_direct_reads
 from p2pkv.connectors.vllm.common.versions import check_version
 from p2pkv.connectors.vllm.paged.metadata import Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorMetrics, ConnectorStats
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, InvalidArgument
 
 if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheConfig
@@ -81,7 +81,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
                 yield
         except CheckFailed as failure:
             self._serve_without_sharing(failure)
-        except ConfigError as error:
+        except (ConfigError, InvalidArgument) as error:
             self._serve_without_sharing(CheckFailed("unsupported", str(error)))
 
     def _serve_without_sharing(self, failure: CheckFailed) -> None:

@@ -43,6 +43,7 @@ def engine_settings(config: VllmConfig) -> EngineSettings:
     return EngineSettings(
         has_prefix_caching=config.cache_config.enable_prefix_caching,
         hash_algorithm=config.cache_config.prefix_caching_hash_algo,
+        has_offloading_size=config.cache_config.kv_offloading_size is not None,
         has_hisparse=config.attention_config.hisparse_config is not None,
         has_pipeline_on_first_ray_executor=uses_ray and Executor.get_class(config).__name__ == "RayDistributedExecutor",
         has_sleep_mode=config.model_config.enable_sleep_mode,
