@@ -17,6 +17,7 @@ nav:
       - Choosing a connector: choosing-a-connector.md
       - vLLM: engines.md
       - vLLM models: models.md
+      - Published recipes: recipes.md
       - vLLM offloading connector: offloading-connector.md
       - GPUs and RDMA: gpu.md
       - RL rollouts: rl.md

@@ -27,11 +27,11 @@ recipe's own offloading connector, and joins its `NixlConnector` in a `MultiConn
 **No GPU was used and no model was run.** `make test-cuda` runs each command through the model code, KV cache planner and scheduler of
 vLLM 0.36, with a real agent and [stand-ins](#stand-ins) for the rest. Most recipes pin a vLLM that is older than p2pkv supports.
 
-| Source | Configurations | Start | Share | Save late | All three, on the vLLM that their stack needs |
+| Source | Configurations | Start | Share | Save late | All three, and no known fault on Dynamo |
 |---|---|---|---|---|---|
 {counts}
 
-A configuration counts only if all its commands do. The last column excludes those that have [faults in vLLM 0.31](#dynamo-and-vllm-031).
+A configuration counts only if all its commands do. The last column excludes those that [Dynamo's older vLLM](#dynamo-and-vllm-031) keeps from sharing.
 
 * **Starts:** the scheduler and all workers start with the connector, at the model's real size.
 * **Shares:** a second replica loads a prompt that the first has computed, and every loaded byte is right. The cell shows how many of the
@@ -64,12 +64,12 @@ connector lets the engine serve without sharing. The faults are vLLM's. This tab
 | B200, B300, GB200, GB300 | A B200, in the same way. Their Arm hosts are not covered. |
 | MI300X, MI325X, MI355X | An H200 with the recipe's flags. **ROCm's own backends and page formats are not covered.** |
 | Kernels | FlashInfer, TokenSpeed and the CuTe DSL are empty packages. A forward pass writes a test pattern. No draft tokens are proposed. |
-| Models | Configurations without weights. Sharing and late saves use one layer of each type per group and pipeline stage. The drafter of MiniMax-M3 is assumed to have one layer with its target's heads. |
+| Models | Configurations without weights, whose sizes come from other projects' copies. Sharing and late saves use one layer of each type per group and pipeline stage. The drafter of MiniMax-M3 is assumed to have one layer with its target's heads. |
 | Steps | They run one after another, without asynchronous scheduling, and last until the agent has saved the pages that expire. |
 | Hosts | Each has its own [shard](engines.md#shards), but all use one agent, which has no disk. Loads come from its arena, not from peers or GPUs. |
 | Data parallelism | One rank runs. Commands that differ only in the number of ranks, or in GPUs with the same stand-in, share a run: {runs} runs cover {commands} commands. |
 | `NixlConnector` | Its scheduler side is real, and its workers transfer nothing. Decoders compute their own prompts. |
-| Flags | Those for weights, expert kernels, collectives, CUDA graphs, concurrency and the API server are left out. |
+| Flags | Those for weights, ROCm, expert kernels, collectives, CUDA graphs, concurrency and the API server are left out. |
 """
 
 
