@@ -281,10 +281,14 @@ class Replica:
         if keys:
             self._pool.fill([(page, layout.group, key) for page, key in zip(pages, keys, strict=True)])
 
+    def wait_until_copied(self) -> None:
+        """Wait until the workers have copied the blocks of all steps, which must be new."""
+        wait_until("the pages to be copied", lambda: self._copied_bytes() >= self._due_bytes)
+
     def wait_until_saved(self, key: bytes) -> None:
         """Wait until the blocks of all steps are in the arena. ``key`` ends the last prompt, and all must be new."""
         # A lookup costs event loop time, so the copies are awaited first, and the lookups back off.
-        wait_until("the pages to be copied", lambda: self._copied_bytes() >= self._due_bytes)
+        self.wait_until_copied()
         pause_s = 0.01
         while not all(self.find([key], layout.group).local for layout in self._layouts):
             if pause_s > WAIT_S / 2:

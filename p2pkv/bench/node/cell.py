@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +26,8 @@ SIMULATED: Final = {"transport.kind": "nixl", "store.prefault": "0", "store.huge
 WRITE_THROUGH: Final = {"disk.write": "through", "shared.write": "through"}
 DRIVE_CAPACITY: Final = "1TiB"
 WRITE_TIMEOUT_S: Final = 240.0
+COMMIT_S: Final = 0.2
+"""Time in which an agent commits the blocks that its workers have copied."""
 POLL_MIN_S: Final = 0.02
 POLL_SHARE: Final = 0.02
 """Reading an agent's metrics competes with its writes, so the pause between two readings is this share of the wait."""
@@ -88,11 +90,23 @@ class Cell:
         self._replicas.append(replica)
         return replica
 
-    def fill_arena(self, agent: LocalAgent, prompts: Iterable[Prompt]) -> None:
+    def fill_arena(self, agent: LocalAgent, prompts: Sequence[Prompt]) -> None:
         """Save prompts through a replica that then exits, so that its pages are no source."""
         with contextlib.closing(Replica(agent.socket, self.case.model, pages=self.prompt.blocks)) as replica:
             for prompt in prompts:
                 replica.prefill(prompt)
+
+    def start_full_agent(self, name: str) -> LocalAgent:
+        """Start an agent, and fill its arena. It may evict the last prompts at once, so no lookup awaits them."""
+        agent = self.start_agent(name, self.size.full_arena_bytes)
+        with contextlib.closing(Replica(agent.socket, self.case.model, pages=2 * self.prompt.blocks)) as replica:
+            for _ in range(self.size.full_arena_bytes // self.prompt.arena_bytes):
+                prompt = self.new_prompt()
+                replica.look_up(prompt)
+                replica.step(prompt)
+                replica.wait_until_copied()
+            time.sleep(COMMIT_S)
+        return agent
 
     def fill_storage(self, name: str, prompts: Sequence[Prompt]) -> None:
         """Write prompts to a node's storage through an agent that then exits, so that its arena is no source."""

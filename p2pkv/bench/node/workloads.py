@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
+from p2pkv.bench.harness.agents import wait_until
 from p2pkv.bench.node.cases import PREFILL_TOKENS_PER_S, Measured, Workload
 from p2pkv.bench.node.cell import WRITE_THROUGH, Cell, Prompt
 from p2pkv.bench.node.models import DENSE_BLOCK_BYTES
@@ -38,7 +39,7 @@ def measure_hits(cell: Cell) -> Measured:
     if workload is Workload.LOCAL_HIT:
         reader = holder
     elif workload is Workload.FULL_ARENA_HIT:
-        reader = _start_full_agent(cell, "reader")
+        reader = cell.start_full_agent("reader")
     else:
         reader = cell.start_agent("reader", size.arena_bytes)
     replica = cell.start_replica(reader, 2 * cell.prompt.blocks)
@@ -52,13 +53,6 @@ def measure_hits(cell: Cell) -> Measured:
         return _time(cell, hit, prompts, holder, f"p2pkv_{cell.storage}_read_blocks_total")
     source = "local" if reader is holder else "peer"
     return _time(cell, hit, prompts, reader, f'p2pkv_get_blocks_total{{source="{source}"}}')
-
-
-def _start_full_agent(cell: Cell, name: str) -> LocalAgent:
-    agent = cell.start_agent(name, cell.size.full_arena_bytes)
-    fitting = cell.size.full_arena_bytes // cell.prompt.arena_bytes
-    cell.fill_arena(agent, (cell.new_prompt() for _ in range(fitting)))
-    return agent
 
 
 def _start_holder(cell: Cell, prompts: Sequence[Prompt]) -> LocalAgent:
@@ -93,9 +87,10 @@ def measure_saves(cell: Cell) -> Measured:
 
 def measure_prefill(cell: Cell) -> Measured:
     """Prefill a prompt on every replica at its real rate, and time how long all take to reach a full arena."""
-    agent = _start_full_agent(cell, "writer")
+    agent = cell.start_full_agent("writer")
     replicas = [cell.start_replica(agent, 2 * cell.prompt.blocks) for _ in range(cell.case.replicas)]
     tokens = range(cell.prompt.tokens)
+    due_blocks = agent.metrics(STORED)[STORED] + len(replicas) * cell.prompt.blocks
 
     def prefill(prompts: Sequence[Prompt]) -> bool:
         began = time.monotonic()
@@ -107,8 +102,9 @@ def measure_prefill(cell: Cell) -> Measured:
             sleep_until(began + step.stop / PREFILL_TOKENS_PER_S)
             for replica, prompt in requests:
                 replica.step(prompt, step)
-        for replica, prompt in requests:
-            replica.wait_until_saved(prompt[-1])
+        for replica in replicas:
+            replica.wait_until_copied()
+        wait_until("the pages to be stored", lambda: agent.metrics(STORED)[STORED] >= due_blocks)
         return True
 
     return _time(cell, prefill, [_new_prompts(cell, len(replicas))], agent, STORED)
