@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from p2pkv.cli.manifests import images, transfer_configs
+from p2pkv.cli.manifests.config_maps import ConfigMaps
 from p2pkv.cli.manifests.documents import Object, entries, find
 from p2pkv.cli.manifests.engines import (
     DETAILS_OPTION,
@@ -21,7 +22,7 @@ from p2pkv.cli.manifests.engines import (
     Engine,
     engine_of,
 )
-from p2pkv.cli.manifests.quoting import UNKNOWN, Field, Insertion, Text, insert_all, plain
+from p2pkv.cli.manifests.quoting import UNKNOWN, Character, Field, Insertion, Text, insert_all, plain
 from p2pkv.cli.manifests.shell import Command, commands_of, script_position
 from p2pkv.connectors.vllm.common.unsupported import (
     Unsupported,
@@ -39,7 +40,21 @@ NIXL_HOST: Final[Object] = {
 """Dynamo sets this variable for a ``NixlConnector``, but not within a ``MultiConnector``. The default is localhost."""
 ADDITIONAL_ARGS: Final = "VLLM_ADDITIONAL_ARGS"
 """The variable from which KServe's scripts take further options, with ``eval``."""
+SEARCH_LISTS: Final = (("PYTHONPATH", ":", "/p2pkv"), ("VLLM_PLUGINS", ",", "p2pkv"))
+"""Each variable through which an engine finds the connector, its separator, and the item that it needs.
 
+Without ``VLLM_PLUGINS``, vLLM loads all plugins.
+"""
+
+_OTHER_CONNECTOR: Final = re.compile(r"kv_connector\W+(?!P2PKV|MultiConnector)\w")
+_NO_PREFIX_CACHING: Final = "--no-enable-prefix-caching"
+_DECISIVE_OPTIONS: Final = {
+    TRANSFER_OPTION: _OTHER_CONNECTOR,
+    _NO_PREFIX_CACHING: re.compile("no.enable.prefix.caching"),
+    "--kv-offloading-size": re.compile("kv.offloading.size"),
+}
+"""The options that must not reach vLLM unseen, and how to recognize each in any text."""
+_POOLING: Final = re.compile("--runner[ =]pooling|--(convert|task)[ =](embed|classify|score|reward)")
 _PREFILL: Final = re.compile("disaggregation.mode[ =]prefill|--is-prefill-worker", re.IGNORECASE)
 _DECODE: Final = re.compile("disaggregation.mode[ =]decode|--is-decode-worker", re.IGNORECASE)
 _CONNECTED: Final = re.compile(r"P2PKV[A-Z]|p2pkv\.connectors")
@@ -48,7 +63,7 @@ _OPTION_LIST: Final = re.compile("(ARGS|FLAGS|OPTIONS|OPTS)$")
 """The usual names of variables that hold options."""
 _SHORT_OPTIONS: Final = {"-pp": "--pipeline-parallel-size", "-n": "--nnodes", "-ac": "--attention-config"}
 _STACK_HINTS: Final = {
-    "--no-enable-prefix-caching": "With production-stack, set vllmConfig.enablePrefixCaching: true.",
+    _NO_PREFIX_CACHING: "With production-stack, set vllmConfig.enablePrefixCaching: true.",
 }
 """The options that a stack writes by default, and how to stop that."""
 _SLEEP: Final = re.compile(r"(?:exec )?(?:\S*/)?sleep (?P<count>\d{1,9}(?:\.\d+)?)(?P<unit>[smh]?) ?;?")
@@ -66,7 +81,9 @@ class Reporter(NamedTuple):
     note: Callable[[str], None]
 
 
-def enable_connector(container: Object, reporter: Reporter, *, uses_entrypoint: bool) -> Engine | None:
+def enable_connector(
+    pod: Object, container: Object, config_maps: ConfigMaps, reporter: Reporter, *, uses_entrypoint: bool
+) -> Engine | None:
     """Add the connector's options to a container, and return the engine that it runs, if any.
 
     ``uses_entrypoint`` tells whether a container without a command runs its image's entrypoint.
@@ -75,32 +92,56 @@ def enable_connector(container: Object, reporter: Reporter, *, uses_entrypoint: 
         Excluded: the container was left unchanged.
         InvalidArgument: the engine has another connector, or would not receive the options.
     """
-    launches = list(_launches(container, uses_entrypoint=uses_entrypoint))
+    resolved = config_maps.resolved(container)
+    launches = list(_launches(resolved, uses_entrypoint=uses_entrypoint))
     if not launches:
         return None
-    _require_visible_connector(launches, container)
     insertions: list[Insertion] = []
     arguments: list[str] = []
     for launch in launches:
-        insertions += _check_and_combine(launch, container)
+        insertions += _check_and_combine(launch, resolved)
         options = _missing_options(launch, reporter.warn)
         if launch.command.end is None:
             arguments = options
         elif options:
             insertions.append(_add_to_script(launch, container, options))
-        _report_limits(launch, container, reporter)
+        _report_limits(launch, resolved, reporter)
+    engine = launches[0].engine
+    _require_visible_options(launches, resolved, config_maps.files(pod, container))
+    _require_variables(engine, resolved)
+    _require_outside_config_maps(insertions)
+    for name in config_maps.missing(container):
+        reporter.warn(f"the manifest lacks the ConfigMap {name} of its envFrom, so those variables were not checked")
     insert_all(insertions)
     if arguments:
         entries(container, "args").extend(arguments)
-    if not all(launch.is_connected for launch in _launches(container, uses_entrypoint=uses_entrypoint)):
-        raise InvalidArgument(
-            "its script would not pass the connector's options to the engine",
-            hint="Add them to the script (docs/engines.md). Then run this again.",
-        )
-    engine = launches[0].engine
+    for launch in _launches(config_maps.resolved(container), uses_entrypoint=uses_entrypoint):
+        _require_options(launch)
     if engine is DYNAMO_VLLM and "NixlConnector" in str(container) and not find(container, "env", NIXL_HOST["name"]):
         entries(container, "env").append(deepcopy(NIXL_HOST))
     return engine
+
+
+def unreadable_launch(container: Object) -> Excluded | None:
+    """Return why a container's script seems to start an engine whose command cannot be changed, if so."""
+    otherwise = "Or add the connector's options yourself (docs/engines.md), and pass --container."
+    commands = [command.arguments for command in commands_of(container)]
+    for arguments in commands:
+        position = script_position(arguments)
+        nested = "" if position is None else arguments[position]
+        if _names_engine(nested) and not _CONNECTED.search(nested):
+            return Excluded("its script starts the engine in a nested shell", hint=f"Start it directly. {otherwise}")
+    script = "\n".join(str(word) for key in ("command", "args") for word in container.get(key) or [])
+    is_read = any(_names_engine(" ".join(arguments)) for arguments in commands)
+    if is_read or _CONNECTED.search(script) or not _names_engine(re.sub(r"(?m)(^|\s)#.*", "", script)):
+        return None
+    if "\r" in script:
+        return Excluded("its script has carriage returns, which a shell keeps in its words", hint="Use LF line ends.")
+    return Excluded("the engine's command in its script cannot be read", hint=f"Start it directly. {otherwise}")
+
+
+def _names_engine(text: str) -> bool:
+    return engine_of(re.findall(r"[\w./-]+", text)) is not None
 
 
 def shutdown_timeout_s(container: Object) -> int:
@@ -138,7 +179,26 @@ class _Launch:
     def flags(self) -> dict[str, str | None]:
         """Return the options with their values, or None where the manifest has none."""
         values = {name: plain(value) for name, value in self.options.items()}
+        if self._enables_prefix_caching_last():
+            values.pop(_NO_PREFIX_CACHING, None)
         return {name: None if value in ("", UNKNOWN) else value for name, value in values.items()}
+
+    def _enables_prefix_caching_last(self) -> bool:
+        for word in reversed(self.command.words):
+            name = plain(word).replace("_", "-")
+            if name == _NO_PREFIX_CACHING:
+                return False
+            if name == "--enable-prefix-caching" and not word[0].is_conditional:
+                return True
+        return False
+
+    def unknown_words(self) -> Iterator[Character]:
+        """Yield the words that stand where an option can, and that only the pod knows."""
+        for previous, word in pairwise(self.command.words):
+            is_value = plain(previous) == "serve" or re.fullmatch("-[^=]+", plain(previous)) is not None
+            is_flag = plain(previous).startswith(("--enable-", "--disable-", "--no-", "--trust-", "--enforce-"))
+            if plain(word) == UNKNOWN and (is_flag or not is_value):
+                yield word[0]
 
 
 def _launches(container: Object, *, uses_entrypoint: bool) -> Iterator[_Launch]:
@@ -168,17 +228,63 @@ def _options(words: Sequence[Text]) -> Iterator[tuple[str, Text]]:
             yield name, [] if plain(following).startswith("--") else following
 
 
-def _require_visible_connector(launches: Sequence[_Launch], container: Object) -> None:
-    """Check that no connector reaches an engine indirectly, where the added option would override it."""
-    if any(TRANSFER_OPTION in launch.given for launch in launches):
-        return
-    for command in commands_of(container):
-        value = dict(_options(command.words)).get(TRANSFER_OPTION, [])
-        if "kv_connector" in plain(value) and not _only_prints(command):
+def _require_visible_options(launches: Sequence[_Launch], container: Object, files: dict[str, str]) -> None:
+    """Check that no decisive option may reach vLLM indirectly. ``files`` has the text of the mounted ConfigMaps."""
+    hint = "Write the option into the engine's command, or remove it."
+    sources: dict[str, str] = {}
+    for launch in launches:
+        sources |= _indirect_sources(launch, container, files)
+    for option, pattern in _DECISIVE_OPTIONS.items():
+        if any(option in launch.options or not launch.engine.is_vllm for launch in launches):
+            continue
+        for command in commands_of(container):
+            is_passed = option in dict(_options(command.words)) and pattern.search(" ".join(command.arguments))
+            if is_passed and not _only_prints(command):
+                program = command.arguments[0]
+                raise InvalidArgument(
+                    f"its script passes {option} to {program}, which may pass it on to the engine", hint=hint
+                )
+        for source, text in sources.items():
+            if pattern.search(text):
+                raise InvalidArgument(f"{source} has {option}, which may reach the engine indirectly", hint=hint)
+
+
+def _indirect_sources(launch: _Launch, container: Object, files: dict[str, str]) -> dict[str, str]:
+    """Return the texts from which an engine may get further options, by their descriptions."""
+    spellings = [_spelling(word) for word in launch.unknown_words()]
+    if not spellings and "--config" not in launch.given and "xargs" not in launch.command.arguments:
+        return {}
+    words = [word for command in commands_of(container) for word in command.arguments]
+    variables = {f"the variable {name}": value for name, value in launch.command.environ.items()}
+    config_maps = {f"the ConfigMap {name}": text for name, text in files.items()}
+    return variables | config_maps | {"its script": " ".join(words + spellings)}
+
+
+def _spelling(character: Character) -> str:
+    """Return the text that produced a character. A variable with ``valueFrom`` has none."""
+    if character.start == character.end:
+        return ""
+    return str(character.field.parent[character.field.key])[character.start : character.end]
+
+
+def _require_outside_config_maps(insertions: list[Insertion]) -> None:
+    for insertion in insertions:
+        variable = insertion.field.parent
+        if isinstance(variable, dict) and "configMap" in variable:
             raise InvalidArgument(
-                f"its script passes {TRANSFER_OPTION} to {command.arguments[0]}, which may pass it on to the engine",
-                hint="Write the option into the engine's command.",
+                f"the options in {variable['name']} must change, but come from the ConfigMap {variable['configMap']}",
+                hint="Give that variable a literal value under env.",
             )
+
+
+def _require_options(launch: _Launch) -> None:
+    """Check that a changed command has every added option."""
+    missing = _missing_options(launch, lambda _: None)
+    if missing or not launch.is_connected:
+        raise InvalidArgument(
+            "its script would not pass the connector's options to the engine",
+            hint=f"Add {shlex.join(missing) or 'them'} to the engine's command (docs/engines.md). Then run this again.",
+        )
 
 
 def _check_and_combine(launch: _Launch, container: Object) -> list[Insertion]:
@@ -193,7 +299,6 @@ def _check_and_combine(launch: _Launch, container: Object) -> list[Insertion]:
     reasons = _unsupported(launch, container)
     try:
         insertions = _combine(launch)
-        _require_variables(launch, container)
     except InvalidArgument as error:
         raise InvalidArgument(**_explanation([Unsupported(error.message, error.hint), *reasons])) from None
     if reasons:
@@ -240,16 +345,19 @@ def _combine(launch: _Launch) -> list[Insertion]:
     return []
 
 
-def _require_variables(launch: _Launch, container: Object) -> None:
-    """Check that a script keeps the variables that the pod will get for the package."""
-    unchanged = next(commands_of({"env": container.get("env")})).environ
-    for name, separator, item in (("PYTHONPATH", ":", "/p2pkv"), ("VLLM_PLUGINS", ",", "p2pkv")):
-        if launch.command.environ.get(name) == unchanged.get(name):
+def _require_variables(engine: Engine, container: Object) -> None:
+    """Check that a command keeps the variables that the pod will get for the package."""
+    for name, separator, item in SEARCH_LISTS:
+        is_required = name == "PYTHONPATH"
+        if not is_required and not engine.is_vllm:
             continue
-        connected = container | {"env": [*(container.get("env") or []), {"name": name, "value": item}]}
-        values = [each.command.environ[name] for each in _launches(connected, uses_entrypoint=False)]
-        if not all(item in re.split(f"[ {separator}]", value) for value in values):
-            raise InvalidArgument(f"its script replaces {name}", hint=f"Append {separator}{item} to that value.")
+        added = [{"name": name, "value": item}] if is_required or find(container, "env", name) else []
+        for launch in _launches(container | {"env": container["env"] + added}, uses_entrypoint=False):
+            value = launch.command.environ.get(name)
+            if value is None and is_required:
+                raise InvalidArgument(f"its command unsets {name}", hint=f"Set it to {item} instead.")
+            if value is not None and item not in re.split(f"[ {separator}]", value):
+                raise InvalidArgument(f"its command replaces {name}", hint=f"Append {separator}{item} to that value.")
 
 
 def _missing_options(launch: _Launch, warn: Callable[[str], None]) -> list[str]:
@@ -292,11 +400,8 @@ def _add_to_script(launch: _Launch, container: Object, options: list[str]) -> In
 
 
 def _report_limits(launch: _Launch, container: Object, reporter: Reporter) -> None:
-    for variable in container.get("env") or []:
-        if variable.get("valueFrom") and _OPTION_LIST.search(variable["name"]):
-            reporter.warn(f"{variable['name']} uses valueFrom, so any connector or other option in it was not checked")
-    for spelling in _unknown_options(launch, container):
-        reporter.warn(f"{spelling} is only known in the pod, so any connector or other option in it was not checked")
+    for source in dict.fromkeys(_unchecked_sources(launch, container)):
+        reporter.warn(f"{source}, so any connector or other option in it was not checked")
     if not launch.engine.is_vllm:
         return
     settings = settings_of(launch.flags(), launch.command.environ)
@@ -304,19 +409,28 @@ def _report_limits(launch: _Launch, container: Object, reporter: Reporter) -> No
     if random_hashes is not None:
         reporter.warn(f"unless envFrom sets PYTHONHASHSEED, it does not share: {random_hashes.reason}")
     reason = lacks_direct_reads(settings)
-    if reason:
+    is_expandable = "expandable_segments:True" in settings.environ.get("PYTORCH_CUDA_ALLOC_CONF", "")
+    if is_expandable and not settings.has_cumem_allocator and _OTHER_CONNECTOR.search(launch.settings):
+        reporter.warn(
+            "with or without p2pkv, vLLM refuses to start its other connector with expandable_segments:True; "
+            "add --enable-cumem-allocator"
+        )
+    elif reason:
         reporter.note(f"it shares without direct reads of its GPU memory, because {reason}")
+    if _POOLING.search(launch.settings):
+        reporter.warn("a pooling model shares only if vLLM keeps its prefix cache on (docs/models.md)")
     if not launch.is_connected and _FAIL_POLICY.search(launch.settings):
         reporter.note("its kv_load_failure_policy becomes recompute, so that an evicted block fails no request")
 
 
-def _unknown_options(launch: _Launch, container: Object) -> Iterator[str]:
-    """Yield the spelling of each word that stands where an option can, and comes from a command or from ``envFrom``."""
-    for previous, word in pairwise(launch.command.words):
-        is_value = plain(previous) == "serve" or re.fullmatch("-[^=]+", plain(previous)) is not None
-        first = word[0] if plain(word) == UNKNOWN else None
-        if first is None or is_value or first.start == first.end:  # a variable with valueFrom has no spelling
-            continue
-        spelling = plain(first.field.read()[first.start : first.end])
-        if spelling.startswith(("$(", "`")) or container.get("envFrom"):
-            yield spelling
+def _unchecked_sources(launch: _Launch, container: Object) -> Iterator[str]:
+    """Yield a description of each variable or command that may supply options, and that only the pod knows."""
+    for variable in container["env"]:
+        if variable.get("valueFrom") and _OPTION_LIST.search(variable["name"]):
+            yield f"{variable['name']} uses valueFrom"
+    for word in launch.unknown_words():
+        spelling = _spelling(word)
+        if not spelling:
+            yield f"{word.field.parent['name']} uses valueFrom"
+        elif spelling.startswith(("$(", "`")) or not spelling.startswith("$") or container.get("envFrom"):
+            yield f"{spelling} is only known in the pod"

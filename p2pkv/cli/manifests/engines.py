@@ -55,6 +55,9 @@ class Engine(NamedTuple):
 
 
 _ENCODER: Final = Exclusion("it only encodes media, and has no KV cache", "--(mm.)?encoder.only")
+_POOLING: Final = Exclusion(
+    "with MEAN, CLS or STEP pooling, a cached prefix would give wrong results", r"pooling.type\W+(MEAN|CLS|STEP)\b"
+)
 _SGLANG_DECODE: Final = Exclusion(
     "SGLang's decode workers run without a prefix cache",
     "disaggregation.mode[ =]decode",
@@ -71,7 +74,7 @@ VLLM: Final = Engine(
         (SHUTDOWN_OPTION, "25"),
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
     ),
-    (_ENCODER,),
+    (_ENCODER, _POOLING),
 )
 SGLANG: Final = Engine(
     "sglang",

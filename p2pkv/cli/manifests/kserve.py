@@ -14,6 +14,7 @@ from typing import Final
 
 from p2pkv.cli.manifests import images
 from p2pkv.cli.manifests.command_lines import ADDITIONAL_ARGS, Excluded
+from p2pkv.cli.manifests.config_maps import ConfigMaps, imported_error
 from p2pkv.cli.manifests.documents import Object, entries, find, section
 from p2pkv.errors import InvalidArgument
 
@@ -27,7 +28,7 @@ PRESET_COMMAND: Final = ("bash", "-c", f'eval "vllm serve --shutdown-timeout 40 
 RUNTIME_CONTAINER: Final[Object] = {"name": "kserve-container", "command": ["vllm", "serve"]}
 """What matters here of the runtime for the model format vLLM, which appends the model's ``args``."""
 
-_INHERITED_FIELDS: Final = ("image", "command", "args", "resources")
+_INHERITED_FIELDS: Final = ("image", "command", "args", "envFrom", "resources")
 _VLLM_RUNTIME: Final = "kserve-vllmserver"
 
 
@@ -47,7 +48,8 @@ def pods(resource: Object, manifest: list[Object], warn: Callable[[str], None]) 
     places = [] if is_used else list(_places(resource, bases))
     inherited = [_merged([_pod_at(base, place) for base in bases]) for place in places]
     own = [_pod_at(resource["spec"], place) for place in places]
-    completed = [_complete(base, pod) for base, pod in zip(inherited, own, strict=True)]
+    config_maps = ConfigMaps(manifest, resource)
+    completed = [_complete(base, pod, config_maps, warn) for base, pod in zip(inherited, own, strict=True)]
     originals = deepcopy(completed)
     yield completed
     for at, place in enumerate(places):
@@ -118,7 +120,7 @@ def _merged(layers: list[Object]) -> Object:
     return deepcopy({"containers": [main], "securityContext": {"supplementalGroups": groups}})
 
 
-def _complete(inherited: Object, own: Object) -> Object:
+def _complete(inherited: Object, own: Object, config_maps: ConfigMaps, warn: Callable[[str], None]) -> Object:
     merged = _merged([inherited, own])
     pod = deepcopy(own)
     section(pod, "securityContext").update(merged["securityContext"])
@@ -132,12 +134,27 @@ def _complete(inherited: Object, own: Object) -> Object:
     main["command"] = list(PRESET_COMMAND)
     variable = find(main, "env", ADDITIONAL_ARGS)
     if variable is None:
+        _require_not_imported(main, config_maps, warn)
         main["env"].append({"name": ADDITIONAL_ARGS, "value": ""})
     elif variable.get("valueFrom"):
         raise InvalidArgument(f"its {ADDITIONAL_ARGS} uses valueFrom", hint="Give it a literal value.")
     else:
         variable["value"] = variable.get("value") or ""
     return pod
+
+
+def _require_not_imported(main: Object, config_maps: ConfigMaps, warn: Callable[[str], None]) -> None:
+    """Check that a new entry in ``env`` replaces no options from ``envFrom``."""
+    if config_maps.imported_value(main, ADDITIONAL_ARGS):
+        raise imported_error(ADDITIONAL_ARGS)
+    missing = config_maps.missing(main)
+    if missing:
+        raise InvalidArgument(
+            f"its {ADDITIONAL_ARGS} may come from the ConfigMap {missing[0]}, which the manifest lacks",
+            hint="Add that object to the manifest, or set the variable under env.",
+        )
+    if any(source.get("secretRef") for source in main.get("envFrom") or []):
+        warn(f"the added {ADDITIONAL_ARGS} overrides any that a Secret in envFrom sets")
 
 
 def _without_inherited(changed: Object, completed: Object, own: Object) -> Object:

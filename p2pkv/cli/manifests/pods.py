@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from p2pkv.cli.manifests.command_lines import shutdown_timeout_s, sleep_duration_s
+from p2pkv.cli.manifests.command_lines import SEARCH_LISTS, shutdown_timeout_s, sleep_duration_s
+from p2pkv.cli.manifests.config_maps import ConfigMaps, imported_error
 from p2pkv.cli.manifests.documents import Object, entries, find, section
 from p2pkv.errors import InvalidArgument
 
@@ -34,11 +35,21 @@ def connect_container(pod: Object, container: Object, *, image: str, socket_volu
     _copy_package(pod, image, _mount(pod, container, PACKAGE_DIRECTORY, "p2pkv-package", {"emptyDir": {}}))
     set_default(container, "P2PKV_SOCKET", f"{SOCKET_DIRECTORY}/agent.sock")
     set_default(container, "PYTHONPATH", PACKAGE_DIRECTORY)
-    _extend(container, "PYTHONPATH", ":", PACKAGE_DIRECTORY)
-    _extend(container, "VLLM_PLUGINS", ",", "p2pkv")  # if it is set, vLLM loads no other plugins
+    for name, separator, item in SEARCH_LISTS:
+        _extend(container, name, separator, item)
 
 
-def delay_stop(pod: Object, container: Object) -> None:
+def require_extensible(container: Object, config_maps: ConfigMaps) -> None:
+    """Check that ``envFrom`` supplies no variable that must be extended. An entry in ``env`` would replace it."""
+    path = config_maps.imported_value(container, "PYTHONPATH")
+    if path not in (None, "", PACKAGE_DIRECTORY):
+        raise imported_error("PYTHONPATH")
+    plugins = config_maps.imported_value(container, "VLLM_PLUGINS")
+    if plugins is not None and "p2pkv" not in plugins.split(","):
+        raise imported_error("VLLM_PLUGINS")
+
+
+def delay_stop(pod: Object, container: Object, config_maps: ConfigMaps) -> None:
     """Keep a terminating engine serving until routers stop choosing it, unless it has its own hook.
 
     Raise the grace period to cover the hook and the engine's shutdown, if the hook's duration can be read.
@@ -50,7 +61,7 @@ def delay_stop(pod: Object, container: Object) -> None:
     hook_s = _hook_duration_s(lifecycle["preStop"])
     if hook_s is None:
         return
-    needed_s = hook_s + shutdown_timeout_s(container) + EXIT_S
+    needed_s = hook_s + shutdown_timeout_s(config_maps.resolved(container)) + EXIT_S
     if _grace_s(pod) < needed_s:
         pod[GRACE_FIELD] = needed_s
 

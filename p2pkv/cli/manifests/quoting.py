@@ -36,6 +36,7 @@ class Character(NamedTuple):
         quotes: the quotes that enclosed it each time that a shell parsed it, the first time first.
         is_variable: whether it came from a shell variable or a positional parameter.
         is_conditional: whether a script assigns it in a branch that may not run.
+        reference_end: the parenthesis that closes ``$(NAME)``, if this is the last character of that variable.
     """
 
     value: str
@@ -45,6 +46,7 @@ class Character(NamedTuple):
     quotes: str = ""
     is_variable: bool = False
     is_conditional: bool = False
+    reference_end: Character | None = None
 
     def before(self, text: str) -> Insertion:
         """Return the change that makes this text precede the character."""

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from itertools import chain, dropwhile
+from itertools import chain, dropwhile, pairwise
 from typing import Final, NamedTuple
 
 from p2pkv.cli.manifests.documents import Object
@@ -48,7 +48,7 @@ _REFERENCE: Final = re.compile(r"\$\$|\$\((?P<name>[A-Za-z_][\w.-]*)\)")
 _ASSIGNMENT: Final = re.compile(r"(?P<name>[A-Za-z_]\w*)(?P<extends>\+?)=")
 _OPENING: Final = frozenset({"if", "for", "while", "until"})
 _CLOSING: Final = frozenset({"fi", "done", "esac"})
-_PREFIXES: Final = frozenset({"then", "elif", "else", "do", "{", "!", "exec", "env", "export", "local", "readonly"})
+_PREFIXES: Final = frozenset({"then", "elif", "else", "do", "{", "!", "exec", "export", "local", "readonly"})
 
 
 class Command(NamedTuple):
@@ -80,12 +80,15 @@ def commands_of(container: Object) -> Iterator[Command]:
     Raises:
         InvalidArgument: its variables expand to too much text.
     """
-    shell = _Shell(has_unknown_variables=bool(container.get("envFrom")))
-    for variable in container.get("env") or []:
+    variables = container.get("env") or []
+    uses_config_map = any("configMap" in variable for variable in variables)  # which may change later
+    shell = _Shell(has_unknown_variables=uses_config_map or bool(container.get("envFrom")))
+    for variable in variables:
         shell.set_from_manifest(variable)
     lists = [container.get(key) or [] for key in ("command", "args")]
     words = [shell.resolve_references(Field(each, at).read()) for each in lists for at in range(len(each))]
     position = script_position([plain(word) for word in words])
+    shell.follow_env(words[:position])
     if position is None:
         yield Command(words, shell.environ())
         return
@@ -187,6 +190,20 @@ class _Shell:
             value = self.resolve_references(Field(variable, "value").read())
         self._set(variable["name"], [value])
 
+    def follow_env(self, words: list[Text]) -> None:
+        """Change the variables as the program ``env`` does, if a command has it."""
+        for previous, word in pairwise(dropwhile(lambda each: plain(each).rpartition("/")[2] != "env", words)):
+            argument = plain(word)
+            assignment = _ASSIGNMENT.match(argument)
+            if assignment:
+                self._set(assignment["name"], [word[assignment.end() :]])
+            elif argument in ("-", "-i", "--ignore-environment"):
+                self._environ.clear()
+            elif plain(previous) in ("-u", "--unset") or argument.startswith(("-u", "--unset=")):
+                self._environ.pop(argument.removeprefix("-u").removeprefix("--unset="), None)
+            elif not argument.startswith("-"):
+                return
+
     def set_parameters(self, words: list[Text]) -> None:
         """Set ``$0`` and the positional parameters."""
         self._variables |= {str(number): [word] for number, word in enumerate(words)}
@@ -202,8 +219,9 @@ class _Shell:
             value = self._value(match["name"] or "")
             if value is None:
                 result.append(_merged(text[match.start() : position], UNKNOWN if match["name"] else "$"))
-            else:
+            elif any(value):
                 result += _joined(value)
+                result[-1] = result[-1]._replace(reference_end=text[position - 1])
         return result + text[position:]
 
     def run(self, script: Text) -> Iterator[Command]:
@@ -274,12 +292,20 @@ class _Shell:
         words = self._expand_all(tokens)
         if not words:
             return
-        end = tokens[-1][-1]
+        end = tokens[-1][-1].reference_end or tokens[-1][-1]  # the variable may have other uses
         if plain(words[0]) == "read":
             for name in words[1:]:
                 self._set(plain(name), [[_merged(name, UNKNOWN)]])
+        if plain(words[0]) == "unset":
+            for name in words[1:]:
+                self._environ.pop(plain(name), None)
+                if not is_conditional:
+                    self._variables.pop(plain(name), None)
         if plain(words[0]) != "eval":
-            yield Command(words, self.environ(), tokens, end)
+            child = _Shell(has_unknown_variables=self._has_unknown_variables)
+            child._environ = self.environ()
+            child.follow_env(words)
+            yield Command(words, child.environ(), tokens, end)
             return
         for command in self.run(_joined(words[1:])):
             yield command._replace(end=end, evaluations=command.evaluations + 1)

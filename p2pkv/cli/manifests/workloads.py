@@ -6,13 +6,15 @@ import hashlib
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from p2pkv.cli.manifests import dynamo, kserve, restricted
-from p2pkv.cli.manifests.command_lines import Excluded, Reporter, enable_connector
+from p2pkv.cli.manifests.command_lines import Excluded, Reporter, enable_connector, unreadable_launch
+from p2pkv.cli.manifests.config_maps import ConfigMaps
 from p2pkv.cli.manifests.documents import Object, pod_specs
 from p2pkv.cli.manifests.field_types import type_errors
-from p2pkv.cli.manifests.pods import connect_container, delay_stop
+from p2pkv.cli.manifests.pods import connect_container, delay_stop, require_extensible
 from p2pkv.errors import InvalidArgument
 
 SERVICE_NAME: Final = re.compile("[a-z][-a-z0-9]{0,62}")
@@ -47,9 +49,9 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
     excluded: list[InvalidArgument] = []
     connected = False
     for each in objects:
-        workload = _Workload(each, options, report)
+        workload = _Workload(each, objects, options, report)
         try:
-            if workload.connect(objects):
+            if workload.connect():
                 connected = True
                 added |= {_identity(new): new for new in workload.companions()}
         except InvalidArgument as error:
@@ -82,8 +84,9 @@ def _malformed(label: str, source: Object, error: Exception) -> InvalidArgument:
 
 
 class _Workload:
-    def __init__(self, source: Object, options: Options, report: Callable[[str], None]) -> None:
+    def __init__(self, source: Object, manifest: list[Object], options: Options, report: Callable[[str], None]) -> None:
         self._source = source
+        self._manifest = manifest
         self._options = options
         self._report = report
         self._namespace = source["metadata"].get("namespace") or options.namespace
@@ -95,10 +98,14 @@ class _Workload:
         self.excluded: list[InvalidArgument] = []
         """The error for each engine that was left unchanged."""
 
-    def connect(self, manifest: list[Object]) -> bool:
+    @cached_property
+    def _config_maps(self) -> ConfigMaps:
+        return ConfigMaps(self._manifest, self._source)
+
+    def connect(self) -> bool:
         """Connect every engine of the object, and return whether it has any."""
         try:
-            connected = self._connect_by_kind(manifest)
+            connected = self._connect_by_kind()
         except Excluded as reason:
             self._skip("it", reason)
             return False
@@ -107,10 +114,10 @@ class _Workload:
                 self._warn(f"the controller of its owner, {owner['kind']}/{owner['name']}, may undo the change")
         return connected
 
-    def _connect_by_kind(self, manifest: list[Object]) -> bool:
+    def _connect_by_kind(self) -> bool:
         kind = self._source["kind"]
         if kind in kserve.KINDS:
-            with kserve.pods(self._source, manifest, self._warn) as pods:
+            with kserve.pods(self._source, self._manifest, self._warn) as pods:
                 return self._connect_pods(pods)
         describes_engine = kind in WITHOUT_POD_TEMPLATE and re.search("(?i)vllm|sglang|huggingface", str(self._source))
         if describes_engine:
@@ -146,11 +153,12 @@ class _Workload:
         claim = {"persistentVolumeClaim": {"claimName": restricted.CLAIM, "readOnly": True}}
         volume = claim if options.restricted else self._host_path
         for container in engines:
+            require_extensible(container, self._config_maps)
             connect_container(pod, container, image=options.image, socket_volume=volume, group=options.group)
             # Dynamo stops routing to a worker only on SIGTERM, and then lets its requests finish.
             # KServe's presets have their own hook.
             if self._serves_http and self._source["kind"] not in (*dynamo.KINDS, *kserve.KINDS):
-                delay_stop(pod, container)
+                delay_stop(pod, container, self._config_maps)
             self._report(f"{self.label}: connected the container {container['name']}")
         if options.restricted:
             restricted.restrict(pod, self._warn)
@@ -187,7 +195,7 @@ class _Workload:
         unknown: list[Object] = []
         for container in pod["containers"]:
             try:
-                if self._enable(container):
+                if self._enable(pod, container):
                     servers.append(container)
                 elif not dynamo.is_auxiliary(container):
                     unknown.append(container)
@@ -199,11 +207,15 @@ class _Workload:
         self.excluded.append(InvalidArgument(f"cannot connect {self.label}: {reason.message}", hint=reason.hint))
         self._warn(f"skipped {what}: {reason}")
 
-    def _enable(self, container: Object) -> bool:
+    def _enable(self, pod: Object, container: Object) -> bool:
         if self._options.container not in ("", container["name"]):
             return False
         is_ray = self._source["kind"].startswith("Ray")  # KubeRay supplies the command
-        engine = enable_connector(container, Reporter(self._warn, self._note), uses_entrypoint=not is_ray)
+        reporter = Reporter(self._warn, self._note)
+        engine = enable_connector(pod, container, self._config_maps, reporter, uses_entrypoint=not is_ray)
+        unreadable = unreadable_launch(container)
+        if unreadable is not None:
+            self._skip(f"a command of the container {container['name']}", unreadable)
         if engine is None:
             if not self._options.container or dynamo.is_auxiliary(container):
                 return False
