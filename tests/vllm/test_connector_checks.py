@@ -170,9 +170,10 @@ def test_worker_that_cannot_attach_turns_sharing_off(fleet, monkeypatch, error):
 def test_connector_that_vllm_replaces_is_logged(fleet, monkeypatch):
     early_hooks.install()
     monkeypatch.setattr(early_hooks, "logger", Mock())
-    make_config(fleet.model, kv_transfer_config=connector("/nowhere"))
+    transfer = {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
+    make_config(fleet.model, kv_transfer_config=transfer)
     early_hooks.logger.error.assert_not_called()
-    config = make_config(fleet.model, kv_transfer_config=connector("/nowhere"), kv_offloading_size=1)
+    config = make_config(fleet.model, kv_transfer_config=transfer, kv_offloading_size=1)
     assert config.kv_transfer_config.kv_connector != "P2PKVConnector"
     assert "--kv-offloading-size" in str(early_hooks.logger.error.call_args)
 
