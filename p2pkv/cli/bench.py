@@ -190,7 +190,7 @@ def fleet(
     from p2pkv.bench.fleet.capacity import run as capacity
     from p2pkv.bench.fleet.records import ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, sizes
-    from p2pkv.bench.paced.baseline import find_baseline
+    from p2pkv.bench.harness.baseline import find_baseline
 
     if engines and system:
         raise InvalidArgument("--system cannot be combined with --engines")
@@ -430,8 +430,8 @@ def saves(quick: Quick = False, json: Json = False, check: Check = False) -> Non
 def _simulated_node(
     name: str, sources: list[str], path: Path | None, baseline: Path | None, *, quick: bool, json: bool, check: bool
 ) -> None:
+    from p2pkv.bench.harness.baseline import find_baseline
     from p2pkv.bench.node.run import FAILED_CASES, run
-    from p2pkv.bench.paced.baseline import find_baseline
 
     installed = None if baseline is None else find_baseline(baseline)
     with interruptible():

@@ -21,10 +21,10 @@ from p2pkv.bench.fleet.scenarios import Hardware, Scenario
 from p2pkv.bench.fleet.systems import System
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
+from p2pkv.bench.harness.baseline import Baseline
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, make_report
 from p2pkv.bench.paced import caches, engines, pace
-from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.client import Frontend
 from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector

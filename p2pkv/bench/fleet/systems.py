@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from p2pkv.bench.harness.baseline import Baseline
 from p2pkv.bench.paced import pace, scaled_cli
-from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.caches import CACHES, seeds_of
 from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes
 from p2pkv.bench.paced.nodes import Nodes

@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.bench.harness import goals
+from p2pkv.bench.harness.baseline import Baseline
 from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, percentile, ratio, rounded
 from p2pkv.bench.node.cases import CASES, FULL_SIZE, QUICK_SIZE, SOURCES, Case, Measured, Size, Workload
 from p2pkv.bench.node.cell import SIMULATED, WRITE_THROUGH
 from p2pkv.bench.node.simulated import preload
-from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.extras import install_hint
 from p2pkv.launch.child import ProcessFailed

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.bench.harness.baseline import Baseline
 from p2pkv.bench.paced import pace, ssd
-from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.bench.paced.kv import FIRST_ID, WORDS
 from p2pkv.bench.paced.layouts import DENSE, Layout
 from p2pkv.errors import ConfigError

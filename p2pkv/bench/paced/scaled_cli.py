@@ -13,7 +13,8 @@ import runpy
 import sys
 from typing import Any, Final
 
-from p2pkv.bench.paced import baseline_imports, pace
+from p2pkv.bench.harness import baseline_imports
+from p2pkv.bench.paced import pace
 
 CONSTANTS: Final = {
     "agent": {

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from p2pkv.bench.fleet import systems
-from p2pkv.bench.paced.baseline import find_baseline
+from p2pkv.bench.harness.baseline import find_baseline
 from p2pkv.errors import InvalidArgument
 
 FILES = {

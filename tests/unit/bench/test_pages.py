@@ -14,11 +14,11 @@ from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import goals
+from p2pkv.bench.harness.baseline import Baseline
 from p2pkv.bench.harness.goals import Goal
 from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
 from p2pkv.bench.node.cases import Measured
-from p2pkv.bench.paced.baseline import Baseline
 from p2pkv.launch.child import ProcessFailed
 from tests.unit.bench.test_single import hit_report
 

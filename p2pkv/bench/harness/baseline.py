@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pkv.bench.paced import baseline_imports
+from p2pkv.bench.harness import baseline_imports
 from p2pkv.errors import InvalidArgument
 
 
