@@ -27,7 +27,6 @@ from p2pkv.cli.manifests.shell import Command, commands_of, script_position
 from p2pkv.connectors.vllm.common.unsupported import (
     Unsupported,
     lacks_direct_reads,
-    random_block_hashes,
     settings_of,
     unsupported,
 )
@@ -47,6 +46,7 @@ Without ``VLLM_PLUGINS``, vLLM loads all plugins.
 """
 
 _OTHER_CONNECTOR: Final = re.compile(r"kv_connector\W+(?!P2PKV|MultiConnector)\w")
+_COMMENT: Final = re.compile(r"(?:^|[ \t])#.*", re.MULTILINE)
 _NO_PREFIX_CACHING: Final = "--no-enable-prefix-caching"
 _DECISIVE_OPTIONS: Final = {
     TRANSFER_OPTION: _OTHER_CONNECTOR,
@@ -175,10 +175,15 @@ class _Launch:
         """The arguments, and the variables from which Dynamo takes options."""
         self.given = {name.partition(".")[0].replace("--no-", "--") for name in self.options}
         self.is_connected = any(_CONNECTED.search(plain(value)) for value in self.options.values())
+        self.uses_offloading_connector = "P2PKVOffloadingConnector" in self.settings or "P2PKVTier" in self.settings
 
-    def flags(self) -> dict[str, str | None]:
-        """Return the options with their values, or None where the manifest has none."""
-        values = {name: plain(value) for name, value in self.options.items()}
+    def flags(self, *, are_certain: bool = False) -> dict[str, str | None]:
+        """Return the options with their values, or None where the manifest has none.
+
+        ``are_certain`` omits those that a script adds under a condition.
+        """
+        words = [word for word in self.command.words if not (are_certain and word and word[0].is_conditional)]
+        values = {name: plain(value) for name, value in _options(words)}
         if self._enables_prefix_caching_last():
             values.pop(_NO_PREFIX_CACHING, None)
         return {name: None if value in ("", UNKNOWN) else value for name, value in values.items()}
@@ -256,7 +261,7 @@ def _indirect_sources(launch: _Launch, container: Object, files: dict[str, str])
         return {}
     words = [word for command in commands_of(container) for word in command.arguments]
     variables = {f"the variable {name}": value for name, value in launch.command.environ.items()}
-    config_maps = {f"the ConfigMap {name}": text for name, text in files.items()}
+    config_maps = {f"the ConfigMap {name}": _COMMENT.sub("", text) for name, text in files.items()}
     return variables | config_maps | {"its script": " ".join(words + spellings)}
 
 
@@ -315,12 +320,11 @@ def _unsupported(launch: _Launch, container: Object) -> list[Unsupported]:
     if not launch.engine.is_vllm:
         return []
     reasons = []
-    uses_other_connector = "P2PKVOffloadingConnector" in launch.settings or "P2PKVTier" in launch.settings
-    if not uses_other_connector:
+    if not launch.uses_offloading_connector:
         environ = launch.command.environ
         if container.get("envFrom"):  # which may supply the variable that a setting needs
             environ = {"PYTHONHASHSEED": UNKNOWN} | environ
-        for reason, hint in unsupported(settings_of(launch.flags(), environ)):
+        for reason, hint in unsupported(settings_of(launch.flags(are_certain=True), environ)):
             stack_hints = [text for option, text in _STACK_HINTS.items() if option in reason]
             reasons.append(Unsupported(reason, " ".join([hint, *stack_hints])))
     return reasons + images.unsupported(container)
@@ -330,7 +334,8 @@ def _combine(launch: _Launch) -> list[Insertion]:
     if launch.is_connected:
         return []
     engine = launch.engine
-    conflicts = sorted(launch.given.intersection(engine.conflicts) - {TRANSFER_OPTION})
+    given = set(launch.flags(are_certain=True)) if engine.is_vllm else launch.given
+    conflicts = sorted(given.intersection(engine.conflicts) - {TRANSFER_OPTION})
     if conflicts:
         raise InvalidArgument(f"it already has {conflicts[0]}", hint="Remove that option, and run this again.")
     if engine.is_vllm and TRANSFER_OPTION in launch.given:
@@ -356,7 +361,7 @@ def _require_variables(engine: Engine, container: Object) -> None:
             value = launch.command.environ.get(name)
             if value is None and is_required:
                 raise InvalidArgument(f"its command unsets {name}", hint=f"Set it to {item} instead.")
-            if value is not None and item not in re.split(f"[ {separator}]", value):
+            if value is not None and UNKNOWN not in value and item not in re.split(f"[ {separator}]", value):
                 raise InvalidArgument(f"its command replaces {name}", hint=f"Append {separator}{item} to that value.")
 
 
@@ -405,9 +410,10 @@ def _report_limits(launch: _Launch, container: Object, reporter: Reporter) -> No
     if not launch.engine.is_vllm:
         return
     settings = settings_of(launch.flags(), launch.command.environ)
-    random_hashes = random_block_hashes(settings.hash_algorithm, settings.environ)
-    if random_hashes is not None:
-        reporter.warn(f"unless envFrom sets PYTHONHASHSEED, it does not share: {random_hashes.reason}")
+    for reason, hint in [] if launch.uses_offloading_connector else unsupported(settings):
+        reporter.warn(f"depending on its variables, it may not share: {reason}. {hint}")
+    if images.has_old_tag(container):
+        reporter.warn(f"the vLLM of {container['image']} may be too old. {images.USE_NEWER_VLLM}")
     reason = lacks_direct_reads(settings)
     is_expandable = "expandable_segments:True" in settings.environ.get("PYTORCH_CUDA_ALLOC_CONF", "")
     if is_expandable and not settings.has_cumem_allocator and _OTHER_CONNECTOR.search(launch.settings):

@@ -16,6 +16,8 @@ LLM_D_TOO_OLD: Final = (0, 9)
 
 _LLM_D: Final = r"llm-d-(?:cuda|cpu|rocm|xpu|aws)"
 _STARTS_VLLM: Final = re.compile(rf"(^|/)(vllm-(openai|cpu)|{_LLM_D})[^/]*$")
+_OFFICIAL: Final = re.compile(r"(^|/)(vllm/|llm-d/|vllm-cpu-release-repo)")
+"""The projects' own repositories and their mirrors. Other images may have their builder's version as their tag."""
 _TAG: Final = r"[\w-]*:v?(\d{1,4})\.(\d{1,4})\.\d[^/]*$"
 # LMCache's image of that name has LMCache's version as its tag.
 _VLLM_RELEASE: Final = re.compile(rf"(?:^|/)(?<!lmcache/)vllm-(?:openai|cpu){_TAG}")
@@ -33,13 +35,20 @@ def unsupported(container: Object) -> list[Unsupported]:
     limits = (container.get("resources") or {}).get("limits") or {}
     if "vllm-tpu" in image or "google.com/tpu" in limits:
         return [Unsupported("p2pkv does not support TPUs", "Run this engine without p2pkv.")]
+    may_be_upgraded = "pip install" in str([container.get("command"), container.get("args")])
+    if has_old_tag(container) and _OFFICIAL.search(image) and not may_be_upgraded:
+        return [Unsupported(f"the vLLM of {image} is unsupported", USE_NEWER_VLLM)]
+    return []
+
+
+def has_old_tag(container: Object) -> bool:
+    """Return whether the image's tag reads like a release with a vLLM that is too old."""
+    image = container.get("image") or ""
     vllm = _release(_VLLM_RELEASE, image)
     llm_d = _release(_LLM_D_RELEASE, image)
     is_old_vllm = vllm is not None and vllm < OLDEST_VLLM
     is_old_llm_d = llm_d is not None and llm_d <= LLM_D_TOO_OLD
-    if is_old_vllm or is_old_llm_d:
-        return [Unsupported(f"the vLLM of {image} is unsupported", USE_NEWER_VLLM)]
-    return []
+    return is_old_vllm or is_old_llm_d
 
 
 def _release(pattern: re.Pattern[str], image: str) -> tuple[int, int] | None:

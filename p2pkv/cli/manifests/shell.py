@@ -282,7 +282,9 @@ class _Shell:
         block.has_matched |= matches
 
     def _execute(self, tokens: list[Text], elements: list[Text] | None, *, is_conditional: bool) -> Iterator[Command]:
+        earlier: dict[str, list[Text] | None] = {}
         while tokens and (assignment := _ASSIGNMENT.match(plain(tokens[0]))):
+            earlier.setdefault(assignment["name"], self._variables.get(assignment["name"]))
             if elements is None:
                 value = [_joined(self._expand(tokens[0][assignment.end() :], splits=False))]
             else:
@@ -305,10 +307,19 @@ class _Shell:
             child = _Shell(has_unknown_variables=self._has_unknown_variables)
             child._environ = self.environ()
             child.follow_env(words)
+            self._restore(earlier)  # assignments in front of a command apply only to it
             yield Command(words, child.environ(), tokens, end)
             return
         for command in self.run(_joined(words[1:])):
             yield command._replace(end=end, evaluations=command.evaluations + 1)
+
+    def _restore(self, earlier: dict[str, list[Text] | None]) -> None:
+        for name, value in earlier.items():
+            if value is None:
+                self._variables.pop(name, None)
+                self._environ.pop(name, None)
+            else:
+                self._set(name, value)
 
     def _assign(self, assignment: re.Match[str], value: list[Text], *, is_array: bool, is_conditional: bool) -> None:
         """Set a variable. After a conditional assignment, it has both the new and the old value."""

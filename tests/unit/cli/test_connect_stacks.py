@@ -276,3 +276,28 @@ def test_what_is_unchecked_or_changed_is_reported(container, named):
 def test_options_follow_a_process_substitution():
     (manifest,) = connect(workload(script_container("vllm serve m --chat-template <(echo a) --port 1 > log")))
     assert "--chat-template <(echo a) --port 1 --" in engine_of(manifest)["command"][2]
+
+
+@pytest.mark.parametrize(
+    ("container", "warning"),
+    [
+        (script_container("VLLM_PLUGINS= python3 warm.py; exec vllm serve m"), None),
+        (script_container('export PYTHONPATH="${PYTHONPATH%:}:/app"; vllm serve m'), None),
+        (script_container('if [ "$A" ]; then B="--kv-offloading-size 8"; fi; vllm serve m $B'), "may not share"),
+        (script_container("vllm serve m") | {"image": "registry.example/ml/vllm-openai:0.1.3"}, "may be too old"),
+        (script_container("pip install -U vllm; vllm serve m") | {"image": "vllm/vllm-openai:v0.30.0"}, "too old"),
+    ],
+)
+def test_a_doubt_is_no_reason_to_refuse(container, warning):
+    notes = []
+    (manifest,) = connect(workload(container), notes=notes)
+    assert "P2PKVConnector" in engine_of(manifest)["command"][2]
+    assert warning is None or any(warning in note for note in notes)
+
+
+def test_an_option_in_a_comment_of_a_config_file_is_ignored():
+    settings = {"a.yaml": "model: m\n# no-enable-prefix-caching: true\n"}
+    config_map = {"kind": "ConfigMap", "metadata": {"name": "engine"}, "data": settings}
+    container = script_container("vllm serve --config /c/a.yaml") | {"volumeMounts": [{"name": "c", "mountPath": "/c"}]}
+    _, manifest = connect(config_map, workload(container, volumes=[{"name": "c", "configMap": {"name": "engine"}}]))
+    assert "P2PKVConnector" in engine_of(manifest)["command"][2]
