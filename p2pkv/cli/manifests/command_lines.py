@@ -334,7 +334,9 @@ def _combine(launch: _Launch) -> list[Insertion]:
     if launch.is_connected:
         return []
     engine = launch.engine
-    given = set(launch.flags(are_certain=True)) if engine.is_vllm else launch.given
+    given = set(launch.given)
+    if "--kv-offloading-size" not in launch.flags(are_certain=True):  # a conditional one gets a warning
+        given.discard("--kv-offloading-size")
     conflicts = sorted(given.intersection(engine.conflicts) - {TRANSFER_OPTION})
     if conflicts:
         raise InvalidArgument(f"it already has {conflicts[0]}", hint="Remove that option, and run this again.")
@@ -356,12 +358,14 @@ def _require_variables(engine: Engine, container: Object) -> None:
         is_required = name == "PYTHONPATH"
         if not is_required and not engine.is_vllm:
             continue
+        is_edited = re.search(rf"\$\{{{name}[%#/]", str(container)) is not None  # which the prediction cannot follow
         added = [{"name": name, "value": item}] if is_required or find(container, "env", name) else []
         for launch in _launches(container | {"env": container["env"] + added}, uses_entrypoint=False):
             value = launch.command.environ.get(name)
             if value is None and is_required:
                 raise InvalidArgument(f"its command unsets {name}", hint=f"Set it to {item} instead.")
-            if value is not None and UNKNOWN not in value and item not in re.split(f"[ {separator}]", value):
+            may_keep_item = UNKNOWN in (value or "") and is_edited
+            if value is not None and not may_keep_item and item not in re.split(f"[ {separator}]", value):
                 raise InvalidArgument(f"its command replaces {name}", hint=f"Append {separator}{item} to that value.")
 
 

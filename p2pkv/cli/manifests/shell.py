@@ -48,7 +48,9 @@ _REFERENCE: Final = re.compile(r"\$\$|\$\((?P<name>[A-Za-z_][\w.-]*)\)")
 _ASSIGNMENT: Final = re.compile(r"(?P<name>[A-Za-z_]\w*)(?P<extends>\+?)=")
 _OPENING: Final = frozenset({"if", "for", "while", "until"})
 _CLOSING: Final = frozenset({"fi", "done", "esac"})
-_PREFIXES: Final = frozenset({"then", "elif", "else", "do", "{", "!", "exec", "export", "local", "readonly"})
+_PREFIXES: Final = frozenset(
+    {"then", "elif", "else", "do", "{", "!", "exec", "export", "local", "readonly", "declare", "-x"}
+)
 
 
 class Command(NamedTuple):

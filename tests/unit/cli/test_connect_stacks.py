@@ -292,7 +292,21 @@ def test_a_doubt_is_no_reason_to_refuse(container, warning):
     notes = []
     (manifest,) = connect(workload(container), notes=notes)
     assert "P2PKVConnector" in engine_of(manifest)["command"][2]
-    assert warning is None or any(warning in note for note in notes)
+    warnings = [note for note in notes if note.startswith("warning")]
+    assert [warning in each for each in warnings] == ([True] if warning else [])
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("export PYTHONPATH=$(pwd); vllm serve m", "replaces PYTHONPATH"),
+        ("declare -x PYTHONPATH=/app; vllm serve m", "replaces PYTHONPATH"),
+        ('if [ "$A" ]; then B="--connector kvbm"; fi; python3 -m dynamo.vllm --model m $B', "already has --connector"),
+    ],
+)
+def test_a_script_that_may_break_the_engine_is_refused(script, reason):
+    with pytest.raises(InvalidArgument, match=reason):
+        connect(workload(script_container(script)))
 
 
 def test_an_option_in_a_comment_of_a_config_file_is_ignored():
