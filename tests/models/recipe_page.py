@@ -66,6 +66,7 @@ connector lets the engine serve without sharing. The faults are vLLM's. This tab
 | Kernels | FlashInfer, TokenSpeed and the CuTe DSL are empty packages. A forward pass writes a test pattern. No draft tokens are proposed. |
 | Models | Configurations without weights, whose sizes come from other projects' copies. Sharing and late saves use one layer of each type per group and pipeline stage. The drafter of MiniMax-M3 is assumed to have one layer with its target's heads. |
 | Steps | They run one after another, without asynchronous scheduling, and last until the agent has saved the pages that expire. |
+| Connector | The test declares memory short, and ages the pages. `cost_aware` and the timeouts are off. The start at real size skips the copy check. |
 | Hosts | Each has its own [shard](engines.md#shards), but all use one agent, which has no disk. Loads come from its arena, not from peers or GPUs. |
 | Data parallelism | One rank runs. Commands that differ only in the number of ranks, or in GPUs with the same stand-in, share a run: {runs} runs cover {commands} commands. |
 | `NixlConnector` | Its scheduler side is real, and its workers transfer nothing. Decoders compute their own prompts. |
@@ -173,7 +174,7 @@ def _describe(engine: Engine) -> str:
 def _faults_on_dynamo(recipe: Recipe, outcomes: Mapping[str, Outcome]) -> dict[str, str]:
     """Return the features that ``known_faults`` and ``Checkpoints`` reject on vLLM 0.31, and the fixed versions."""
     faults = {}
-    for engine in recipe.engines if "-dynamo-" in recipe.name else ():
+    for engine in recipe.engines if recipe.uses_dynamo else ():
         if any(kind == "state" for kind, _ in outcomes[engine.run_key].groups):
             if engine.drafter:
                 faults["a drafter"] = "0.32"

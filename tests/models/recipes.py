@@ -110,6 +110,12 @@ class Recipe:
     name: str
     gpu: str
     commands: list[Engine]
+    has_own_frontend: bool = False
+    """Whether it serves with vLLM's frontend, although its name says Dynamo."""
+
+    @property
+    def uses_dynamo(self) -> bool:
+        return "-dynamo-" in self.name and not self.has_own_frontend
 
     @property
     def engines(self) -> list[Engine]:
@@ -223,8 +229,13 @@ def _kimi() -> list[Recipe]:
             "kimik3-fp4-b300-vllm-agentic-dspark", "B300", [a2a.but(_CUMEM), drafted.drafting(3), drafted.drafting(7)]
         ),
         Recipe("kimik3-fp4-mi355x-vllm-agentic-mtp", "MI355X", [amd]),
-        Recipe("kimik3-fp4-b200-dynamo-vllm-agentic", "B200", [plain.but(tp=8, pp=2, step_tokens=8192)]),
-        Recipe("kimik3-fp4-b200-dynamo-vllm-agentic-dspark", "B200", pipelines),
+        Recipe(
+            "kimik3-fp4-b200-dynamo-vllm-agentic",
+            "B200",
+            [plain.but(tp=8, pp=2, step_tokens=8192)],
+            has_own_frontend=True,
+        ),
+        Recipe("kimik3-fp4-b200-dynamo-vllm-agentic-dspark", "B200", pipelines, has_own_frontend=True),
         Recipe(
             "kimik3-fp4-gb200-dynamo-vllm-agentic",
             "GB200",
@@ -240,7 +251,9 @@ def _kimi() -> list[Recipe]:
             "GB200",
             [drafted.but(tp=16, dcp=16, step_tokens=8192).drafting(4)],
         ),
-        Recipe("kimik3-fp4-gb200-dynamo-vllm-agentic-dspark-mooncake-tp8pp2", "GB200", pipelines),
+        Recipe(
+            "kimik3-fp4-gb200-dynamo-vllm-agentic-dspark-mooncake-tp8pp2", "GB200", pipelines, has_own_frontend=True
+        ),
         Recipe("kimik3-fp4-gb300-dynamo-vllm-agentic-mooncake-dcp8-agg", "GB300", [a2a]),
         Recipe(
             "kimik3-fp4-gb300-dynamo-vllm-agentic-dspark-mooncake-dcp8-agg",
@@ -250,7 +263,7 @@ def _kimi() -> list[Recipe]:
         Recipe(
             "kimik3-fp4-gb300-dynamo-vllm-agentic-dspark-mooncake-dcp8-disagg",
             "GB300",
-            [_prefill(disaggregated.but(step_tokens=16_384)), _decode(disaggregated)],
+            [_prefill(disaggregated.but(KV_EVENTS, step_tokens=16_384)), _decode(disaggregated)],
         ),
     ]
 
@@ -262,7 +275,7 @@ def _minimax() -> list[Recipe]:
     amd = hopper.but(step_tokens=32_768).drafting(3, attention_backend="TRITON_ATTN")
     flashinfer = {"backend": "FLASHINFER", "use_trtllm_attention": True, "indexer_kv_dtype": "fp8"}
     base = plain.but(attention=flashinfer, step_tokens=16_384)
-    wide = base.but(_EP, dp=4)
+    wide = base.but(_EP, KV_EVENTS, dp=4)
     cumem = base.but(_CUMEM)
     prefillers = [_prefill(each) for each in (cumem.but(tp=2), cumem.but(_EP, tp=4), cumem.but(_EP, dp=4))]
     decoders = [_decode(cumem.but(tp=tp)) for tp in (2, 4)]
@@ -274,7 +287,11 @@ def _minimax() -> list[Recipe]:
         Recipe("minimaxm3-fp8-mi300x-vllm-agentic-mtp", "MI300X", [amd.but(step_tokens=16_384)]),
         Recipe("minimaxm3-fp8-mi325x-vllm-agentic-mtp", "MI325X", [amd]),
         Recipe("minimaxm3-fp4-mi355x-vllm-agentic-mtp", "MI355X", [amd.but(tp=tp) for tp in (2, 4)]),
-        Recipe("minimaxm3-fp4-gb200-dynamo-vllm-agentic-agg-mtp", "GB200", [base.but(tp=4), wide, wide.but(dp=8)]),
+        Recipe(
+            "minimaxm3-fp4-gb200-dynamo-vllm-agentic-agg-mtp",
+            "GB200",
+            [base.but(KV_EVENTS, tp=4), wide, wide.but(dp=8)],
+        ),
         Recipe(
             "minimaxm3-fp4-gb200-dynamo-vllm-agentic-disagg-mtp", "GB200", [_prefill(wide.but(dp=8)), _decode(wide)]
         ),
