@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 import shutil
 import warnings
 from pathlib import Path
@@ -280,12 +281,20 @@ def embedder(folder: Path, pooling: str, **arguments: Any) -> VllmConfig:
 
 
 def assert_refused(config: VllmConfig, reason: str, cache: Any = None) -> None:
-    for name in ("P2PKVConnector", "P2PKVOffloadingConnector"):
+    """Check that one connector stops the engine, and that the other lets it serve without sharing."""
+
+    def create(name: str) -> Any:
         transfer = config.kv_transfer_config
         transfer.kv_connector, transfer.kv_connector_extra_config = name, {"socket": config.model_config.model + "/s"}
         transfer.kv_connector_module_path = "p2pkv.connectors.vllm"
-        with pytest.raises(ConfigError, match=reason):
-            KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, cache or make_kv_cache())
+        return KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, cache or make_kv_cache())
+
+    paged = create("P2PKVConnector")
+    paged.shutdown()
+    assert paged.p2pkv_failure.check == "unsupported"
+    assert re.search(reason, paged.p2pkv_failure.detail)
+    with pytest.raises(ConfigError, match=reason):
+        create("P2PKVOffloadingConnector")
 
 
 @pytest.mark.parametrize("forced", [None, True])
