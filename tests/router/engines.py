@@ -24,6 +24,13 @@ def tokens_of(body: dict[str, Any]) -> list[int]:
     return [sum(text[at : at + 4]) for at in range(0, len(text), 4)]
 
 
+def has_hung_up(connection: socket.socket) -> bool:
+    """Wait briefly for the client to close a connection. ``select`` would fail on descriptors above 1,023."""
+    readable = select.poll()
+    readable.register(connection, select.POLLIN)
+    return bool(readable.poll(10))
+
+
 class Engine:
     """A fake engine with an HTTP server in a thread. Use it as a context manager."""
 
@@ -166,7 +173,7 @@ class Engine:
             def wait_for_resume(self) -> bool:
                 """Queue the request while the engine is paused. Return False if the router hangs up."""
                 while engine.paused:
-                    if select.select([self.connection], [], [], 0.01)[0]:
+                    if has_hung_up(self.connection):
                         self.close_connection = True
                         return False
                 return True
@@ -178,7 +185,7 @@ class Engine:
             def wait_for_room(self, prefiller: Engine, body: dict[str, Any]) -> bool:
                 """Wait until the prefiller has the same request, as an SGLang decoder does, or the router hangs up."""
                 while body not in prefiller.asked:
-                    if select.select([self.connection], [], [], 0.01)[0]:
+                    if has_hung_up(self.connection):
                         return False
                 return True
 
@@ -229,7 +236,7 @@ class Engine:
                             time.sleep(TOKEN_S)
                         self.wfile.write(f"{len(part):x}\r\n{part}\r\n".encode())
                     while engine.paused and not engine.stopping:
-                        if select.select([self.connection], [], [], 0.01)[0]:
+                        if has_hung_up(self.connection):
                             return
                     if engine.breaks_streams:
                         self.close_connection = True
