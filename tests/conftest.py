@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -31,6 +32,8 @@ with contextlib.suppress(ImportError):  # an engine's environment has no Hypothe
     )
     settings.load_profile("p2pkv")
 
+DESCRIPTORS_MAX = 600
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--list-skipped", type=Path, help="write the skipped tests to this file; `pytest @FILE` runs them")
@@ -48,6 +51,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if os.environ.get("TEST_SHORT") == "1":
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
         items[:] = [item for item in items if not item.get_closest_marker("long")]
+
+
+def pytest_runtest_logfinish() -> None:
+    """Close the descriptors that only garbage holds, before they reach 1,024, where ``select`` fails."""
+    if len(os.listdir("/proc/self/fd")) > DESCRIPTORS_MAX:
+        gc.collect()
 
 
 @pytest.hookimpl(wrapper=True)
