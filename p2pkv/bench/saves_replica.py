@@ -64,7 +64,7 @@ class Model(NamedTuple):
     """The shape of a model's KV cache.
 
     Attributes:
-        is_packed: whether a page has its layers side by side. Otherwise, each layer has a tensor of its own.
+        is_packed: whether the layers of a page are contiguous. Otherwise, each layer has a tensor of its own.
         alignment_bytes: the multiple to which each layer's page is padded.
     """
 

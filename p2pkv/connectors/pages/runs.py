@@ -119,10 +119,11 @@ def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequen
 
 def _unmerged_runs(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequence[int]) -> Runs:
     """Return a byte range for each page and overlap. They need no sorting if each layer has a tensor of its own, or if
-    a page has its layers side by side.
+    the layers of a page are contiguous.
     """
     by_address = sorted(shared, key=attrgetter("address"))
-    length, address, stride, other_address, other_stride = np.array(list(zip(*by_address, strict=True)), np.int64)
+    by_field = np.array(list(zip(*by_address, strict=True)), np.int64)
+    length, address, stride, other_address, other_stride = by_field
     own = np.asarray(pages, np.int64)
     by_page = np.argsort(own, kind="stable")
     own = own[by_page, None]
