@@ -73,8 +73,8 @@ GUARDS = [
     Guard("vllm.paged.cuda", "buffer.transferred.synchronize()\n", "\n", STAGED, "array_equal"),
     Guard("pages.worker", "self._device.enter()\n        try", "try", NIXL_THREADS, "[3, 0]"),
     Guard("pages.worker", "self._device.enter()\n        self._register", "self._register", NIXL_THREADS, "[0, 3]"),
-    Guard("sglang.linker", "enter_device(self._device.index)", "pass", LINKER, CONTEXT),
-    Guard("sglang.linker", "event.synchronize()", "pass", LINKER, WRONG_KV),
+    Guard("sglang.copy_thread", "enter_device(self._device.index)", "pass", LINKER, CONTEXT),
+    Guard("sglang.copy_thread", "event.synchronize()", "pass", LINKER, WRONG_KV),
     Guard("sglang.linker", "self._loader.synchronize()", "pass", LINKER, WRONG_KV),
     Guard(
         "sglang.linker",

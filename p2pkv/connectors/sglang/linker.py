@@ -11,27 +11,25 @@ import contextlib
 import time
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Mapping
 from typing import Any, Final
 
 import numpy as np
-import torch
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import LayerWiseLoadCounter, UnifiedCacheLinker
 
 from p2pkv import _native
-from p2pkv.connectors.cuda_runtime import enter_device, side_stream
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
-from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool
+from p2pkv.connectors.sglang.copy_thread import CopyThread
+from p2pkv.connectors.sglang.device_pools import DevicePool
+from p2pkv.connectors.sglang.offloads import Offloads
 from p2pkv.connectors.sglang.pool_groups import pool_group
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_linker
 from p2pkv.connectors.sglang.ranks import AttentionGroup
 from p2pkv.connectors.store import log
 from p2pkv.errors import ConfigError
-from p2pkv.types import Status
 
 FETCH_ATTEMPTS: Final = 2
 """Maximum number of prefixes that a lookup tries to fetch. If a block of the longest prefix cannot be fetched, the
@@ -103,7 +101,6 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._cell = RankPools(parse_options(StoreOptions, extra_config or {}, "linker"), place)
         self.pools = self._group.entry_map
         self._devices = {name: DevicePool(entry) for name, entry in self.pools.items()}
-        self._stores = place.shard(replicated=self._group.rank_replicated).tp_rank == place.tp_rank
         for name, entry in self.pools.items():
             shapes = digest([(tuple(buffer.shape[1:]), buffer.dtype) for buffer in entry.kv_buffer])
             spans_ranks = place.dcp_size > 1 and entry.indices_from_pool == PoolName.KV
@@ -121,10 +118,10 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
             params.req_to_token_pool.register_layer_transfer_counter(self.layer_done_counter)
         self._offers: OrderedDict[str, _Offer] = OrderedDict()
         self._queued: dict[str, _Offer] = {}
-        self._offloads: deque[Future[bool]] = deque()
         device = next(iter(self._devices.values())).device
-        self._loader = _CopyThread("p2pkv-load", device)
-        self._offloader = _CopyThread("p2pkv-offload", device)
+        self._loader = CopyThread("p2pkv-load", device)
+        is_writer = place.shard(replicated=self._group.rank_replicated).tp_rank == place.tp_rank
+        self._offloads = Offloads(self._cell, self._devices, is_writer=is_writer)
         self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
         self._looked_up: deque[str] = deque(maxlen=REQUESTS_MAX)
         pass_prefixes_to_linker(P2PKVLinker)
@@ -269,28 +266,9 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         pools = self._group.resolve_transfers(transfers, allow_partial=True)
         if not pools:
             return False
-        # SGLang pairs the offloads of all ranks, so a rank that stores nothing must complete one too.
-        stored = pools if self._stores and self._cell.stores else []
-        self._offloads.append(self._offloader.submit(self._offload, stored, self._ready_events()))
+        kv_keys = next((list(each.keys) for each in transfers if each.name == PoolName.KV), [])
+        self._offloads.start(pools, kv_keys, self._prefix_of(kv_keys), self._ready_events())
         return True
-
-    def _offload(self, pools: list[PoolTransfer], ready_events: list[Any]) -> bool:
-        with self._offloader.copying_after(ready_events):
-            for each in pools:
-                pool = self._devices[each.name]
-                rows, batch = pool.rows(each.host_indices), max(1, STAGING_BYTES // sum(pool.sizes))
-                before = self._prefix_of(each.keys)
-                for at in range(0, len(rows), batch):
-                    keys = each.keys[at : at + batch]
-                    if not self._put(each.name, keys, pool.read(rows[at : at + batch]).numpy(), before):
-                        return False
-                    before = keys
-        return True
-
-    def _put(self, name: str, keys: list[str], blocks: Any, before: list[str]) -> bool:
-        store, layout = self._cell.store, self._cell.layouts[name]
-        statuses = store.put(layout, keys_of(keys), lambda at, to: _native.copy(to, blocks[at]), keys_of(before[-1:]))
-        return set(statuses) == {Status.OK}
 
     def num_completed_offloads(self) -> int:
         """Return the number of completed offloads.
@@ -298,28 +276,25 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         Also unpins the blocks of expired lookup results, since SGLang calls this method in every scheduler iteration.
         """
         self._release_offers(OFFERS_MAX)
-        return next((n for n, each in enumerate(self._offloads) if not each.done()), len(self._offloads))
+        return self._offloads.count_completed()
 
     def pop_completed_offload(self) -> bool:
         """Remove the oldest completed offload, and return whether it succeeded."""
-        if (error := (oldest := self._offloads.popleft()).exception()) is not None:
-            log.error("p2pkv: offloading KV pages from SGLang failed", exc_info=error)
-        return error is None and oldest.result()
+        return self._offloads.pop_completed()
 
     def reset(self) -> None:
         """Cancel the queued KV loads, and wait for all in-flight copies to and from GPU pages to finish."""
         for rid in list(self._queued):
             self.cancel_queued_load(rid)
         self._release_offers(0)
-        for thread in (self._loader, self._offloader):
-            thread.submit(bool).result()
-        self._offloads.clear()
+        self._loader.submit(bool).result()
+        self._offloads.reset()
         self.layer_done_counter.reset()
 
     def close(self) -> None:
         """Stop the copy threads and disconnect from the agent."""
         self._loader.shutdown()
-        self._offloader.shutdown()
+        self._offloads.close()
         self._cell.close()
 
     def _ready_events(self) -> list[Any]:
@@ -330,45 +305,3 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if hasattr(self, "record_transfer_ready"):
             return [self.record_transfer_ready()]
         return list(self.record_offload_ready())
-
-
-class _CopyThread(ThreadPoolExecutor):
-    """A background thread that copies KV pages between the engine's GPU and host memory, using a dedicated
-    CUDA stream.
-    """
-
-    def __init__(self, name: str, device: torch.device) -> None:
-        super().__init__(1, thread_name_prefix=name, initializer=self._enter)
-        self._device = device
-        self._stream: Any = None
-
-    def _enter(self) -> None:
-        if self._device.type == "cpu":
-            return
-        module = torch.get_device_module(self._device)
-        if self._device.type == "cuda":
-            enter_device(self._device.index)
-            self._stream = side_stream()
-        else:
-            module.set_device(self._device)
-            self._stream = module.Stream()
-        module.set_stream(self._stream)
-
-    def synchronize(self) -> None:
-        """Wait for all copies enqueued on this thread's CUDA stream to complete."""
-        if self._stream is not None:
-            self._stream.synchronize()
-
-    @contextlib.contextmanager
-    def copying_after(self, events: list[Any]) -> Iterator[None]:
-        """Context manager that waits for the given CUDA events on entry, and synchronizes the copy stream on exit.
-
-        Must be used on the background copy thread.
-        """
-        with torch.inference_mode():
-            for event in events if self._stream is not None else ():
-                event.synchronize()
-            try:
-                yield
-            finally:
-                self.synchronize()
