@@ -20,7 +20,7 @@ _SALT_PREFIXES: Final = (SALT_PREFIX, f"dynamo-cache-salt:{SALT_PREFIX}")  # Dyn
 
 
 def is_from_verify(request: Any) -> bool:
-    """Return whether ``p2pkv verify`` has sent a vLLM request."""
+    """Return whether ``p2pkv verify`` has sent a request of vLLM or SGLang."""
     return (getattr(request, "cache_salt", None) or "").startswith(_SALT_PREFIXES)
 
 

@@ -20,7 +20,7 @@ TITLES: Final[Mapping[str, str]] = {
     TokenSource.DISK: "the node's disk",
     TokenSource.SHARED: "shared storage",
     TokenSource.ANY_TIER: "p2pkv, tier unknown",
-    TokenSource.OTHER: "vLLM's CPU pool or another connector",
+    TokenSource.OTHER: "the engine's host pool or another connector",
 }
 
 
@@ -82,7 +82,7 @@ def _omissions(reports: Sequence[RecentMisses], agents: int, absent: int) -> Ite
     if unreported_tokens:
         yield (
             f"Omits at least {unreported_tokens:,} tokens of clients that do not report their prompts: "
-            "engines other than vLLM, and connectors of 1.3.0 or earlier."
+            "engines other than vLLM and SGLang, and connectors up to 1.3.0 (SGLang's up to 1.4.0)."
         )
 
 

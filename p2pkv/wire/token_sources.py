@@ -19,7 +19,7 @@ class TokenSource(enum.StrEnum):
     DISK = "disk"  # of this node
     SHARED = "shared"
     ANY_TIER = "any_tier"  # p2pkv, through a connector that does not learn the tier
-    OTHER = "other"  # vLLM's CPU pool, or another connector
+    OTHER = "other"  # vLLM's CPU pool, HiCache's host pool, or another connector
     COMPUTED = "computed"
 
 

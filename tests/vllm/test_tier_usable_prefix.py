@@ -21,9 +21,9 @@ with warnings.catch_warnings():
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1
     from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 
+    from p2pkv.connectors.saved_reports import SavedReports
     from p2pkv.connectors.vllm import P2PKVOffloadingConnector
     from p2pkv.connectors.vllm.common.metrics import LOAD_BLOCKS, LOAD_FAILURES, LOOKUP_BLOCKS
-    from p2pkv.connectors.vllm.tier.saved_reports import SavedReports
     from tests.vllm import offloading_engine
     from tests.vllm.engine import BLOCK_TOKENS, make_model
     from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, OffloadingEngine

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -170,6 +170,7 @@ class Savings:
         self._direct_blocks = 0
         self._confirmed = SavedPrefill()
         self._unconfirmed_tokens = 0.0
+        self._confirming: set[int] = set()
 
     def confirm(self, saved: SavedPrefill) -> None:
         """Add an engine's report of its savings.
@@ -180,6 +181,11 @@ class Savings:
         if max(msgspec.structs.astuple(saved)) > REPORTED_MAX or saved.untimed_tokens > saved.tokens:
             raise InvalidArgument("the savings in the engine's prefill report are out of range", limit=REPORTED_MAX)
         self._confirmed += saved
+
+    def expect_reports(self, namespaces: Iterable[int]) -> None:
+        """Record that engines report the savings of all reads in these namespaces, also of those from the arena."""
+        known = {layout.namespace for layout in self._layouts()}
+        self._confirming = known.intersection([*self._confirming, *namespaces])
 
     def confirmed(self) -> SavedPrefill:
         """Return the sum of the engines' reports, and the tokens that other clients have loaded."""
@@ -234,7 +240,7 @@ class Savings:
         if not blocks or not tokens:
             return
         self.tokens += blocks * tokens
-        self._unconfirmed_tokens += 0 if confirms else blocks * tokens
+        self._unconfirmed_tokens += 0 if confirms or namespace in self._confirming else blocks * tokens
         if (rate := prefill or self._prefill_rates.get(namespace)) is not None:
             self.seconds = (self.seconds or 0.0) + blocks * rate.block_s + positions_sum * rate.more_s
 

@@ -6,7 +6,7 @@ Requests are validated immediately. If the response has to wait, it is returned 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -251,7 +251,9 @@ class EngineSession:
             self._reports_sources = True
         if report.saved is not None:
             self._service.stats.savings.confirm(report.saved)
-            self._confirms = True
+            if not self._confirms:
+                self._confirms = True
+                self._expect_reports(self._in_use.values())
         for missed in report.missed:
             # Only an opened cache may be queried. The engine may have changed its weights, and then reconnected.
             if (layout := self._layouts.get(missed.namespace)) is not None:
@@ -259,6 +261,12 @@ class EngineSession:
                 misses.add_missing(index_keys(missed.namespace, missed.keys), layout.block_tokens)
         self._mark_if_unreported(counted_tokens)
         return Ok()
+
+    def _expect_reports(self, layouts: Iterable[Layout]) -> None:
+        """Stop counting SGLang's reads as unconfirmed, if it reports. Its reads from the arena name no connection."""
+        namespaces = [layout.namespace for layout in layouts if layout.engine == "sglang"]
+        if self._confirms and namespaces:
+            self._service.stats.savings.expect_reports(namespaces)
 
     def _mark_if_unreported(self, counted_tokens: int) -> None:
         """Record that the hit rate omits the prompt tokens after the first ``counted_tokens``, if it does."""
@@ -366,6 +374,7 @@ class EngineSession:
                 layouts.close(replaced)
         self._layouts[layout.namespace] = layout
         self.check_namespace(layout.namespace)
+        self._expect_reports([layout])
         if len(self._layouts) > NAMESPACES_MAX:  # for example, new weights at every training step
             oldest = self._layouts.pop(next(iter(self._layouts)))
             if self._in_use.get(_role(oldest)) == oldest:

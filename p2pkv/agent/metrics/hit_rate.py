@@ -29,7 +29,7 @@ def savings(saved: SavedPrefill) -> Iterator[Metric]:
 def causes(totals: MissTotals) -> Iterator[Metric]:
     """Yield the counters of this node's engines. Their sums over all nodes are the cell's."""
     yield counter("p2pkv_prompt_tokens", "Prompt tokens of this node's engines, cached or not.", totals.prompt_tokens)
-    text = "Prompt tokens of this node's vLLM engines, each once, by the source of their KV."
+    text = "Prompt tokens of this node's vLLM and SGLang engines, each once, by source of KV."
     yield counter("p2pkv_prompt_tokens_by_source", text, totals.sources, by="source")
     text = "Prompt tokens of clients that report no sources, which the hit rate omits."
     yield counter("p2pkv_unreported_prompt_tokens", text, totals.unreported_tokens)

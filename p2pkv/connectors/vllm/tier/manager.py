@@ -50,6 +50,7 @@ from p2pkv.client import AgentClient, JobResult
 from p2pkv.client.tracing import current_trace, in_trace
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import parse_options
+from p2pkv.connectors.saved_reports import SavedReports
 from p2pkv.connectors.vllm.common import metrics, versions
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
@@ -69,7 +70,6 @@ from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
 from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
 from p2pkv.connectors.vllm.tier.region import region_files
 from p2pkv.connectors.vllm.tier.restore import LostChunks, PooledChunks
-from p2pkv.connectors.vllm.tier.saved_reports import SavedReports
 from p2pkv.connectors.vllm.tier.self_test import run_self_test
 from p2pkv.connectors.vllm.tier.session import SessionOpener, TierSession
 from p2pkv.connectors.vllm.tier.transfers import Transfers

@@ -1,8 +1,9 @@
-"""Reports the offloading tier's savings and prompts to the agent. Runs on the scheduler thread, and never blocks."""
+"""Reports an engine's savings and prompts to the agent, without blocking."""
 
 from __future__ import annotations
 
 import contextlib
+import threading
 import weakref
 from collections import Counter
 from collections.abc import Mapping
@@ -16,21 +17,24 @@ from p2pkv.wire.token_sources import TokenSource
 
 
 class SavedReports:
-    """The savings and the prompt tokens that the agent has not received yet."""
+    """The savings and the prompt tokens that the agent has not received yet. Thread-safe."""
 
     def __init__(self, client: AgentClient) -> None:
         self._client = client
+        self._lock = threading.Lock()
         self._unsent = SavedPrefill()
         self._sources: Counter[TokenSource] = Counter()
         self._reported_on: weakref.WeakSet[Connection] = weakref.WeakSet()  # a connection keeps its arena mapped
 
     def add(self, tokens: int, prefill_s: float) -> None:
         """Add a hit, whose ``prefill_s`` is infinite if it is unknown."""
-        self._unsent += SavedPrefill.of(tokens, prefill_s)
+        with self._lock:
+            self._unsent += SavedPrefill.of(tokens, prefill_s)
 
     def add_prompt(self, sources: Mapping[TokenSource, int]) -> None:
         """Add a prompt's tokens by source."""
-        self._sources.update(sources)
+        with self._lock:
+            self._sources.update(sources)
 
     def send(self) -> None:
         """Send the report. Call this also before a lookup or a load, which otherwise may count as unreported."""
@@ -38,7 +42,7 @@ class SavedReports:
         has_news = self._unsent.tokens or self._sources
         if connection is None or (connection in self._reported_on and not has_news):
             return
-        with contextlib.suppress(P2PKVError):  # the next call tries again
+        with self._lock, contextlib.suppress(P2PKVError):  # the next call tries again
             if PREFILL_REPORTS in connection.ready.features:
                 sources = {source.value: tokens for source, tokens in self._sources.items()}
                 connection.submit(ReportPrefill(0, {}, [], self._unsent, sources), lambda response: None)
