@@ -21,6 +21,7 @@ NODE_HELP: Final = (
 LAYOUT_HELP: Final = (
     "A number that identifies the layout of the KV blocks that the engine can load, or 0 if it has none."
 )
+RANKS_HELP: Final = "The number of the engine's data-parallel ranks."
 
 
 def reported_layout(layouts: Iterable[Layout]) -> int:
@@ -57,6 +58,11 @@ class AgentMetric:
         """Report the layouts whose blocks the engine can load."""
         with self._lock, contextlib.suppress(ImportError, OSError, ValueError):  # publish() logs these
             _gauge(f"{self._engine}:p2pkv_layout_id", LAYOUT_HELP).set(reported_layout(layouts))
+
+    def publish_rank_count(self, count: int) -> None:
+        """Report the number of data-parallel ranks behind the engine's port, which may be on several nodes."""
+        with self._lock, contextlib.suppress(ImportError, OSError, ValueError):  # publish() logs these
+            _gauge(f"{self._engine}:p2pkv_data_parallel_ranks", RANKS_HELP).set(count)
 
     def publish(self, node: int) -> None:
         """Update the gauge with the node ID of the agent that the engine is connected to. A node ID of 0 means that the

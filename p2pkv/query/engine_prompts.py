@@ -73,16 +73,27 @@ def sglang_caches(layouts: Iterable[Layout]) -> Iterator[Groups]:
     for layout in layouts:
         engines.setdefault(sglang_fields(layout), []).append(layout)
     for pools in engines.values():
-        leads = _variants(pools, _KV_POOL)
-        if not leads:
+        main = _main_pool(pools)
+        if main is None:
             yield from ((pool,) for pool in pools)
+            continue
+        leads = _variants(pools, main.group)
         mains = [ranks[0] for ranks in leads]
         for ranks in leads:
-            others = [pool for pool in pools if pool.group != _KV_POOL and _may_belong(pool, ranks[0], mains)]
+            others = [pool for pool in pools if pool.group != main.group and _may_belong(pool, ranks[0], mains)]
             groups = [[ranks], *(_variants(others, group) for group in {pool.group for pool in others})]
             # Engines can share their main pool and differ in another one. Each of them gets a cache.
             for number in range(max(map(len, groups))):
                 yield in_order(pool for variants in groups for pool in variants[number % len(variants)])
+
+
+def _main_pool(pools: Iterable[Layout]) -> Layout | None:
+    """Return the first pool that has a page for every page of a prompt.
+
+    DeepSeek-V4's ``KV`` pool holds no data and has no layout, so one of its compressed pools stands for it.
+    """
+    paged = (pool for pool in pools if pool.group == _KV_POOL or (pool.group > _WINDOW_POOL and not pool.window_tokens))
+    return min(paged, key=lambda pool: (pool.group, pool.rank), default=None)
 
 
 def _variants(pools: Iterable[Layout], group: int) -> list[list[Layout]]:
@@ -90,8 +101,9 @@ def _variants(pools: Iterable[Layout], group: int) -> list[list[Layout]]:
     variants: dict[tuple[object, ...], list[Layout]] = {}
     seen = Counter[tuple[object, ...]]()
     of_group = (pool for pool in pools if pool.group == group)
-    for pool in sorted(of_group, key=lambda pool: (pool.engine_format, pool.order)):  # the same order on every node
-        kind = pool.engine_format, pool.kv_dtype, pool.block_tokens, _arrangement(pool)
+    # The order is the same on every node.
+    for pool in sorted(of_group, key=lambda pool: (pool.engine_format, pool.order, pool.window_tokens)):
+        kind = pool.engine_format, pool.kv_dtype, pool.block_tokens, pool.window_tokens, _arrangement(pool)
         seen[kind, pool.rank] += 1
         variants.setdefault((kind, seen[kind, pool.rank]), []).append(pool)
     return list(variants.values())
@@ -125,16 +137,16 @@ def matched_groups(groups: Groups) -> Groups:
     For engines other than SGLang, all groups are returned.
 
     For SGLang, each group is a memory pool, and all pools use the page keys of the main KV pool. The main KV pool is
-    returned first, followed by the recurrent-state and sliding-window pools. SGLang does not publish window sizes, so
-    those pools are only required to hold the last page of the prefix. All other pools are omitted, because they are
-    stored and evicted together with the main KV pool.
+    returned first, followed by the recurrent-state and sliding-window pools. The connectors of p2pkv 1.4.0 and
+    earlier publish no window size, so their pools are only required to hold the last page of the prefix. All other
+    pools are omitted, because they are stored and evicted together with one of these.
     """
-    lead, *others = groups
-    if not is_sglang(lead):
+    lead = _main_pool(groups) if is_sglang(groups[0]) else None
+    if lead is None:
         return groups
-    ranks = [pool for pool in others if pool.group == lead.group]
-    trailing = [pool for pool in others if pool.group in {_MAMBA_POOL, _WINDOW_POOL} - {lead.group}]
-    return (lead, *ranks, *(LayoutView.of(pool, lead.block_tokens, window_tokens=1) for pool in trailing))
+    ranks = [pool for pool in groups if pool.group == lead.group]
+    trailing = [pool for pool in groups if pool.group in (_MAMBA_POOL, _WINDOW_POOL)]
+    return (*ranks, *(LayoutView.of(pool, lead.block_tokens, pool.window_tokens or 1) for pool in trailing))
 
 
 class _Chain(NamedTuple):
@@ -187,10 +199,10 @@ class EnginePrompts:
         return [self._lmcache(lead, recipe) for recipe in usable]
 
     def _sglang(self, groups: Groups, recipes: Sequence[KeyRecipe]) -> list[PromptKeys]:
-        lead = groups[0]
-        if lead.group != _KV_POOL:
+        lead = _main_pool(groups)
+        if lead is None:
             raise InvalidArgument(
-                "SGLang's page size is unknown, because the model has no full-attention pool", hint=_USE_HASHES
+                "SGLang's page size is unknown, because only windows or states are cached", hint=_USE_HASHES
             )
         # The connector of p2pkv 1.0.0 publishes no recipe, so its engines may use either algorithm.
         published = {recipe.algorithm for recipe in recipes}

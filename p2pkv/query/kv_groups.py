@@ -121,12 +121,12 @@ class PromptKeys(NamedTuple):
         """The length of the longest prefix that could be a hit.
 
         An engine computes at least the prompt's last token. It cannot step back from a recurrent state at the end of
-        the prompt, and ``P2PKVConnector`` steps back by a whole block, which moves a sliding window.
+        the prompt, and ``P2PKVConnector`` and SGLang step back by a whole block, which moves a sliding window.
         """
         lead, keys = self.lead
         limit = len(keys) // KEY_BYTES * lead.block_tokens
         windows = {layout.window_tokens for layout in self.groups}
-        if self.tokens and (1 in windows or (lead.engine == PAGED_ENGINE and any(windows))):
+        if self.tokens and (1 in windows or (lead.engine in (PAGED_ENGINE, "sglang") and any(windows))):
             return min(limit, self.tokens - 1)
         return limit
 

@@ -169,6 +169,10 @@ def _recipes(known: Layouts) -> dict[str, dict[KeyRecipe, None]]:
     return found
 
 
+def _reference(layout: Layout) -> str:
+    return reference_to(namespace_of(layout))
+
+
 def _caches_served_as(known: Layouts, name: str) -> list[Groups]:
     """Return the KV caches of the engines that refer to their model as ``name``. An engine's own model name may differ
     from the name under which its blocks are stored.
@@ -176,9 +180,9 @@ def _caches_served_as(known: Layouts, name: str) -> list[Groups]:
     served = {reference for reference, recipes in _recipes(known).items() if any(r.model == name for r in recipes)}
     if not served:
         return []
-    models = {each.model for layouts in known for each in layouts if reference_to(namespace_of(each)) in served}
+    models = {each.model for layouts in known for each in layouts if _reference(each) in served}
     caches = [groups for model in sorted(models) for groups in _caches(known, model)]
-    return [groups for groups in caches if reference_to(namespace_of(groups[0])) in served]
+    return [groups for groups in caches if not served.isdisjoint(map(_reference, groups))]
 
 
 def _with_recipes(caches: list[Groups], known: Layouts, query: PromptQuery) -> list[Groups]:
@@ -188,7 +192,7 @@ def _with_recipes(caches: list[Groups], known: Layouts, query: PromptQuery) -> l
     versions = [each for layouts in known for each in layouts if is_adapter_version(each)] if query.lora_name else []
     for cache in described:
         cache.adapter_versions = versions
-        cache.recipes = tuple(recipes.get(reference_to(namespace_of(cache[0])), ()))
+        cache.recipes = tuple({recipe: None for each in cache for recipe in recipes.get(_reference(each), ())})
     return [*described]
 
 

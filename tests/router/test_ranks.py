@@ -48,6 +48,20 @@ def test_ranks_are_read_only_from_a_complete_list(text, waiting):
     assert [each.waiting for each in read_load(text).ranks] == waiting
 
 
+@pytest.mark.parametrize(
+    ("listed", "count", "role", "waiting"),
+    [(2, 2, "unified", [0, 1]), (2, 4, "unified", []), (2, 0, "unified", []), (2, 2, "prefill", [])],
+    ids=["all", "some on another node", "older connector", "prefiller"],
+)
+def test_sglangs_ranks_are_read_only_if_the_router_can_choose_each(listed, count, role, waiting):
+    lines = [f"sglang:p2pkv_data_parallel_ranks {count}"]
+    for rank in range(listed):
+        for tp_rank in (2 * rank, 2 * rank + 1):
+            labels = f'{{dp_rank="{rank}",engine_type="{role}",tp_rank="{tp_rank}"}}'
+            lines += [f"sglang:max_total_num_tokens{labels} 1000", f"sglang:num_queue_reqs{labels} {rank}"]
+    assert [each.waiting for each in read_load("\n".join(lines)).ranks] == waiting
+
+
 def test_proxy_and_picker_choose_the_idle_rank_whatever_the_client_says(engine):
     engine.metrics = metrics(50, 0, 50)
     with (

@@ -54,6 +54,7 @@ _FIELDS: Final = {
     "sglang:max_total_num_tokens": "kv_capacity",
     "sglang:p2pkv_agent_node": "agent",
     "sglang:p2pkv_layout_id": "layout",
+    "sglang:p2pkv_data_parallel_ranks": "rank_count",
     "lmcache:p2pkv_agent_node": "agent",
     "lmcache:p2pkv_layout_id": "layout",
     "trtllm:num_requests_waiting": "waiting",
@@ -113,7 +114,7 @@ class EngineLoad(NamedTuple):
     ``shard_nodes`` has the node id of each shard's agent, or 0 for a shard without one. It is empty unless the engine
     reports several shards. ``former_nodes`` lists the agents that shards used earlier, as (shard, node id).
 
-    ``ranks`` has the load of each data-parallel rank. It is empty unless a vLLM server reports several.
+    ``ranks`` has the load of each data-parallel rank. It is empty unless a server reports several.
     ``rank_numbers`` has the global numbers of a vLLM server's ranks, even if it has only one. ``rank_count`` is the
     number of ranks in its whole deployment, or 0 if unknown.
 
@@ -151,8 +152,9 @@ def read_load(text: str) -> EngineLoad:
     samples = [sample for sample in samples if sample[0] != _CACHE_CONFIG]
     samples += [(_CACHE_CONFIG, labels, _capacity_tokens(labels, len(configs))) for labels in configs]
     numbers = _rank_numbers(samples)
-    ranks = tuple(map(_load_of, _by_rank(samples, numbers)))
-    return _load_of(samples)._replace(ranks=ranks, rank_numbers=numbers)
+    load = _load_of(samples)
+    by_rank = _by_rank(samples, "engine", numbers) or _by_rank(samples, "dp_rank", _sglang_ranks(samples, load))
+    return load._replace(ranks=tuple(map(_load_of, by_rank)), rank_numbers=numbers)
 
 
 def _capacity_tokens(config: dict[str, str], ranks: int) -> float:
@@ -171,17 +173,27 @@ def _rank_numbers(samples: Sequence[_Sample]) -> tuple[int, ...]:
     return tuple(numbers)
 
 
-def _by_rank(samples: Sequence[_Sample], numbers: Sequence[int]) -> list[list[_Sample]]:
-    """Split a vLLM server's samples by data-parallel rank. Return an empty list unless there are several ranks.
+def _sglang_ranks(samples: Sequence[_Sample], load: EngineLoad) -> range:
+    """Return the numbers of an SGLang server's data-parallel ranks, or nothing if SGLang must choose among them.
 
-    A server that manages only some ranks labels them with their global numbers, but counts from 0 in requests. SGLang's
-    ranks are not split, because its metrics do not prove that they list all of them.
+    Its metrics omit the ranks on other nodes, which would get no requests. With disaggregation, SGLang derives the
+    prefiller's rank from the request's bootstrap room, and fails a request that names another.
+    """
+    listed = {labels.get("dp_rank") for name, labels, _ in samples if name == "sglang:max_total_num_tokens"}
+    is_complete = len(listed) == load.rank_count and listed == set(map(str, range(len(listed))))
+    return range(len(listed) if is_complete and load.mode == "unified" else 0)
+
+
+def _by_rank(samples: Sequence[_Sample], label: str, numbers: Sequence[int]) -> list[list[_Sample]]:
+    """Split a server's samples by the label of their data-parallel rank. Return an empty list unless there are several.
+
+    A vLLM server that manages only some ranks labels them with their global numbers, but counts from 0 in requests.
     """
     if len(numbers) < 2:
         return []
     ranks: dict[str, list[_Sample]] = {str(number): [] for number in numbers}
     for sample in samples:
-        ranks.get(sample[1].get("engine", ""), []).append(sample)
+        ranks.get(sample[1].get(label, ""), []).append(sample)
     return list(ranks.values())
 
 

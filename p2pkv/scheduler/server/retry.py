@@ -37,11 +37,11 @@ _ROLE_EVENT: Final = re.compile(
     rb'|data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}'
 )
 _KEEP_ALIVES: Final = re.compile(rb"(?::[^\n]*\n|\r?\n|event: ?ping\r?\ndata:[^\n]*\n\r?\n)++")
-_RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out of range')
+_RANK_ERROR: Final = re.compile(rb'"message": ?"(?:data_parallel_rank [0-9]+ is|routed_dp_rank=[0-9]+) out of range')
 
 
 def is_rank_error(chunk: bytes) -> bool:
-    """Return whether an error response of vLLM says that the requested data-parallel rank does not exist."""
+    """Return whether an engine's error response says that the requested data-parallel rank does not exist."""
     return _RANK_ERROR.search(chunk) is not None
 
 

@@ -15,7 +15,7 @@ import pytest
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip.mismatches import mismatches
 from p2pkv.index.hashing import KEY_BYTES, index_keys
-from p2pkv.index.key_recipe import LMCACHE, SGLANG, SGLANG_TOKENS, KeyRecipe
+from p2pkv.index.key_recipe import LMCACHE, SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.query import scoring
@@ -93,6 +93,28 @@ def test_a_prefix_of_a_hybrid_model_ends_where_its_second_pool_has_a_page(pool: 
     assert (candidate.fetch_blocks, candidate.compute_tokens) == (10 + pool.world, 2100 - 640)
 
 
+@pytest.mark.parametrize("main", [KV, INDEXER], ids=["full attention", "only compressed pools"])
+def test_a_prefix_needs_all_pages_of_its_window(main: Layout) -> None:
+    window = WINDOW.replace(window_tokens=128)
+    layouts = (main, window, window.replace(group=15), KeyRecipe(SGLANG, "served", 64, SGLANG_TOKENS).as_layout(window))
+    agent = agent_with(*layouts)
+    [prompt] = ask(*layouts, model="served").prompts
+    stored = dict(prompt.stored())
+    agent.index.apply(1, stored[main], Tier.DRAM)
+    for page in (3, 4, 9):
+        agent.index.apply(1, stored[window][page * KEY_BYTES : (page + 1) * KEY_BYTES], Tier.DRAM)
+    assert list(scoring.holdings(agent, prompt)) == [(HOLDER, 5, (0, 5, 0, 0))]
+
+
+def test_a_model_with_only_compressed_pools_uses_the_published_algorithm() -> None:
+    page_tokens = CASES["sglang bigram"]["recipe"]["block_tokens"]
+    window, compressed = (pool.replace(block_tokens=page_tokens) for pool in (WINDOW, INDEXER))
+    recipe = KeyRecipe(SGLANG, "served", page_tokens, SGLANG_BIGRAMS).as_layout(window)
+    [prompt] = ask(window, compressed, compressed.replace(group=13), recipe).prompts
+    lead, keys = prompt.lead
+    assert (lead, keys[-KEY_BYTES:]) == (compressed, last_key(CASES["sglang bigram"], compressed))
+
+
 def test_hashes_are_looked_up_in_all_pools_of_sglang() -> None:
     asked = PromptQuery(model="m")
     caches, _ = select([[KV, MAMBA, INDEXER, KV_RECIPE]], asked)
@@ -165,7 +187,7 @@ def test_the_served_name_selects_only_the_cache_that_is_served_under_it() -> Non
     [
         ([PLAIN.replace(engine="sglang")], "cannot compute"),
         ([PLAIN.replace(engine="aibrix/id")], "cannot compute"),
-        ([WINDOW, INDEXER], "no full-attention pool"),
+        ([WINDOW, MAMBA], "only windows or states"),
         ([KV, KV_RECIPE.replace(hash_algo="sglang/future")], "algorithm is unknown"),
         ([CHUNKS], "has not published"),
         ([CHUNKS, CHUNKS_RECIPE._replace(problem="a random seed").as_layout(CHUNKS)], "a random seed"),
