@@ -1,4 +1,4 @@
-# Two SGLang replicas with p2pkv below HiCache (docs/sglang.md). Requires the chart helm/p2pkv.
+# Two SGLang replicas with p2pkv as their linker (docs/sglang.md). Requires the chart helm/p2pkv.
 # See vllm.yaml for comments on each part.
 apiVersion: apps/v1
 kind: Deployment
@@ -29,10 +29,10 @@ spec:
           args:
             - --enable-metrics # the router reads the engine's load from its metrics
             - --page-size=64
-            - --enable-hierarchical-cache
-            - --hicache-storage-backend=dynamic
-            - --hicache-storage-backend-extra-config
-            - '{"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "class_name": "P2PKVStorage"}'
+            - --enable-unified-cache-external-linker
+            - --unified-cache-external-linker-backend=dynamic
+            - --unified-cache-external-linker-config
+            - '{"linker": "P2PKVLinker", "linker_module_path": "p2pkv.connectors.sglang"}'
           env:
             - {name: PYTHONPATH, value: /p2pkv}
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}

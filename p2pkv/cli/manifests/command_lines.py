@@ -10,7 +10,7 @@ from copy import deepcopy
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from p2pkv.cli.manifests import images, transfer_configs
+from p2pkv.cli.manifests import images, sglang, transfer_configs
 from p2pkv.cli.manifests.config_maps import ConfigMaps
 from p2pkv.cli.manifests.documents import Object, entries, find
 from p2pkv.cli.manifests.engines import (
@@ -193,6 +193,11 @@ class _Launch:
             values.pop(_NO_PREFIX_CACHING, None)
         return {name: None if value in ("", UNKNOWN) else value for name, value in values.items()}
 
+    def sglang_choice(self) -> sglang.Choice:
+        """Return how to connect an SGLang that is not connected yet."""
+        has_unseen_options = "--config" in self.given or any(self.unknown_words())
+        return sglang.choose(self.flags(), self.settings, has_unseen_options=has_unseen_options)
+
     def _enables_prefix_caching_last(self) -> bool:
         for word in reversed(self.command.words):
             name = plain(word).replace("_", "-")
@@ -321,9 +326,10 @@ def _explanation(reasons: list[Unsupported]) -> dict[str, str]:
 
 
 def _unsupported(launch: _Launch, container: Object) -> list[Unsupported]:
-    """Return the reasons why vLLM would serve without sharing, or not start with the connector."""
+    """Return the reasons why an engine would serve without sharing, or not start with the connector."""
     if not launch.engine.is_vllm:
-        return []
+        obstacle = "" if launch.is_connected else launch.sglang_choice().obstacle
+        return [Unsupported(obstacle, "Remove one of these options.")] if obstacle else []
     reasons = []
     if not launch.uses_offloading_connector:
         environ = launch.command.environ
@@ -393,7 +399,9 @@ def _missing_options(launch: _Launch, warn: Callable[[str], None]) -> list[str]:
         if engine is VLLM and SHUTDOWN_OPTION not in given:
             warn("set shutdown-timeout in its --config file, and allow for it in terminationGracePeriodSeconds")
         given.add(SHUTDOWN_OPTION)  # the file may allow more time
-    return [word for option in engine.options if option[0] not in given for word in option]
+    options = engine.options + (launch.sglang_choice().options if engine.is_sglang else ())
+    words = [word for option in options if option[0] not in given for word in option]
+    return [word.replace(" ", "") for word in words] if engine.is_dynamo_worker else words
 
 
 def _add_to_script(launch: _Launch, container: Object, options: list[str]) -> Insertion:
@@ -420,6 +428,12 @@ def _add_to_script(launch: _Launch, container: Object, options: list[str]) -> In
 def _report_limits(launch: _Launch, container: Object, reporter: Reporter) -> None:
     for source in dict.fromkeys(_unchecked_sources(launch, container)):
         reporter.warn(f"{source}, so any connector or other option in it was not checked")
+    if launch.engine.is_sglang and not launch.is_connected:
+        choice = launch.sglang_choice()
+        for text in choice.notes:
+            reporter.note(text)
+        for text in choice.warnings:
+            reporter.warn(text)
     if not launch.engine.is_vllm:
         return
     settings = settings_of(launch.flags(), launch.command.environ)

@@ -33,7 +33,8 @@ class Engine(NamedTuple):
         program: the command that precedes ``serve``, if there is one.
         modules: the modules that start the server with ``python -m``.
         conflicts: the options that select a connector or a cache backend.
-        options: the options to add, each with its value if it has one. One that the user has set is skipped.
+        options: the options to add, each with its value if it has one. One that the user has set is skipped. SGLang
+            also gets those of :func:`p2pkv.cli.manifests.sglang.choose`.
         exclusions: the cases in which the engine is left unchanged.
     """
 
@@ -53,6 +54,11 @@ class Engine(NamedTuple):
         """Whether the engine is vLLM, alone or in a Dynamo worker."""
         return TRANSFER_OPTION in self.conflicts
 
+    @property
+    def is_sglang(self) -> bool:
+        """Whether the engine is SGLang, alone or in a Dynamo worker."""
+        return any("sglang" in module for module in self.modules)
+
 
 _ENCODER: Final = Exclusion("it only encodes media, and has no KV cache", "--(mm.)?encoder.only")
 _POOLING: Final = Exclusion(
@@ -62,6 +68,10 @@ _SGLANG_DECODE: Final = Exclusion(
     "SGLang's decode workers run without a prefix cache",
     "disaggregation.mode[ =]decode",
     unless="--disaggregation-decode-enable-radix-cache",
+)
+_SGLANG_PARTIAL_PAGES: Final = Exclusion(
+    "with --enable-kv-cache-sharding, --cp-kv-layout or the unified key scheme, a key names no whole page of a rank",
+    "--enable-kv-cache-sharding|--cp-kv-layout|--hicache-storage-key-scheme[ =]unified",
 )
 
 VLLM: Final = Engine(
@@ -80,19 +90,10 @@ SGLANG: Final = Engine(
     "sglang",
     ("sglang.launch_server",),
     ("--hicache-storage-backend", "--hicache-storage-backend-extra-config", "--enable-unified-cache-external-linker",
-     "--enable-lmcache", "--disable-radix-cache"),
-    (
-        ("--enable-metrics",),
-        ("--enable-cache-report",),
-        ("--page-size", "64"),
-        ("--enable-hierarchical-cache",),
-        ("--hicache-storage-backend", "dynamic"),
-        (
-            "--hicache-storage-backend-extra-config",
-            '{"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "class_name": "P2PKVStorage"}',
-        ),
-    ),
-    exclusions=(_ENCODER, _SGLANG_DECODE),
+     "--unified-cache-external-linker-backend", "--unified-cache-external-linker-config", "--enable-lmcache",
+     "--enable-flexkv", "--radix-cache-backend", "--disable-radix-cache"),
+    (("--enable-metrics",), ("--enable-cache-report",)),
+    exclusions=(_ENCODER, _SGLANG_DECODE, _SGLANG_PARTIAL_PAGES),
 )  # fmt: skip
 
 # Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space
@@ -115,7 +116,7 @@ DYNAMO_SGLANG: Final = Engine(
     None,
     ("dynamo.sglang",),
     SGLANG.conflicts,
-    tuple(tuple(word.replace(" ", "") for word in option) for option in SGLANG.options),
+    SGLANG.options,
     exclusions=(_NO_KV_CACHE, *SGLANG.exclusions),
 )
 DYNAMO_TRTLLM: Final = Engine(

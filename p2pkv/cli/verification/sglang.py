@@ -77,7 +77,7 @@ class SglangEngine(Engine):
         policy = self._settings.hicache_write_policy
         if not self._has_linker and policy != "write_through":
             text = f"{self.url} does not store a prompt on its first use, because its write policy is {policy}"
-            return Cause("inconclusive", text, "Test with --hicache-write-policy write_through.")
+            return Cause("inconclusive", text, "Use the linker, or --hicache-write-policy write_through.")
         return None
 
     def _generate(self, prompts: Sequence[list[int]], salt: str) -> Reply:

@@ -6,14 +6,15 @@ import os
 import pytest
 
 import tests.conformance.replicas.sglang_on_cpu  # noqa: F401
-from p2pkv.cli.manifests import engines
+from p2pkv.cli.manifests.command_lines import Reporter, enable_connector
+from p2pkv.cli.manifests.config_maps import ConfigMaps
 from tests.conformance.replicas.sglang_server import HICACHE, LINKER
 
 # isort: split
 from sglang.srt.arg_groups import mamba_hook
 from sglang.srt.server_args import prepare_server_args
 
-CONNECT = tuple(word for option in engines.SGLANG.options for word in option)
+DECODE_CACHE = "--disaggregation-decode-enable-radix-cache"
 INTENDED = {
     "page_size": "A page is one block. SGLang's default of one token would make each token a block.",
     "enable_metrics": "The router reads the engine's load and its agent from the metrics.",
@@ -54,6 +55,37 @@ def resolve(model, *flags):
         os.environ.update(before)
 
 
+def added_by_connect(*flags):
+    container = {"name": "a", "command": ["python3", "-m", "sglang.launch_server", *flags], "env": []}
+    enable_connector({}, container, ConfigMaps([], {"metadata": {}}), Reporter(print, print), uses_entrypoint=False)
+    return container["args"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "has_linker"),
+    [
+        ("", True),
+        ("--tp-size 2 --dp-size 2 --enable-dp-attention", True),
+        ("--pp-size 2", False),
+        ("--enable-hierarchical-cache --hicache-write-policy write_back", False),
+        ("--enable-prefill-weight-versions", False),
+        ("--disaggregation-mode prefill --disaggregation-transfer-backend nixl", True),
+        ("--disaggregation-mode decode --disaggregation-transfer-backend nixl " + DECODE_CACHE, False),
+    ],
+)
+def test_sglang_accepts_the_connector_that_connect_chooses(tmp_path, flags, has_linker):
+    (tmp_path / "config.json").write_text(json.dumps(DENSE))
+    resolved = resolve(tmp_path, *flags.split(), *added_by_connect(*flags.split()))
+    assert resolved["enable_unified_cache_external_linker"] == has_linker
+    assert (resolved["hicache_storage_backend"] == "dynamic") != has_linker
+
+
+def test_a_models_own_page_size_replaces_that_of_connect(tmp_path):
+    config = {"architectures": ["DeepseekV4ForCausalLM"], "model_type": "deepseek_v4", **SIZES}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert resolve(tmp_path, *added_by_connect())["page_size"] == resolve(tmp_path)["page_size"] == 256
+
+
 @pytest.mark.parametrize("kind", ENGINES)
 def test_only_the_intended_arguments_change(tmp_path, kind, monkeypatch):
     monkeypatch.setattr(mamba_hook, "_platform_supports_mamba_cache_extra_buffer", lambda: True)  # as on a GPU
@@ -64,7 +96,7 @@ def test_only_the_intended_arguments_change(tmp_path, kind, monkeypatch):
     plain = resolve(tmp_path, *flags)
     assert len(plain) > 300
     unintended = {}
-    for options in ("--page-size", "64", *HICACHE), ("--page-size", "64", *LINKER), CONNECT:
+    for options in ("--page-size", "64", *HICACHE), ("--page-size", "64", *LINKER), added_by_connect(*flags):
         given = {option[2:].partition("=")[0].replace("-", "_") for option in options if option.startswith("--")}
         selectors = {name for name in given if "cache" in name and name != "enable_cache_report"}
         connected = resolve(tmp_path, *flags, *options)

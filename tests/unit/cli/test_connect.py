@@ -107,7 +107,49 @@ def test_the_users_settings_are_kept(connect):
     engine = pod_of(connect(manifest).out)["containers"][0]
     assert [each["value"] for each in engine["env"][:2]] == ["/app:/p2pkv", "p2pkv"]
     assert engine["lifecycle"] == hook
-    assert "--page-size" not in engine["args"] and "P2PKVStorage" in engine["args"][-1]
+    assert "--page-size" not in engine["args"] and "P2PKVLinker" in engine["args"][-1]
+
+
+def sglang(flags):
+    return deployment(command=["python3", "-m", "sglang.launch_server"], args=flags.split())
+
+
+@pytest.mark.parametrize(
+    ("flags", "connector", "message"),
+    [
+        ("--pp-size=1", "P2PKVLinker", "gets p2pkv's linker"),
+        ("--dcp-size 2 --config a.yaml", "P2PKVLinker", "gets p2pkv's linker"),
+        ("--pipeline-parallel-size 2", "P2PKVStorage", "does not support --pipeline-parallel-size"),
+        ("--enable-unified-memory", "P2PKVStorage", "does not support --enable-unified-memory"),
+        ("--config a.yaml", "P2PKVStorage", "may enable HiCache"),
+        ("--enable-hicache", "P2PKVStorage", "Without that option, it would get the linker"),
+        ("--enable-hierarchical-cache --hicache-write-policy=write_back", "P2PKVStorage", "until the GPU evicts it"),
+    ],
+)
+def test_sglang_gets_the_linker_unless_that_might_not_start(connect, flags, connector, message):
+    printed = connect(sglang(flags))
+    arguments = pod_of(printed.out)["containers"][0]["args"]
+    assert connector in arguments[-1] and message in printed.err
+    hicache_switches = [word for word in arguments if word in ("--enable-hierarchical-cache", "--enable-hicache")]
+    assert len(hicache_switches) == (connector == "P2PKVStorage")
+    assert connect(printed.out).out == printed.out
+
+
+def test_sglang_that_was_connected_through_hicache_keeps_its_options(connect):
+    backend = '{"backend_name":"p2pkv","module_path":"p2pkv.connectors.sglang","class_name":"P2PKVStorage"}'
+    flags = "--enable-hierarchical-cache --hicache-storage-backend dynamic --hicache-storage-backend-extra-config"
+    arguments = [*flags.split(), backend]
+    assert pod_of(connect(sglang(" ".join(arguments))).out)["containers"][0]["args"] == arguments
+
+
+@pytest.mark.parametrize("flags", ["--model-path MiniMaxAI/MiniMax-M3", "--mamba-radix-cache-strategy no_buffer"])
+def test_sglang_gets_no_page_size_that_would_displace_its_own(connect, flags):
+    assert "--page-size" not in pod_of(connect(sglang(flags)).out)["containers"][0]["args"]
+
+
+@pytest.mark.parametrize("flags", ["--dcp-size 2 --enable-hierarchical-cache", "--enable-kv-cache-sharding"])
+def test_sglang_that_no_connector_supports_is_left_alone(connect, flags):
+    assert flags.split()[0] in connect(sglang(flags), code=2).err
 
 
 def test_values_keep_their_types_and_aliases_are_separated(connect):

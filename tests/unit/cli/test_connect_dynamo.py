@@ -122,7 +122,7 @@ def test_nixl_address_is_not_added_where_the_operator_adds_it(graph):
 
 def test_sglang_options_have_no_space_at_which_the_operator_could_insert_its_own(graph):
     backend = main_of(connect(graph(container(module="sglang"))))["args"][-1]
-    assert "P2PKVStorage" in backend and " " not in backend
+    assert "P2PKVLinker" in backend and " " not in backend
 
 
 @pytest.mark.parametrize(("kind", "key"), [("Deployment", "template"), ("DynamoComponentDeployment", "podTemplate")])
