@@ -18,7 +18,7 @@ When is a GPU page saved?                  ``late_saves``, with ``late_pages`` a
 Which node keeps a prompt?                 ``homes``, with ``hot``
 Which prompts move before their eviction?  ``forwarding``, with ``quota_room``
 Where does a checkpoint go?                ``checkpoint_plan``, ``superseded``, ``stray_checkpoints``,
-                                           ``disk_checkpoints``
+                                           ``disk_checkpoints``, with ``shard_groups`` and ``sglang_pools``
 Which blocks may arrive unasked?           ``admission``
 What is written to a lower tier?           ``write_backlog``, with ``write_plan``, ``write_budget``, ``write_shares``,
                                            ``reuse_history``, ``reuse_listener`` and ``flush_order``

@@ -9,15 +9,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from p2pkv.agent.placement.sglang_pools import checkpoint_pools
 from p2pkv.index.chain import Chain
+from p2pkv.index.key_map import RecentKeys
+from p2pkv.query.engine_prompts import is_sglang
 from p2pkv.query.kv_groups import common_fields, is_one_engine, namespace_of, needed_range
 from p2pkv.store.eviction.checkpoints import SHARED_BRANCHES, Checkpoint, CheckpointTable
 from p2pkv.types import Layout
 
 Cached = Callable[[Chain], bytes]
 """Returns a byte per block: 1 if any node has it."""
+RECENT_PROMPTS: Final = 1_024
+"""Number of prompts in each of the two generations whose repeated lookups are recognized."""
 
 
 class CachedPrefix(NamedTuple):
@@ -30,8 +35,11 @@ class CachedPrefix(NamedTuple):
 
 def groups_of(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
     """Return the KV groups of a layout's engine and shard: first those with full attention, each kind in order."""
-    common = common_fields(layout)
-    groups = [each for each in layouts if each.rank == layout.rank and common_fields(each) == common]
+    if is_sglang(layout):
+        groups = checkpoint_pools(layout, layouts)
+    else:
+        common = common_fields(layout)
+        groups = [each for each in layouts if each.rank == layout.rank and common_fields(each) == common]
     return sorted(
         groups if is_one_engine(groups) else [layout], key=lambda each: (bool(each.window_tokens), each.group)
     )
@@ -82,6 +90,9 @@ class CheckpointPlanner:
         self._windowed = {namespace_of(each): each for each in groups if each.window_tokens}
         self._prompt = Chain.of(self._namespace, [])
         self._positions: dict[int, int] = {}  # in tokens, with the number of branches that the prompt adds there
+        # SGLang repeats a lookup while its request waits, and on each rank that shares the pool with the anchors.
+        self._repeats_lookups = is_sglang(groups[0])
+        self._hit_by_end = RecentKeys[int](RECENT_PROMPTS)
         self._lookups = {
             namespace: Chain.of(namespace, [])
             for namespace, layout in self._windowed.items()
@@ -104,6 +115,8 @@ class CheckpointPlanner:
             cached = self._cached_prefix(lookup)
             self._prompt = lookup
             self._positions = dict(self._plan(lookup, cached, table))
+            if self._repeats_lookups and self._note_lookup(lookup, cached):
+                self._positions = dict.fromkeys(self._positions, 0)
         else:
             self._lookups[lookup.namespace] = lookup
         groups = self._windowed if is_prompt else [lookup.namespace]
@@ -112,6 +125,13 @@ class CheckpointPlanner:
             if windows or is_prompt:
                 table.add(Checkpoint(self._anchor(tokens), windows, branches * is_prompt, now))
         return cached
+
+    def _note_lookup(self, prompt: Chain, cached: CachedPrefix) -> bool:
+        """Remember a lookup, and return whether it repeats a recent one, whose branches are counted already."""
+        end = prompt[-1:].keys
+        is_repeated = any(hit == cached.usable_blocks for _, hit in self._hit_by_end.runs(end))
+        self._hit_by_end.assign(end, cached.usable_blocks)
+        return is_repeated
 
     def _cached_prefix(self, prompt: Chain) -> CachedPrefix:
         stride = self._step_tokens // self._block_tokens

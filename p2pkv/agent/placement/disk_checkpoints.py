@@ -78,7 +78,8 @@ class DiskCheckpoints:
         layout = next((each for each in layouts if namespace_of(each) == prompt.namespace), None)
         if layout is None:
             return
-        windowed = [each for each in groups_of(layout, layouts) if each.window_tokens]
+        groups = groups_of(layout, layouts)
+        windowed = [each for each in groups if each.window_tokens]
         if not windowed:
             return
         widest = max(windowed, key=lambda each: each.window_tokens)
@@ -88,6 +89,7 @@ class DiskCheckpoints:
         self._record(prompt, cached)
         # The disk may still have blocks of the model's earlier layouts, which no new prompt reaches.
         engine = {namespace_of(each): each for each in layouts if common_fields(each) == common_fields(layout)}
+        engine |= {namespace_of(each): each for each in groups}  # SGLang's pools differ in those fields
         if self._superseded:
             # An edited or repeated turn loads or computes checkpoints that may have been superseded.
             for position in {hit, cached.attention_blocks, len(prompt)}:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from p2pkv.agent.placement.quotas import Quotas
+from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.key_map import KeyMap
@@ -73,6 +74,8 @@ class PromptHeads:
         Args:
             stored: the number of its blocks that storing them has marked as used since the last call.
         """
+        if is_checkpoint_pool(self._store.layout(batch.blocks.namespace)):
+            return
         prompt, blocks, core = batch.prompt, batch.blocks, self._store.core
         namespace, room = blocks.namespace, self._room(blocks.namespace)
         if batch.previous is not None and prompt.marked_at is not None and len(prompt) <= ONE_PROMPT_FRACTION * room:

@@ -14,6 +14,7 @@ from typing import Final
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.homes import Borrow, Homes
+from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
@@ -133,6 +134,8 @@ class Borrower:
 
     def on_store(self, batch: StoreBatch) -> None:
         """Pass a store that continues a prompt to the local policy, unless the prompt is borrowed."""
+        if is_checkpoint_pool(self._store.layout(batch.blocks.namespace)):
+            return
         if batch.blocks.predecessor is None or self._loan_of.get(batch.blocks.predecessor) is None:
             self._eviction.on_store(batch)
 
