@@ -190,14 +190,30 @@ class Cache:
         before: Sequence[bytes] = (),
     ) -> list[Status]:
         """Store KV blocks, calling ``write(index, buffer)`` to fill in each block's data. Return one status per key."""
+
+        def write_each(first: int, buffers: list[memoryview]) -> None:
+            for index, buffer in enumerate(buffers, first):
+                write(index, buffer)
+
+        return self.put_batches(keys, write_each, deadline_ms=deadline_ms, before=before)
+
+    def put_batches(
+        self,
+        keys: Sequence[bytes],
+        write: Callable[[int, list[memoryview]], object],
+        *,
+        deadline_ms: int = DEADLINE_MS,
+        before: Sequence[bytes] = (),
+    ) -> list[Status]:
+        """Like :meth:`put_from`, but ``write(first, buffers)`` fills in the consecutive blocks from index ``first``."""
         keys, deadline_ms, known = block_keys(keys), milliseconds(deadline_ms), self._stored_last
         if not _ends_with(before, known):
             known = preceding_keys(before)
         deadline = time.monotonic() + deadline_ms / 1000
         stored: list[Status] = []
 
-        def fill(slot: int, memory: memoryview) -> None:
-            write(len(stored) + slot, memory[: self._block_bytes])
+        def fill(slots: list[memoryview]) -> None:
+            write(len(stored), [slot[: self._block_bytes] for slot in slots])
 
         staging = Staging.of(self._client, -(-self._block_bytes // PAGE) * PAGE)
         if staging.lock.acquire(timeout=deadline_ms / 1000):
@@ -383,6 +399,13 @@ class Cache:
             for row in answer.nodes
         }
         return Match(answer.local, answer.anywhere, list(map(SOURCE_NAMES.get, answer.present)), nodes)
+
+    def locate(self, keys: Sequence[bytes], *, deadline_ms: int = DEADLINE_MS) -> list[str | None]:
+        """Return ``present`` of :meth:`match` for any blocks. Neither hit rates nor the eviction policy count this."""
+        request = MatchKeys(self.namespace, block_keys(keys), False, for_peer=True)
+        deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
+        answer = self._client.connection(deadline).request(request, Matched, deadline=deadline)
+        return list(map(SOURCE_NAMES.get, answer.present))
 
     def prefetch(self, keys: Sequence[bytes], *, deadline_ms: int = PREFETCH_MS) -> list[bool]:
         """Fetch KV blocks into the local agent's cache, at a lower priority than regular reads.

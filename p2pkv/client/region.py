@@ -105,20 +105,19 @@ class Staging:
         self,
         namespace: int,
         keys: Sequence[bytes],
-        write: Callable[[int, memoryview], object],
+        write: Callable[[list[memoryview]], object],
         deadline: float,
         before: list[bytes],
     ) -> list[Status]:
         """Write KV blocks to the staging buffer and ask the agent to store them. Return one status per key.
 
-        The callback ``write(index, buffer)`` fills in each block's data. The number of keys must not exceed
+        The callback ``write(buffers)`` fills in one buffer per key. The number of keys must not exceed
         :attr:`slots`, the staging buffer's capacity in blocks. ``before`` has keys that precede ``keys``.
         """
         connection = self._client.connection(deadline)
         region = self._region or self._map(connection, deadline)
-        for slot in range(len(keys)):
-            start = slot * self._slot_bytes
-            write(slot, self._memory[start : start + self._slot_bytes])
+        starts = range(0, len(keys) * self._slot_bytes, self._slot_bytes)
+        write([self._memory[start : start + self._slot_bytes] for start in starts])
         left_ms = int(max(0.0, deadline - time.monotonic()) * 1000)
         request = Store(namespace, list(keys), region.number, list(range(len(keys))), left_ms, before)
         try:
