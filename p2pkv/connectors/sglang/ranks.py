@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import itertools
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from sglang.srt.runtime_context import get_parallel
 
@@ -61,18 +64,26 @@ class AttentionGroup:
         attention_groups = _with_peers(params.attn_cp_cache_group, params.attn_tp_cache_group)
         self._groups = attention_groups or _with_peers(params.tp_cache_group)
 
-    def intersect(self, lengths: Collection[int], pages: int) -> list[int]:
-        """Return, in ascending order, the prefix lengths that every rank passes. ``pages`` bounds the lengths.
+    # Each of the following is a collective: every rank must call it on its scheduler thread, with equal shapes.
 
-        This is a collective operation: every rank must call it on its scheduler thread, with the same ``pages``.
-        """
-        if not self._groups:
-            return sorted(lengths)
-        mask = torch.zeros(pages + 1, dtype=torch.int, device="cpu")
-        mask[list(lengths)] = 1
+    def minimum(self, *votes: Sequence[int]) -> list[list[int]]:
+        """Return the smallest value of any rank, for each element of several lists."""
+        joined = np.array([value for vote in votes for value in vote], np.int64)
+        values = iter(self._reduce(joined).tolist())
+        return [list(itertools.islice(values, len(vote))) for vote in votes]
+
+    def intersect(self, mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+        """Return the elements that are set on every rank."""
+        return self._reduce(mask.astype(np.int64)).astype(np.bool_)
+
+    def all(self, condition: bool) -> bool:
+        """Return whether a condition holds on every rank."""
+        return bool(self.intersect(np.array([condition]))[0])
+
+    def _reduce(self, values: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         for group in self._groups:
-            torch.distributed.all_reduce(mask, op=torch.distributed.ReduceOp.MIN, group=group)
-        return list(mask.nonzero().flatten().tolist())
+            torch.distributed.all_reduce(torch.from_numpy(values), op=torch.distributed.ReduceOp.MIN, group=group)
+        return values
 
 
 def _with_peers(*groups: Any) -> list[Any]:

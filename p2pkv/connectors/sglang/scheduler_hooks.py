@@ -1,0 +1,97 @@
+"""Passes the events of SGLang's scheduler to the linker's :class:`~p2pkv.connectors.sglang.lookups.Lookups`.
+
+SGLang does so by itself only in its ``prefetch`` mode. That mode allocates GPU pages when a request is queued, so it
+misses whenever the GPU is full, and it cannot overlap a load with the forward pass.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
+from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
+
+from p2pkv.connectors.store import log
+
+Hook = Callable[..., Any]
+
+
+@functools.cache
+def pass_scheduler_events(linker_class: type[Any]) -> None:
+    """Hook SGLang for the linkers of this class. If a method is missing, lookups wait on the scheduler's thread."""
+
+    def linker_of(wrapper: Any) -> Any:
+        linker = getattr(wrapper, "cache_linker", None)
+        return linker if isinstance(linker, linker_class) else None
+
+    def on_enqueue(original: Hook, wrapper: Any, request: Any) -> Any:
+        linker = linker_of(wrapper)
+        if linker is not None:
+            linker.enqueue(wrapper, request)
+        return original(wrapper, request)
+
+    def on_step(original: Hook, tree: Any) -> Any:
+        linker = linker_of(tree.linker)
+        if linker is not None:
+            linker.lookups.poll()
+        return original(tree)
+
+    def on_admission(original: Hook, tree: Any, request: Any) -> Any:
+        linker = linker_of(tree.linker)
+        return original(tree, request) if linker is None else linker.lookups.is_ready(request.rid)
+
+    def on_abort(original: Hook, wrapper: Any, request: Any) -> Any:
+        linker = linker_of(wrapper)
+        if linker is not None:
+            linker.lookups.forget(getattr(request, "rid", request))  # a plain ID before SGLang 1.0
+        return original(wrapper, request)
+
+    # Before SGLang 1.0, the scheduler neither announces requests to a linker, nor asks whether they are ready.
+
+    def on_old_enqueue(original: Hook, scheduler: Any, request: Any, *arguments: Any, **named: Any) -> Any:
+        wrapper = getattr(scheduler.tree_cache, "linker", None)
+        linker = linker_of(wrapper)
+        if linker is not None:
+            linker.enqueue(wrapper, request)
+        return original(scheduler, request, *arguments, **named)
+
+    def on_old_batch(original: Hook, scheduler: Any, *arguments: Any, **named: Any) -> Any:
+        if linker_of(getattr(scheduler.tree_cache, "linker", None)) is None:
+            return original(scheduler, *arguments, **named)
+        was_enabled = scheduler.enable_lmcache
+        scheduler.enable_lmcache = True  # in this method, it only makes the scheduler call check_prefetch_progress
+        try:
+            return original(scheduler, *arguments, **named)
+        finally:
+            scheduler.enable_lmcache = was_enabled
+
+    hooks: list[tuple[Any, str, Hook]] = [
+        (UnifiedRadixCache, "check_hicache_events", on_step),
+        (UnifiedRadixCache, "check_prefetch_progress", on_admission),
+        (UnifiedCacheLinkerWrapper, "release_request", on_abort),
+    ]
+    scheduler_class = getattr(sys.modules.get("sglang.srt.managers.scheduler"), "Scheduler", None)
+    if hasattr(UnifiedCacheLinkerWrapper, "prefetch"):
+        hooks.append((UnifiedCacheLinkerWrapper, "prefetch", on_enqueue))
+    elif scheduler_class is not None:
+        hooks.append((scheduler_class, "_prefetch_kvcache", on_old_enqueue))
+        hooks.append((scheduler_class, "_get_new_batch_prefill_raw", on_old_batch))
+    missing = [f"{owner.__name__}.{name}" for owner, name, _ in hooks if not hasattr(owner, name)]
+    if missing:
+        log.warning("p2pkv: this SGLang lacks %s, so its scheduler waits for each fetch", ", ".join(missing))
+        return
+    for owner, name, hook in hooks:
+        _wrap(owner, name, hook)
+
+
+def _wrap(owner: type, name: str, hook: Hook) -> None:
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def hooked(*arguments: Any, **named: Any) -> Any:
+        return hook(original, *arguments, **named)
+
+    setattr(owner, name, hooked)
