@@ -1,7 +1,11 @@
 """Describes SGLang's GPU KV pools to the linker: the buffers that make up a page, and the layer of each buffer.
 
 SGLang has such descriptions for only some models. This module adds plain MHA and MLA pools, alone or combined with
-recurrent state or a sliding window, and decode context parallelism (DCP).
+recurrent state or a sliding window, their draft models, decode context parallelism (DCP), and sparse attention pools
+whose layers are split across ranks.
+
+A draft model's pool uses the slots of its target, so its rows are part of the target's page. They are valid wherever
+SGLang's prefix cache would reuse them: EAGLE's KV depends on the next token too, and keys then cover token pairs.
 
 With DCP, a page of the radix tree has ``dcp_size`` times as many tokens as a page of a pool. Each rank holds every
 ``dcp_size``-th token of the tree's page, and these tokens fill one page of its pool.
@@ -11,7 +15,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from sglang.srt.layers.dcp import layout as dcp_layout
@@ -19,9 +23,13 @@ from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler
 from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import DevicePoolEntry, DevicePoolGroup
 from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
-from sglang.srt.runtime_context import get_parallel
+from sglang.srt.runtime_context import get_parallel, get_spec
 
 from p2pkv.errors import ConfigError
+
+SPARSE_POOLS: Final = ("DSATokenToKVPool", "LayerSplitDSATokenToKVPool")
+LATENT_POOLS: Final = ("MLATokenToKVPool", *SPARSE_POOLS)
+"""The pools that have no heads, and so hold the same bytes on all tensor-parallel ranks."""
 
 
 def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[DevicePoolGroup, bool]:
@@ -35,9 +43,13 @@ def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[Devi
     hint = "Remove --dcp-size." if dcp else "Use p2pkv's HiCache backend."
     try:
         if entries := _entries(cache, params, components):
+            drafts = _draft_pools(params)
+            replicated = all(type(pool).__name__ in LATENT_POOLS for pool in (cache, *drafts))
             layers = 1 + max(layer for entry in entries for layer in entry.layer_mapping)
-            replicated = type(cache).__name__ in ("MLATokenToKVPool", "DSATokenToKVPool")
-            return DevicePoolGroup(entries, layers, params.page_size, rank_replicated=replicated), len(entries) == 1
+            if type(cache).__name__ in SPARSE_POOLS:  # a rank also waits for the layers that other ranks hold
+                layers = cache.layer_num
+            is_plain = len(entries) == 1 and not drafts
+            return DevicePoolGroup(entries, layers, params.page_size, rank_replicated=replicated), is_plain
         group = linker_pool_assembler.resolve_hybrid_device_pool_group(
             kvcache=cache, page_size=params.page_size, params=params, components=components
         )
@@ -54,70 +66,125 @@ def _entries(cache: Any, params: Any, components: Collection[ComponentType]) -> 
 
     Classes must match exactly, because a subclass may keep part of a page in further buffers.
     """
-    kind, dcp = type(cache).__name__, get_parallel().attn_dcp_size > 1
+    kind = type(cache).__name__
+    dcp = get_parallel().attn_dcp_size > 1
     others = set(components) - {ComponentType.FULL}
-    if params.mtp_draft_device_pools or params.sidecar_draft_device_pools:
+    drafts = _drafts_by_slots(params)
+    if drafts is None or (drafts and dcp):
+        return []
+    if others == {ComponentType.SWA} and kind == "SWAKVPool" and params.swa_gates_prefix_match and not dcp:
+        return _window_entries(cache, params.page_size, drafts)
+    if PoolName.SWA in drafts:
+        return []
+    token_drafts = drafts.get(PoolName.KV, [])
+    if not others and kind in SPARSE_POOLS:
+        is_described_by_sglang = kind == "DSATokenToKVPool" and not dcp and not params.sidecar_draft_device_pools
+        return [] if is_described_by_sglang else _sparse_attention_entries(cache, params.page_size, token_drafts)
+    if not all(map(_plain_buffers, token_drafts)):
         return []
     if not others and (buffers := _plain_buffers(cache)):
-        return [_token_entry(PoolName.KV, cache, buffers, params.page_size)]
-    if not others and kind == "DSATokenToKVPool" and dcp:
-        return _sparse_attention_entries(cache, params.page_size)
+        return [_token_entry(PoolName.KV, cache, buffers, params.page_size, drafts=token_drafts)]
     if others == {ComponentType.MAMBA} and kind == "HybridLinearKVPool":
-        return _recurrent_entries(cache, params)
-    if others == {ComponentType.SWA} and kind == "SWAKVPool" and params.swa_gates_prefix_match and not dcp:
-        return _window_entries(cache, params.page_size)
+        is_described_by_sglang = bool(drafts) and type(cache.full_kv_pool).__name__ in LATENT_POOLS
+        return [] if is_described_by_sglang else _recurrent_entries(cache, params, token_drafts)
     return []
 
 
-def _recurrent_entries(cache: Any, params: Any) -> list[DevicePoolEntry]:
+def _draft_pools(params: Any) -> list[Any]:
+    return [*params.mtp_draft_device_pools, *params.sidecar_draft_device_pools]
+
+
+def _drafts_by_slots(params: Any) -> dict[PoolName, list[Any]] | None:
+    """Return the draft models' attention pools, by the target's pool whose slots they use, or None if unknown."""
+    if getattr(get_spec(), "speculative_dflash_draft_kv_ring", False):  # its rows belong to requests
+        return None
+    found: list[tuple[bool, Any]] = []
+    for draft in _draft_pools(params):
+        kind = type(draft).__name__
+        if kind == "HybridLinearKVPool":
+            if draft not in params.mtp_draft_device_pools:  # SGLang names the recurrent state of no other draft model
+                return None
+            found.append((False, draft.full_kv_pool))
+        elif kind == "SWAKVPool":
+            found.append((False, draft.full_kv_pool))
+            found.append((not draft.swa_uses_full_indices, draft.swa_kv_pool))
+        else:
+            found.append((getattr(draft, "follows_target_swa_ids", False), draft))
+    drafts: dict[PoolName, list[Any]] = {}
+    for uses_window_slots, pool in found:
+        if pool.layer_num:
+            drafts.setdefault(PoolName.SWA if uses_window_slots else PoolName.KV, []).append(pool)
+    return drafts
+
+
+def _recurrent_entries(cache: Any, params: Any, drafts: Sequence[Any]) -> list[DevicePoolEntry]:
     if not (buffers := _plain_buffers(cache.full_kv_pool)):
         return []
     layers = {layer - cache.start_layer: at for layer, at in cache.full_attention_layer_id_mapping.items()}
-    # Before SGLang 1.0, the request pool owns the recurrent state.
-    state = getattr(params.token_to_kv_pool_allocator, "state", params.req_to_token_pool)
-    return [
-        _token_entry(PoolName.KV, cache.full_kv_pool, buffers, params.page_size, layers),
-        linker_pool_assembler._mamba_device_pool_entry(state, cache.start_layer),
-    ]
+    allocator = params.token_to_kv_pool_allocator
+    if hasattr(allocator, "state"):
+        state = linker_pool_assembler._mamba_device_pool_entry(
+            allocator.state, cache.start_layer, params.mtp_draft_mamba_pools
+        )
+    elif params.mtp_draft_mamba_pools:
+        return []
+    else:  # before SGLang 1.0, the request pool owns the recurrent state
+        state = linker_pool_assembler._mamba_device_pool_entry(params.req_to_token_pool, cache.start_layer)
+    return [_token_entry(PoolName.KV, cache.full_kv_pool, buffers, params.page_size, layers, drafts), state]
 
 
-def _window_entries(cache: Any, page_tokens: int) -> list[DevicePoolEntry]:
+def _window_entries(cache: Any, page_tokens: int, drafts: Mapping[PoolName, list[Any]]) -> list[DevicePoolEntry]:
     entries = []
     for name, pool in ((PoolName.KV, cache.full_kv_pool), (PoolName.SWA, cache.swa_kv_pool)):
-        if not (buffers := _plain_buffers(pool)):
+        own_drafts = drafts.get(name, [])
+        if not all(map(_plain_buffers, [pool, *own_drafts])):
             return []
         layers = {
             layer - cache.start_layer: at
             for layer, (at, windowed) in cache.layers_mapping.items()
             if windowed == (name == PoolName.SWA)
         }
-        entries.append(_token_entry(name, pool, buffers, page_tokens, layers))
+        entries.append(_token_entry(name, pool, _plain_buffers(pool), page_tokens, layers, own_drafts))
     return entries
 
 
-def _sparse_attention_entries(cache: Any, page_tokens: int) -> list[DevicePoolEntry]:
-    """Describe a DeepSeek sparse attention pool under DCP: its MLA pages and its indexer's keys."""
-    if type(cache.index_key_cache).__name__ != "IndexKeyCache" or not all(map(len, cache.kv_buffer)):
+def _sparse_attention_entries(cache: Any, page_tokens: int, drafts: Sequence[Any]) -> list[DevicePoolEntry]:
+    """Describe a DeepSeek sparse attention pool: its MLA pages and its indexer's keys."""
+    sparse_drafts = [draft for draft in drafts if type(draft).__name__ == "DSATokenToKVPool"]
+    has_plain_keys = all(
+        type(pool.index_key_cache).__name__ in ("IndexKeyCache", "LayerSplitIndexKeyCache")
+        for pool in (cache, *sparse_drafts)
+    )
+    if not has_plain_keys or not all(draft in sparse_drafts or _plain_buffers(draft) for draft in drafts):
         return []
     # An indexer row holds one page of the pool. Unless SGLang shards the indexer too, every rank holds all
-    # dcp_size consecutive rows of a tree page. Layers that reuse another layer's selection have no rows.
+    # dcp_size consecutive rows of a tree page.
     sharded = hasattr(dcp_layout, "dsa_shards_index_k") and dcp_layout.dsa_shards_index_k()
     rows = 1 if sharded else get_parallel().attn_dcp_size
-    buffers = {
+    # A layer has no rows if another rank holds it, or if it reuses another layer's selection.
+    keys = {
         layer: buffer[: len(buffer) // rows * rows].view(len(buffer) // rows, -1)
         for layer, buffer in enumerate(cache.index_k_with_scale_buffer)
         if len(buffer)
     }
+    latents = {layer: buffer for layer, buffer in enumerate(cache.kv_buffer) if len(buffer)}
+    draft_keys = [buffer for draft in sparse_drafts for buffer in draft.index_k_with_scale_buffer]
+    buffers, layer_mapping = _by_layer([list(keys.values())], _positions(keys), draft_keys)
     indexer = DevicePoolEntry(
         name=PoolName.INDEXER,
         indices_from_pool=PoolName.KV,
         device_pool=cache,
-        components=[list(buffers.values())],
-        layer_mapping={layer: at for at, layer in enumerate(buffers)},
+        components=[buffers],
+        layer_mapping=layer_mapping,
         page_size=page_tokens,
         rows_are_pages=True,
     )
-    return [_token_entry(PoolName.KV, cache, [cache.kv_buffer], page_tokens), indexer]
+    pages = _token_entry(PoolName.KV, cache, [list(latents.values())], page_tokens, _positions(latents), drafts)
+    return [pages, indexer]
+
+
+def _positions(layers: Collection[int]) -> dict[int, int]:
+    return {layer: at for at, layer in enumerate(layers)}
 
 
 def _plain_buffers(pool: Any) -> list[Sequence[torch.Tensor]]:
@@ -131,12 +198,28 @@ def _plain_buffers(pool: Any) -> list[Sequence[torch.Tensor]]:
     return []
 
 
+def _by_layer(
+    parts: Sequence[Sequence[torch.Tensor]], layers: Mapping[int, int], draft_buffers: Sequence[torch.Tensor]
+) -> tuple[list[torch.Tensor], dict[int, tuple[int, ...]]]:
+    """Return the buffers in the order of a block, and the positions of those that each model layer waits for.
+
+    A draft model does not wait for a load. It runs after its target, so its buffers load with the target's first layer.
+    """
+    if not layers:
+        raise ValueError("a pool has no layer on this rank")
+    buffers = [buffer for part in parts for buffer in part]
+    positions = {layer: tuple(range(at, len(buffers), len(parts[0]))) for layer, at in layers.items()}
+    positions[min(layers)] += tuple(range(len(buffers), len(buffers) + len(draft_buffers)))
+    return [*buffers, *draft_buffers], positions
+
+
 def _token_entry(
     name: PoolName,
     pool: Any,
-    buffers: Sequence[Sequence[torch.Tensor]],
+    parts: Sequence[Sequence[torch.Tensor]],
     page_tokens: int,
     layers: Mapping[int, int] | None = None,
+    drafts: Sequence[Any] = (),
 ) -> DevicePoolEntry:
     """Describe buffers with one row per token. ``layers`` maps model layers to the pool's, if the two differ."""
     dcp_size, to_rows = get_parallel().attn_dcp_size, None
@@ -147,12 +230,19 @@ def _token_entry(
             )
         dcp_rank = get_parallel().attn_dcp_rank
         to_rows = functools.partial(dcp_layout.maybe_dcp_kernel_indices, dcp_size=dcp_size, dcp_rank=dcp_rank)
+    draft_buffers: list[torch.Tensor] = []
+    for draft in drafts:
+        if draft.page_size != page_tokens:
+            raise ValueError(f"the draft model's pages have {draft.page_size} tokens instead of {page_tokens}")
+        for part in [draft.kv_buffer] if type(draft).__name__ in LATENT_POOLS else _plain_buffers(draft):
+            draft_buffers += part
+    buffers, layer_mapping = _by_layer(parts, layers or _positions(range(pool.layer_num)), draft_buffers)
     return DevicePoolEntry(
         name=name,
         indices_from_pool=name,
         device_pool=pool,
-        components=buffers,
-        layer_mapping=layers or {layer: layer for layer in range(pool.layer_num)},
+        components=[buffers],
+        layer_mapping=layer_mapping,
         page_size=page_tokens // dcp_size,
         rows_are_pages=False,
         index_mapper=to_rows,

@@ -79,6 +79,24 @@ def test_every_rank_restores_every_pool_through_its_own_agent(cell, launch, comp
     wait_until(lambda: computed_tokens(cell) - before == 2 * PAGE, "the missed pages are not counted exactly once")
 
 
+@pytest.mark.parametrize(
+    ("model", "shards"),
+    [
+        ("mla/mha", RANKS),
+        ("mha+swa/swa", RANKS),
+        pytest.param("mla/mla", 1, marks=pytest.mark.long),
+        pytest.param("mha/mha", RANKS, marks=pytest.mark.long),
+        pytest.param("dsa/mha", RANKS, marks=pytest.mark.long),
+        pytest.param("mha+mamba/hybrid", RANKS, marks=pytest.mark.long),
+    ],
+)
+def test_linker_restores_each_ranks_drafter(launch, computed, model, shards):
+    computed("linker", model, "ab")
+    reader = launch("linker", model, "ba")
+    assert reader.cached_tokens(PROMPT) == END
+    assert reader.call(Rank.layouts)[0]["kv"].world == shards
+
+
 @both
 @pytest.mark.parametrize(
     ("model", "dropped", "usable"),

@@ -62,10 +62,14 @@ class Part(NamedTuple):
 
 
 class Rank:
-    """One rank. ``model`` is "mha", "mla" or "dsa", optionally followed by "+mamba" or "+swa"."""
+    """One rank. ``model`` is "mha", "mla" or "dsa", optionally followed by "+mamba" or "+swa".
+
+    A drafter follows after a slash: "mha", "mla", "hybrid" as Qwen3.5's, or "swa" with one layer of each kind.
+    """
 
     def __init__(self, rank, connector, model, folder, options, dcp=1):
         self.rank, self.dcp, self.page, self.linked = rank, dcp, PAGE * dcp, connector == "linker"
+        model, _, drafter = model.partition("/")
         self.attention, _, self.second = model.partition("+")
         flags = {
             "enable_unified_cache_external_linker": True,
@@ -88,6 +92,7 @@ class Rank:
         )
         self._build_pools()
         self.parts = list(self._parts())
+        self._drafts = self._build_drafter(drafter) if drafter else {}
         self._build_tree(arguments)
 
     def _build_pools(self):
@@ -121,6 +126,23 @@ class Rank:
             self.allocator.state = self.requests.state
             self.requests.state.bind_routes(self.pool.layer_router)
 
+    def _build_drafter(self, kind):
+        """Add a drafter's parts, and return its pool as SGLang passes it. It runs after the target's last layer."""
+        last = LAYERS - 1
+        if kind == "mla":
+            pool = memory_pool.MLATokenToKVPool(SLOTS, PAGE, DTYPE, 48, 16, 1, "cpu", False)
+            self.parts.append(Part("kv", last, pool.get_key_buffer(0), 0))
+            return {"mtp_draft_device_pools": (pool,)}
+        if kind == "hybrid":
+            pool = memory_pool.HybridLinearKVPool(SLOTS, DTYPE, PAGE, 2, 16, [0], "cpu", self.requests.mamba_pool)
+        elif kind == "swa":
+            pool = SWAKVPool(SLOTS, SLOTS, PAGE, DTYPE, 2, 16, [1], [0], "cpu")
+            self.parts += [Part("swa", last, each, self.rank) for each in pool.get_kv_buffer(1)]
+        else:
+            pool = memory_pool.MHATokenToKVPool(SLOTS, PAGE, DTYPE, 1, 32, 1, "cpu", False)
+        self.parts += [Part("kv", last, each, self.rank) for each in pool.get_kv_buffer(0)]
+        return {"sidecar_draft_device_pools" if kind == "mha" else "mtp_draft_device_pools": (pool,)}
+
     def _parts(self):
         for layer in range(LAYERS):
             pool = self.second if self.second and layer in OTHER_LAYERS else "kv"
@@ -139,7 +161,7 @@ class Rank:
             False, self.requests, self.allocator, self.page,
             tp_cache_group=dist.group.WORLD, attn_tp_cache_group=dist.group.WORLD,
             enable_mamba_extra_buffer=self.second == "mamba",
-            sliding_window_size=WINDOW if self.second == "swa" else None,
+            sliding_window_size=WINDOW if self.second == "swa" else None, **self._drafts,
         )  # fmt: skip
         context = SimpleNamespace(
             server_args=arguments, params=self.params, enable_hierarchical_cache=not self.linked, model_config=None,
@@ -194,10 +216,12 @@ class Rank:
         """Match a new request, as the scheduler does when the request arrives and when it forms a batch."""
         tree, self.tokens = self.tree, tokens
         self.request = request = Req("request", "", array("q", tokens), SamplingParams())
-        request.init_next_round_input(tree, cow_mamba=False)
         if not self.linked:
+            request.init_next_round_input(tree, cow_mamba=False)
             tree.prefetch_from_storage(request.cache_request_handle, request.last_host_node, array("q", tokens[:-1]))
-            self._step_until(lambda: tree.check_prefetch_progress(request.cache_request_handle))
+        else:
+            tree.linker.cache_linker.enqueue(tree.linker, request)
+        self._step_until(lambda: tree.check_prefetch_progress(request.cache_request_handle))
         request.init_next_round_input(tree)
 
     def load(self):
@@ -235,8 +259,10 @@ class Rank:
 
         def describe(group):
             slots = torch.arange(self.page, 3 * self.page)
+            layers = range(LAYERS)
             return group.num_layers, group.rank_replicated, [
-                (each.name, id(each.device_pool), each.page_size, each.layer_mapping, each.buffer_meta,
+                (each.name, id(each.device_pool), each.page_size, each.buffer_meta,
+                 [each.get_prepared_layer_range_meta([0], layer) for layer in layers],
                  each.translate_indices(slots).tolist())
                 for each in group.entries
             ]  # fmt: skip
