@@ -18,6 +18,7 @@ nav:
       - vLLM: engines.md
       - vLLM models: models.md
       - Published recipes: recipes.md
+      - Published SGLang recipes: sglang-recipes.md
       - vLLM offloading connector: offloading-connector.md
       - GPUs and RDMA: gpu.md
       - RL rollouts: rl.md

@@ -25,8 +25,10 @@ HARMLESS_VARIABLES: Final = {
         OLLAMA_.* .*_WORKERS .*_THREADS.* PREFILL_DELAYER_.*""",
     "caches and transports": r"""
         .*(HICACHE|RADIX|DISAGG|MOONCAKE|NIXL|ZMQ|IPC|NCCL|HUGEPAGE|DEEPEP|EPLB|QUEUE|PREFETCH|COMPACTION|EVICT).*
-        SYMM_MEM_PREALLOC_GB_SIZE""",
-    "memory, compilation and warm-up": r".*(WARMUP|COMPILE|AUTOTUNE|GRAPH|WORKSPACE|STREAM).* JIT_.* .*_(MB|GB|BYTES)",
+        SYMM_MEM_PREALLOC_GB_SIZE OPT_USE_CUSTOM_ALL_REDUCE_V2 HACK_SEQ_BOOTSTRAP_ROOM
+        OPT_UNIFIED_CACHE_FREE_OUT_OF_WINDOW_SLOTS OPT_SWA_SPLIT_LEAF_ON_INSERT OPT_RELEASE_PREFILL_SWA""",
+    "memory, compilation and warm-up": r"""
+        .*(WARMUP|PREWARM|COMPILE|AUTOTUNE|GRAPH|WORKSPACE|STREAM).* JIT_.* .*_(MB|GB|BYTES)""",
 }
 """Regular expressions for the names, after ``SGLANG_``, of the environment variables that do not count, by reason.
 All others count, because SGLang reads many that it does not declare.

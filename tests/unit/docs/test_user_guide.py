@@ -9,7 +9,7 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 TEXT = "\n".join(page.read_text() for page in [DOCS / "index.md", *(DOCS / "guide").rglob("*.md")])
 WORDS_MAX = 8_000
 MANUAL_WORDS_MAX = 50_000
-REFERENCES = ("cli.md", "configuration.md", "messages.md", "metrics.md", "recipes.md")
+REFERENCES = ("cli.md", "configuration.md", "messages.md", "metrics.md", "recipes.md", "sglang-recipes.md")
 
 
 def test_the_guide_is_short() -> None:
