@@ -1,0 +1,176 @@
+"""The linker's background lookups, under SGLang's radix tree and in the order in which its scheduler calls it."""
+
+import random
+import threading
+import uuid
+from array import array
+
+import pytest
+
+from p2pkv.client.connection import Connection
+from p2pkv.testing.cell import metric, wait_until
+from tests.conformance.replicas import sglang_ranks
+from tests.conformance.replicas.common import new_prompt
+from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, Linker
+from tests.conformance.replicas.sglang_queue import Queue, run_random_queue
+from tests.conformance.replicas.sglang_ranks import Rank, Replica
+from tests.conformance.replicas.tensors import model_folder
+
+# isort: split
+from sglang.srt.mem_cache.base_prefix_cache import InsertParams
+from sglang.srt.mem_cache.radix_cache import RadixKey
+
+from p2pkv.connectors.sglang import lookups, pin_budget, pools
+
+
+@pytest.fixture
+def one_at_a_time(monkeypatch):
+    monkeypatch.setattr(pin_budget, "ARENA_SHARE", 1 << 40)
+
+
+@pytest.fixture
+def writer(start):
+    return start(Linker, "a")
+
+
+@pytest.fixture
+def reader(start, one_at_a_time):
+    return start(Linker, "b")
+
+
+def wait_until_unpinned(agent):
+    wait_until(lambda: metric(agent, "p2pkv_leases") == 0, "blocks stay pinned")
+
+
+def test_the_scheduler_thread_never_talks_to_the_agent(writer, reader, computed, monkeypatch):
+    prompt = computed(writer)
+    threads = set()
+    for name in ("send", "receive", "release"):
+        method = getattr(Connection, name)
+
+        def recorded(*arguments, method=method, **named):
+            threads.add(threading.current_thread())
+            return method(*arguments, **named)
+
+        monkeypatch.setattr(Connection, name, recorded)
+    queue = Queue(reader.tree)
+    aborted = queue.add(prompt.tokens)
+    queue.wait_for(aborted)
+    queue.abort(aborted)
+    request = queue.add(prompt.tokens)
+    queue.wait_for(request)
+    assert queue.admit(request) == 6 * PAGE
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+def test_a_miss_passes_a_request_that_waits_for_a_hung_peer(cell, writer, reader, computed):
+    prompt, queue = computed(writer), Queue(reader.tree)
+    with cell.stopped(cell.a):
+        hit, miss = queue.add(prompt.tokens), queue.add(new_prompt().tokens)
+        assert queue.wait_for(miss) == [miss]
+        assert queue.admit(miss) == 0
+    queue.wait_for(hit)
+
+
+def test_a_hit_waits_for_the_budget_and_is_not_lost(writer, reader, computed):
+    prompts, queue = [computed(writer) for _ in range(3)], Queue(reader.tree)
+    requests = [queue.add(prompt.tokens) for prompt in prompts]
+    miss = queue.add(new_prompt().tokens)
+    queue.wait_for(miss)
+    for request in requests:
+        assert queue.wait_for(request) == [request, miss]
+        assert queue.admit(request) == 6 * PAGE
+
+
+def test_a_request_that_the_scheduler_prefers_takes_the_budget(writer, reader, computed):
+    prompts, queue = [computed(writer) for _ in range(2)], Queue(reader.tree)
+    early = queue.add(prompts[0].tokens)
+    queue.wait_for(early)
+    urgent = queue.add(prompts[1].tokens)
+    queue.waiting.reverse()
+    for request in (urgent, early):
+        assert queue.wait_for(request) == [request]
+        assert queue.admit(request) == 6 * PAGE
+
+
+def test_pages_that_the_gpu_evicts_meanwhile_are_fetched_and_the_request_keeps_its_place(writer, reader, computed):
+    prompt, queue = computed(writer), Queue(reader.tree)
+    queue.admit(queue.wait_for(queue.add(prompt.tokens[: 4 * PAGE + 1]))[0])
+    slots = reader.allocator.alloc(4 * PAGE)
+    reader.tree.insert(InsertParams(RadixKey(array("q", prompt.tokens[: 4 * PAGE])), slots))
+    first, second = queue.add(prompt.tokens), queue.add(new_prompt().tokens)
+    wait_until(lambda: queue.step() == [first, second] and not reader.tree.linker.pending_offloads, "not ready")
+    assert first.prefix_len == 4 * PAGE
+    queue.evict(4 * PAGE)
+    assert queue.step() == []
+    queue.wait_for(first)
+    assert queue.admit(first) == 6 * PAGE
+
+
+def test_a_waiting_miss_finds_what_a_peer_has_computed_since(cell, writer, reader, monkeypatch):
+    prompt, queue = new_prompt(70), Queue(reader.tree)
+    request = queue.add(prompt.tokens)
+    queue.wait_for(request)
+    writer.prefill(prompt)
+    cell.wait_for_gossip()
+    monkeypatch.setattr(lookups, "STALE_S", 0)
+    queue.wait_for(request)
+    assert queue.admit(request) == 70 * PAGE
+
+
+@pytest.mark.parametrize("end", ["abort", "flush", "expiry"])
+def test_blocks_are_unpinned_if_their_request_is_not_admitted(cell, writer, reader, computed, monkeypatch, end):
+    prompt, queue = computed(writer), Queue(reader.tree)
+    request = queue.add(prompt.tokens)
+    queue.wait_for(request)
+    assert metric(cell.b, "p2pkv_leases")
+    if end == "abort":
+        queue.abort(request)
+    elif end == "flush":
+        reader.tree.reset()
+    else:
+        monkeypatch.setattr(lookups, "PIN_TTL_S", 0)
+        reader.tree.check_hicache_events()
+        monkeypatch.undo()
+    wait_until_unpinned(cell.b)
+    if end != "abort":
+        queue.wait_for(request)
+        assert queue.admit(request) == 6 * PAGE
+
+
+def test_pinned_blocks_are_not_loaded_after_a_weight_update(writer, reader, computed):
+    prompt, queue = computed(writer), Queue(reader.tree)
+    request = queue.add(prompt.tokens)
+    queue.wait_for(request)
+    pools._on_weights_changed("the weights were updated")
+    assert queue.admit(request) == 0
+
+
+def test_an_error_in_a_lookup_is_a_miss(writer, reader, computed, monkeypatch):
+    prompt, queue = computed(writer), Queue(reader.tree)
+    monkeypatch.setattr(reader.linker._cell.store, "hold", None)
+    request = queue.add(prompt.tokens)
+    queue.wait_for(request)
+    assert queue.admit(request) == 0
+
+
+@pytest.mark.skipif(BEFORE_1_0, reason="does not depend on the version")
+@pytest.mark.timeout(300)
+def test_ranks_with_random_delays_and_failures_admit_the_same_requests(cell, tmp_path):
+    page = sglang_ranks.PAGE
+    folder, replicas = model_folder(uuid.uuid4().hex, "1"), []
+    prompts = [random.Random(seed).choices(range(2, 1000), k=4 * page + 1) for seed in range(4)]
+    try:
+        for nodes in ("ab", "ba"):
+            options = [{"socket": getattr(cell, node).socket, "deadline_ms": 20_000} for node in nodes]
+            replicas.append(Replica(tmp_path / nodes, "linker", "mha+mamba", folder, options, 1))
+        for prompt in prompts[:3]:
+            replicas[0].call(Rank.compute, prompt, [2 * page, 4 * page])
+        cell.wait_for_gossip()
+        first, second = replicas[1].call(run_random_queue, prompts)
+    finally:
+        for replica in replicas:
+            replica.close()
+    assert first == second
+    assert {cached for _, _, cached in first} == {0, 2 * page, 4 * page}
