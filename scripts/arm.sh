@@ -186,11 +186,12 @@ mount -t ext4 -r /dev/vdc "$sysroot"
 mount -t ext4 -r /dev/vdd "$dependencies"
 [ -z "$exchange" ] || { export TEST_ARM_EXCHANGE=/exchange && mount -t 9p -o trans=virtio,msize=512000 exchange /exchange; }
 echo 1 >/proc/sys/vm/nr_hugepages # before the memory is fragmented
+echo 1 >/proc/sys/debug/exception-trace # so that the kernel logs where a process has crashed
 hostname localhost
 ip link set lo up
 ulimit -l unlimited
 cd $run
-$(printf '%q ' "$@") </dev/null
+$(printf '%q ' "$@") </dev/null || { dmesg | grep -A 18 unhandled | tail -n 80; false; }
 END
 }
 
