@@ -137,7 +137,8 @@ class Prefaulter:
         except (OSError, subprocess.SubprocessError, msgspec.DecodeError) as error:
             return f"cannot measure the arena's NUMA placement: {error}"
         self.numa_bytes = dict.fromkeys(backing.numa_nodes, 0) | measured
-        if gpu_bytes := sum(measured.get(node, 0) for node in self._gpu_nodes):
+        gpu_bytes = sum(measured.get(node, 0) for node in self._gpu_nodes)
+        if gpu_bytes:
             return f"about {gpu_bytes >> 20} MiB of the arena are in GPU memory, which engines need"
         step_bytes = max(STEP_BYTES, backing.page_bytes)
         least = min(self.numa_bytes[node] for node in backing.numa_nodes)

@@ -50,7 +50,8 @@ class GroupLoads:
             on_thread = None if is_last else self._submit(load, failed)
             started.append(on_thread or _run(load, failed, Future()))
         wait(started)
-        errors = [error for each in started if (error := each.exception()) is not None]
+        outcomes = [future.exception() for future in started]
+        errors = [error for error in outcomes if error is not None]
         late_reads = [ended for error in errors if isinstance(error, LateRead) for ended in error.ended]
         unexpected = [error for error in errors if not isinstance(error, LateRead)]
         if late_reads:
