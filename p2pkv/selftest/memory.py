@@ -98,10 +98,10 @@ class GpuMemory:
     def __init__(self, index: int, sizes: Sequence[int]) -> None:
         import torch
 
-        from p2pkv.connectors.vllm.paged.cuda import Cuda
+        from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 
         self._torch = torch
-        self.device: Device = Cuda(index)
+        self.device: Device = VllmCuda(index)
         self.name: str = torch.cuda.get_device_name(index)
         # Querying CUDA creates a context, which could use up the last free memory of a running engine.
         free = _free_bytes(self.device.pci_address)

@@ -16,9 +16,9 @@ from vllm.utils import jit_monitor
 from p2pkv import _native
 from p2pkv.connectors import cuda_runtime
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
-from p2pkv.connectors.vllm.paged import cuda
-from p2pkv.connectors.vllm.paged.cuda import Cuda
-from p2pkv.connectors.vllm.paged.gather import _gather_runs, gather
+from p2pkv.connectors.pages import cuda
+from p2pkv.connectors.pages.gather import _gather_runs, gather
+from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 
@@ -34,7 +34,7 @@ def pin():
     def pin(address, length, limit=None):
         if limit is not None:
             standin.configure(time_scale=0, registration_limit=standin.counters().registered_bytes + limit)
-        registrations.append((device := Cuda(3)).pin(address, length))
+        registrations.append((device := VllmCuda(3)).pin(address, length))
         assert registrations[-1].wait(100) == (limit is None)
         return device, registrations[-1]
 
@@ -164,7 +164,7 @@ def test_a_failed_registration_is_logged_once_with_its_cause(host, pin, caplog):
     ("kernel", "cause"), [(None, "TypeError"), (lambda runs, device: gather(runs - (0, 0, 8), device), "test pattern")]
 )
 def test_loads_fall_back_to_dma_if_the_gather_kernel_fails(host, pin, monkeypatch, caplog, kernel, cause):
-    monkeypatch.setattr("p2pkv.connectors.vllm.paged.gather.gather", kernel)
+    monkeypatch.setattr("p2pkv.connectors.pages.gather.gather", kernel)
     device, _ = pin(_native.address_of(host), HOST_BYTES)
     device.warm_up()
     host[:] = 7
@@ -188,7 +188,7 @@ def test_the_gather_kernel_is_used_again_after_the_gpu_was_out_of_memory(host, p
 
 def test_a_full_gpu_does_not_fail_the_warm_up(caplog):
     with patch.object(torch.Tensor, "cuda", side_effect=torch.OutOfMemoryError):
-        Cuda(3).warm_up()
+        VllmCuda(3).warm_up()
     assert "gather kernel cannot run" in caplog.text
 
 
@@ -197,6 +197,6 @@ def test_the_gather_kernel_compiles_although_vllm_forbids_compilations_by_then(m
     monkeypatch.setattr(jit_monitor, "_mode", "error")
     jit_monitor._setup_triton_jit_hook()
     _gather_runs.device_caches.clear()
-    Cuda(3).warm_up()
+    VllmCuda(3).warm_up()
     assert standin.counters().kernel_bytes and "gather kernel cannot run" not in caplog.text
     assert knobs.runtime.jit_post_compile_hook is not None

@@ -5,8 +5,9 @@ import pytest
 import torch
 from triton.runtime.interpreter import InterpretedFunction
 
-from p2pkv.connectors.vllm.paged import gather
-from p2pkv.connectors.vllm.paged.cuda import DMA_BYTES_MIN, Cuda
+from p2pkv.connectors.pages import gather
+from p2pkv.connectors.pages.cuda import DMA_BYTES_MIN
+from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 
 TILE_BYTES = 8 * gather.TILE_WORDS
 LENGTHS = [8, 0, 264, TILE_BYTES - 8, TILE_BYTES, TILE_BYTES + 8, DMA_BYTES_MIN - 8]
@@ -27,7 +28,7 @@ def test_kernel_copies_each_run_and_nothing_else(monkeypatch, count):
 
 
 def test_no_load_compiles_after_the_warm_up(monkeypatch):
-    Cuda(3).warm_up()
+    VllmCuda(3).warm_up()
     monkeypatch.setattr("triton.knobs.runtime.jit_cache_hook", lambda **_: pytest.fail("a load compiled the kernel"))
     for count in (1, 17, 32, gather.RUNS_MAX + 1):
         gather.gather(np.zeros((count, 3), np.int64), "cuda:3")

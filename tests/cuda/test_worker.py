@@ -11,9 +11,9 @@ import torch
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 
+from p2pkv.connectors.pages.cuda import DMA_BYTES_MIN
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
-from p2pkv.connectors.vllm.paged.cuda import DMA_BYTES_MIN
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step
 from p2pkv.connectors.vllm.paged.shards import Shard

@@ -27,7 +27,7 @@ class Guard(NamedTuple):
 
 CONTEXT, WRONG_KV = "a context was created on another engine's GPU", "WRONG KV"
 LOAD = "test_worker.py::test_a_load_creates_no_context_on_another_gpu"
-LINKER = "test_sglang.py::test_pages_are_saved_after_the_forward_pass_and_each_layer_is_there_when_it_is_announced[mha]"
+LINKER = "test_sglang.py::test_pages_are_saved_after_the_forward_pass_and_each_layer_is_there_when_it_is_announced"
 TRTLLM = "test_trtllm.py::test_each_rank_saves_after_the_forward_pass_and_loads_before_it"
 BUSY_PAGES = "test_vllm_connector.py::test_a_load_waits_for_a_step_that_still_uses_its_pages"
 NIXL_THREADS = "test_worker.py::test_threads_that_call_nixl_have_selected_their_gpu"
@@ -63,21 +63,21 @@ GUARDS = [
         "",
     ),
     Guard(
-        "vllm.paged.cuda",
+        "pages.cuda",
         "finally:\n            self._thread.stream.synchronize()",
         "finally:\n            pass",
         LOAD,
         "the check page_copy failed",
     ),
-    Guard("vllm.paged.cuda", "buffer.transferred.synchronize()  #", "#", STAGED, "array_equal"),
-    Guard("vllm.paged.cuda", "buffer.transferred.synchronize()\n", "\n", STAGED, "array_equal"),
+    Guard("pages.cuda", "buffer.transferred.synchronize()  #", "#", STAGED, "array_equal"),
+    Guard("pages.cuda", "buffer.transferred.synchronize()\n", "\n", STAGED, "array_equal"),
     Guard("pages.worker", "self._device.enter()\n        try", "try", NIXL_THREADS, "[3, 0]"),
     Guard("pages.worker", "self._device.enter()\n        self._register", "self._register", NIXL_THREADS, "[0, 3]"),
-    Guard("sglang.copy_thread", "enter_device(self._device.index)", "pass", LINKER, CONTEXT),
-    Guard("sglang.copy_thread", "event.synchronize()", "pass", LINKER, WRONG_KV),
-    Guard("sglang.linker", "self._loader.synchronize()", "pass", LINKER, WRONG_KV),
+    Guard("sglang.copy_thread", "enter_device(self._device.index)", "pass", f"{LINKER}[mha]", CONTEXT),
+    Guard("sglang.copy_thread", "event.synchronize()", "pass", f"{LINKER}[mha]", WRONG_KV),
+    Guard("sglang.loads", "self._thread.synchronize()", "pass", f"{LINKER}[strided]", WRONG_KV),
     Guard(
-        "sglang.linker",
+        "sglang.copy_thread",
         "self.synchronize()",
         "pass",
         "test_sglang.py::test_a_failed_load_writes_nothing_later",

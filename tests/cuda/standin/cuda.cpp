@@ -222,22 +222,26 @@ void hold_lock_to_pin(size_t length) {
     std::this_thread::sleep_for(std::chrono::duration<double>(seconds * driver().time_scale));
 }
 
-CUresult memcpy_batch(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t count, CUstream stream) {
+CUresult memcpy_batch(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t count, CUmemcpyAttributes* attributes,
+                      size_t* firsts, size_t attribute_count, CUstream stream) {
+    if (!has_context) return CUresult(violate("a batched copy on a thread without a context"));
     Call call;
+    if (!count || attribute_count != 1 || firsts[0] || attributes->srcAccessOrder != CU_MEMCPY_SRC_ACCESS_ORDER_STREAM)
+        return CUresult(violate("a batched copy is empty, or not in stream order"));
     if (number(stream) <= number(cudaStreamLegacy)) return CUresult(violate("a batched copy on the default stream"));
     std::vector<Copy> copies(count);
     for (size_t n = 0; n < count; ++n) copies[n] = {to[n], from[n], lengths[n]};
     return CUresult(enqueue_dma(stream_of(stream), std::move(copies)));
 }
 
-CUresult memcpy_batch_12080(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t count, void*, size_t*, size_t,
-                            size_t*, CUstream stream) {
-    return memcpy_batch(to, from, lengths, count, stream);
+CUresult memcpy_batch_12080(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t count, CUmemcpyAttributes* attributes,
+                            size_t* firsts, size_t attribute_count, size_t*, CUstream stream) {
+    return memcpy_batch(to, from, lengths, count, attributes, firsts, attribute_count, stream);
 }
 
-CUresult memcpy_batch_13000(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t count, void*, size_t*, size_t,
-                            CUstream stream) {
-    return memcpy_batch(to, from, lengths, count, stream);
+CUresult memcpy_batch_13000(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t count, CUmemcpyAttributes* attributes,
+                            size_t* firsts, size_t attribute_count, CUstream stream) {
+    return memcpy_batch(to, from, lengths, count, attributes, firsts, attribute_count, stream);
 }
 
 }  // namespace

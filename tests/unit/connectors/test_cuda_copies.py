@@ -26,8 +26,8 @@ class Stream:
         self.copies = []
         self.finished = 0
 
-    def enqueue(self, sources, destinations, lengths):
-        self.copies += np.column_stack((destinations, sources, lengths)).tolist()
+    def enqueue(self, runs):
+        self.copies += runs.tolist()
 
     def record_event(self, event):
         position = len(self.copies)
@@ -62,9 +62,8 @@ def gpu(monkeypatch):
         stream=contextlib.nullcontext,
     )
     version = SimpleNamespace(hip=None)
-    torch = SimpleNamespace(cuda=torch_cuda, version=version, uint8=None, empty=empty, from_numpy=np.asarray)
+    torch = SimpleNamespace(cuda=torch_cuda, version=version, uint8=None, empty=empty)
     monkeypatch.setitem(sys.modules, "torch", torch)
-    monkeypatch.setitem(sys.modules, "vllm._custom_ops", SimpleNamespace(swap_blocks_batch=stream.enqueue))
 
     def load(name):
         spec = importlib.util.find_spec(f"p2pkv.connectors.{name}")
@@ -77,7 +76,7 @@ def gpu(monkeypatch):
     runtime = load("cuda_runtime")
     runtime.enter_device = lambda device: None
     runtime.time = SimpleNamespace(monotonic=lambda: 0.0)  # no burst of calls ends
-    return SimpleNamespace(stream=stream, driver=driver, runtime=runtime, cuda=load("vllm.paged.cuda"))
+    return SimpleNamespace(stream=stream, driver=driver, runtime=runtime, cuda=load("pages.cuda"))
 
 
 @pytest.fixture
@@ -86,7 +85,7 @@ def staged(gpu):
     gpu.cuda.CHUNK_BYTES = STAGING_BYTES
     gpu.runtime.CHUNK_BYTES = 2 * STAGING_BYTES
     host = np.zeros(8 * STAGING_BYTES, np.uint8)
-    device = gpu.cuda.Cuda(0)
+    device = gpu.cuda.Cuda(0, gpu.stream.enqueue)
     device.budget.refusal = lambda length: "full." if device.budget.registered_bytes else ""
     registration = device.pin(host.ctypes.data, len(host))
     assert not registration.wait(60)

@@ -15,10 +15,10 @@ import msgspec
 import numpy as np
 import torch
 
+from p2pkv.connectors.pages.cuda import GATHER_RUNS_MIN
 from p2pkv.connectors.pages.device import Device
 from p2pkv.connectors.pages.runs import Runs, in_arena, runs_of
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
-from p2pkv.connectors.vllm.paged.cuda import GATHER_RUNS_MIN
 from p2pkv.connectors.vllm.paged.tensors import GroupParts
 
 REGISTER_S: Final = 10.0

@@ -1,4 +1,4 @@
-"""A Triton kernel that copies many small byte ranges from pinned host memory to a GPU. Importing it needs Triton."""
+"""A Triton kernel that copies small byte ranges between pinned host memory and a GPU. Importing it needs Triton."""
 
 from __future__ import annotations
 
