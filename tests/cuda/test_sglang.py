@@ -1,5 +1,6 @@
 """SGLang's linker, made by SGLang's factory, with its pools on a GPU. The tree and the allocator stay on the CPU."""
 
+import threading
 from unittest.mock import DEFAULT, Mock
 
 import numpy as np
@@ -12,98 +13,263 @@ from tests.conformance.replicas.sglang import LAYERS, PAGE, Linker
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 
 from p2pkv import _native
-from p2pkv.connectors.sglang import device_pools, linker
+from p2pkv.client.connection import Connection
+from p2pkv.connectors import cuda_runtime
+from p2pkv.connectors.sglang import device_pools, direct_copies
 from tests.cluster.agents import eventually
 from tests.cuda import standin
+from tests.pages.restarts import FENCED
 
 pytestmark = pytest.mark.usefixtures("pytorch_kernels")
 PAGES = 200
 
 
 class GpuLinker(Linker):
+    """A replica whose pages are not contiguous if ``is_strided`` is set."""
+
+    def __init__(self, setup, is_strided=False, **arguments):
+        self.is_strided = is_strided
+        super().__init__(setup, **arguments)
+
+    def to_gpu(self, buffer):
+        if not self.is_strided:
+            return buffer.to("cuda")
+        return torch.empty((len(buffer), 2, *buffer.shape[1:]), dtype=buffer.dtype, device="cuda")[:, 0]
+
     def attach(self, options):
         for name in ("k_buffer", "v_buffer", "kv_buffer"):
             buffers = getattr(self.pool, name, None) or []
-            buffers[:] = [each.to("cuda") for each in buffers]
+            buffers[:] = [self.to_gpu(each) for each in buffers]
         super().attach(options)
         self.buffers = self.linker.pools[PoolName.KV].kv_buffer
         self.linker.forward_stream = torch.cuda.Stream()
 
-    def forward(self, destinations, sources):
-        """Queue a forward pass that copies these tensors."""
-        rows = [(to.data_ptr(), each.data_ptr(), to.nbytes) for to, each in zip(destinations, sources, strict=True)]
-        standin.launch_copies(self.linker.forward_stream, np.array(rows))
+    def forward(self, sources):
+        """Queue a forward pass that overwrites the pool with these tensors."""
+        for buffer, source in zip(self.buffers, sources, strict=True):
+            rows = np.arange(len(source))
+            destinations = buffer.data_ptr() + buffer.stride(0) * buffer.itemsize * rows
+            lengths = np.full(len(rows), source[0].nbytes)
+            runs = np.column_stack((destinations, source.data_ptr() + lengths * rows, lengths))
+            standin.launch_copies(self.linker.forward_stream, runs)
+
+    def contents(self, at):
+        """Return a buffer as it is now, without waiting for other streams."""
+        buffer = self.buffers[at]
+        if not self.is_strided:
+            return buffer.cpu()
+        return buffer.as_strided((len(buffer), 2, *buffer.shape[1:]), buffer._base.stride()).cpu()[:, 0]
+
+    def registration(self):
+        """Wait until the registration of the current agent's arena has started, and return it."""
+        copies, client = self.linker._copies, self.linker._cell.store.client
+        return eventually(lambda: client.live and copies._arenas.get(client.live.arena_id), 60).registration
 
     def random_kv(self):
         return [torch.randn(each.shape).to(each.dtype) for each in self.buffers]
 
-    def offload(self, pages):
-        assert self.linker.offload([transfer(pages)])
+    def try_offload(self, pages, first_key=0):
+        assert self.linker.offload([transfer(pages, first_key)])
         eventually(self.linker.num_completed_offloads, 60)
-        assert self.linker.pop_completed_offload()
+        return self.linker.pop_completed_offload()
 
-    def start_load(self, pages):
-        assert self.linker.lookup("request", [transfer(pages)])[-1] == len(pages)
-        assert self.linker.load("request", [transfer(pages)])
-        self.linker.layer_done_counter.set_consumer(index := self.linker.start_layer_wise_loading())
-        return index
+    def offload(self, pages, first_key=0):
+        assert self.try_offload(pages, first_key)
+
+    def compute(self, pages, first_key=0):
+        """Store random KV in some pages, and return it."""
+        computed = self.random_kv()
+        self.forward(computed)
+        eventually(lambda: self.try_offload(pages, first_key), 60)
+        return [each[tokens(pages)] for each in computed]
+
+    def queue_load(self, pages, first_key=0):
+        request = f"request {first_key}"
+        assert self.linker.lookup(request, [transfer(pages, first_key)]) == [len(pages)]
+        assert self.linker.load(request, [transfer(pages, first_key)])
+
+    def finish_loads(self):
+        index = self.linker.start_layer_wise_loading()
+        self.linker.layer_done_counter.set_consumer(index)
+        return self.linker.finish_layer_wise_loading(index)
+
+    def load(self, pages):
+        self.queue_load(pages)
+        return self.finish_loads()
+
+    def holds(self, pages, expected):
+        return all(torch.equal(self.contents(at)[tokens(pages)], each) for at, each in enumerate(expected))
 
 
 def tokens(pages):
     return (torch.tensor(pages)[:, None] * PAGE + torch.arange(PAGE)).flatten()
 
 
-def transfer(pages):
-    return PoolTransfer(PoolName.KV, device_indices=tokens(pages), keys=[f"{n:064x}" for n in range(len(pages))])
+def transfer(pages, first_key):
+    keys = [f"{first_key + n:064x}" for n in range(len(pages))]
+    return PoolTransfer(PoolName.KV, device_indices=tokens(pages), keys=keys)
 
 
-@pytest.mark.parametrize("mla", [False, True], ids=["mha", "mla"])
-def test_pages_are_saved_after_the_forward_pass_and_each_layer_is_there_when_it_is_announced(start, mla, monkeypatch):
+@pytest.fixture(autouse=True)
+def unregisters_everything():
+    yield
+    eventually(lambda: not standin.counters().registered_bytes, 60, why="closed linkers unregister their memory")
+
+
+@pytest.fixture
+def old_driver(monkeypatch):
+    monkeypatch.setattr(direct_copies, "BatchCopy", Mock(side_effect=OSError("the driver is too old")))
+
+
+@pytest.fixture
+def full_gpu(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (1 << 28, 1 << 37))
+
+
+@pytest.fixture
+def host_copies(monkeypatch):
+    copy_runs = Mock(wraps=_native.copy_runs)
+    monkeypatch.setattr(_native, "copy_runs", copy_runs)
+    return copy_runs
+
+
+@pytest.mark.parametrize("case", ["mha", "mla", "strided", "old_driver", "full_gpu"])
+def test_pages_are_saved_after_the_forward_pass_and_each_layer_is_there_when_it_is_announced(
+    start, case, monkeypatch, request
+):
     monkeypatch.setattr(device_pools, "STAGING_BYTES", 128 << 10)  # several batches
-    monkeypatch.setattr(linker, "STAGING_BYTES", 128 << 10)
-    a, b = start(GpuLinker, "a", mla=mla), start(GpuLinker, "a", mla=mla)
+    a = start(GpuLinker, "a", mla=case == "mla")  # so that all ways of copying must agree on the byte order
+    if case in ("old_driver", "full_gpu"):
+        request.getfixturevalue(case)
+    b = start(GpuLinker, "a", mla=case == "mla", is_strided=case == "strided")
     there, here = (np.random.default_rng(seed).permutation(range(1, 256))[:PAGES].tolist() for seed in (1, 2))
-    a.forward(a.buffers, computed := a.random_kv())
-    a.offload(there)
+    computed = a.compute(there)
 
     seen, complete = {}, b.linker.layer_done_counter.complete
 
     def announce(index, layer):  # what a forward pass would read right away
         with torch.cuda.stream(torch.cuda.default_stream(3)):
-            seen.update({at: b.buffers[at].cpu() for at in range(layer, len(b.buffers), LAYERS)})
+            seen.update({at: b.contents(at) for at in range(layer, len(b.buffers), LAYERS)})
         complete(index, layer)
 
     monkeypatch.setattr(b.linker.layer_done_counter, "complete", announce)
-    b.forward(b.buffers, _earlier := b.random_kv())  # for a request that has freed these pages
-    assert b.linker.finish_layer_wise_loading(b.start_load(here))
+    b.forward(_earlier := b.random_kv())  # for a request that has freed these pages
+    assert b.load(here)
     torch.cuda.synchronize()
     for at, expected in enumerate(computed):
-        assert torch.equal(seen[at][tokens(here)], expected[tokens(there)]), "WRONG KV"
-        assert torch.equal(b.buffers[at].cpu()[tokens(here)], expected[tokens(there)]), "WRONG KV"
+        assert torch.equal(seen[at][tokens(here)], expected), "WRONG KV"
+    assert b.holds(here, computed), "WRONG KV"
+
+    computed = b.compute(here, first_key=PAGES)
+    a.queue_load(there, first_key=PAGES)
+    assert a.finish_loads()
+    assert a.holds(there, computed), "WRONG KV"
 
 
-def test_a_load_makes_one_host_copy_and_one_launch_per_buffer(start, monkeypatch):
-    replica, pages = start(GpuLinker, "a"), list(range(1, PAGES))
-    replica.offload(pages)
-    monkeypatch.setattr(_native, "copy_runs", copy_runs := Mock(wraps=_native.copy_runs))
-    standin.reset()
-    assert replica.linker.finish_layer_wise_loading(replica.start_load(pages))
-    assert copy_runs.call_count == standin.counters().launches == len(replica.buffers)
+@pytest.mark.parametrize("page_count", [2, PAGES], ids=["dma", "gather"])
+def test_the_gpu_copies_each_byte_once_and_the_cpu_none(start, host_copies, page_count):
+    replica, pages = start(GpuLinker, "a"), list(range(1, 1 + page_count))
+    assert replica.registration().wait(60)
+    assert replica.registration()._flags == cuda_runtime.READ_ONLY, "CUDA rejects a read-only mapping otherwise"
+    size = sum(each[tokens(pages)].nbytes for each in replica.random_kv())
+    for copy in (replica.offload, replica.load):
+        standin.reset()
+        copy(pages)
+        counters = standin.counters()
+        assert (counters.dma_bytes, counters.kernel_bytes) == ((size, 0) if page_count == 2 else (0, size))
+    assert not host_copies.called
 
 
-def test_a_failed_load_writes_nothing_later(start, monkeypatch):
+def test_a_batch_of_requests_takes_one_launch_per_layer(start):
     replica = start(GpuLinker, "a")
-    replica.forward(replica.buffers, _computed := replica.random_kv())
+    assert replica.registration().wait(60)
+    requests = {first: list(range(first, first + 20)) for first in (1, 50, 100)}
+    computed = {first: replica.compute(pages, first) for first, pages in requests.items()}
+    for first, pages in requests.items():
+        replica.queue_load(pages, first)
+    standin.reset()
+    assert replica.finish_loads()
+    assert standin.counters().launches == LAYERS
+    assert all(replica.holds(pages, computed[first]) for first, pages in requests.items())
+
+
+def test_a_full_gpu_registers_nothing_and_says_what_to_do(start, full_gpu):
+    replica = start(GpuLinker, "a")
     replica.offload([1, 2])
-    monkeypatch.setattr(_native, "copy_runs", Mock(wraps=_native.copy_runs, side_effect=[DEFAULT, False]))
-    assert not replica.linker.finish_layer_wise_loading(replica.start_load([3, 4]))
-    at_failure = replica.buffers[0].cpu()
+    assert not replica.registration().wait(60)
+    assert "nearly out of memory" in replica.registration().problem
+    assert not standin.counters().registered_bytes
+
+
+def test_pytorch_copies_the_pages_if_dma_fails_its_test(start, monkeypatch, caplog):
+    monkeypatch.setattr(direct_copies.BatchCopy, "__call__", lambda self, runs: None)
+    replica = start(GpuLinker, "a")
+    computed = replica.compute([1, 2])
+    assert replica.load([3, 4]) and replica.holds([3, 4], computed)
+    assert "test pattern" in caplog.text
+
+
+@pytest.mark.parametrize("keeper", [False, True])
+def test_one_batch_loads_blocks_that_were_pinned_before_and_after_a_restart(start, cell, cluster, monkeypatch, keeper):
+    (agent,) = cluster.start(keeper=keeper)
+    monkeypatch.setattr(cell, "a", agent)
+    replica = start(GpuLinker, "a")
+    first_registration = replica.registration()
+    old = replica.compute([1, 2])
+    replica.queue_load([3, 4])
+    agent.kill()
+    if not keeper:
+        eventually(lambda: not first_registration.registered_bytes, 60, why="the old arena is unregistered")
+    agent.launch()
+    agent.ready()
+    new = replica.compute([1, 2], first_key=10)
+    assert replica.registration().wait(60)
+    assert (replica.registration() is first_registration) == keeper
+    replica.queue_load([5, 6], first_key=10)
+    assert bool(agent.metric(FENCED)) == keeper
+
+    standin.reset()
+    assert replica.finish_loads()
+    assert not standin.counters().pageable_bytes
+    assert replica.holds([3, 4], old) and replica.holds([5, 6], new)
+    eventually(lambda: not agent.metric(FENCED), 60, why="the quarantine ends")
+
+
+def test_a_load_does_not_wait_for_the_handshake_that_opens_the_arena(start, monkeypatch):
+    answered, open_arena = threading.Event(), Connection.open_arena
+    monkeypatch.setattr(Connection, "open_arena", lambda *arguments: answered.wait(60) and open_arena(*arguments))
+    replica = start(GpuLinker, "a")
+    computed = replica.compute([1, 2])
+    assert replica.load([3, 4]) and replica.holds([3, 4], computed)
+    assert not replica.linker._copies._arenas
+    answered.set()
+    assert replica.registration().wait(60)
+
+
+def test_a_replaced_offload_buffer_is_unregistered(start):
+    replica = start(GpuLinker, "a")
+    replica.offload([1, 2])
+    (first,) = replica.linker._copies._buffers.values()
+    for staging in replica.linker._cell.store.client.staging.values():
+        staging.forget()  # as after a timeout
+    computed = replica.compute([1, 2], first_key=10)
+    eventually(lambda: not first.registered_bytes, 60)
+    replica.queue_load([3, 4], first_key=10)
+    assert replica.finish_loads() and replica.holds([3, 4], computed)
+
+
+def test_a_failed_load_writes_nothing_later(start, old_driver, host_copies):
+    replica = start(GpuLinker, "a")
+    replica.compute([1, 2])
+    host_copies.side_effect = [DEFAULT, False]
+    assert not replica.load([3, 4])
+    at_failure = replica.contents(0)
     torch.cuda.synchronize()
-    assert torch.equal(replica.buffers[0].cpu(), at_failure)
+    assert torch.equal(replica.contents(0), at_failure)
 
 
 def test_copies_do_not_break_a_graph_capture(start):
-    replica, pages = start(GpuLinker, "a"), [1, 2, 3]
+    replica, pages = start(GpuLinker, "a"), list(range(1, 20))
     with standin.capturing(torch.cuda.Stream()):
         replica.offload(pages)
-        assert replica.linker.finish_layer_wise_loading(replica.start_load(pages))
+        assert replica.load(pages)

@@ -2,7 +2,7 @@
 
 * ``hicache`` is a storage backend for SGLang's HiCache.
 * ``linker`` implements SGLang's external KV cache linker interface, which does not need HiCache's host memory tier.
-* ``device_pools`` copies KV pages between the GPU and host memory for ``linker``.
+* ``device_pools`` copies KV pages between the GPU and host memory for ``linker``, with ``direct_copies``.
 * ``pool_groups`` describes the GPU pools of each kind of model for ``linker``.
 * ``ranks`` identifies a rank's shard, and lets the linkers of a replica agree on a prefix.
 * ``pools`` derives the KV block layouts for both connectors.

@@ -15,6 +15,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.device_pools import DevicePool
+from p2pkv.connectors.sglang.direct_copies import direct_copies
 from p2pkv.connectors.sglang.fetches import Query
 from p2pkv.connectors.sglang.loads import Loads
 from p2pkv.connectors.sglang.lookups import Lookups
@@ -74,7 +75,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         options = parse_options(StoreOptions, extra_config or {}, "linker")
         self._cell = RankPools(options, place)
         self.pools = self._group.entry_map
-        self._devices = {name: DevicePool(entry) for name, entry in self.pools.items()}
+        self._copies = direct_copies(next(iter(self.pools.values())).kv_buffer[0].device, self._cell)
+        self._devices = {name: DevicePool(entry, self._copies) for name, entry in self.pools.items()}
         windows = linker_windows(params)
         for name, entry in self.pools.items():
             shapes = digest([(tuple(buffer.shape[1:]), buffer.dtype) for buffer in entry.kv_buffer])
@@ -85,7 +87,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
                 replicated=self._group.rank_replicated,
                 dtype=entry.kv_buffer[0].dtype,
                 page_tokens=params.page_size if spans_ranks or window_tokens else entry.page_size,
-                page_bytes=sum(self._devices[name].sizes),
+                page_bytes=self._devices[name].page_bytes,
                 order=f"{LAYER_MAJOR if plain else shapes}/from {getattr(entry.device_pool, 'start_layer', 0)}",
                 window_tokens=window_tokens,
             )
@@ -217,6 +219,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self.lookups.close()
         self._loads.close()
         self._offloads.close()
+        if self._copies is not None:
+            self._copies.close()
         self._cell.close()
 
     def _ready_events(self) -> list[Any]:

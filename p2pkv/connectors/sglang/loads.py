@@ -11,7 +11,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import LayerWiseLoa
 
 from p2pkv import _native
 from p2pkv.connectors.sglang.copy_thread import CopyThread
-from p2pkv.connectors.sglang.device_pools import DevicePool
+from p2pkv.connectors.sglang.device_pools import DevicePool, LayerLoad, addresses_of
 from p2pkv.connectors.sglang.pinned_blocks import PinnedBlocks
 from p2pkv.connectors.store import log
 
@@ -57,16 +57,10 @@ class Loads:
     def _load(self, index: int, loads: list[_Load], ready_events: list[Any]) -> None:
         try:
             with self._thread.copying_after(ready_events):
-                work = []
-                for load in loads:
-                    for transfer in load.pools:
-                        pool = self._devices[transfer.name]
-                        blocks = load.pinned.views(transfer.name, transfer.keys)
-                        addresses = np.array([_native.address_of(block) for block in blocks], np.int64)
-                        work.append((pool, pool.rows(transfer.host_indices), addresses))
+                layer_loads = self._prepare(loads)
                 for layer in range(self._layers):
-                    for pool, rows, addresses in work:
-                        pool.write(layer, rows, addresses)
+                    for load_layer in layer_loads:
+                        load_layer(layer)
                     self._thread.synchronize()
                     self.counter.complete(index, layer)
         except Exception as error:  # the forward pass must be notified of every failure
@@ -75,6 +69,28 @@ class Loads:
         finally:
             for load in loads:
                 load.pinned.release()
+
+    def _prepare(self, loads: list[_Load]) -> list[LayerLoad]:
+        """Merge the pages of all requests, so that each layer takes one copy per pool and connection."""
+        connections = {connection for load in loads for connection in load.pinned.connections}
+        layer_loads = []
+        for name, pool in self._devices.items():
+            blocks: list[memoryview] = []
+            rows_by_transfer = [np.empty(0, np.int64)]
+            for load in loads:
+                for transfer in load.pools:
+                    if transfer.name == name:
+                        blocks += load.pinned.views(name, transfer.keys)
+                        rows_by_transfer.append(pool.rows(transfer.host_indices))
+            rows = np.concatenate(rows_by_transfer)
+            addresses = addresses_of(blocks)
+            # Blocks that were pinned before a reconnect are in an earlier mapping, maybe of an earlier arena.
+            for connection in connections:
+                offsets = addresses - _native.address_of(connection.arena)
+                is_mapped = (offsets >= 0) & (offsets < len(connection.arena))
+                if is_mapped.any():
+                    layer_loads.append(pool.prepare_load(rows[is_mapped], addresses[is_mapped], connection))
+        return layer_loads
 
     def reset(self) -> None:
         """Cancel the queued loads, and wait for the running ones."""

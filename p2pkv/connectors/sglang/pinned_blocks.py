@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from p2pkv.client import Hold
+from p2pkv.client.connection import Connection
 from p2pkv.connectors.sglang.pools import RankPools, keys_of
 from p2pkv.types import Status
 
@@ -24,6 +25,11 @@ class PinnedBlocks:
         self._cell = cell
         self._holds: list[Hold] = []
         self._blocks: dict[str, dict[str, memoryview]] = {name: {} for name in cell.layouts}
+
+    @property
+    def connections(self) -> set[Connection]:
+        """The connections in whose mappings of an arena the blocks lie."""
+        return {held.connection for held in self._holds if any(held.blocks)}
 
     def pin(self, name: str, keys: Sequence[str], expires_at: float) -> None:
         """Fetch and pin those of a pool's pages that are not pinned yet, as far as possible.
