@@ -453,6 +453,14 @@ bench-rivals: rivals environments $(ENGINES)/.stamp ## compare reads with five o
 	@$(BIN)/python scripts/write_benchmarks.py
 	@sed -n '/^<!-- generated: rivals/,/^<!-- .generated/p' docs/performance.md | grep -v '^<!--'
 
+.PHONY: bench-sglang
+bench-sglang: environments $(addsuffix /.stamp,$(ENGINES) $(VENV_SGLANG) $(VENV_MOONCAKE)) ## compare SGLang's connectors with Mooncake's
+	@mkdir -p results
+	@$(BIN)/p2pkv bench fetch --json --rival sglang > results/sglang.json.part
+	@mv results/sglang.json.part results/sglang.json
+	@$(BIN)/python scripts/write_benchmarks.py
+	@sed -n '/^<!-- generated: sglang/,/^<!-- .generated/p' docs/performance.md | grep -v '^<!--'
+
 .PHONY: bench-setup
 bench-setup: ## install what the benchmarks on paced engines need: the newest vLLM, and other caches and routers
 	@$(MAKE) --no-print-directory --jobs=$(JOBS) vllm-newest $(addsuffix /.stamp,$(ENGINES) $(VENV_MOONCAKE) $(VENV_ROUTERS)) >&2

@@ -7,6 +7,7 @@ both measurements see the same machine load.
 * ``harness``: cells of agents, network namespaces, raw transports, traces and reports.
 * ``baselines``: other KV cache systems, for comparison.
 * ``gossip``, ``hit_rate``, ``index``, ``pool``, ``route``, ``sim``: those that span several modules.
+* ``sglang``: ``bench fetch --rival sglang``.
 * ``single``: ``bench hit``, ``ttft`` and ``busy``.
 * Each remaining module belongs to the benchmark that it is named after.
 """

@@ -39,6 +39,8 @@ from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.raw_nixl import RawNixl
 from p2pkv.bench.harness.raw_tcp import RawTcp
 from p2pkv.bench.harness.report import Report, Target, Times, at_most, ratio
+from p2pkv.bench.sglang import cases as sglang_cases
+from p2pkv.bench.sglang import run as sglang
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
 from p2pkv.launch.procfs import command_of, descendants, process_seconds
 
@@ -128,7 +130,8 @@ def run(
 
     Args:
         transports: names from :data:`TRANSPORTS`; empty selects all that are installed.
-        rival: names from :data:`p2pkv.bench.baselines.registry.BASELINES` to measure as well.
+        rival: names from :data:`p2pkv.bench.baselines.registry.BASELINES` to measure as well, or ``sglang`` to run
+            :mod:`p2pkv.bench.sglang` instead.
         quick: take fewer and smaller samples.
 
     Raises:
@@ -138,6 +141,10 @@ def run(
         IntegrityError: a read returned corrupt data.
     """
     progress = progress or Progress()
+    if sglang_cases.is_requested(rival):
+        if set(transports) - {"tcp"}:
+            raise InvalidArgument("--rival sglang runs only over tcp", hint="Omit --transport.")
+        return sglang.run(rival, quick=quick, progress=progress)
     chosen = choose(transports, progress)
     baselines = registry.choose(rival, chosen)
     rows: list[Times] = []

@@ -272,7 +272,11 @@ def fleet(
 def fetch(
     transport: Annotated[str, typer.Option(help="tcp, nixl or tcp,nixl; default: all installed.")] = "",
     rival: Annotated[
-        str, typer.Option(help="Baselines to add: mooncake,peercache,kvcr,lmcache,vllm (see make bench-rivals).")
+        str,
+        typer.Option(
+            help="Baselines to add: mooncake,peercache,kvcr,lmcache,vllm (see make bench-rivals). Or sglang alone, "
+            "for SGLang's connectors beside Mooncake's; sglang:latent:peer selects rows."
+        ),
     ] = "",
     quick: Quick = False,
     json: Json = False,
