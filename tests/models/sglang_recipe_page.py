@@ -35,6 +35,9 @@ and [settings](sglang.md#cache-compatibility). AgentX's decoders for Qwen3.5 and
 
 {agentx}
 
+With any linker, SGLang allocates indexer keys for all of GLM-5.2's layers, although only 21 of 78 have an indexer. A token therefore takes
+up to 16% more GPU memory than with HiCache. p2pkv does not store the unused keys, unless layers are split.
+
 On ROCm, SGLang keeps DeepSeek-V4's window per request, and so computes the end of a cached prefix again.
 
 ## Dynamo

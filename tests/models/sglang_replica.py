@@ -135,6 +135,10 @@ class Rank:
             with model_role_scope(ModelRole.DRAFT):
                 drafts.append(self._runner(configs[ModelRole.DRAFT], target))
         self._pools = [runner.token_to_kv_pool for runner in (target, *drafts)]
+        indexer_types = getattr(target.model_config.hf_config, "indexer_types", ())
+        self.unused_paths = [
+            f"pools[0].index_key_cache.buffer[{at}]" for at, kind in enumerate(indexer_types) if kind == "shared"
+        ]
         self._requests = target.req_to_token_pool
         self._allocator = target.token_to_kv_pool_allocator
         with process_starts(), model_role_scope(ModelRole.TARGET):
@@ -306,10 +310,11 @@ def paged_buffers(small: Rank, large: Rank) -> list[Buffer]:
     for path, tensor in small.tensors.items():
         is_table_of_slots = tensor.dtype == torch.int64
         is_scratch = ".remote_" in path  # for the layer that another rank broadcasts
+        is_unused = path in small.unused_paths  # SGLang allocates these only with a linker
         larger = large.tensors.get(path, tensor)  # a prefiller lacks the buffers in which drafts are verified
         for axis, (rows, more_rows) in enumerate(zip(tensor.shape, larger.shape, strict=True)):
             added_rows = more_rows - rows
-            if added_rows and not is_table_of_slots and not is_scratch:
+            if added_rows and not (is_table_of_slots or is_scratch or is_unused):
                 pools = [pool for pool, pages in added_pages.items() if added_rows % pages == 0]
                 assert len(pools) == 1, f"{path} grows by {added_rows} rows, and the pools by {added_pages} pages"
                 buffers.append(Buffer(path, pools[0], axis, added_rows // added_pages[pools[0]]))

@@ -1,8 +1,8 @@
 """Describes SGLang's GPU KV pools to the linker: the buffers that make up a page, and the layer of each buffer.
 
 SGLang has such descriptions for only some models. This module adds plain MHA and MLA pools, alone or combined with
-recurrent state or a sliding window, their draft models, decode context parallelism (DCP), and sparse attention pools
-whose layers are split across ranks.
+recurrent state or a sliding window, their draft models, and decode context parallelism (DCP). It also describes sparse
+attention pools, whose layers may be split across ranks or lack an indexer.
 
 A draft model's pool uses the slots of its target, so its rows are part of the target's page. They are valid wherever
 SGLang's prefix cache would reuse them: EAGLE's KV depends on the next token too, and keys then cover token pairs.
@@ -18,12 +18,13 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 import torch
+from sglang.srt.configs.model_config import dsa_layer_skips_topk
 from sglang.srt.layers.dcp import layout as dcp_layout
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler
 from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import DevicePoolEntry, DevicePoolGroup
 from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
-from sglang.srt.runtime_context import get_parallel, get_spec
+from sglang.srt.runtime_context import get_parallel, get_spec, process_model_config
 
 from p2pkv.errors import ConfigError
 
@@ -78,8 +79,7 @@ def _entries(cache: Any, params: Any, components: Collection[ComponentType]) -> 
         return []
     token_drafts = drafts.get(PoolName.KV, [])
     if not others and kind in SPARSE_POOLS:
-        is_described_by_sglang = kind == "DSATokenToKVPool" and not dcp and not params.sidecar_draft_device_pools
-        return [] if is_described_by_sglang else _sparse_attention_entries(cache, params.page_size, token_drafts)
+        return _sparse_attention_entries(cache, params.page_size, token_drafts)
     if not all(map(_plain_buffers, token_drafts)):
         return []
     if not others and (buffers := _plain_buffers(cache)):
@@ -161,11 +161,12 @@ def _sparse_attention_entries(cache: Any, page_tokens: int, drafts: Sequence[Any
     # dcp_size consecutive rows of a tree page.
     sharded = hasattr(dcp_layout, "dsa_shards_index_k") and dcp_layout.dsa_shards_index_k()
     rows = 1 if sharded else get_parallel().attn_dcp_size
-    # A layer has no rows if another rank holds it, or if it reuses another layer's selection.
+    unused = _unused_indexers(cache)
+    # A layer has no rows if another rank holds it.
     keys = {
         layer: buffer[: len(buffer) // rows * rows].view(len(buffer) // rows, -1)
         for layer, buffer in enumerate(cache.index_k_with_scale_buffer)
-        if len(buffer)
+        if len(buffer) and layer not in unused
     }
     latents = {layer: buffer for layer, buffer in enumerate(cache.kv_buffer) if len(buffer)}
     draft_keys = [buffer for draft in sparse_drafts for buffer in draft.index_k_with_scale_buffer]
@@ -181,6 +182,14 @@ def _sparse_attention_entries(cache: Any, page_tokens: int, drafts: Sequence[Any
     )
     pages = _token_entry(PoolName.KV, cache, [list(latents.values())], page_tokens, _positions(latents), drafts)
     return [pages, indexer]
+
+
+def _unused_indexers(cache: Any) -> set[int]:
+    """Return the layers that reuse another layer's selection. With a linker, SGLang allocates their keys in vain."""
+    if type(cache).__name__ == "LayerSplitDSATokenToKVPool":  # a rank could be left without this pool
+        return set()
+    config = process_model_config().hf_config
+    return {layer for layer in range(cache.layer_num) if dsa_layer_skips_topk(config, cache.start_layer + layer)}
 
 
 def _positions(layers: Collection[int]) -> dict[int, int]:

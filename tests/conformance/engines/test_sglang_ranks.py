@@ -178,8 +178,9 @@ def test_agents_compute_the_keys_of_a_dcp_replica(cell, computed):
     assert max(row["depth"] * row["block_tokens"] for row in answer["candidates"]) == END
 
 
-def test_linker_keeps_the_layout_of_a_model_that_sglang_describes_too(launch):
-    replica = launch("linker", "mla+mamba", "ab", dcp=1 if BEFORE_1_0 else 2)
+@pytest.mark.parametrize(("model", "dcp"), [("mla+mamba", 1 if BEFORE_1_0 else 2), ("dsa", 1)])
+def test_linker_keeps_the_layout_of_a_model_that_sglang_describes_too(launch, model, dcp):
+    replica = launch("linker", model, "ab", dcp=dcp)
     for ours, sglangs in replica.call(Rank.pool_descriptions):
         assert ours == sglangs
 

@@ -75,8 +75,12 @@ def test_a_model_shares_with_its_drafter(cell, models, command):
         start(command, models, cell.a, SMALL) as writer,
         start(command.but(PREFILL), models, cell.b, LARGE) as reader,
     ):
-        assert any(buffer.path.startswith("pools[1]") for buffer in paged_buffers(writer, reader))
+        buffers = paged_buffers(writer, reader)
+        assert any(buffer.path.startswith("pools[1]") for buffer in buffers), "the drafter has no pages"
         assert share(cell, writer, reader) == 3 * UNIT_TOKENS
+        first_pages = dict.fromkeys(writer.page_counts, torch.tensor([1]))
+        needed_bytes = sum(writer.rows(buffer, first_pages)[0].nbytes for buffer in buffers)
+        assert sum(layout.block_bytes for layout in writer.layouts.values()) == needed_bytes
 
 
 @pytest.mark.long

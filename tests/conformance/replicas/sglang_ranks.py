@@ -85,6 +85,9 @@ class Rank:
             "hicache_ratio": 2.0,
         }  # fmt: skip
         flags |= {"model_path": folder, "page_size": PAGE, "tp_size": RANKS, "dcp_size": dcp}
+        if self.attention == "dsa":
+            config = {"architectures": ["DeepseekV3ForCausalLM"], "index_topk": 1}
+            flags["_model_config"] = SimpleNamespace(hf_config=config)
         arguments = get_context().override_server_args(device="cpu", _mamba_cache_chunk_size=PAGE, **flags).install()
         self._for_life = contextlib.ExitStack()
         self._for_life.enter_context(
