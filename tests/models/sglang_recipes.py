@@ -27,6 +27,14 @@ MODELS: Final = {
         "architectures": ["Qwen3_5MoeForConditionalGeneration"], "model_type": "qwen3_5_moe", "text_config": _QWEN_TEXT,
     },
     "Qwen3.8": _QWEN_TEXT | {"architectures": ["Qwen3_5MoeForCausalLM"]},
+    "Qwen4": {  # in no recipe, but the only model with side states
+        "architectures": ["Qwen4ExpForConditionalGeneration"], "model_type": "qwen4_exp",
+        "text_config": _QWEN_TEXT | {
+            "model_type": "qwen4_exp_text", "ple_layer_ids": [2], "eos_token_id": 1, "indexer_n_heads": 4,
+            "indexer_kv_heads": 1, "indexer_head_dim": 128, "indexer_budget": 2048, "indexer_compress_ratio": 4,
+            "partial_rotary_factor": 0.25,
+        },
+    },
     "GLM-5": catalog.GLM_52 | {"num_hidden_layers": 4, "indexer_types": ["full"] * 4, "index_topk_freq": 1},
     "GLM-5.2": catalog.GLM_52 | {"num_hidden_layers": 10, "indexer_types": catalog.GLM_52["indexer_types"][:10]},
     "DeepSeek-V4": catalog.DEEPSEEK_V4_PRO | {

@@ -308,7 +308,7 @@ def paged_buffers(small: Rank, large: Rank) -> list[Buffer]:
     added_pages = {pool: large.page_counts[pool] - count for pool, count in small.page_counts.items()}
     buffers = []
     for path, tensor in small.tensors.items():
-        is_table_of_slots = tensor.dtype == torch.int64
+        is_table_of_slots = tensor.dtype == torch.int64 and not path.endswith(".context")  # n-grams are token IDs
         is_scratch = ".remote_" in path  # for the layer that another rank broadcasts
         is_unused = path in small.unused_paths  # SGLang allocates these only with a linker
         larger = large.tensors.get(path, tensor)  # a prefiller lacks the buffers in which drafts are verified

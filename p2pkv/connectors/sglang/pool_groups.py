@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
@@ -31,6 +32,8 @@ from p2pkv.errors import ConfigError
 SPARSE_POOLS: Final = ("DSATokenToKVPool", "LayerSplitDSATokenToKVPool")
 LATENT_POOLS: Final = ("MLATokenToKVPool", *SPARSE_POOLS)
 """The pools that have no heads, and so hold the same bytes on all tensor-parallel ranks."""
+COMPRESSED_KEYS_POOL: Final = "QSATokenToKVPool"
+RECURRENT_POOLS: Final = ("HybridLinearKVPool", COMPRESSED_KEYS_POOL)
 
 
 def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[DevicePoolGroup, bool]:
@@ -70,8 +73,9 @@ def _entries(cache: Any, params: Any, components: Collection[ComponentType]) -> 
     kind = type(cache).__name__
     dcp = get_parallel().attn_dcp_size > 1
     others = set(components) - {ComponentType.FULL}
-    drafts = _drafts_by_slots(params)
-    if drafts is None or (drafts and dcp):
+    drafts = _drafts_by_slots(cache, params)
+    lacks_dcp = bool(drafts) or kind == COMPRESSED_KEYS_POOL
+    if drafts is None or (dcp and lacks_dcp):
         return []
     if others == {ComponentType.SWA} and kind == "SWAKVPool" and params.swa_gates_prefix_match and not dcp:
         return _window_entries(cache, params.page_size, drafts)
@@ -84,7 +88,7 @@ def _entries(cache: Any, params: Any, components: Collection[ComponentType]) -> 
         return []
     if not others and (buffers := _plain_buffers(cache)):
         return [_token_entry(PoolName.KV, cache, buffers, params.page_size, drafts=token_drafts)]
-    if others == {ComponentType.MAMBA} and kind == "HybridLinearKVPool":
+    if others == {ComponentType.MAMBA} and kind in RECURRENT_POOLS:
         is_described_by_sglang = bool(drafts) and type(cache.full_kv_pool).__name__ in LATENT_POOLS
         return [] if is_described_by_sglang else _recurrent_entries(cache, params, token_drafts)
     return []
@@ -94,15 +98,17 @@ def _draft_pools(params: Any) -> list[Any]:
     return [*params.mtp_draft_device_pools, *params.sidecar_draft_device_pools]
 
 
-def _drafts_by_slots(params: Any) -> dict[PoolName, list[Any]] | None:
+def _drafts_by_slots(cache: Any, params: Any) -> dict[PoolName, list[Any]] | None:
     """Return the draft models' attention pools, by the target's pool whose slots they use, or None if unknown."""
     if getattr(get_spec(), "speculative_dflash_draft_kv_ring", False):  # its rows belong to requests
         return None
     found: list[tuple[bool, Any]] = []
     for draft in _draft_pools(params):
         kind = type(draft).__name__
-        if kind == "HybridLinearKVPool":
-            if draft not in params.mtp_draft_device_pools:  # SGLang names the recurrent state of no other draft model
+        if kind in RECURRENT_POOLS:
+            # SGLang names the recurrent state of no other draft model.
+            is_mtp_layer = draft in params.mtp_draft_device_pools and type(draft) is type(cache)
+            if not is_mtp_layer:
                 return None
             found.append((False, draft.full_kv_pool))
         elif kind == "SWAKVPool":
@@ -118,19 +124,84 @@ def _drafts_by_slots(params: Any) -> dict[PoolName, list[Any]] | None:
 
 
 def _recurrent_entries(cache: Any, params: Any, drafts: Sequence[Any]) -> list[DevicePoolEntry]:
-    if not (buffers := _plain_buffers(cache.full_kv_pool)):
-        return []
-    layers = {layer - cache.start_layer: at for layer, at in cache.full_attention_layer_id_mapping.items()}
+    buffers = _plain_buffers(cache.full_kv_pool)
     allocator = params.token_to_kv_pool_allocator
-    if hasattr(allocator, "state"):
-        state = linker_pool_assembler._mamba_device_pool_entry(
-            allocator.state, cache.start_layer, params.mtp_draft_mamba_pools
-        )
-    elif params.mtp_draft_mamba_pools:
+    is_before_1_0 = not hasattr(allocator, "state")
+    if not buffers or (is_before_1_0 and params.mtp_draft_mamba_pools):
         return []
-    else:  # before SGLang 1.0, the request pool owns the recurrent state
+    if is_before_1_0:  # the request pool owns the recurrent state
         state = linker_pool_assembler._mamba_device_pool_entry(params.req_to_token_pool, cache.start_layer)
-    return [_token_entry(PoolName.KV, cache.full_kv_pool, buffers, params.page_size, layers, drafts), state]
+    else:
+        state = _state_entry(allocator.state, cache.start_layer, params.mtp_draft_mamba_pools)
+    layers = {layer - cache.start_layer: at for layer, at in cache.full_attention_layer_id_mapping.items()}
+    entries = [_token_entry(PoolName.KV, cache.full_kv_pool, buffers, params.page_size, layers, drafts), state]
+    if type(cache).__name__ == COMPRESSED_KEYS_POOL:
+        if not all(type(draft) is type(cache) for draft in params.mtp_draft_device_pools):
+            return []
+        draft_keys = [buffer for draft in params.mtp_draft_device_pools for buffer in _compressed_keys(draft)]
+        entries.append(_indexer_entry(cache, _compressed_keys(cache), layers, draft_keys, params.page_size))
+    return entries
+
+
+def _state_entry(state: Any, start_layer: int, draft_pools: Sequence[Any]) -> DevicePoolEntry:
+    """Describe the recurrent state, together with the short convolution and n-gram context that share its slots."""
+    side_buffers = list(state.short_conv_pool.conv_state) if state.short_conv_pool.enabled else []
+    if state.ngram_pool.enabled:
+        side_buffers.append(state.ngram_pool.context)
+    # SGLang describes the state only if there are no side states.
+    disabled = SimpleNamespace(enabled=False)
+    main_state = SimpleNamespace(
+        pool=state.pool, layer_map=state.layer_map, ckpt_pool=state.ckpt_pool, short_conv_pool=disabled,
+        ngram_pool=disabled,
+    )  # fmt: skip
+    main = linker_pool_assembler._mamba_device_pool_entry(main_state, start_layer, draft_pools)
+    if not side_buffers:
+        return main
+    if draft_pools:
+        raise ValueError("a draft model with its own recurrent state cannot be combined with side states")
+    buffers, layer_mapping = _by_layer(main.components, main.layer_mapping, side_buffers)
+    if min(layer_mapping) > 0:
+        raise ValueError("side states could be read before the first recurrent layer is loaded")
+    return DevicePoolEntry(
+        name=PoolName.MAMBA,
+        indices_from_pool=PoolName.MAMBA,
+        device_pool=state.pool,
+        components=[buffers],
+        layer_mapping=layer_mapping,
+        page_size=1,
+        rows_are_pages=True,
+    )
+
+
+def _compressed_keys(pool: Any) -> list[torch.Tensor]:
+    """Return the indexer's keys of each layer of a QSA pool, with one row per page."""
+    return [_in_rows_of(buffer, pool.qsa_compressed_page_size) for buffer in pool.qsa_compressed_k_buffer_pool]
+
+
+def _in_rows_of(buffer: torch.Tensor, count: int) -> torch.Tensor:
+    """Return a view in which each row has ``count`` rows of a buffer."""
+    rows = len(buffer) // count
+    return buffer[: rows * count].view(rows, -1)
+
+
+def _indexer_entry(
+    pool: Any,
+    keys: Sequence[torch.Tensor],
+    layers: Mapping[int, int],
+    draft_keys: Sequence[torch.Tensor],
+    page_tokens: int,
+) -> DevicePoolEntry:
+    """Describe an indexer's keys, which have one row per page."""
+    buffers, layer_mapping = _by_layer([keys], layers, draft_keys)
+    return DevicePoolEntry(
+        name=PoolName.INDEXER,
+        indices_from_pool=PoolName.KV,
+        device_pool=pool,
+        components=[buffers],
+        layer_mapping=layer_mapping,
+        page_size=page_tokens,
+        rows_are_pages=True,
+    )
 
 
 def _window_entries(cache: Any, page_tokens: int, drafts: Mapping[PoolName, list[Any]]) -> list[DevicePoolEntry]:
@@ -164,22 +235,13 @@ def _sparse_attention_entries(cache: Any, page_tokens: int, drafts: Sequence[Any
     unused = _unused_indexers(cache)
     # A layer has no rows if another rank holds it.
     keys = {
-        layer: buffer[: len(buffer) // rows * rows].view(len(buffer) // rows, -1)
+        layer: _in_rows_of(buffer, rows)
         for layer, buffer in enumerate(cache.index_k_with_scale_buffer)
         if len(buffer) and layer not in unused
     }
     latents = {layer: buffer for layer, buffer in enumerate(cache.kv_buffer) if len(buffer)}
     draft_keys = [buffer for draft in sparse_drafts for buffer in draft.index_k_with_scale_buffer]
-    buffers, layer_mapping = _by_layer([list(keys.values())], _positions(keys), draft_keys)
-    indexer = DevicePoolEntry(
-        name=PoolName.INDEXER,
-        indices_from_pool=PoolName.KV,
-        device_pool=cache,
-        components=[buffers],
-        layer_mapping=layer_mapping,
-        page_size=page_tokens,
-        rows_are_pages=True,
-    )
+    indexer = _indexer_entry(cache, list(keys.values()), _positions(keys), draft_keys, page_tokens)
     pages = _token_entry(PoolName.KV, cache, [list(latents.values())], page_tokens, _positions(latents), drafts)
     return [pages, indexer]
 
@@ -208,18 +270,18 @@ def _plain_buffers(pool: Any) -> list[Sequence[torch.Tensor]]:
 
 
 def _by_layer(
-    parts: Sequence[Sequence[torch.Tensor]], layers: Mapping[int, int], draft_buffers: Sequence[torch.Tensor]
+    parts: Sequence[Sequence[torch.Tensor]], layers: Mapping[int, int], further_buffers: Sequence[torch.Tensor]
 ) -> tuple[list[torch.Tensor], dict[int, tuple[int, ...]]]:
     """Return the buffers in the order of a block, and the positions of those that each model layer waits for.
 
-    A draft model does not wait for a load. It runs after its target, so its buffers load with the target's first layer.
+    ``further_buffers`` load with the first layer. A draft model waits for no load, but runs after its target.
     """
     if not layers:
         raise ValueError("a pool has no layer on this rank")
     buffers = [buffer for part in parts for buffer in part]
     positions = {layer: tuple(range(at, len(buffers), len(parts[0]))) for layer, at in layers.items()}
-    positions[min(layers)] += tuple(range(len(buffers), len(buffers) + len(draft_buffers)))
-    return [*buffers, *draft_buffers], positions
+    positions[min(layers)] += tuple(range(len(buffers), len(buffers) + len(further_buffers)))
+    return [*buffers, *further_buffers], positions
 
 
 def _token_entry(

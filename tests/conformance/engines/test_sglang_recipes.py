@@ -29,6 +29,7 @@ MTP += " --speculative-num-draft-tokens=4"
 QWEN = Command("Qwen3.5", f"--kv-cache-dtype=fp8_e4m3 --attention-backend=trtllm_mha --tp-size=4 {MTP}", gpu="B200")
 GLM = Command("GLM-5.2", f"--kv-cache-dtype=fp8_e4m3 --tp-size=8 {MTP}", gpu="B200")
 DEEPSEEK = Command("DeepSeek-V4", f"--tp-size=4 {MTP}", gpu="B200")
+QWEN4 = Command("Qwen4", f"--tp-size=4 {MTP}", gpu="B200")
 PREFILL, DECODE = "--disaggregation-mode=prefill", "--disaggregation-mode=decode"
 
 
@@ -68,7 +69,7 @@ def share(cell, writer, reader):
     return len(loaded["kv"]) * reader.page_tokens
 
 
-@pytest.mark.parametrize("command", [QWEN, GLM, DEEPSEEK], ids=lambda command: command.model)
+@pytest.mark.parametrize("command", [QWEN, GLM, DEEPSEEK, QWEN4], ids=lambda command: command.model)
 def test_a_model_shares_with_its_drafter(cell, models, command):
     with (
         simulated(command),
