@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pkv.bench.harness.report import describe_overrides
+from p2pkv.bench.sglang.cases import PoolLayout, System
 from p2pkv.bench.single.plans import BASELINE, RAW_TCP, Source
 from scripts.capacity_bars import SYSTEMS, capacity_bars, spread_of, without_policy
 
@@ -191,6 +192,28 @@ def baselines_table(report: Report) -> str:
         cpu_ms = sum(cpu_s_gb) * row["blocks"] * row["block_bytes"] / 1e6 if cpu_s_gb and all(cpu_s_gb) else None
         rows.append([row["transport"].upper(), row["case"], row["p50_us"] / 1e3, cpu_ms, "; ".join(cells)])
     return table(["Transport", "Blocks", "p50, ms", "CPU, ms", "p2pkv's time divided by that of"], rows)
+
+
+def sglang_table(report: Report) -> str:
+    """Return each system's hits and sessions. A cell has one figure per layout, or a dash if the layout is rejected."""
+    hits = {(row["system"], row["layout"], row["source"]): row for row in report["rows"] if "source" in row}
+    sessions = {(row["system"], row["layout"], "sessions"): row for row in report["rows"] if "kept" in row}
+    measured = hits | sessions
+    columns = {
+        "Node, ms": ("node", "load_ms"),
+        "Peer, ms": ("peer", "load_ms"),
+        "Scheduler held, ms": ("peer", "held_ms"),
+        "Longest call, ms": ("peer", "longest_call_ms"),
+        "Layer waits, ms": ("peer", "layer_wait_ms"),
+        "Sessions": ("sessions", "kept"),
+    }
+
+    def cell(system: str, case: str, field: str) -> str:
+        values = (measured.get((system, layout, case), {}).get(field) for layout in PoolLayout)
+        return "/".join("-" if value is None else f"{value:.0f}" for value in values)
+
+    rows = ([f"`{system}`", *(cell(system, *column) for column in columns.values())] for system in System)
+    return table(["/".join(PoolLayout), *columns], rows)
 
 
 def hit_table(report: Report) -> str:
@@ -374,6 +397,7 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "pool": pool_table,
     "restart": restart_table,
     "rivals": baselines_table,
+    "sglang": sglang_table,
     "sim": gossip_table,
 }
 """The sections that show one report, by its name."""
