@@ -6,6 +6,7 @@ import ctypes
 import hashlib
 import itertools
 import logging
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
@@ -13,6 +14,7 @@ from p2pkv import _native
 from p2pkv.client import AgentClient, Cache, Hold
 from p2pkv.connectors.agent_metric import AgentMetric
 from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.saved_reports import SavedReports
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.index.key_recipe import KeyRecipe
 from p2pkv.types import Layout, Status
@@ -89,6 +91,7 @@ class Store:
         self._opened: list[Layout] = []  # at startup
         self._recipes: dict[Layout, bool] = {}  # each recipe, encoded as a layout -> whether it has been sent
         self._metric = metric
+        self._reports: SavedReports | None = None
         self._healthy = True
 
     def open(self, layout: Layout) -> Layout:
@@ -109,6 +112,11 @@ class Store:
         except P2PKVError as error:
             self._on_failure(error)
         return layout
+
+    def start_reports(self) -> SavedReports:
+        """Tell the agent from now on that the engine reports its prompts, and return the reports to fill in."""
+        self._reports = SavedReports(self.client)
+        return self._reports
 
     def withdraw(self) -> None:
         """Tell routers that the engine no longer loads blocks."""
@@ -140,6 +148,9 @@ class Store:
         """
 
         def match(cache: Cache, batch: Sequence[bytes], first: int) -> list[bool]:
+            if self._reports is not None:  # a connection's lookups count as unreported until its first report
+                self.client.connection(time.monotonic() + self._deadline_ms / 1000)
+                self._reports.send()
             known, unfinished = keys[:first] or before, more or first + len(batch) < len(keys)
             found = cache.match(
                 batch, deadline_ms=self._deadline_ms, before=known, more=unfinished, attributed=attributed
@@ -147,6 +158,14 @@ class Store:
             return [where is not None for where in found.present]
 
         return self._in_batches(layout, keys, KEYS_MAX, match, lambda status: False)
+
+    def locate(self, layout: Layout, keys: Sequence[bytes]) -> list[str | None]:
+        """Return the result of :meth:`Cache.locate`. If the agent is unreachable, no block is reported as cached."""
+
+        def locate(cache: Cache, batch: Sequence[bytes], first: int) -> list[str | None]:
+            return cache.locate(batch, deadline_ms=self._deadline_ms)
+
+        return self._in_batches(layout, keys, KEYS_MAX, locate, lambda status: None)
 
     def put(
         self,
@@ -161,10 +180,25 @@ class Store:
         index in ``keys``. ``before`` has the key that precedes ``keys`` in their prompt, if it is known.
         """
 
+        def write_each(first: int, blocks: list[memoryview]) -> None:
+            for position, block in enumerate(blocks, first):
+                write(position, block)
+
+        return self.put_batches(layout, keys, write_each, before)
+
+    def put_batches(
+        self,
+        layout: Layout,
+        keys: Sequence[bytes],
+        write: Callable[[int, list[memoryview]], object],
+        before: Sequence[bytes] = (),
+    ) -> list[Status]:
+        """Like :meth:`put`, but ``write(first, blocks)`` must fill the consecutive blocks from position ``first``."""
+
         def put(cache: Cache, batch: Sequence[bytes], first: int) -> list[Status]:
             known = keys[first - 1 : first] if first else before
-            statuses = cache.put_from(
-                batch, lambda at, block: write(first + at, block), deadline_ms=self._deadline_ms, before=known
+            statuses = cache.put_batches(
+                batch, lambda at, blocks: write(first + at, blocks), deadline_ms=self._deadline_ms, before=known
             )
             return [Status.OK if status is Status.EXISTS else status for status in statuses]
 

@@ -25,6 +25,7 @@ from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_backend
 from p2pkv.connectors.sglang.ranks import ParallelRank
+from p2pkv.connectors.sglang.windows import hicache_windows
 from p2pkv.connectors.store import Segments, count_leading, gather, log, scatter
 from p2pkv.errors import ConfigError
 from p2pkv.types import Status
@@ -94,6 +95,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         )
         self._pools = RankPools(parse_options(StoreOptions, given, "storage backend"), place)
         pass_prefixes_to_backend(P2PKVStorage)
+        self._windows = hicache_windows()
         # MLA pages that also hold a draft model's heads differ between ranks.
         self._replicated: bool = getattr(config, "is_rank_replicated", config.is_mla_model)
         self._samples: deque[tuple[bool, int, float]] = deque(maxlen=SAMPLES_MAX)  # stored, pages, GB/s
@@ -122,13 +124,17 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         order = f"{type(host_pool).__name__}/{host_pool.layout}/{digest([host_pool.storage_format_tag, first[1]])}"
         # MLA pages are replicated on all ranks, but recurrent state and a draft model's heads are still sharded.
         sharded = host_pool_name == PoolName.MAMBA or isinstance(host_pool, MHATokenToKVPoolHost)
+        window_tokens = self._windows.get(host_pool_name, 0)
+        # A page of recurrent state is one slot, but its key covers a page of the main pool.
+        keyed_like = self.registered_pools.get(PoolName.KV, host_pool) if window_tokens else host_pool
         self._pools.add(
             host_pool_name,
             replicated=self._replicated and not sharded,
             dtype=host_pool.dtype,
-            page_tokens=host_pool.page_size,
+            page_tokens=keyed_like.page_size,
             page_bytes=sum(first[1]),
             order=f"{LAYER_MAJOR if _layer_major(host_pool) else order}/from {getattr(host_pool, 'start_layer', 0)}",
+            window_tokens=window_tokens,
         )
 
     def exists(self, key: str) -> bool:

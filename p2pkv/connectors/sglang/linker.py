@@ -14,6 +14,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.direct_copies import direct_copies
 from p2pkv.connectors.sglang.fetches import Query
@@ -67,6 +68,11 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     ) -> None:
         if params.token_to_kv_pool_allocator in _linked:
             raise ConfigError("SGLang can create its p2pkv KV connector only once, at startup", hint="Restart SGLang.")
+        if current_arguments().get("dllm_algorithm"):
+            raise ConfigError(
+                "p2pkv's linker does not support --dllm-algorithm: SGLang would not start the loads of its hits",
+                hint="Remove the linker's flags.",
+            )
         _linked.add(params.token_to_kv_pool_allocator)
         self.forward_stream = forward_stream
         self._ranks = AttentionGroup(params)
@@ -91,6 +97,9 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
                 order=f"{LAYER_MAJOR if plain else shapes}/from {getattr(entry.device_pool, 'start_layer', 0)}",
                 window_tokens=window_tokens,
             )
+        if not self._ranks.all(self._cell.loads):  # a check may fail on one node only
+            self._cell.loads = False
+            self._cell.store.withdraw()
         self._loads = Loads(self._devices, self._group.num_layers)
         self.layer_done_counter = self._loads.counter
         # SGLang 1.0 has no such method, and waits for the layer of a recurrent state by itself.

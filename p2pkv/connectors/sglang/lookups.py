@@ -37,6 +37,10 @@ STALE_TOKENS_MIN: Final = 1_024
 """A miss of so many tokens is looked up again after ``STALE_S`` in the queue: a peer may have computed them since."""
 LOOKAHEAD_TOKENS: Final = 32_768
 """While a request keeps its place, the lookups of so many tokens behind it are brought up to date too."""
+KEEP_PLACE_S: Final = 0.5
+"""The longest time for which a repeated lookup delays the requests behind it."""
+SKIPPED_MAX: Final = 512
+"""The scheduler stops walking its queue after so many requests that are not ready."""
 PIN_TTL_S: Final = 30.0
 """Blocks are unpinned if the scheduler has not asked for their request for this long."""
 
@@ -58,6 +62,9 @@ class Lookup:
         self.keeps_place = False
         """Whether later requests must wait. Without this, new requests could overtake a repeated lookup forever."""
         self.is_repeated = False
+        self.is_slow = False
+        """Whether it has exceeded ``KEEP_PLACE_S``. It then gives up its place, and is not repeated for a miss."""
+        self.started_at = 0.0
         self.ended_step = 0
         self.ended_at = 0.0
         self.asked_at = 0.0
@@ -120,8 +127,7 @@ class Lookups:
     def poll(self) -> None:
         """Collect the lookups that have ended on all ranks, and start deferred ones. Call this once per step."""
         for request in self._passed:
-            was_admitted = request.kv.holds_kv or request.finished()
-            if was_admitted and self._requests.get(request.rid) is request:
+            if _was_admitted(request) and self._requests.get(request.rid) is request:
                 self.forget(request.rid)
         self._step += 1
         self._begin_step()
@@ -129,9 +135,12 @@ class Lookups:
             self._agree()
         while self._deferred and len(self._running) < RUNNING_MAX:
             request = next(iter(self._deferred.values()))
-            if not self._budget.fits(self._lookups[request].cost):
+            if _was_admitted(request):  # matching it again would overwrite its prefix
+                self.forget(request.rid)
+            elif self._budget.fits(self._lookups[request].cost):
+                self._start(request, self._query_of(request), may_pin=True)
+            else:
                 break
-            self._start(request, self._query_of(request), may_pin=True)
 
     def is_ready(self, rid: str) -> bool:
         """Return whether the scheduler may admit a request. In each step, it asks in the order of its queue."""
@@ -149,12 +158,18 @@ class Lookups:
             self._start_out_of_turn(request)
         elif rid not in self._running:
             self._repeat_if_outdated(request)
-        is_waiting = rid in self._running or rid in self._deferred
-        self._is_blocked |= is_waiting and lookup.keeps_place
-        if is_waiting or self._is_blocked:
+        is_running = rid in self._running
+        self._is_blocked |= is_running and lookup.keeps_place and not lookup.is_slow
+        if is_running or rid in self._deferred or self._is_blocked:
+            self._skipped += 1
             return False
         self._passed.append(request)
         return True
+
+    @property
+    def ends_walk(self) -> bool:
+        """Whether the scheduler should ask for no further request in this step."""
+        return self._lookahead_tokens > LOOKAHEAD_TOKENS or self._skipped >= SKIPPED_MAX
 
     def hit(self, rid: str, keys: list[str]) -> int:
         """Return how many of a request's pages all ranks have pinned."""
@@ -210,6 +225,7 @@ class Lookups:
         self._is_blocked = False
         self._is_budget_spent = False
         self._lookahead_tokens = 0
+        self._skipped = 0
 
     def _start(self, request: Any, query: Query | None, *, may_pin: bool) -> None:
         """Ask the index for a query, and pin its hit if the budget allows. Blocks that are pinned already stay so."""
@@ -232,6 +248,7 @@ class Lookups:
         pinned = PinnedBlocks(self._cell) if lookup.fetch is None else lookup.fetch.pinned
         lookup.fetch = Fetch(self._cell, query, pinned)
         lookup.attempts = 1
+        lookup.started_at = time.monotonic()
         lookup.running = self._threads.look_up(lookup.fetch, pins=pins, repeated=lookup.is_repeated)
         lookup.is_repeated = True
         self._running[rid] = request
@@ -240,21 +257,28 @@ class Lookups:
 
     def _start_out_of_turn(self, request: Any) -> None:
         """Start a deferred lookup with the budget of requests that the scheduler puts later, or cannot admit yet."""
-        if self._is_budget_spent or len(self._running) >= RUNNING_MAX:
+        if len(self._running) >= RUNNING_MAX:
             return
-        cost = self._lookups[request].cost
-        later = [rid for rid in self._pinning if rid not in self._asked]
-        if not self._budget.fits(cost, without=later):
-            self._is_budget_spent = True  # or smaller requests could take it forever
-            return
-        while not self._budget.fits(cost):
-            self._defer(self._pinning[later.pop()])
-        self._start(request, self._query_of(request), may_pin=True)
+        lookup = self._lookups[request]
+        if not self._is_budget_spent:
+            later = [rid for rid in self._pinning if self._may_take_budget_of(rid)]
+            # Once one request lacks the budget, smaller ones behind it must not take it.
+            self._is_budget_spent = not self._budget.fits(lookup.cost, without=later)
+            while not self._is_budget_spent and not self._budget.fits(lookup.cost):
+                self._defer(self._pinning[later.pop()])
+        may_be_miss = not lookup.is_repeated
+        if may_be_miss or not self._is_budget_spent:
+            self._start(request, self._query_of(request), may_pin=not self._is_budget_spent)
+
+    def _may_take_budget_of(self, rid: str) -> bool:
+        """Every fetch gets one chance of admission, or two requests could cancel each other's forever."""
+        had_chance = rid not in self._running and self._lookups[self._pinning[rid]].ended_step < self._step
+        return had_chance and rid not in self._asked
 
     def _repeat_if_outdated(self, request: Any) -> None:
         lookup = self._lookups[request]
         missed_tokens = (len(lookup.keys) - longest(lookup.lengths)) * self._page_tokens
-        may_be_stale = lookup.ended_step < self._step and missed_tokens >= STALE_TOKENS_MIN
+        may_be_stale = lookup.ended_step < self._step and missed_tokens >= STALE_TOKENS_MIN and not lookup.is_slow
         is_stale = may_be_stale and not self._ranks.all(time.monotonic() - lookup.ended_at < STALE_S)
         if lookup.starts_prompt and not is_stale:
             return
@@ -279,14 +303,20 @@ class Lookups:
         running = list(self._running.values())
         idle = [request for rid, request in self._pinning.items() if rid not in self._running]
         results = [_result_of(self._lookups[request].running) for request in running]
-        has_ended = [result is not None for result in results]
-        may_hit = [result is None or result.available.any() for result in results]
+        has_ended: list[int] = [result is not None for result in results]
+        may_hit: list[int] = [result is None or result.available.any() for result in results]
         now = time.monotonic()
-        is_wanted = [now - self._lookups[request].asked_at < PIN_TTL_S for request in idle]
-        arena_vote, has_ended, may_hit, is_wanted = self._ranks.minimum(
-            [self._budget.arena_mib()], has_ended, may_hit, is_wanted
+        is_wanted: list[int] = [now - self._lookups[request].asked_at < PIN_TTL_S for request in idle]
+        is_quick: list[int] = [
+            ended or now - self._lookups[request].started_at < KEEP_PLACE_S
+            for request, ended in zip(running, has_ended, strict=True)
+        ]
+        arena_vote, has_ended, may_hit, is_wanted, is_quick = self._ranks.minimum(
+            [self._budget.arena_mib()], has_ended, may_hit, is_wanted, is_quick
         )
         self._budget.set_arena(arena_vote[0])
+        for request, quick in zip(running, is_quick, strict=True):
+            self._lookups[request].is_slow |= not quick
         for request, wanted in zip(idle, is_wanted, strict=True):
             if not wanted:
                 self._expire(self._lookups[request])
@@ -344,6 +374,10 @@ class Lookups:
         self._budget.refund(lookup.rid)
         for requests in (self._running, self._pinning, self._deferred):
             requests.pop(lookup.rid, None)
+
+
+def _was_admitted(request: Any) -> bool:
+    return bool(request.kv.holds_kv or request.finished())
 
 
 def _result_of(running: Future[Found] | None) -> Found | None:

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 from collections import deque
 from collections.abc import Mapping
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, Final
 
 from sglang.srt.mem_cache.hicache_storage import PoolTransfer
 
-from p2pkv import _native
 from p2pkv.connectors.sglang.copy_thread import CopyThread
-from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool
+from p2pkv.connectors.sglang.device_pools import DevicePool, Numbers
 from p2pkv.connectors.sglang.pools import RankPools, keys_of
 from p2pkv.connectors.store import log
+from p2pkv.ranges import Ranges
 from p2pkv.types import Status
+
+LOADED_PAGES_MAX: Final = 1 << 16
+"""Number of loaded pages that are remembered until SGLang offloads them. An aborted request's pages never are."""
 
 
 class Offloads:
@@ -28,6 +33,7 @@ class Offloads:
         self._devices = devices
         self._is_writer = is_writer
         self._started: deque[Future[bool]] = deque()
+        self._loaded: dict[tuple[str, str], None] = {}  # by pool and key, oldest first; only the thread uses it
         self._thread = CopyThread("p2pkv-offload", next(iter(devices.values())).device)
 
     def start(self, pools: list[PoolTransfer], kv_keys: list[str], prefix: list[str], ready_events: list[Any]) -> None:
@@ -36,24 +42,52 @@ class Offloads:
         stored = pools if self._is_writer and self._cell.stores else []
         self._started.append(self._thread.submit(self._store, stored, kv_keys, prefix, ready_events))
 
+    def on_loaded(self, pools: list[PoolTransfer]) -> None:
+        """Note the pages of a load. SGLang offloads them later, as if the request had computed them."""
+        if self._is_writer:
+            self._thread.submit(self._note_loaded, pools)
+
+    def _note_loaded(self, pools: list[PoolTransfer]) -> None:
+        for each in pools:
+            self._loaded |= dict.fromkeys((each.name, key) for key in each.keys)
+        for page in list(itertools.islice(self._loaded, max(0, len(self._loaded) - LOADED_PAGES_MAX))):
+            del self._loaded[page]
+
     def _store(self, pools: list[PoolTransfer], kv_keys: list[str], prefix: list[str], ready_events: list[Any]) -> bool:
+        path = prefix[-1:] + kv_keys
         with self._thread.copying_after(ready_events):
-            for each in pools:
-                pool = self._devices[each.name]
-                rows = pool.rows(each.host_indices)
-                batch = max(1, STAGING_BYTES // sum(pool.sizes))
-                before = prefix if each.keys[:1] == kv_keys[:1] else []
-                for at in range(0, len(rows), batch):
-                    keys = each.keys[at : at + batch]
-                    if not self._put(each.name, keys, pool.read(rows[at : at + batch]).numpy(), before):
-                        return False
-                    before = keys
+            # Each pool's pages end where the node ends.
+            return all(self._store_pool(each, path[: -len(each.keys)][-1:]) for each in pools if each.keys)
+
+    def _store_pool(self, transfer: PoolTransfer, before: list[str]) -> bool:
+        """Store the pages of one pool that are not cached yet. ``before`` has the key that precedes them, if any."""
+        layout, pool = self._cell.layouts[transfer.name], self._devices[transfer.name]
+        keys = keys_of(transfer.keys)
+        rows = pool.rows(transfer.host_indices)
+        for run in self._uncached(transfer, keys).runs:
+            previous = keys[run.start - 1 : run.start] if run.start else keys_of(before)
+            copy = functools.partial(self._copy, pool, rows[run.start : run.stop])
+            if set(self._cell.store.put_batches(layout, keys[run.start : run.stop], copy, previous)) != {Status.OK}:
+                return False
         return True
 
-    def _put(self, name: str, keys: list[str], blocks: Any, before: list[str]) -> bool:
-        store, layout = self._cell.store, self._cell.layouts[name]
-        statuses = store.put(layout, keys_of(keys), lambda at, to: _native.copy(to, blocks[at]), keys_of(before[-1:]))
-        return set(statuses) == {Status.OK}
+    def _uncached(self, transfer: PoolTransfer, keys: list[bytes]) -> Ranges:
+        """Return the indices of the pages to store.
+
+        The index may be stale, and SGLang offloads a page only once. A copy outside the arena therefore counts only if
+        this rank has just read it.
+        """
+        places = self._cell.store.locate(self._cell.layouts[transfer.name], keys)
+        is_cached = bytearray()
+        for key, place in zip(transfer.keys, places, strict=True):
+            was_loaded = (transfer.name, key) in self._loaded
+            self._loaded.pop((transfer.name, key), None)
+            is_cached.append(place == "local" or (was_loaded and place is not None))
+        return Ranges.where(is_cached, 0)
+
+    def _copy(self, pool: DevicePool, rows: Numbers, first: int, blocks: list[memoryview]) -> None:
+        """Copy pages into the buffers from which the agent stores them."""
+        pool.read(rows[first : first + len(blocks)], blocks)
 
     def count_completed(self) -> int:
         """Return the number of offloads that have completed, counted from the oldest."""

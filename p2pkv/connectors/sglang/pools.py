@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
+from sglang.srt.runtime_context import get_parallel
 from sglang.version import __version__
 
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
@@ -33,6 +34,7 @@ from p2pkv.connectors.sglang.arguments import (
     slot_record_flags,
 )
 from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
+from p2pkv.connectors.sglang.prompt_reports import report_prompts
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.sglang.weights_watch import watch_weights
 from p2pkv.connectors.store import LazyKeys, Store, count_leading, key_of
@@ -75,6 +77,8 @@ class RankPools:
             raise ConfigError("cannot identify the weights of a running SGLang: they may have been updated", hint=hint)
         arguments = current_arguments()
         name = f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}"
+        self.name = name
+        self.socket = options.socket
         self._options = options
         self._place = place
         self._first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
@@ -82,7 +86,10 @@ class RankPools:
         self._publisher: AdapterPublisher | None = None
         self.layouts: dict[str, Layout] = {}
         metric = AgentMetric("sglang", self._model, options.tenant) if self._first_rank else None
+        if metric is not None and not arguments.get("elastic_ep_backend"):  # which changes the number at run time
+            metric.publish_rank_count(get_parallel().num_dp_ranks or 1)
         self.store = Store(options, name, metric)
+        report_prompts(self.store, is_first_rank=self._first_rank)
         self.notice = SharingNotice(options.socket, name)
         self.loads = True
         self.stores = True
@@ -110,11 +117,22 @@ class RankPools:
         self.notice.disable(check, detail)
         self.store.withdraw()
 
-    def add(self, name: str, *, replicated: bool, dtype: object, page_tokens: int, page_bytes: int, order: str) -> None:
+    def add(
+        self,
+        name: str,
+        *,
+        replicated: bool,
+        dtype: object,
+        page_tokens: int,
+        page_bytes: int,
+        order: str,
+        window_tokens: int = 0,
+    ) -> None:
         """Register the block layout of one SGLang KV pool with the agent.
 
         ``replicated`` means that all tensor-parallel ranks hold identical data for the pool, unless DCP gives them
-        different tokens. ``page_tokens`` is the number of tokens that a key covers.
+        different tokens. ``page_tokens`` is the number of tokens that a key covers. ``window_tokens`` is the number of
+        tokens at a prefix's end whose pages a hit needs, or 0 for all.
 
         Raises:
             InvalidArgument: the agent rejects the layout.
@@ -134,8 +152,10 @@ class RankPools:
             model=self._model,
             revision=self._identity.revision,
             tenant=self._options.tenant,
+            window_tokens=window_tokens,
         )
-        if name == PoolName.KV and layout.rank == 0:
+        # DeepSeek-V4 has no KV pool. Routers look for the recipe in all pools of an engine.
+        if layout.rank == 0 and (name == PoolName.KV or not self.layouts):
             self.store.describe(layout, key_recipe(page_tokens))
         self.layouts[name] = self.store.open(layout)
         if not self.loads:

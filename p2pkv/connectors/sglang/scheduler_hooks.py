@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
@@ -17,6 +17,8 @@ from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from p2pkv.connectors.store import log
 
 Hook = Callable[..., Any]
+ADDER_MODULES: Final = ("scheduler_components.prefill_admission", "schedule_policy")
+"""The module of ``PrefillAdder`` since SGLang 1.0, and before."""
 
 
 @functools.cache
@@ -49,6 +51,17 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
             linker.lookups.forget(getattr(request, "rid", request))  # a plain ID before SGLang 1.0
         return original(wrapper, request)
 
+    def on_preemption(original: Hook, adder: Any, request: Any, *arguments: Any, **named: Any) -> Any:
+        linker = linker_of(getattr(adder.tree_cache, "linker", None))
+        if linker is not None and not linker.lookups.is_ready(request.rid):
+            return False  # SGLang would retract a running request, and only then skip this one
+        return original(adder, request, *arguments, **named)
+
+    def on_next_request(original: Hook, adder: Any) -> Any:
+        state = original(adder)
+        linker = linker_of(getattr(adder.tree_cache, "linker", None))
+        return type(state).OTHER if linker is not None and linker.lookups.ends_walk else state
+
     # Before SGLang 1.0, the scheduler neither announces requests to a linker, nor asks whether they are ready.
 
     def on_old_enqueue(original: Hook, scheduler: Any, request: Any, *arguments: Any, **named: Any) -> Any:
@@ -73,6 +86,12 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
         (UnifiedRadixCache, "check_prefetch_progress", on_admission),
         (UnifiedCacheLinkerWrapper, "release_request", on_abort),
     ]
+    for module in ADDER_MODULES:
+        adder_class = getattr(sys.modules.get(f"sglang.srt.managers.{module}"), "PrefillAdder", None)
+        if adder_class is not None:
+            hooks.append((adder_class, "preempt_to_schedule", on_preemption))
+            hooks.append((adder_class, "budget_state", on_next_request))
+            break
     scheduler_class = getattr(sys.modules.get("sglang.srt.managers.scheduler"), "Scheduler", None)
     if hasattr(UnifiedCacheLinkerWrapper, "prefetch"):
         hooks.append((UnifiedCacheLinkerWrapper, "prefetch", on_enqueue))

@@ -23,8 +23,8 @@ from p2pkv.connectors.sglang import hicache
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The keys and the options of each call of ``Cache.match`` and ``Cache.put_from``."""
-    calls = SimpleNamespace(match=[], put_from=[])
+    """The keys and the options of each call of ``Cache.match`` and ``Cache.put_batches``."""
+    calls = SimpleNamespace(match=[], put_batches=[])
 
     def spy(method):
         def recorded(cache, keys, *arguments, **options):
@@ -37,7 +37,7 @@ def sent(monkeypatch):
         monkeypatch.setattr(Cache, method.__name__, recorded)
 
     spy(Cache.match)
-    spy(Cache.put_from)
+    spy(Cache.put_batches)
     return calls
 
 
@@ -54,10 +54,10 @@ def test_sglang_names_its_own_hit_with_default_settings(start, sent, kind):
             tree.prefetch_from_storage(handle, node, tokens[own:end], tree.get_last_hash_value(node), None)
             wait_until(lambda h=handle: tree.check_hicache_events() or tree.check_prefetch_progress(h), "no lookup")
         tree.insert(InsertParams(RadixKey(tokens[:end]), slots[:end], prev_prefix_len=own))
-        wait_until(lambda turn=turn: tree.check_hicache_events() or len(sent.put_from) > turn, "no store")
-    first, second, _ = (call.keys for call in sent.put_from)
+        wait_until(lambda turn=turn: tree.check_hicache_events() or len(sent.put_batches) > turn, "no store")
+    first, second, _ = (call.keys for call in sent.put_batches)
     assert [call.before for call in sent.match] == [[], first, first + second]
-    assert [call.before for call in sent.put_from] == [[], first[-1:], second[-1:]]
+    assert [call.before for call in sent.put_batches] == [[], first[-1:], second[-1:]]
 
 
 def test_sglang_batches_continue_each_other(start, sent, monkeypatch):
@@ -65,8 +65,8 @@ def test_sglang_batches_continue_each_other(start, sent, monkeypatch):
         monkeypatch.setattr(module, "STORAGE_BATCH_SIZE", 4)
     replica, prompt = start(HiCache, "a"), new_prompt(10)
     assert [replica.prefill(prompt) for _ in range(2)] == [[], prompt.blocks]
-    first, second, _ = (call.keys for call in sent.put_from)
-    assert [call.before for call in sent.put_from] == [[], first[-1:], second[-1:]]
+    first, second, _ = (call.keys for call in sent.put_batches)
+    assert [call.before for call in sent.put_batches] == [[], first[-1:], second[-1:]]
     assert [(call.before, call.more) for call in sent.match[1:]] == [([], True), (first, True), (first + second, False)]
 
 

@@ -1,5 +1,6 @@
 """The hit rate of a real SGLang server equals the ``cached_tokens`` of its responses."""
 
+import os
 from collections import Counter
 
 import pytest
@@ -17,14 +18,12 @@ PAGES = 8
 TOKENS = PAGES * 64
 
 
-@pytest.mark.parametrize(
-    "flags", [HICACHE, LINKER, (*LINKER, "--tp-size=2")], ids=["hicache", "linker", "linker-two-ranks"]
-)
-def test_each_prompt_counts_once_by_its_source(tmp_path, monkeypatch, flags):
+@pytest.mark.parametrize(("connector", "shards"), [(HICACHE, 1), (LINKER, 2)], ids=["hicache", "linker-two-ranks"])
+def test_each_prompt_counts_once_by_its_source(tmp_path, monkeypatch, connector, shards):
     monkeypatch.delenv("PROMETHEUS_MULTIPROC_DIR", raising=False)  # LMCache sets it to a fixed directory
     model = write_model(tmp_path / "model")
-    shards = 2 if "--tp-size=2" in flags else 1
-    flags = (*flags, "--chunked-prefill-size=256")
+    monkeypatch.setenv("SGLANG_CPU_OMP_THREADS_BIND", "|".join([str(min(os.sched_getaffinity(0)))] * shards))
+    flags = (*connector, f"--tp-size={shards}", "--chunked-prefill-size=256")
     with Cell() as cell, SGLangServer(model, tmp_path / "log", *flags, socket=cell.a.socket, version=__version__) as at:
         server = at.ready()
         expected = Counter()

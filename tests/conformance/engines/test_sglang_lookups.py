@@ -4,10 +4,12 @@ import random
 import threading
 import uuid
 from array import array
+from unittest.mock import MagicMock
 
 import pytest
 
 from p2pkv.client.connection import Connection
+from p2pkv.errors import ConfigError
 from p2pkv.testing.cell import metric, wait_until
 from tests.conformance.replicas import sglang_ranks
 from tests.conformance.replicas.common import new_prompt
@@ -21,6 +23,11 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from p2pkv.connectors.sglang import lookups, pin_budget, pools
+
+if BEFORE_1_0:
+    from sglang.srt.managers.schedule_policy import PrefillAdder
+else:
+    from sglang.srt.managers.scheduler_components.prefill_admission import PrefillAdder
 
 
 @pytest.fixture
@@ -40,6 +47,20 @@ def reader(start, one_at_a_time):
 
 def wait_until_unpinned(agent):
     wait_until(lambda: metric(agent, "p2pkv_leases") == 0, "blocks stay pinned")
+
+
+def delay_holds(replica, monkeypatch, may_end):
+    """Make fetches wait for an event. Return the list of their keys."""
+    store, holds = replica.linker._cell.store, []
+    hold = store.hold
+
+    def delayed(layout, keys):
+        holds.append(keys)
+        may_end.wait(60)
+        return hold(layout, keys)
+
+    monkeypatch.setattr(store, "hold", delayed)
+    return holds
 
 
 def test_the_scheduler_thread_never_talks_to_the_agent(writer, reader, computed, monkeypatch):
@@ -92,6 +113,54 @@ def test_a_request_that_the_scheduler_prefers_takes_the_budget(writer, reader, c
     for request in (urgent, early):
         assert queue.wait_for(request) == [request]
         assert queue.admit(request) == 6 * PAGE
+
+
+def test_a_changing_order_cancels_no_running_fetch(writer, reader, computed, monkeypatch):
+    prompts, queue = [computed(writer) for _ in range(2)], Queue(reader.tree)
+    may_end = threading.Event()
+    holds = delay_holds(reader, monkeypatch, may_end)
+    requests = [queue.add(prompt.tokens) for prompt in prompts]
+    miss = queue.add(new_prompt().tokens)
+    queue.wait_for(miss)
+    for _ in range(20):
+        queue.waiting.reverse()
+        queue.step()
+    may_end.set()
+    queue.waiting[:] = requests
+    queue.wait_for(requests[0])
+    assert len(holds) == 1
+
+
+def test_a_slow_repeated_lookup_gives_up_its_place(cell, writer, reader, monkeypatch):
+    prompt, queue = new_prompt(70), Queue(reader.tree)
+    first, second = queue.add(prompt.tokens), queue.add(new_prompt().tokens)
+    wait_until(lambda: queue.step() == [first, second], "the misses are not ready")
+    writer.prefill(prompt)
+    cell.wait_for_gossip()
+    may_end = threading.Event()
+    delay_holds(reader, monkeypatch, may_end)
+    monkeypatch.setattr(lookups, "STALE_S", 0)
+    assert queue.step() == []
+    assert queue.wait_for(second) == [second]
+    may_end.set()
+
+
+def test_the_scheduler_neither_walks_a_long_queue_nor_preempts_for_a_waiting_request(cell, reader, monkeypatch):
+    monkeypatch.setattr(lookups, "SKIPPED_MAX", 2)
+    queue = Queue(reader.tree)
+    adder = MagicMock(tree_cache=reader.tree)
+    with cell.stopped(cell.b):
+        requests = [queue.add(new_prompt().tokens) for _ in range(2)]
+        assert PrefillAdder.preempt_to_schedule(adder, requests[0]) is False
+        queue.step()
+        assert reader.linker.lookups.ends_walk
+    queue.wait_for(requests[1])
+    assert not reader.linker.lookups.ends_walk
+
+
+def test_diffusion_models_are_rejected(start):
+    with pytest.raises(ConfigError, match="--dllm-algorithm"):
+        start(Linker, "a", dllm_algorithm="LowConfidence")
 
 
 def test_pages_that_the_gpu_evicts_meanwhile_are_fetched_and_the_request_keeps_its_place(writer, reader, computed):

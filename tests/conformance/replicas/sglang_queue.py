@@ -84,7 +84,7 @@ def run_random_queue(rank, prompts):
         lookups.STALE_S = 0 if own.random() < 0.1 else 60
         lookups.PIN_TTL_S = 0 if own.random() < 0.02 else 60
         if len(admitted) >= 60 and not queue.waiting:
-            return admitted
+            break
         if len(admitted) < 60 and len(queue.waiting) < 8 and shared.random() < 0.5:
             queue.add(shared.choice(prompts))
         if queue.waiting and shared.random() < 0.01:
@@ -96,3 +96,4 @@ def run_random_queue(rank, prompts):
             admitted.append((step, ready[0].rid, queue.admit(ready[0])))
             rank.allocator.clear()
             rank.requests.clear()
+    return admitted
