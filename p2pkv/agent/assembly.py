@@ -355,7 +355,7 @@ class Assembly:
             loop.call_soon(tiers.peer_disks.on_lookup, prompt)
 
     def _place_store(self, batch: StoreBatch) -> None:
-        self.plane.pool.borrower.on_store(batch)
+        self.plane.pool.on_store(batch)
         self.plane.placement.reuse.on_store(batch.blocks)
 
     # --- listeners that only count

@@ -21,6 +21,7 @@ from typing import Final
 from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.agent.placement.facts import LowerTierFacts
 from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.agent.placement.shortage import MemoryShortage
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import RecentKeys
@@ -41,6 +42,8 @@ RECENT_CHECKPOINTS: Final = 512
 """Number of superseded checkpoints over which that ratio is averaged."""
 AWAITED_BLOCKS_MAX: Final = 1 << 12
 """Number of keys in each of the two generations of checkpoints that requests are still computing."""
+PREFILLS_MAX: Final = 256
+"""Number of running prefills whose chunks' checkpoints are superseded when they end. Others' are left to LRU."""
 
 _Placed = tuple[int, Checkpoint]
 """A checkpoint, after the number of attention blocks up to and including its anchor."""
@@ -65,6 +68,7 @@ class SupersededCheckpoints:
         self._shortage = shortage
         self._superseded = RecentKeys[bool](CHECKPOINTS_MAX)  # by anchor: True until a request has wanted it
         self._anchors_by_awaited = RecentKeys[Sequence[Key]](AWAITED_BLOCKS_MAX)
+        self._prefills: dict[Key, Chain] = {}  # the blocks since the previous checkpoint, by awaited anchor
         self._superseded_bytes = 0.0
         self._resumed_bytes = 0.0
 
@@ -103,6 +107,7 @@ class SupersededCheckpoints:
         if not self._is_complete(last):
             self._shortage.on_checkpoint(self._size_bytes(last))
             self._await(last, anchors)
+            self._note_prefill(prompt, placed)
         self._supersede_all_but_last(table, anchors)
         self._thin_out(table, prompt, [each for each in placed if each[1] in table])
         return [checkpoint for _, checkpoint in placed if checkpoint in table]
@@ -117,6 +122,22 @@ class SupersededCheckpoints:
     def _await(self, checkpoint: Checkpoint, anchors: Sequence[Key]) -> None:
         for blocks in (checkpoint.anchor, *checkpoint.windows.values()):
             self._anchors_by_awaited.assign(blocks[-1:].keys, anchors)
+
+    def _note_prefill(self, prompt: Chain, placed: Sequence[_Placed]) -> None:
+        """Remember the blocks that SGLang is about to compute. It stores a checkpoint after each chunk of them."""
+        end, last = placed[-1]
+        if not any(is_checkpoint_pool(self._store.layout(namespace)) for namespace in last.windows):
+            return
+        start = placed[-2][0] if len(placed) > 1 else 0
+        self._prefills[last.key] = prompt[start:end]
+        if len(self._prefills) > PREFILLS_MAX:
+            del self._prefills[next(iter(self._prefills))]
+
+    def _supersede_chunks(self, table: CheckpointTable, last: Checkpoint) -> None:
+        computed = self._prefills.pop(last.key, None)
+        if computed is not None and self._drops_all:
+            for namespace in last.windows:
+                self._drop(table.unreferenced(Chain.of(namespace, computed.hashes)))
 
     def on_arrived(self, table: CheckpointTable, keys: bytes) -> None:
         """Handle blocks that are new in the arena or in pages that are saved late, given their packed index keys."""
@@ -151,8 +172,9 @@ class SupersededCheckpoints:
         for checkpoint in filter(None, map(table.get, reversed(anchors))):
             if has_later_one:
                 self._supersede(table, checkpoint)
-            else:
-                has_later_one = self._is_complete(checkpoint)
+            elif self._is_complete(checkpoint):
+                has_later_one = True
+                self._supersede_chunks(table, checkpoint)
 
     def _supersede(self, table: CheckpointTable, checkpoint: Checkpoint) -> None:
         is_new = 0 in self._superseded.has(checkpoint.anchor.keys)

@@ -16,6 +16,7 @@ from typing import Final
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, states_of
 from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement.sglang_pools import Answers, is_checkpoint_pool
 from p2pkv.agent.placement.stray_checkpoints import StrayCheckpoints, present
 from p2pkv.agent.pool.borrow import Spawn
 from p2pkv.agent.pool.home import Home
@@ -65,6 +66,7 @@ class Checkpoints:
         self._spawn = spawn
         self._shard_groups = placement.shard_groups
         self._planners: dict[int, tuple[list[Layout], CheckpointPlanner]] = {}  # by the namespace of the anchors
+        self._answers = Answers()
         self._stored = 0  # blocks since the last sweep
         self._sweeping = self._stopped = False
         self._moving: set[Checkpoint] = set()  # a peer would count their branches again with each offer
@@ -81,6 +83,15 @@ class Checkpoints:
             if layout.window_tokens == 1:
                 return states_of(lookup, self._peers.cached)
         return [] if lookup.first else [lookup]  # the policy needs a prompt's first blocks
+
+    def on_store(self, blocks: Chain) -> None:
+        """Handle an engine's store that continues a prompt."""
+        advisor = self._eviction.pool_advisor
+        if advisor is None or not advisor.checkpoints:
+            return
+        groups = self._shard_groups.of(blocks.namespace)
+        if groups and is_checkpoint_pool(groups[-1]) and namespace_of(groups[0]) == blocks.namespace:
+            self._answers.on_store(advisor.checkpoints, blocks, groups)
 
     def on_attach(self, node: int, attach: Attach) -> Attached:
         """Keep those of a peer's checkpoints whose anchors this node keeps. Raise if the intake refuses the peer."""

@@ -25,6 +25,7 @@ from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.checkpoints import Attach
@@ -116,6 +117,11 @@ class PoolMember:
         """Handle an engine's lookup of a prompt, after its response has been sent."""
         for prompt in self._checkpoints.on_lookup(chain):
             self._on_prompt(prompt)
+
+    def on_store(self, batch: StoreBatch) -> None:
+        """Handle an engine's store that continues a prompt."""
+        self._checkpoints.on_store(batch.blocks)
+        self.borrower.on_store(batch)
 
     def _on_prompt(self, chain: Chain) -> None:
         if not self._enabled or len(self._tasks) >= TASKS_MAX or not chain:

@@ -1,0 +1,62 @@
+"""Turns of conversations on a rank of :mod:`sglang_ranks`. The GPU forgets each turn, so only the agents have hits."""
+
+from array import array
+
+from tests.conformance.replicas import sglang_ranks
+
+# isort: split
+from sglang.srt.mem_cache.base_prefix_cache import InsertParams
+from sglang.srt.mem_cache.radix_cache import RadixKey
+from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
+from sglang.srt.mem_cache.utils import get_storage_hash_str
+
+from p2pkv.connectors.sglang.pools import keys_of
+
+
+def page_names(tokens):
+    """Return SGLang's keys of a prompt's whole pages."""
+    page = sglang_ranks.PAGE
+    return get_storage_hash_str(RadixKey(array("q", tokens[: len(tokens) // page * page])), None, page_size=page)
+
+
+def keys_of_pages(tokens):
+    return keys_of(page_names(tokens))
+
+
+def forget(rank):
+    """Empty the radix tree and the pools, as ``/flush_cache`` does."""
+    rank.tree.reset()
+    rank.requests.clear()
+    rank.allocator.clear()
+
+
+def insert(rank, tokens, ends):
+    """Insert a prompt in chunks, and wait until it is stored. As in SGLang, each keeps only its last window."""
+    allocator = rank.allocator.full_attn_allocator if rank.second == "swa" else rank.allocator
+    slots = allocator.alloc(ends[-1])
+    for start, end in zip([0, *ends], ends, strict=False):
+        state = rank.requests.mamba_allocator.alloc(1) if rank.second == "mamba" else None
+        key = RadixKey(array("q", tokens[:end]))
+        params = InsertParams(key, slots[:end], mamba_value=state, prev_prefix_len=start)
+        if rank.second == "swa":
+            first = max(start, end - sglang_ranks.WINDOW)
+            window = rank.allocator.swa_attn_allocator.alloc(end - first)
+            rank.allocator.set_full_to_swa_mapping(slots[first:end], window)
+            params.set_evicted_seqlen(ComponentType.SWA, first)
+        for part, rows, values in rank._expected(tokens, slots[:end], state, sglang_ranks.WINDOW):
+            part.buffer.view(values.dtype)[rows] = values
+        rank.tree.insert(params)
+        rank._step_until(rank._is_stored)
+
+
+def turn(rank, prompt, answer=(), chunk_tokens=1 << 20):
+    """Serve a request in chunked prefill, generate ``answer``, and return the number of cached tokens."""
+    rank.look_up(prompt)
+    cached = rank.load()
+    forget(rank)
+    tokens = [*prompt, *answer]
+    prompt_end = len(prompt) // rank.page * rank.page
+    answer_end = (len(tokens) - 1) // rank.page * rank.page
+    insert(rank, tokens, sorted({*range(cached + chunk_tokens, prompt_end, chunk_tokens), prompt_end, answer_end}))
+    forget(rank)
+    return cached
