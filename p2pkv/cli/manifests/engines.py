@@ -73,6 +73,10 @@ _SGLANG_PARTIAL_PAGES: Final = Exclusion(
     "with --enable-kv-cache-sharding, --cp-kv-layout or the unified key scheme, a key names no whole page of a rank",
     "--enable-kv-cache-sharding|--cp-kv-layout|--hicache-storage-key-scheme[ =]unified",
 )
+_SGLANG_ONLY_GPU: Final = Exclusion(
+    "neither connector would start with --enable-prefill-weight-versions or --enable-int8-mamba-checkpoint",
+    "--enable-prefill-weight-versions|--enable-int8-mamba-checkpoint",
+)
 
 VLLM: Final = Engine(
     "vllm",
@@ -93,7 +97,7 @@ SGLANG: Final = Engine(
      "--unified-cache-external-linker-backend", "--unified-cache-external-linker-config", "--enable-lmcache",
      "--enable-flexkv", "--radix-cache-backend", "--disable-radix-cache"),
     (("--enable-metrics",), ("--enable-cache-report",)),
-    exclusions=(_ENCODER, _SGLANG_DECODE, _SGLANG_PARTIAL_PAGES),
+    exclusions=(_ENCODER, _SGLANG_DECODE, _SGLANG_PARTIAL_PAGES, _SGLANG_ONLY_GPU),
 )  # fmt: skip
 
 # Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space

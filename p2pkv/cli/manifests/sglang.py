@@ -37,9 +37,6 @@ _PIPELINE_SIZES: Final = ("--pp-size", "--pipeline-parallel-size")
 _DCP_SIZES: Final = ("--dcp-size", "--decode-context-parallel-size")
 _WITHOUT_LINKER: Final = (
     "--enable-unified-memory",
-    "--enable-hisparse",
-    "--enable-prefill-weight-versions",
-    "--enable-int8-mamba-checkpoint",
     "--speculative-dflash-draft-kv-ring",
     "--disaggregation-decode-enable-offload-kvcache",
 )

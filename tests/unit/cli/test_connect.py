@@ -147,7 +147,9 @@ def test_sglang_gets_no_page_size_that_would_displace_its_own(connect, flags):
     assert "--page-size" not in pod_of(connect(sglang(flags)).out)["containers"][0]["args"]
 
 
-@pytest.mark.parametrize("flags", ["--dcp-size 2 --enable-hierarchical-cache", "--enable-kv-cache-sharding"])
+@pytest.mark.parametrize(
+    "flags", ["--dcp-size 2 --enable-hicache", "--enable-kv-cache-sharding", "--enable-int8-mamba-checkpoint"]
+)
 def test_sglang_that_no_connector_supports_is_left_alone(connect, flags):
     assert flags.split()[0] in connect(sglang(flags), code=2).err
 
