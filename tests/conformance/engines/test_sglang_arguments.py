@@ -9,6 +9,7 @@ import tests.conformance.replicas.sglang_on_cpu  # noqa: F401
 from p2pkv.cli.manifests.command_lines import Reporter, enable_connector
 from p2pkv.cli.manifests.config_maps import ConfigMaps
 from tests.conformance.replicas.sglang_server import HICACHE, LINKER
+from tests.models.sglang_recipes import MODELS
 
 # isort: split
 from sglang.srt.arg_groups import mamba_hook
@@ -65,10 +66,9 @@ def added_by_connect(*flags):
     ("flags", "has_linker"),
     [
         ("", True),
-        ("--tp-size 2 --dp-size 2 --enable-dp-attention", True),
+        ("--tp-size 2 --attn-dp-size 2", True),
         ("--pp-size 2", False),
         ("--enable-hierarchical-cache --hicache-write-policy write_back", False),
-        ("--enable-prefill-weight-versions", False),
         ("--disaggregation-mode prefill --disaggregation-transfer-backend nixl", True),
         ("--disaggregation-mode decode --disaggregation-transfer-backend nixl " + DECODE_CACHE, False),
     ],
@@ -81,8 +81,7 @@ def test_sglang_accepts_the_connector_that_connect_chooses(tmp_path, flags, has_
 
 
 def test_a_models_own_page_size_replaces_that_of_connect(tmp_path):
-    config = {"architectures": ["DeepseekV4ForCausalLM"], "model_type": "deepseek_v4", **SIZES}
-    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "config.json").write_text(json.dumps(MODELS["DeepSeek-V4"]))
     assert resolve(tmp_path, *added_by_connect())["page_size"] == resolve(tmp_path)["page_size"] == 256
 
 

@@ -51,6 +51,16 @@ for module in (mamba, mha, mla):
     module.transfer_kv_all_layer_direct_lf_pf = _copy_to_pages
     module.transfer_kv_per_layer_direct_pf_lf = _copy_from_pages
 
+if __name__ == "__mp_main__" and "--speculative-algorithm=EAGLE" in sys.argv:
+    from sglang.srt.speculative.draft_utils import DraftBackendFactory
+
+    DraftBackendFactory.create_draft_extend_backend = lambda _: None  # it has none in torch, and prefills need none
+
+if __name__ == "__mp_main__" and "--attn-dp-size=2" in sys.argv:
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+    TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1  # for padding, as in its backend for AMX
+
 if __name__ == "__main__":
     from sglang.launch_server import prepare_server_args, run_server
 

@@ -1,0 +1,24 @@
+"""``p2pkv bench fetch --rival sglang`` with p2pkv's connectors, at a small size."""
+
+from importlib.metadata import version
+
+import pytest
+
+from p2pkv.bench import fetch
+from p2pkv.bench.sglang import cases
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(version("sglang").startswith("0."), reason="the benchmark always runs SGLang 1.0")
+def test_hits_are_whole_and_hicaches_pool_counts_as_host_memory(monkeypatch):
+    small = cases.Workload(hit_tokens=8_320, hit_rounds=1, turn_tokens=256, turns=2, host_bytes=160 << 20)
+    monkeypatch.setattr(cases, "QUICK", small)
+
+    report = fetch.run(rival=["sglang:recurrent:p2pkv-linker:p2pkv-hicache"], quick=True)
+
+    *linker_hits, linker_sessions = report.rows[:3]
+    *hicache_hits, hicache_sessions = report.rows[3:]
+    assert [(hit.source, hit.samples) for hit in linker_hits + hicache_hits] == [("node", 1), ("peer", 1)] * 2
+    assert 0 < hicache_sessions.kept < linker_sessions.kept <= linker_sessions.ideal
+    assert report.ok
