@@ -42,6 +42,7 @@ class DevicePool:
         self._offsets = np.cumsum(self._sizes) - self._sizes
         self.page_bytes = int(self._sizes.sum())
         self._span = int(self._sizes[0]) // entry.kv_buffer[0][0].nbytes
+        self.slots = len(entry.kv_buffer[0]) // self._span
         self._buffers = np.flatnonzero(self._sizes).tolist()
         self._layer_buffers = {layer: self._buffers_of(layer) for layer in entry.layer_mapping}
         has_contiguous_pages = all(buffer[: self._span].is_contiguous() for buffer in entry.kv_buffer)

@@ -38,6 +38,21 @@ allocator is rejected, because the model weights may have changed since the firs
 """
 
 
+def _reject_unsupported_arguments() -> None:
+    arguments = current_arguments()
+    if arguments.get("dllm_algorithm"):
+        raise ConfigError(
+            "p2pkv's linker does not support --dllm-algorithm: SGLang would not start the loads of its hits",
+            hint="Remove the linker's flags.",
+        )
+    is_before_1_0 = not hasattr(UnifiedCacheLinker, "supported_load_modes")
+    if is_before_1_0 and arguments.get("disaggregation_mode") == "decode":
+        raise ConfigError(
+            "p2pkv's linker does not support decoders before SGLang 1.0: they would never free the offloaded pages",
+            hint="Remove the linker's flags from the decoder.",
+        )
+
+
 class _UnannouncedRequest:
     """Stands for a request of which the linker knows only the ID."""
 
@@ -68,11 +83,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     ) -> None:
         if params.token_to_kv_pool_allocator in _linked:
             raise ConfigError("SGLang can create its p2pkv KV connector only once, at startup", hint="Restart SGLang.")
-        if current_arguments().get("dllm_algorithm"):
-            raise ConfigError(
-                "p2pkv's linker does not support --dllm-algorithm: SGLang would not start the loads of its hits",
-                hint="Remove the linker's flags.",
-            )
+        _reject_unsupported_arguments()
         _linked.add(params.token_to_kv_pool_allocator)
         self.forward_stream = forward_stream
         self._ranks = AttentionGroup(params)
@@ -139,6 +150,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def _query_of(self, request: Any) -> Query | None:
         """Let SGLang match a request with its radix tree, and return what it would look up."""
         wrapper = self._wrapper
+        if wrapper.cache.session.will_lend_record(request):  # a match would take its streaming session's pages
+            return None
         metrics = getattr(wrapper, "metrics", None)
         queries: list[Query] = []
         self._probed = queries
@@ -206,8 +219,11 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if not pools:
             return False
         kv_keys = next((list(each.keys) for each in transfers if each.name == PoolName.KV), [])
-        self._offloads.start(pools, kv_keys, self._prefix_of(kv_keys), self._ready_events())
-        return True
+        return self._offloads.start(pools, kv_keys, self._prefix_of(kv_keys), self._ready_events())
+
+    def drain_offloads(self) -> None:
+        """Wait until no offload reads GPU memory."""
+        self._offloads.drain()
 
     def num_completed_offloads(self) -> int:
         """Return the number of completed offloads."""

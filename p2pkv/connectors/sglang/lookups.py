@@ -41,6 +41,8 @@ KEEP_PLACE_S: Final = 0.5
 """The longest time for which a repeated lookup delays the requests behind it."""
 SKIPPED_MAX: Final = 512
 """The scheduler stops walking its queue after so many requests that are not ready."""
+TIMEOUT_ROUNDS_MAX: Final = 2
+"""A request that waits for the budget is recomputed once so many fetches have timed out, one after another."""
 PIN_TTL_S: Final = 30.0
 """Blocks are unpinned if the scheduler has not asked for their request for this long."""
 
@@ -48,8 +50,10 @@ PIN_TTL_S: Final = 30.0
 class Lookup:
     """The state of one request's lookup."""
 
-    def __init__(self, rid: str) -> None:
+    def __init__(self, rid: str, timeout_round: int) -> None:
         self.rid = rid
+        self.timeout_round = timeout_round
+        """The round of timeouts in which it was last started or deferred."""
         self.keys: list[str] = []
         self.lengths: Lengths = np.zeros(1, np.bool_)
         """The prefixes of ``keys`` that all ranks have pinned."""
@@ -110,6 +114,7 @@ class Lookups:
         """The requests that wait for the budget or for ``RUNNING_MAX``, in order of arrival."""
         self._short: list[Future[Found]] = []
         self._step = 0
+        self._timeout_round = 0
         self._begin_step()
 
     # --- SGLang's events
@@ -118,7 +123,7 @@ class Lookups:
         """Start the lookup of a request that SGLang has queued, for the first time or after a retraction."""
         self.forget(request.rid)
         self._requests[request.rid] = request
-        self._lookups[request] = Lookup(request.rid)
+        self._lookups[request] = Lookup(request.rid, self._timeout_round)
         if len(self._running) >= RUNNING_MAX:
             self._deferred[request.rid] = request
         else:
@@ -199,7 +204,7 @@ class Lookups:
         for rid in list(self._requests):
             self.forget(rid)
         self._requests[request.rid] = request
-        self._lookups[request] = lookup = Lookup(request.rid)
+        self._lookups[request] = lookup = Lookup(request.rid, self._timeout_round)
         lookup.is_repeated = repeated
         self._start(request, query, may_pin=True)
         while lookup.running is not None:
@@ -246,9 +251,11 @@ class Lookups:
             self._pinning[rid] = request
             self._budget.spend(rid, lookup.cost)
         pinned = PinnedBlocks(self._cell) if lookup.fetch is None else lookup.fetch.pinned
+        pinned.has_timed_out = False
         lookup.fetch = Fetch(self._cell, query, pinned)
         lookup.attempts = 1
         lookup.started_at = time.monotonic()
+        lookup.timeout_round = self._timeout_round
         lookup.running = self._threads.look_up(lookup.fetch, pins=pins, repeated=lookup.is_repeated)
         lookup.is_repeated = True
         self._running[rid] = request
@@ -311,10 +318,13 @@ class Lookups:
             ended or now - self._lookups[request].started_at < KEEP_PLACE_S
             for request, ended in zip(running, has_ended, strict=True)
         ]
-        arena_vote, has_ended, may_hit, is_wanted, is_quick = self._ranks.minimum(
-            [self._budget.arena_mib()], has_ended, may_hit, is_wanted, is_quick
+        is_timely = not any(self._ends_timeout_round(self._lookups[request]) for request in running)
+        (arena_mib, are_all_timely), has_ended, may_hit, is_wanted, is_quick = self._ranks.minimum(
+            [self._budget.arena_mib(), is_timely], has_ended, may_hit, is_wanted, is_quick
         )
-        self._budget.set_arena(arena_vote[0])
+        self._budget.set_arena(arena_mib)
+        if not are_all_timely:
+            self._begin_timeout_round()
         for request, quick in zip(running, is_quick, strict=True):
             self._lookups[request].is_slow |= not quick
         for request, wanted in zip(idle, is_wanted, strict=True):
@@ -326,6 +336,20 @@ class Lookups:
                 self._end(request)
             elif ended and result is not None:
                 self._use(request, Found(*self._ranks.intersect(np.stack(result))))
+
+    def _ends_timeout_round(self, lookup: Lookup) -> bool:
+        """Concurrent fetches time out together, so only one that has started in this round counts."""
+        has_timed_out = lookup.fetch is not None and lookup.fetch.pinned.has_timed_out
+        return has_timed_out and lookup.timeout_round == self._timeout_round
+
+    def _begin_timeout_round(self) -> None:
+        self._timeout_round += 1
+        for request in list(self._deferred.values()):
+            lookup = self._lookups[request]
+            if self._timeout_round - lookup.timeout_round >= TIMEOUT_ROUNDS_MAX:
+                self._stop(lookup)
+                self._end(request)
+                lookup.is_slow = True
 
     def _use(self, request: Any, agreed: Found) -> None:
         lookup = self._lookups[request]
@@ -360,7 +384,9 @@ class Lookups:
         lookup.restarts = 0
 
     def _defer(self, request: Any) -> None:
-        self._stop(self._lookups[request])
+        lookup = self._lookups[request]
+        self._stop(lookup)
+        lookup.timeout_round = self._timeout_round
         self._deferred[request.rid] = request
 
     def _stop(self, lookup: Lookup) -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
+import time
 from collections import deque
 from collections.abc import Mapping
 from concurrent.futures import Future
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from sglang.srt.mem_cache.hicache_storage import PoolTransfer
+from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.device_pools import DevicePool, Numbers
@@ -20,6 +22,18 @@ from p2pkv.types import Status
 
 LOADED_PAGES_MAX: Final = 1 << 16
 """Number of loaded pages that are remembered until SGLang offloads them. An aborted request's pages never are."""
+STATE_SLOTS_SHARE: Final = 8
+"""Offloads may lock this fraction of the slots for recurrent state, but at least ``LOCKED_STATES_MIN``.
+
+SGLang admits requests without regard to those locks, and crashes if it finds no slot. About a fifth of them are spare.
+"""
+LOCKED_STATES_MIN: Final = 2
+WARNING_INTERVAL_S: Final = 60.0
+
+
+class _Offload(NamedTuple):
+    future: Future[bool]
+    locks_state: bool
 
 
 class Offloads:
@@ -32,15 +46,36 @@ class Offloads:
         self._cell = cell
         self._devices = devices
         self._is_writer = is_writer
-        self._started: deque[Future[bool]] = deque()
+        self._started: deque[_Offload] = deque()
+        state_slots = devices[PoolName.MAMBA].slots if PoolName.MAMBA in devices else 0
+        self._locked_states_max = max(LOCKED_STATES_MIN, state_slots // STATE_SLOTS_SHARE)
+        self._locked_states = 0  # equal on all ranks, because SGLang collects their offloads together
+        self._warned_at = -math.inf
         self._loaded: dict[tuple[str, str], None] = {}  # by pool and key, oldest first; only the thread uses it
         self._thread = CopyThread("p2pkv-offload", next(iter(devices.values())).device)
 
-    def start(self, pools: list[PoolTransfer], kv_keys: list[str], prefix: list[str], ready_events: list[Any]) -> None:
-        """Start to store one node. ``kv_keys`` names all of its pages, and ``prefix`` the pages before it."""
+    def start(self, pools: list[PoolTransfer], kv_keys: list[str], prefix: list[str], ready_events: list[Any]) -> bool:
+        """Start to store one node. ``kv_keys`` names all of its pages, and ``prefix`` the pages before it.
+
+        Returns False if the node must not be locked. SGLang then offers it again when a request ends there or below.
+        """
+        locks_state = any(each.name == PoolName.MAMBA for each in pools)
+        if locks_state and self._locked_states >= self._locked_states_max:
+            self._warn_of_backlog()
+            return False
+        self._locked_states += locks_state
         # SGLang pairs the offloads of all ranks, so a rank that stores nothing must complete one too.
         stored = pools if self._is_writer and self._cell.stores else []
-        self._started.append(self._thread.submit(self._store, stored, kv_keys, prefix, ready_events))
+        future = self._thread.submit(self._store, stored, kv_keys, prefix, ready_events)
+        self._started.append(_Offload(future, locks_state))
+        return True
+
+    def _warn_of_backlog(self) -> None:
+        now = time.monotonic()
+        if now - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = now
+            message = "p2pkv: %d checkpoints are waiting for the agent, so further ones are stored later or not at all"
+            log.warning(message, self._locked_states)
 
     def on_loaded(self, pools: list[PoolTransfer]) -> None:
         """Note the pages of a load. SGLang offloads them later, as if the request had computed them."""
@@ -91,21 +126,27 @@ class Offloads:
 
     def count_completed(self) -> int:
         """Return the number of offloads that have completed, counted from the oldest."""
-        running = (position for position, offload in enumerate(self._started) if not offload.done())
+        running = (position for position, offload in enumerate(self._started) if not offload.future.done())
         return next(running, len(self._started))
 
     def pop_completed(self) -> bool:
         """Remove the oldest completed offload, and return whether it succeeded."""
         oldest = self._started.popleft()
-        error = oldest.exception()
+        self._locked_states -= oldest.locks_state
+        error = oldest.future.exception()
         if error is not None:
             log.error("p2pkv: offloading KV pages from SGLang failed", exc_info=error)
-        return error is None and oldest.result()
+        return error is None and oldest.future.result()
+
+    def drain(self) -> None:
+        """Wait until no offload reads GPU memory."""
+        self._thread.submit(bool).result()
 
     def reset(self) -> None:
         """Wait for all offloads, and discard their results."""
-        self._thread.submit(bool).result()
+        self.drain()
         self._started.clear()
+        self._locked_states = 0
 
     def close(self) -> None:
         """Wait for all offloads, and stop the thread."""

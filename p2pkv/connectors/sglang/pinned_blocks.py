@@ -22,6 +22,8 @@ class PinnedBlocks:
     """
 
     def __init__(self, cell: RankPools) -> None:
+        self.has_timed_out = False
+        """Whether a fetch has given up on blocks that did not arrive in time."""
         self._cell = cell
         self._holds: list[Hold] = []
         self._blocks: dict[str, dict[str, memoryview]] = {name: {} for name in cell.layouts}
@@ -45,9 +47,10 @@ class PinnedBlocks:
             self._holds.append(held)
             arrived = {key: block for key, block in zip(missing, held.blocks, strict=True) if block is not None}
             blocks.update(arrived)
-            if len(arrived) < progress_min:
-                return
             missing = [key for key, status in zip(missing, held.statuses, strict=True) if status is Status.TIMEOUT]
+            if len(arrived) < progress_min:
+                break
+        self.has_timed_out |= bool(missing)
 
     def has(self, name: str, keys: Sequence[str]) -> list[bool]:
         """Return, for each key, whether the pool's page is pinned."""

@@ -19,6 +19,7 @@ from p2pkv.connectors.store import log
 Hook = Callable[..., Any]
 ADDER_MODULES: Final = ("scheduler_components.prefill_admission", "schedule_policy")
 """The module of ``PrefillAdder`` since SGLang 1.0, and before."""
+WEIGHT_UPDATER_MODULE: Final = "sglang.srt.managers.scheduler_components.weight_updater"
 
 
 @functools.cache
@@ -71,6 +72,12 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
             linker.enqueue(wrapper, request)
         return original(scheduler, request, *arguments, **named)
 
+    def on_old_release(original: Hook, manager: Any, *arguments: Any, **named: Any) -> Any:
+        linker = linker_of(getattr(manager.scheduler.tree_cache, "linker", None))
+        if linker is not None:
+            linker.drain_offloads()  # SGLang would unmap the pages first, and only then wait for their copies
+        return original(manager, *arguments, **named)
+
     def on_old_batch(original: Hook, scheduler: Any, *arguments: Any, **named: Any) -> Any:
         if linker_of(getattr(scheduler.tree_cache, "linker", None)) is None:
             return original(scheduler, *arguments, **named)
@@ -98,6 +105,8 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
     elif scheduler_class is not None:
         hooks.append((scheduler_class, "_prefetch_kvcache", on_old_enqueue))
         hooks.append((scheduler_class, "_get_new_batch_prefill_raw", on_old_batch))
+        manager_class = sys.modules[WEIGHT_UPDATER_MODULE].SchedulerWeightUpdaterManager
+        hooks.append((manager_class, "release_memory_occupation", on_old_release))
     missing = [f"{owner.__name__}.{name}" for owner, name, _ in hooks if not hasattr(owner, name)]
     if missing:
         log.warning("p2pkv: this SGLang lacks %s, so its scheduler waits for each fetch", ", ".join(missing))

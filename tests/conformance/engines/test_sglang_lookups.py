@@ -8,9 +8,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from p2pkv.client import Hold
 from p2pkv.client.connection import Connection
 from p2pkv.errors import ConfigError
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv.types import Status
 from tests.conformance.replicas import sglang_ranks
 from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, Linker
@@ -131,6 +133,31 @@ def test_a_changing_order_cancels_no_running_fetch(writer, reader, computed, mon
     assert len(holds) == 1
 
 
+def test_requests_do_not_wait_for_a_series_of_timeouts(writer, reader, computed, monkeypatch):
+    prompts, queue = [computed(writer) for _ in range(5)], Queue(reader.tree)
+    may_end, timeouts = threading.Event(), []
+
+    def time_out(layout, keys):
+        may_end.wait(60)
+        timeouts.append(keys)
+        return Hold(len(keys), Status.TIMEOUT)
+
+    monkeypatch.setattr(reader.linker._cell.store, "hold", time_out)
+    requests = [queue.add(prompt.tokens) for prompt in prompts]
+    wait_until(lambda: queue.step() or len(reader.linker.lookups._deferred) == 4, "the budget defers no request")
+    may_end.set()
+    wait_until(lambda: queue.step() == requests, "the requests are never admitted")
+    assert len(timeouts) == lookups.TIMEOUT_ROUNDS_MAX
+
+
+def test_a_streaming_session_keeps_its_pages_while_its_turn_is_queued(reader, monkeypatch):
+    monkeypatch.setattr(reader.tree.session, "will_lend_record", lambda request: True)
+    monkeypatch.setattr(reader.tree, "match_prefix", None)
+    queue = Queue(reader.tree)
+    request = queue.add(new_prompt().tokens)
+    assert queue.step() == [request]
+
+
 def test_a_slow_repeated_lookup_gives_up_its_place(cell, writer, reader, monkeypatch):
     prompt, queue = new_prompt(70), Queue(reader.tree)
     first, second = queue.add(prompt.tokens), queue.add(new_prompt().tokens)
@@ -161,6 +188,12 @@ def test_the_scheduler_neither_walks_a_long_queue_nor_preempts_for_a_waiting_req
 def test_diffusion_models_are_rejected(start):
     with pytest.raises(ConfigError, match="--dllm-algorithm"):
         start(Linker, "a", dllm_algorithm="LowConfidence")
+
+
+@pytest.mark.skipif(not BEFORE_1_0, reason="decoders of SGLang 1.0 collect their offloads")
+def test_a_decoder_that_would_never_free_its_pages_is_rejected(start):
+    with pytest.raises(ConfigError, match="decoders"):
+        start(Linker, "a", disaggregation_mode="decode")
 
 
 def test_pages_that_the_gpu_evicts_meanwhile_are_fetched_and_the_request_keeps_its_place(writer, reader, computed):

@@ -7,9 +7,13 @@ import pytest
 import requests
 
 from p2pkv.testing.cell import metric, wait_until
+from tests.conformance.replicas import sglang_turns
 from tests.conformance.replicas.sglang import BEFORE_1_0
 from tests.conformance.replicas.sglang_ranks import PAGE, RANKS, WINDOW, Rank, Replica
 from tests.conformance.replicas.tensors import model_folder
+
+# isort: split
+from p2pkv.connectors.sglang.offloads import LOCKED_STATES_MIN
 
 # A short run covers only SGLang 1.0.
 pytestmark = [pytest.mark.timeout(300), *([pytest.mark.long] if BEFORE_1_0 else [])]
@@ -99,21 +103,26 @@ def test_linker_restores_each_ranks_drafter(launch, computed, model, shards):
 
 @both
 @pytest.mark.parametrize(
-    ("model", "dropped", "usable"),
+    ("model", "dropped", "usable", "surplus"),
     [
-        pytest.param("mha", [(1, "kv", END - PAGE)], END - 2 * PAGE, id="page"),
-        pytest.param("mha+mamba", [(1, "mamba", END)], EARLY, id="last-state"),
-        pytest.param("mha+mamba", [(0, "kv", END)], EARLY, id="page-before-state"),
-        pytest.param("mha+mamba", [(0, "mamba", EARLY), (1, "mamba", END)], 0, id="no-common-state"),
-        pytest.param("mha+swa", [(1, "swa", END - PAGE)], END - 2 * PAGE, id="window"),
+        pytest.param("mha", [(1, "kv", END - PAGE)], END - 2 * PAGE, 2, id="page"),
+        pytest.param("mha+mamba", [(1, "mamba", END)], EARLY, 5, id="last-state"),
+        pytest.param("mha+mamba", [(0, "kv", END)], EARLY, 5, id="page-before-state"),
+        pytest.param("mha+mamba", [(0, "mamba", EARLY), (1, "mamba", END)], 0, 9 + 5, id="no-common-state"),
+        pytest.param("mha+swa", [(1, "swa", END - PAGE)], END - 2 * PAGE, 4, id="window"),
     ],
 )
-def test_only_the_prefix_that_all_ranks_can_use_is_fetched(cell, launch, computed, connector, model, dropped, usable):
+def test_only_the_prefix_that_all_ranks_have_is_used(
+    cell, launch, computed, connector, model, dropped, usable, surplus
+):
+    """A linker fetches its own longest prefix before the ranks agree, and so reads ``surplus`` blocks in vain."""
     writer = computed(connector, model, "ab")
     for rank, pool, end in dropped:
         writer.call(Rank.drop, rank, pool, PROMPT[:end])
     cell.wait_for_gossip()
-    assert serve(cell, launch(connector, model, "ba")) == hit_of(usable, model)
+    cached, blocks = serve(cell, launch(connector, model, "ba"))
+    used_blocks = blocks - surplus if connector == "linker" else blocks
+    assert (cached, used_blocks) == hit_of(usable, model)
 
 
 @both
@@ -123,7 +132,7 @@ def test_attention_is_not_restored_without_a_state_that_the_index_promised(cell,
     writer.call(Rank.drop, 1, "mamba", PROMPT[:END])
     cached, blocks = serve(cell, reader)
     if connector == "linker":
-        assert (cached, blocks - 1) == hit_of(EARLY, "mha+mamba")  # only rank 0's last state is read in vain
+        assert (cached, blocks - 5) == hit_of(EARLY, "mha+mamba")  # only rank 0 reads the later pages and state
     else:
         assert cached == 0
 
@@ -152,6 +161,14 @@ def test_all_ranks_recompute_when_one_loses_its_agent(cell, launch, computed, fa
             reader.call(Rank.compute, PROMPT, [END])
 
 
+def test_a_backlog_of_offloads_leaves_state_slots_for_requests(launch):
+    replica = launch("linker", "mha+mamba", "ab")
+    prompts = [[token] * PAGE for token in range(2, 10)]
+    assert replica.call(sglang_turns.insert_unfinished, prompts[:6]) == [6 - LOCKED_STATES_MIN] * RANKS
+    replica.call(sglang_turns.collect_offloads)
+    assert replica.call(sglang_turns.insert_unfinished, prompts[6:]) == [6] * RANKS
+
+
 @pytest.mark.parametrize("model", ["mha", "mla", "dsa", "mha+mamba", "mla+mamba"])
 def test_linker_restores_each_ranks_tokens_under_dcp(cell, launch, computed, model):
     computed("linker", model, "ab", dcp=2)
@@ -161,7 +178,8 @@ def test_linker_restores_each_ranks_tokens_under_dcp(cell, launch, computed, mod
 def test_a_missing_dcp_shard_ends_the_prefix(cell, launch, computed):
     computed("linker", "mla", "ab", dcp=2).call(Rank.drop, 1, "kv", PROMPT[:END])
     cell.wait_for_gossip()
-    assert serve(cell, launch("linker", "mla", "ba", dcp=2)) == hit_of(END - 2 * PAGE, "mla", dcp=2)
+    cached, blocks = serve(cell, launch("linker", "mla", "ba", dcp=2))
+    assert (cached, blocks - 1) == hit_of(END - 2 * PAGE, "mla", dcp=2)  # rank 0 reads its last page in vain
 
 
 @pytest.mark.parametrize(("dcp", "sizes"), [(1, "(1, 1, 2)"), (2, "(1, 1, 2, 2)")])

@@ -49,6 +49,19 @@ def insert(rank, tokens, ends):
         rank._step_until(rank._is_stored)
 
 
+def insert_unfinished(rank, prompts):
+    """Insert one page and its state per prompt without collecting the offloads. Return the evictable states."""
+    for tokens in prompts:
+        state = rank.requests.mamba_allocator.alloc(1)
+        key = RadixKey(array("q", tokens[: rank.page]))
+        rank.tree.insert(InsertParams(key, rank.allocator.alloc(rank.page), mamba_value=state))
+    return rank.tree.mamba_evictable_size()
+
+
+def collect_offloads(rank):
+    rank._step_until(rank._is_stored)
+
+
 def turn(rank, prompt, answer=(), chunk_tokens=1 << 20):
     """Serve a request in chunked prefill, generate ``answer``, and return the number of cached tokens."""
     rank.look_up(prompt)
