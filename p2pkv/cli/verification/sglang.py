@@ -18,6 +18,10 @@ from p2pkv.errors import InvalidArgument
 
 STORAGE: Final = "P2PKVStorage"
 LINKER: Final = "P2PKVLinker"
+REDACTED: Final = "<redacted>"
+"""What SGLang 1.0 shows in place of a connector's configuration."""
+ANY_METRIC: Final = "sglang:max_total_num_tokens"
+"""A gauge that every server with ``--enable-metrics`` has."""
 
 
 class _Settings(msgspec.Struct):
@@ -25,8 +29,10 @@ class _Settings(msgspec.Struct):
     max_req_input_len: int | None = None
     disaggregation_mode: str = "null"
     hicache_write_policy: str = "write_through"
+    hicache_storage_backend: str | None = None
     hicache_storage_backend_extra_config: object = None
     enable_unified_cache_external_linker: bool = False
+    unified_cache_external_linker_backend: str | None = None
     unified_cache_external_linker_config: object = None
 
 
@@ -61,14 +67,25 @@ class SglangEngine(Engine):
             raise InvalidArgument("the server answers no request without its counterpart", url=self.url, hint=hint)
         self.context_tokens = settings.max_req_input_len or self.context_tokens
         self._settings = settings
-        names_linker = LINKER in str(settings.unified_cache_external_linker_config)
+        names_linker = self._may_be_loaded(
+            LINKER, settings.unified_cache_external_linker_backend, settings.unified_cache_external_linker_config
+        )
+        self._names_storage = self._may_be_loaded(
+            STORAGE, settings.hicache_storage_backend, settings.hicache_storage_backend_extra_config
+        )
         self._has_linker = settings.enable_unified_cache_external_linker and names_linker
+
+    def _may_be_loaded(self, class_name: str, backend: str | None, config: object) -> bool:
+        """Return whether a connector's settings name a class. If they are hidden, only the metrics can rule it out."""
+        if config != REDACTED or backend != "dynamic":
+            return class_name in str(config)
+        metrics = self.metrics()
+        return metrics.has(causes.SGLANG_LAYOUT) or not metrics.has(ANY_METRIC)
 
     def problem(self, answer: Answer) -> Cause | None:
         """Return the reason why this server cannot share with any other, if there is one."""
         metrics = answer.after
-        names_storage = STORAGE in str(self._settings.hicache_storage_backend_extra_config)
-        if not (self._has_linker or names_storage or metrics.has(causes.SGLANG_LAYOUT)):
+        if not (self._has_linker or self._names_storage or metrics.has(causes.SGLANG_LAYOUT)):
             return Cause("no-connector", f"{self.url} has no p2pkv connector", "Add the options in docs/sglang.md.")
         if metrics.has(causes.SGLANG_LAYOUT) and not metrics.total(causes.SGLANG_LAYOUT):
             return causes.sharing_disabled(self.url)

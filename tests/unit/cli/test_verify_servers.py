@@ -9,7 +9,7 @@ from p2pkv.cli.verification import run
 from p2pkv.cli.verification.causes import CellView
 from p2pkv.cli.verification.dynamo import INVALID_REQUEST, workers_of
 from p2pkv.cli.verification.server import Server
-from p2pkv.cli.verification.sglang import SglangEngine
+from p2pkv.cli.verification.sglang import ANY_METRIC, SglangEngine
 from p2pkv.connectors.verify_reports import SALT_PREFIX, report_failed_check
 from p2pkv.errors import InvalidArgument
 
@@ -97,3 +97,13 @@ def connected(layout_id):
 )
 def test_cause_of_an_sglang_servers_miss(cause_of, reader, name):
     assert cause_of(sglang(connected(1)), sglang(**reader)) == name
+
+
+@pytest.mark.parametrize(
+    ("backend", "metrics", "loaded_tokens"),
+    [("dynamic", connected(1), 960), ("dynamic", "", 960), ("dynamic", f"{ANY_METRIC} 1\n", 0), ("mooncake", "", 0)],
+)
+def test_a_linker_is_recognized_although_sglang_hides_its_configuration(backend, metrics, loaded_tokens):
+    linker = {"unified_cache_external_linker_backend": backend, "unified_cache_external_linker_config": "<redacted>"}
+    engine = sglang(metrics, {"storage": 960}, enable_unified_cache_external_linker=True, **linker)
+    assert engine.complete([1], "salt").cached_tokens == (0, loaded_tokens)
