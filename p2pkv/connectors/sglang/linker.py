@@ -20,7 +20,7 @@ from p2pkv.connectors.sglang.direct_copies import direct_copies
 from p2pkv.connectors.sglang.fetches import Query
 from p2pkv.connectors.sglang.loads import Loads
 from p2pkv.connectors.sglang.lookups import Lookups
-from p2pkv.connectors.sglang.offloads import Offloads
+from p2pkv.connectors.sglang.offloads import Node, Offloads
 from p2pkv.connectors.sglang.pool_groups import pool_group
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_linker
@@ -119,6 +119,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         is_writer = place.shard(replicated=self._group.rank_replicated).tp_rank == place.tp_rank
         self._offloads = Offloads(self._cell, self._devices, is_writer=is_writer)
         self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
+        self.path_slots: Any = None
+        self._page_tokens: int = params.page_size
         self.lookups = Lookups(
             self._cell, self._ranks, self._query_of, page_tokens=params.page_size, deadline_s=options.deadline_ms / 1000
         )
@@ -219,7 +221,18 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if not pools:
             return False
         kv_keys = next((list(each.keys) for each in transfers if each.name == PoolName.KV), [])
-        return self._offloads.start(pools, kv_keys, self._prefix_of(kv_keys), self._ready_events())
+        prefix = self._prefix_of(kv_keys)
+        node = Node(pools, kv_keys, prefix, self._transfers_of_prefix(prefix, kv_keys))
+        return self._offloads.start(node, self._ready_events())
+
+    def _transfers_of_prefix(self, prefix: list[str], kv_keys: list[str]) -> list[PoolTransfer]:
+        """Describe the full-attention pages before a node. SGLang's lock on the node covers them too."""
+        path_tokens = (len(prefix) + len(kv_keys)) * self._page_tokens
+        if not prefix or self.path_slots is None or len(self.path_slots) != path_tokens:
+            return []
+        slots = self.path_slots[: len(prefix) * self._page_tokens].long()
+        pages = PoolTransfer(name=PoolName.KV, device_indices=slots, keys=prefix)
+        return list(self._group.resolve_transfers([pages], allow_partial=True))
 
     def drain_offloads(self) -> None:
         """Wait until no offload reads GPU memory."""

@@ -29,6 +29,24 @@ SGLang admits requests without regard to those locks, and crashes if it finds no
 """
 LOCKED_STATES_MIN: Final = 2
 WARNING_INTERVAL_S: Final = 60.0
+PREFIX_CHECK_INTERVAL_S: Final = 1.0
+"""The prefix of a node that continues the previous offload is checked at most this often."""
+
+
+class Node(NamedTuple):
+    """A node of SGLang's radix tree.
+
+    Attributes:
+        pools: its pages in each pool.
+        keys: the keys of all its pages.
+        prefix: the keys of the pages before it.
+        prefix_pools: those pages in each full-attention pool, or nothing if their slots are unknown.
+    """
+
+    pools: list[PoolTransfer]
+    keys: list[str]
+    prefix: list[str]
+    prefix_pools: list[PoolTransfer]
 
 
 class _Offload(NamedTuple):
@@ -51,22 +69,24 @@ class Offloads:
         self._locked_states_max = max(LOCKED_STATES_MIN, state_slots // STATE_SLOTS_SHARE)
         self._locked_states = 0  # equal on all ranks, because SGLang collects their offloads together
         self._warned_at = -math.inf
+        self._previous_end: list[str] = []
+        self._prefix_checked_at = -math.inf
         self._loaded: dict[tuple[str, str], None] = {}  # by pool and key, oldest first; only the thread uses it
         self._thread = CopyThread("p2pkv-offload", next(iter(devices.values())).device)
 
-    def start(self, pools: list[PoolTransfer], kv_keys: list[str], prefix: list[str], ready_events: list[Any]) -> bool:
-        """Start to store one node. ``kv_keys`` names all of its pages, and ``prefix`` the pages before it.
+    def start(self, node: Node, ready_events: list[Any]) -> bool:
+        """Start to store one node.
 
         Returns False if the node must not be locked. SGLang then offers it again when a request ends there or below.
         """
-        locks_state = any(each.name == PoolName.MAMBA for each in pools)
+        locks_state = any(each.name == PoolName.MAMBA for each in node.pools)
         if locks_state and self._locked_states >= self._locked_states_max:
             self._warn_of_backlog()
             return False
         self._locked_states += locks_state
         # SGLang pairs the offloads of all ranks, so a rank that stores nothing must complete one too.
-        stored = pools if self._is_writer and self._cell.stores else []
-        future = self._thread.submit(self._store, stored, kv_keys, prefix, ready_events)
+        stored = node if self._is_writer and self._cell.stores else Node([], [], [], [])
+        future = self._thread.submit(self._store, stored, ready_events)
         self._started.append(_Offload(future, locks_state))
         return True
 
@@ -88,31 +108,49 @@ class Offloads:
         for page in list(itertools.islice(self._loaded, max(0, len(self._loaded) - LOADED_PAGES_MAX))):
             del self._loaded[page]
 
-    def _store(self, pools: list[PoolTransfer], kv_keys: list[str], prefix: list[str], ready_events: list[Any]) -> bool:
-        path = prefix[-1:] + kv_keys
+    def _store(self, node: Node, ready_events: list[Any]) -> bool:
+        path = node.prefix[-1:] + node.keys
         with self._thread.copying_after(ready_events):
-            # Each pool's pages end where the node ends.
-            return all(self._store_pool(each, path[: -len(each.keys)][-1:]) for each in pools if each.keys)
+            self._restore_prefix(node)
+            for transfer in node.pools:
+                before = path[: -len(transfer.keys)][-1:]  # each pool's pages end where the node ends
+                if transfer.keys and not self._store_pages(transfer, self._uncached(transfer), before):
+                    return False
+        return True
 
-    def _store_pool(self, transfer: PoolTransfer, before: list[str]) -> bool:
-        """Store the pages of one pool that are not cached yet. ``before`` has the key that precedes them, if any."""
+    def _restore_prefix(self, node: Node) -> None:
+        """Store the earlier pages that the cell has lost, as by a restart. SGLang offloads each page only once."""
+        now = time.monotonic()
+        continues_previous = node.prefix[-1:] == self._previous_end
+        self._previous_end = node.keys[-1:]
+        if continues_previous and now - self._prefix_checked_at < PREFIX_CHECK_INTERVAL_S:
+            return
+        self._prefix_checked_at = now
+        for transfer in node.prefix_pools:
+            places = self._cell.store.locate(self._cell.layouts[transfer.name], keys_of(transfer.keys))
+            lost = Ranges.where(bytearray(place is not None for place in places), 0)
+            if lost:
+                self._store_pages(transfer, lost, [])
+
+    def _store_pages(self, transfer: PoolTransfer, pages: Ranges, before: list[str]) -> bool:
+        """Store some pages of one pool. ``before`` has the key that precedes the transfer's keys, if any."""
         layout, pool = self._cell.layouts[transfer.name], self._devices[transfer.name]
         keys = keys_of(transfer.keys)
         rows = pool.rows(transfer.host_indices)
-        for run in self._uncached(transfer, keys).runs:
+        for run in pages.runs:
             previous = keys[run.start - 1 : run.start] if run.start else keys_of(before)
             copy = functools.partial(self._copy, pool, rows[run.start : run.stop])
             if set(self._cell.store.put_batches(layout, keys[run.start : run.stop], copy, previous)) != {Status.OK}:
                 return False
         return True
 
-    def _uncached(self, transfer: PoolTransfer, keys: list[bytes]) -> Ranges:
+    def _uncached(self, transfer: PoolTransfer) -> Ranges:
         """Return the indices of the pages to store.
 
         The index may be stale, and SGLang offloads a page only once. A copy outside the arena therefore counts only if
         this rank has just read it.
         """
-        places = self._cell.store.locate(self._cell.layouts[transfer.name], keys)
+        places = self._cell.store.locate(self._cell.layouts[transfer.name], keys_of(transfer.keys))
         is_cached = bytearray()
         for key, place in zip(transfer.keys, places, strict=True):
             was_loaded = (transfer.name, key) in self._loaded

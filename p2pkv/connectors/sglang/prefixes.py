@@ -1,7 +1,7 @@
 """Makes SGLang tell the connectors which pages precede those of a lookup or a store.
 
 SGLang looks up only the pages after its own hit, and stores a prompt in parts. Without their prefix, the agent would
-evict each part as a prompt of its own. These hooks affect eviction only, so a missing one is a warning.
+evict each part as a prompt of its own. These hooks affect only the hit rate, so a missing one is a warning.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ def pass_prefixes_to_backend(backend: type) -> None:
 
 @functools.cache
 def pass_prefixes_to_linker(linker: type[Any]) -> None:
-    """Make SGLang call ``set_prefix(page, prefix)`` on linkers of this class before each lookup and offload."""
+    """Make SGLang call ``set_prefix(page, prefix)`` on linkers of this class before each lookup and offload.
+
+    During an offload, their ``path_slots`` has the GPU slots from the root of the radix tree to the end of the node.
+    """
 
     def on_lookup(call: Call, given: Arguments) -> Any:
         owner, tail = given["self"], call()
@@ -58,9 +61,17 @@ def pass_prefixes_to_linker(linker: type[Any]) -> None:
 
     def on_offload(call: Call, given: Arguments) -> Any:
         owner, node = given["self"], given["node_id"]
-        if isinstance(owner.cache_linker, linker) and (pages := owner.cache.tree_core.get_hash_values(node)):
-            owner.cache_linker.set_prefix(pages[0], owner.cache.get_prefix_hash_values(node))
-        return call()
+        if not isinstance(owner.cache_linker, linker):
+            return call()
+        tree = owner.cache
+        pages = tree.tree_core.get_hash_values(node)
+        if pages:
+            owner.cache_linker.set_prefix(pages[0], tree.get_prefix_hash_values(node))
+        owner.cache_linker.path_slots = tree.tree_core.collect_full_device_indices(node, tree.root_node_handle())
+        try:
+            return call()
+        finally:
+            owner.cache_linker.path_slots = None
 
     _wrap(UnifiedCacheLinkerWrapper, "_tail_hashes", {"result", "device_hit_len"}, on_lookup)
     _wrap(UnifiedCacheLinkerWrapper, "_offload_node", {"node_id"}, on_offload)

@@ -1,12 +1,16 @@
 """Two real servers with the linker, through a hung peer, a hung agent, an abort, a flush and a restart."""
 
 import contextlib
+import itertools
 import json
 import shutil
+import subprocess
+import sys
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import requests
 import torch
 import transformers
 
@@ -38,6 +42,12 @@ def convert_to_windowed(model):
 def waiting_requests(server):
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{server.url}/v1/loads") as response:
         return sum(rank["num_waiting_reqs"] for rank in json.load(response)["loads"])
+
+
+def stored_tokens(agent, model, tokens):
+    answer = requests.post(f"{agent.http}/v1/score", json={"model": str(model), "token_ids": tokens}, timeout=60)
+    rows = answer.json()["candidates"] if answer.ok else []
+    return max((row["depth"] * row["block_tokens"] for row in rows), default=0)
 
 
 @pytest.mark.parametrize("kind", ["dense", "windowed"])
@@ -100,3 +110,23 @@ def test_servers_share_equal_text_through_faults(cell, tmp_path, monkeypatch, ki
             return cached_tokens == TOKENS
 
         wait_until(shares_again, "the reader does not use its new agent")
+
+        first_turn = prompt_of(5, TOKENS + 8)
+        second_turn = first_turn + prompt_of(6, 256)
+        holder.generate(first_turn)
+        wait_until(lambda: stored_tokens(cell.a, model, first_turn) == TOKENS, "the first turn is not stored")
+        with cell.killed(cell.a):
+            seeds = itertools.count(7)
+
+        def stores_again():
+            holder.generate(prompt_of(next(seeds), 72), new_tokens=1)
+            return metric(cell.a, "p2pkv_blocks")
+
+        wait_until(stores_again, "the holder does not use its new agent")
+        expected, info = holder.generate(second_turn)
+        assert info["cached_tokens"] == TOKENS
+        wait_until(lambda: stored_tokens(cell.b, model, second_turn) == TOKENS + 256, "the first turn stays lost")
+        assert served(second_turn) == (expected, TOKENS + 256)
+
+        verify = [sys.executable, "-m", "p2pkv.cli", "verify", "--engines", f"{holder.url},{reader.url}"]
+        subprocess.run([*verify, "--agent", cell.a.http, "--tokens", str(TOKENS)], check=True, timeout=300)

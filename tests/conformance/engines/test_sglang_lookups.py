@@ -18,13 +18,14 @@ from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, Linker
 from tests.conformance.replicas.sglang_queue import Queue, run_random_queue
 from tests.conformance.replicas.sglang_ranks import Rank, Replica
-from tests.conformance.replicas.tensors import model_folder
+from tests.conformance.replicas.tensors import fill, model_folder
 
 # isort: split
 from sglang.srt.mem_cache.base_prefix_cache import InsertParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
+from sglang.srt.mem_cache.utils import get_storage_hash_str
 
-from p2pkv.connectors.sglang import lookups, pin_budget, pools
+from p2pkv.connectors.sglang import lookups, offloads, pin_budget, pools
 
 if BEFORE_1_0:
     from sglang.srt.managers.schedule_policy import PrefillAdder
@@ -208,6 +209,26 @@ def test_pages_that_the_gpu_evicts_meanwhile_are_fetched_and_the_request_keeps_i
     assert queue.step() == []
     queue.wait_for(first)
     assert queue.admit(first) == 6 * PAGE
+
+
+def test_an_offload_stores_the_earlier_pages_that_the_cell_has_lost(cell, writer, reader, monkeypatch):
+    monkeypatch.setattr(offloads, "PREFIX_CHECK_INTERVAL_S", 0)
+    prompt = new_prompt()
+    slots = writer.allocator.alloc(6 * PAGE).view(-1, PAGE).flip(0).flatten()
+    for at, block in zip(slots[::PAGE], prompt.blocks, strict=True):
+        fill(block, *writer._page(at))
+
+    def insert(start, end):
+        key = RadixKey(array("q", prompt.tokens[: end * PAGE]))
+        writer.tree.insert(InsertParams(key, slots[: end * PAGE], prev_prefix_len=start * PAGE))
+        wait_until(lambda: writer.tree.check_hicache_events() or not writer.tree.linker.pending_offloads, "no offload")
+        return pools.keys_of(get_storage_hash_str(key, None, page_size=PAGE))
+
+    keys = insert(0, 4)
+    writer.linker._cell.store.delete(writer.linker._cell.layouts["kv"], [keys[0], keys[2]])
+    insert(4, 6)
+    cell.wait_for_gossip()
+    assert reader.prefill(prompt) == list(prompt.blocks)
 
 
 def test_a_waiting_miss_finds_what_a_peer_has_computed_since(cell, writer, reader, monkeypatch):
