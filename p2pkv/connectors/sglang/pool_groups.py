@@ -25,7 +25,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler
 from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import DevicePoolEntry, DevicePoolGroup
 from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
-from sglang.srt.runtime_context import get_parallel, get_spec, process_model_config
+from sglang.srt.runtime_context import get_parallel, process_model_config
 
 from p2pkv.errors import ConfigError
 
@@ -42,18 +42,15 @@ def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[Devi
     Raises:
         ConfigError: neither this module nor SGLang can describe the pools.
     """
-    cache, dcp = params.token_to_kv_pool_allocator.get_kvcache(), get_parallel().attn_dcp_size > 1
+    cache = params.token_to_kv_pool_allocator.get_kvcache()
+    dcp = get_parallel().attn_dcp_size > 1
     problem = f"p2pkv's linker does not support this model's {type(cache).__name__}{' with --dcp-size' if dcp else ''}"
     hint = "Remove --dcp-size." if dcp else "Use p2pkv's HiCache backend."
     try:
-        if entries := _entries(cache, params, components):
-            drafts = _draft_pools(params)
-            replicated = all(type(pool).__name__ in LATENT_POOLS for pool in (cache, *drafts))
-            layers = 1 + max(layer for entry in entries for layer in entry.layer_mapping)
-            if type(cache).__name__ in SPARSE_POOLS:  # a rank also waits for the layers that other ranks hold
-                layers = cache.layer_num
-            is_plain = len(entries) == 1 and not drafts
-            return DevicePoolGroup(entries, layers, params.page_size, rank_replicated=replicated), is_plain
+        entries = _entries(cache, params, components)
+        if entries:
+            is_plain = len(entries) == 1 and not _draft_pools(params)
+            return _group_of(entries, cache, params), is_plain
         group = linker_pool_assembler.resolve_hybrid_device_pool_group(
             kvcache=cache, page_size=params.page_size, params=params, components=components
         )
@@ -63,6 +60,14 @@ def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[Devi
     if dcp and not getattr(group.entry_map.get(PoolName.KV), "dcp_sharded", False):
         raise ConfigError(f"{problem}: SGLang does not describe how the KV pages are sharded across ranks", hint=hint)
     return group, False
+
+
+def _group_of(entries: Sequence[DevicePoolEntry], cache: Any, params: Any) -> DevicePoolGroup:
+    is_replicated = all(type(pool).__name__ in LATENT_POOLS for pool in (cache, *_draft_pools(params)))
+    layer_count = 1 + max(layer for entry in entries for layer in entry.layer_mapping)
+    if type(cache).__name__ in SPARSE_POOLS:  # a rank also waits for the layers that other ranks hold
+        layer_count = cache.layer_num
+    return DevicePoolGroup(entries, layer_count, params.page_size, rank_replicated=is_replicated)
 
 
 def _entries(cache: Any, params: Any, components: Collection[ComponentType]) -> list[DevicePoolEntry]:
@@ -99,9 +104,10 @@ def _draft_pools(params: Any) -> list[Any]:
 
 
 def _drafts_by_slots(cache: Any, params: Any) -> dict[PoolName, list[Any]] | None:
-    """Return the draft models' attention pools, by the target's pool whose slots they use, or None if unknown."""
-    if getattr(get_spec(), "speculative_dflash_draft_kv_ring", False):  # its rows belong to requests
-        return None
+    """Return the draft models' attention pools, by the target's pool whose slots they use, or None if unknown.
+
+    SGLang passes no pool for a draft model that keeps nothing per token, such as DFlash with a ring per request.
+    """
     found: list[tuple[bool, Any]] = []
     for draft in _draft_pools(params):
         kind = type(draft).__name__
@@ -248,7 +254,7 @@ def _sparse_attention_entries(cache: Any, page_tokens: int, drafts: Sequence[Any
 
 def _unused_indexers(cache: Any) -> set[int]:
     """Return the layers that reuse another layer's selection. With a linker, SGLang allocates their keys in vain."""
-    if type(cache).__name__ == "LayerSplitDSATokenToKVPool":  # a rank could be left without this pool
+    if type(cache).__name__ == "LayerSplitDSATokenToKVPool":  # a rank may hold only such layers, and needs the pool
         return set()
     config = process_model_config().hf_config
     return {layer for layer in range(cache.layer_num) if dsa_layer_skips_topk(config, cache.start_layer + layer)}
@@ -293,7 +299,8 @@ def _token_entry(
     drafts: Sequence[Any] = (),
 ) -> DevicePoolEntry:
     """Describe buffers with one row per token. ``layers`` maps model layers to the pool's, if the two differ."""
-    dcp_size, to_rows = get_parallel().attn_dcp_size, None
+    dcp_size = get_parallel().attn_dcp_size
+    to_rows = None
     if dcp_size > 1:
         if pool.page_size * dcp_size != page_tokens:
             raise ValueError(

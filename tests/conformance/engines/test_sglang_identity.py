@@ -207,6 +207,16 @@ def test_an_engine_with_records_per_slot_only_stores(exchange, kind, name, caplo
     assert caplog.text.count("token_records") == 1
 
 
+def test_the_linker_shares_beside_a_drafter_that_keeps_a_ring_per_request(start, computed):
+    """SGLang selects the ring by itself, and then passes no draft pool."""
+    name = "speculative_dflash_draft_kv_ring"
+    if name not in ServerArgs.__struct_fields__:
+        pytest.skip("needs SGLang 1.0")
+    writer = start(Linker, "a", **{name: True})
+    reader = start(Linker, "b", **{name: True})
+    assert reader.prefill(computed(writer))
+
+
 @pytest.mark.parametrize(
     "given",
     [
