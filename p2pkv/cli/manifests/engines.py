@@ -77,6 +77,14 @@ _SGLANG_ONLY_GPU: Final = Exclusion(
     "neither connector would start with --enable-prefill-weight-versions or --enable-int8-mamba-checkpoint",
     "--enable-prefill-weight-versions|--enable-int8-mamba-checkpoint",
 )
+_SGLANG_DIFFUSION: Final = Exclusion(
+    "with --dllm-algorithm, SGLang disables HiCache, and the linker would not start", "--dllm-algorithm"
+)
+_SGLANG_SEPARATE_SCALES: Final = Exclusion(
+    "with this --kv-cache-dtype, most models keep scales outside their pages, so the linker would not start",
+    "--kv-cache-dtype[ =](mxfp8|nvfp4|fp4)",
+    unless="deepseek.?v4",
+)
 
 VLLM: Final = Engine(
     "vllm",
@@ -97,7 +105,8 @@ SGLANG: Final = Engine(
      "--unified-cache-external-linker-backend", "--unified-cache-external-linker-config", "--enable-lmcache",
      "--enable-flexkv", "--radix-cache-backend", "--disable-radix-cache"),
     (("--enable-metrics",), ("--enable-cache-report",)),
-    exclusions=(_ENCODER, _SGLANG_DECODE, _SGLANG_PARTIAL_PAGES, _SGLANG_ONLY_GPU),
+    exclusions=(_ENCODER, _SGLANG_DECODE, _SGLANG_PARTIAL_PAGES, _SGLANG_ONLY_GPU, _SGLANG_DIFFUSION,
+                _SGLANG_SEPARATE_SCALES),
 )  # fmt: skip
 
 # Values for Dynamo have no spaces. On several nodes, its operator inserts options into a script at the first space

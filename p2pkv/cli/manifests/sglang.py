@@ -37,12 +37,13 @@ _PIPELINE_SIZES: Final = ("--pp-size", "--pipeline-parallel-size")
 _DCP_SIZES: Final = ("--dcp-size", "--decode-context-parallel-size")
 _WITHOUT_LINKER: Final = (
     "--enable-unified-memory",
+    "--enable-dsa-fp4-indexer",
     "--speculative-dflash-draft-kv-ring",
     "--disaggregation-decode-enable-offload-kvcache",
 )
 """The options with which SGLang or p2pkv rejects the linker."""
-_MODELS_WITHOUT_LINKER: Final = re.compile(r"ernie.?5[._-]?5", re.IGNORECASE)
-_OWN_PAGE_SIZE: Final = re.compile(r"minimax.?m3|--dllm-algorithm|radix.cache.strategy[ =]no_buffer", re.IGNORECASE)
+_MODELS_WITHOUT_LINKER: Final = re.compile(r"ernie.?5[._-]?5|minimax.?m3", re.IGNORECASE)
+_OWN_PAGE_SIZE: Final = re.compile(r"minimax.?m3|radix.cache.strategy[ =]no_buffer", re.IGNORECASE)
 """The cases in which a page size of 64 would fail, or replace SGLang's choice. Elsewhere, SGLang replaces it."""
 _WRITE_DELAYS: Final = {"write_back": "the GPU evicts it", "write_through_selective": "it is used again"}
 

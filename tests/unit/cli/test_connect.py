@@ -121,6 +121,8 @@ def sglang(flags):
         ("--dcp-size 2 --config a.yaml", "P2PKVLinker", "gets p2pkv's linker"),
         ("--pipeline-parallel-size 2", "P2PKVStorage", "does not support --pipeline-parallel-size"),
         ("--enable-unified-memory", "P2PKVStorage", "does not support --enable-unified-memory"),
+        ("--enable-dsa-fp4-indexer", "P2PKVStorage", "does not support --enable-dsa-fp4-indexer"),
+        ("--model-path MiniMaxAI/MiniMax-M3", "P2PKVStorage", "does not support this model"),
         ("--config a.yaml", "P2PKVStorage", "may enable HiCache"),
         ("--enable-hicache", "P2PKVStorage", "Without that option, it would get the linker"),
         ("--enable-hierarchical-cache --hicache-write-policy=write_back", "P2PKVStorage", "until the GPU evicts it"),
@@ -148,7 +150,14 @@ def test_sglang_gets_no_page_size_that_would_displace_its_own(connect, flags):
 
 
 @pytest.mark.parametrize(
-    "flags", ["--dcp-size 2 --enable-hicache", "--enable-kv-cache-sharding", "--enable-int8-mamba-checkpoint"]
+    "flags",
+    [
+        "--dcp-size 2 --enable-hicache",
+        "--enable-kv-cache-sharding",
+        "--enable-int8-mamba-checkpoint",
+        "--dllm-algorithm LowConfidence",
+        "--kv-cache-dtype mxfp8",
+    ],
 )
 def test_sglang_that_no_connector_supports_is_left_alone(connect, flags):
     assert flags.split()[0] in connect(sglang(flags), code=2).err
