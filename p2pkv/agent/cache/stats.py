@@ -18,7 +18,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.dram import DramStore
-from p2pkv.types import Layout, Status
+from p2pkv.types import Layout, Status, namespace_of
 from p2pkv.wire.engine import Matched
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.saved import SavedPrefill
@@ -184,7 +184,7 @@ class Savings:
 
     def expect_reports(self, namespaces: Iterable[int]) -> None:
         """Record that engines report the savings of all reads in these namespaces, also of those from the arena."""
-        known = {layout.namespace for layout in self._layouts()}
+        known = set(map(namespace_of, self._layouts()))
         self._confirming = known.intersection([*self._confirming, *namespaces])
 
     def confirmed(self) -> SavedPrefill:

@@ -34,8 +34,10 @@ class Answers:
         previous = blocks.predecessor
         if previous is None:
             return
-        _, earlier_anchor = self._anchor_by_end.runs(pack_keys([previous]))[0]
-        checkpoint = table.get(previous if earlier_anchor is None else earlier_anchor)
+        checkpoint = table.get(previous)
+        if checkpoint is None:  # the blocks may continue an answer
+            _, anchor = self._anchor_by_end.runs(pack_keys([previous]))[0]
+            checkpoint = None if anchor is None else table.get(anchor)
         if checkpoint is None or checkpoint.branches:  # the blocks after a hit are those of a prompt
             return
         self._anchor_by_end.assign(blocks[-1:].keys, checkpoint.key)
@@ -72,8 +74,12 @@ def _engine_of(pool: Layout) -> tuple[object, ...]:
 
 
 def _anchor_of(windowed: Layout, full: Sequence[Layout]) -> Layout | None:
-    """Return the first full-attention pool of a windowed pool's rank. For DeepSeek-V4, that is a compressed pool."""
-    of_rank = [each for each in full if _serves_rank_of(each, windowed)]
+    """Return the first full-attention pool of a windowed pool's rank. For DeepSeek-V4, that is a compressed pool.
+
+    The layouts of stopped engines stay, so the newest of equally good ones is chosen. ``full`` has the oldest first.
+    """
+    same_pages = (each for each in reversed(full) if each.block_tokens == windowed.block_tokens)
+    of_rank = [each for each in same_pages if _serves_rank_of(each, windowed)]
     return min(of_rank, key=lambda each: (each.group, -each.world), default=None)
 
 

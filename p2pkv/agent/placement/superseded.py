@@ -43,7 +43,8 @@ RECENT_CHECKPOINTS: Final = 512
 AWAITED_BLOCKS_MAX: Final = 1 << 12
 """Number of keys in each of the two generations of checkpoints that requests are still computing."""
 PREFILLS_MAX: Final = 256
-"""Number of running prefills whose chunks' checkpoints are superseded when they end. Others' are left to LRU."""
+PREFILL_BLOCKS_MAX: Final = 1 << 18
+"""Limits on the running prefills whose chunks' checkpoints are superseded when they end. Others' are left to LRU."""
 
 _Placed = tuple[int, Checkpoint]
 """A checkpoint, after the number of attention blocks up to and including its anchor."""
@@ -130,7 +131,7 @@ class SupersededCheckpoints:
             return
         start = placed[-2][0] if len(placed) > 1 else 0
         self._prefills[last.key] = prompt[start:end]
-        if len(self._prefills) > PREFILLS_MAX:
+        while len(self._prefills) > PREFILLS_MAX or sum(map(len, self._prefills.values())) > PREFILL_BLOCKS_MAX:
             del self._prefills[next(iter(self._prefills))]
 
     def _supersede_chunks(self, table: CheckpointTable, last: Checkpoint) -> None:

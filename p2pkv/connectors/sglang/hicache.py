@@ -95,7 +95,6 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         )
         self._pools = RankPools(parse_options(StoreOptions, given, "storage backend"), place)
         pass_prefixes_to_backend(P2PKVStorage)
-        self._windows = hicache_windows()
         # MLA pages that also hold a draft model's heads differ between ranks.
         self._replicated: bool = getattr(config, "is_rank_replicated", config.is_mla_model)
         self._samples: deque[tuple[bool, int, float]] = deque(maxlen=SAMPLES_MAX)  # stored, pages, GB/s
@@ -124,7 +123,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         order = f"{type(host_pool).__name__}/{host_pool.layout}/{digest([host_pool.storage_format_tag, first[1]])}"
         # MLA pages are replicated on all ranks, but recurrent state and a draft model's heads are still sharded.
         sharded = host_pool_name == PoolName.MAMBA or isinstance(host_pool, MHATokenToKVPoolHost)
-        window_tokens = self._windows.get(host_pool_name, 0)
+        window_tokens = hicache_windows().get(host_pool_name, 0)
         # A page of recurrent state is one slot, but its key covers a page of the main pool.
         keyed_like = self.registered_pools.get(PoolName.KV, host_pool) if window_tokens else host_pool
         self._pools.add(

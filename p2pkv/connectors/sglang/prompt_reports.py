@@ -116,7 +116,7 @@ def _hook(scheduler: Any) -> None:
         try:
             for counter in _counters.values():
                 counter.on_batch(batch, time.monotonic(), has_host_pool=self.enable_hierarchical_cache)
-        except (AttributeError, TypeError) as error:
+        except Exception as error:  # it would end the scheduler's process
             _counters.clear()
             log.warning("p2pkv: SGLang's scheduler has changed, so the hit rate omits its prompts: %r", error)
         return result

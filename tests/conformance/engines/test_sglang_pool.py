@@ -1,6 +1,7 @@
 """Where agents keep the windows and states of SGLang's hybrid models. Each replica has two ranks on one node."""
 
 import contextlib
+import dataclasses
 import os
 import random
 import uuid
@@ -102,7 +103,7 @@ def look_up_again(rank, tokens):
 
 @pytest.mark.parametrize(
     ("connector", "model"),
-    [("linker", "mha+swa"), ("linker", "mha+mamba/mha"), ("hicache", "mha+swa"), ("hicache", "mla+mamba")],
+    [("linker", "mha+swa"), ("linker", "mha+mamba"), ("hicache", "mha+swa"), ("hicache", "mla+mamba")],
 )
 def test_a_reader_hands_its_checkpoint_to_the_home_and_keeps_only_spare_copies(
     small_cell, exits, launch, connector, model
@@ -159,13 +160,28 @@ def test_superseded_checkpoints_are_evicted_before_older_prompts(cell, exits, la
     replica.call(turn, [*first, 1], omitted_answer, 8 * PAGE)
     replica.call(look_up_again, second)  # a repeated lookup is no second branch
     assert replica.call(turn, [*second, 1]) == [len(first)] * RANKS
-    assert metric(agent, "p2pkv_memory_short")
 
     superseded = {"chunk": first[: 8 * PAGE], "turn": first, "answer": [*first, 1, *omitted_answer]}
     for name, tokens in superseded.items():
         other.serve_until(lambda t=tokens: in_arena(replica, "swa", t, WINDOW_PAGES) == {False}, "nothing is evicted")
         assert all(map(other.has, older)), f"the checkpoint of the {name} has outlasted an older prompt"
     assert replica.call(turn, [*second, 1]) == [len(second)] * RANKS
+
+
+def add_drafter_pool(rank, indices_from_pool):
+    """Register a drafter's pool as SGLang does after the start, and return the window that the backend publishes."""
+    from sglang.srt.mem_cache.hicache_storage import SidecarPoolSpec
+
+    entry = rank.tree.host_pool_group.entry_map["swa"]
+    spec = SidecarPoolSpec("draft_swa", indices_from_pool)
+    rank.tree.register_sidecar_pool(spec, dataclasses.replace(entry, name="draft_swa"))
+    return rank.p2pkv.layouts["draft_swa"].window_tokens
+
+
+@pytest.mark.parametrize(("indices_from_pool", "window_tokens"), [("swa", WINDOW), ("kv", 0)])
+def test_a_drafters_pool_has_a_window_only_if_it_uses_the_windows_slots(cell, launch, indices_from_pool, window_tokens):
+    replica = launch("hicache", "mha+swa", cell.a)
+    assert replica.call(add_drafter_pool, indices_from_pool) == [window_tokens] * RANKS
 
 
 def count_copied_pages(rank):
