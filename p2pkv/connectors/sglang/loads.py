@@ -84,12 +84,16 @@ class Loads:
                         rows_by_transfer.append(pool.rows(transfer.host_indices))
             rows = np.concatenate(rows_by_transfer)
             addresses = addresses_of(blocks)
+            is_prepared = np.zeros(len(blocks), np.bool_)
             # Blocks that were pinned before a reconnect are in an earlier mapping, maybe of an earlier arena.
             for connection in connections:
                 offsets = addresses - _native.address_of(connection.arena)
                 is_mapped = (offsets >= 0) & (offsets < len(connection.arena))
                 if is_mapped.any():
                     layer_loads.append(pool.prepare_load(rows[is_mapped], addresses[is_mapped], connection))
+                is_prepared |= is_mapped
+            if not is_prepared.all():
+                raise RuntimeError("a pinned block lies outside the arena")
         return layer_loads
 
     def reset(self) -> None:
