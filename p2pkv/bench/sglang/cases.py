@@ -12,8 +12,6 @@ from p2pkv.errors import InvalidArgument
 
 RIVAL: Final = "sglang"
 PAGE_TOKENS: Final = 64
-HICACHE_RATIO: Final = 2.0
-"""The size of HiCache's host pools over that of the device pools. This is SGLang's default."""
 DEADLINE_MS: Final = 30_000
 """p2pkv's ``deadline_ms``. Like ``wait_complete`` in the other systems, it lets a slow hit be measured."""
 
@@ -21,13 +19,18 @@ Choice = TypeVar("Choice", bound=StrEnum)
 
 
 class System(StrEnum):
-    """A store and its connector. ``mooncake-prefetch`` is Mooncake's linker with background lookups and loads."""
+    """A store and its connector.
+
+    ``mooncake-prefetch`` is Mooncake's linker with background lookups and loads, and ``mooncake-buffer`` is its HiCache
+    backend with ``buffer_only``.
+    """
 
     P2PKV_LINKER = "p2pkv-linker"
     P2PKV_HICACHE = "p2pkv-hicache"
     MOONCAKE_LINKER = "mooncake-linker"
     MOONCAKE_PREFETCH = "mooncake-prefetch"
     MOONCAKE_HICACHE = "mooncake-hicache"
+    MOONCAKE_BUFFER = "mooncake-buffer"
 
     @property
     def is_p2pkv(self) -> bool:
@@ -37,7 +40,14 @@ class System(StrEnum):
     @property
     def is_hicache(self) -> bool:
         """Whether the connector is a storage backend behind HiCache's host pool."""
-        return self.endswith("hicache")
+        return self.endswith(("hicache", "buffer"))
+
+    @property
+    def hicache_ratio(self) -> float:
+        """The size of HiCache's host pools over that of the device pools. These are SGLang's defaults."""
+        if self is System.MOONCAKE_BUFFER:
+            return 1.2
+        return 2.0 if self.is_hicache else 0.0
 
 
 class PoolLayout(StrEnum):

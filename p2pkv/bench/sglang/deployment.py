@@ -28,6 +28,8 @@ SGLANG_PACKAGES: Final = (Path(".venv-sglang"), Path(".venv-engines"))
 MOONCAKE_PACKAGES: Final = Path(".venv-mooncake")
 MOONCAKE_VARIABLES: Final = {"MC_LOG_LEVEL": "ERROR", "MC_TCP_ENABLE_CONNECTION_POOL": "1", "MC_STORE_MEMCPY": "1"}
 """Mooncake reuses its connections, and copies from a replica's own segment without the network."""
+MOONCAKE_EVICTION: Final = {"eviction_high_watermark_ratio": "0.95", "eviction_ratio": "0.03"}
+"""Mooncake keeps more sessions with these than with its defaults, or with a higher watermark."""
 STORE_TIMEOUT_S: Final = 30.0
 
 
@@ -159,7 +161,7 @@ class Deployment(contextlib.ExitStack):
         command = [
             *host.prefix, str(PYTHON.absolute()), "-m", "mooncake.cli", f"-rpc_address={host.address}",
             f"-rpc_port={port}", f"-metrics_host={host.address}", f"-metrics_port={metrics_port}",
-            f"-default_kv_lease_ttl={lease_ms}",
+            f"-default_kv_lease_ttl={lease_ms}", *(f"-{name}={value}" for name, value in MOONCAKE_EVICTION.items()),
         ]  # fmt: skip
         log = self._server.directory / "master.log"
         master = Child("mooncake_master", command, log, self._server.variables, may_be_stopped=True)

@@ -28,7 +28,6 @@ from sglang.srt.utils import freeze_gc
 
 from p2pkv.bench.sglang.cases import (
     DEADLINE_MS,
-    HICACHE_RATIO,
     PAGE_TOKENS,
     PoolLayout,
     Prefill,
@@ -100,7 +99,7 @@ class Replica:
         """Return the sizes of this replica's KV and of its host pools."""
         pools = self._pools
         device_bytes = self._device_tokens * pools.token_bytes + STATE_SLOTS * pools.state_bytes
-        host_pool_bytes = int(HICACHE_RATIO * device_bytes) if self._system.is_hicache else 0
+        host_pool_bytes = int(self._system.hicache_ratio * device_bytes)
         return Sizes(pools.token_bytes, pools.state_bytes, host_pool_bytes)
 
     def attach(self, store: Store) -> str:
@@ -187,6 +186,8 @@ class Replica:
         tree = self._tree
         with calls.timed():
             request.init_next_round_input(tree)
+            if tree.buffer_pipeline is not None:
+                tree.buffer_pipeline.prepare_staged_prefetch(request)
         if request.needs_host_load_back():
             lock = tree.lock(request.last_node)
             with calls.timed():
@@ -300,5 +301,6 @@ def _connector_flags(system: System, store: Store) -> dict[str, Any]:
         "hicache_write_policy": "write_through",
         "hicache_io_backend": "direct",
         "hicache_mem_layout": "page_first_direct",
-        "hicache_ratio": HICACHE_RATIO,
+        "hicache_ratio": system.hicache_ratio,
+        "hicache_host_memory_mode": "buffer_only" if system is System.MOONCAKE_BUFFER else "cache",
     }

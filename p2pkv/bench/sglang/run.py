@@ -13,7 +13,7 @@ from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most, percentile, rounded
 from p2pkv.bench.sglang import cases
 from p2pkv.bench.sglang.cases import PAGE_TOKENS, Case, PoolLayout, Prefill, System, Workload
-from p2pkv.bench.sglang.deployment import Deployment, ForkServer, Unsupported, fork_server
+from p2pkv.bench.sglang.deployment import MOONCAKE_EVICTION, Deployment, ForkServer, Unsupported, fork_server
 
 OWNER: Final = 0
 READER: Final = 1
@@ -30,7 +30,11 @@ OVERLOAD: Final = 1.25
 """The size of all sessions over that of the host memory, without their superseded checkpoints."""
 OVERRIDES: Final = {
     "p2pkv": {"deadline_ms": str(cases.DEADLINE_MS), "transport.kind": "tcp"},
-    "Mooncake": {"MC_STORE_MEMCPY": "1", "default_kv_lease_ttl": f"{HIT_LEASE_MS} or {SESSIONS_LEASE_MS}"},
+    "Mooncake": {
+        "MC_STORE_MEMCPY": "1",
+        "default_kv_lease_ttl": f"{HIT_LEASE_MS} or {SESSIONS_LEASE_MS}",
+        **MOONCAKE_EVICTION,
+    },
 }
 
 
