@@ -132,8 +132,9 @@ class Lookups:
     def poll(self) -> None:
         """Collect the lookups that have ended on all ranks, and start deferred ones. Call this once per step."""
         for request in self._passed:
-            if _was_admitted(request) and self._requests.get(request.rid) is request:
-                self.forget(request.rid)
+            rid = request.rid
+            if _was_admitted(request) and self._requests.get(rid) is request:
+                self.forget(rid)
         self._step += 1
         self._begin_step()
         if self._running or self._pinning:
@@ -311,7 +312,7 @@ class Lookups:
         idle = [request for rid, request in self._pinning.items() if rid not in self._running]
         results = [_result_of(self._lookups[request].running) for request in running]
         has_ended: list[int] = [result is not None for result in results]
-        may_hit: list[int] = [result is None or result.available.any() for result in results]
+        may_hit: list[int] = [result is None or bool(result.available.any()) for result in results]
         now = time.monotonic()
         is_wanted: list[int] = [now - self._lookups[request].asked_at < PIN_TTL_S for request in idle]
         is_quick: list[int] = [

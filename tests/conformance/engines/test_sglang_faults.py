@@ -86,6 +86,11 @@ def test_servers_share_equal_text_through_faults(cell, tmp_path, monkeypatch, ki
         reader.post("/flush_cache?timeout=60")
         assert served(prompt) == (expected, TOKENS)
 
+        reader.post("/flush_cache?timeout=60")
+        for route in ("/release_memory_occupation", "/resume_memory_occupation"):
+            reader.post(route, tags=["kv_cache"])
+        assert served(prompt) == (expected, TOKENS)
+
         prompt, expected = computed(2)
         with cell.stopped(cell.b):
             aborted = clients.submit(reader.generate, prompt, rid="aborted")
