@@ -38,7 +38,6 @@ _DCP_SIZES: Final = ("--dcp-size", "--decode-context-parallel-size")
 _WITHOUT_LINKER: Final = (
     "--enable-unified-memory",
     "--enable-dsa-fp4-indexer",
-    "--speculative-dflash-draft-kv-ring",
     "--disaggregation-decode-enable-offload-kvcache",
 )
 """The options with which SGLang or p2pkv rejects the linker."""

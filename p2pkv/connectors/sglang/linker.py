@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import weakref
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
@@ -119,7 +119,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         is_writer = place.shard(replicated=self._group.rank_replicated).tp_rank == place.tp_rank
         self._offloads = Offloads(self._cell, self._devices, is_writer=is_writer)
         self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
-        self.path_slots: Any = None
+        self.path_slots: Callable[[], Any] | None = None
+        self._is_decoder = current_arguments().get("disaggregation_mode") == "decode"
         self._page_tokens: int = params.page_size
         self.lookups = Lookups(
             self._cell, self._ranks, self._query_of, page_tokens=params.page_size, deadline_s=options.deadline_ms / 1000
@@ -222,15 +223,18 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return False
         kv_keys = next((list(each.keys) for each in transfers if each.name == PoolName.KV), [])
         prefix = self._prefix_of(kv_keys)
-        node = Node(pools, kv_keys, prefix, self._transfers_of_prefix(prefix, kv_keys))
-        return self._offloads.start(node, self._ready_events())
+        checks_prefix = self._offloads.should_check_prefix(prefix, kv_keys)
+        prefix_pools = self._transfers_of_prefix(prefix, kv_keys) if checks_prefix else []
+        return self._offloads.start(Node(pools, kv_keys, prefix, prefix_pools), self._ready_events())
 
     def _transfers_of_prefix(self, prefix: list[str], kv_keys: list[str]) -> list[PoolTransfer]:
         """Describe the full-attention pages before a node. SGLang's lock on the node covers them too."""
-        path_tokens = (len(prefix) + len(kv_keys)) * self._page_tokens
-        if not prefix or self.path_slots is None or len(self.path_slots) != path_tokens:
+        if self.path_slots is None or self._is_decoder:  # a decoder leaves the prompt to its prefiller
             return []
-        slots = self.path_slots[: len(prefix) * self._page_tokens].long()
+        path_slots = self.path_slots()
+        if len(path_slots) != (len(prefix) + len(kv_keys)) * self._page_tokens:
+            return []
+        slots = path_slots[: len(prefix) * self._page_tokens].long()
         pages = PoolTransfer(name=PoolName.KV, device_indices=slots, keys=prefix)
         return list(self._group.resolve_transfers([pages], allow_partial=True))
 

@@ -31,6 +31,8 @@ LOCKED_STATES_MIN: Final = 2
 WARNING_INTERVAL_S: Final = 60.0
 PREFIX_CHECK_INTERVAL_S: Final = 1.0
 """The prefix of a node that continues the previous offload is checked at most this often."""
+RESTORE_PAUSE_RATIO: Final = 4
+"""After lost pages are stored again, checks pause for so many times as long. A full cell may lose every prefix."""
 
 
 class Node(NamedTuple):
@@ -40,7 +42,7 @@ class Node(NamedTuple):
         pools: its pages in each pool.
         keys: the keys of all its pages.
         prefix: the keys of the pages before it.
-        prefix_pools: those pages in each full-attention pool, or nothing if their slots are unknown.
+        prefix_pools: those pages in each full-attention pool, if the cell should be checked for them.
     """
 
     pools: list[PoolTransfer]
@@ -71,8 +73,20 @@ class Offloads:
         self._warned_at = -math.inf
         self._previous_end: list[str] = []
         self._prefix_checked_at = -math.inf
+        self._checks_resume_at = -math.inf
         self._loaded: dict[tuple[str, str], None] = {}  # by pool and key, oldest first; only the thread uses it
         self._thread = CopyThread("p2pkv-offload", next(iter(devices.values())).device)
+
+    def should_check_prefix(self, prefix: list[str], keys: list[str]) -> bool:
+        """Return whether a node's offload should look for lost pages before it. Call this once per node."""
+        now = time.monotonic()
+        continues_previous = prefix[-1:] == self._previous_end
+        self._previous_end = keys[-1:]
+        was_just_checked = continues_previous and now - self._prefix_checked_at < PREFIX_CHECK_INTERVAL_S
+        if was_just_checked or now < self._checks_resume_at or not (self._is_writer and self._cell.stores):
+            return False
+        self._prefix_checked_at = now
+        return bool(prefix)
 
     def start(self, node: Node, ready_events: list[Any]) -> bool:
         """Start to store one node.
@@ -120,17 +134,16 @@ class Offloads:
 
     def _restore_prefix(self, node: Node) -> None:
         """Store the earlier pages that the cell has lost, as by a restart. SGLang offloads each page only once."""
-        now = time.monotonic()
-        continues_previous = node.prefix[-1:] == self._previous_end
-        self._previous_end = node.keys[-1:]
-        if continues_previous and now - self._prefix_checked_at < PREFIX_CHECK_INTERVAL_S:
+        started_at = time.monotonic()
+        if started_at < self._checks_resume_at:
             return
-        self._prefix_checked_at = now
         for transfer in node.prefix_pools:
             places = self._cell.store.locate(self._cell.layouts[transfer.name], keys_of(transfer.keys))
             lost = Ranges.where(bytearray(place is not None for place in places), 0)
             if lost:
                 self._store_pages(transfer, lost, [])
+                now = time.monotonic()
+                self._checks_resume_at = now + RESTORE_PAUSE_RATIO * (now - started_at)
 
     def _store_pages(self, transfer: PoolTransfer, pages: Ranges, before: list[str]) -> bool:
         """Store some pages of one pool. ``before`` has the key that precedes the transfer's keys, if any."""

@@ -50,7 +50,7 @@ def pass_prefixes_to_backend(backend: type) -> None:
 def pass_prefixes_to_linker(linker: type[Any]) -> None:
     """Make SGLang call ``set_prefix(page, prefix)`` on linkers of this class before each lookup and offload.
 
-    During an offload, their ``path_slots`` has the GPU slots from the root of the radix tree to the end of the node.
+    During an offload, their ``path_slots()`` returns the GPU slots from the tree's root to the end of the node.
     """
 
     def on_lookup(call: Call, given: Arguments) -> Any:
@@ -67,7 +67,8 @@ def pass_prefixes_to_linker(linker: type[Any]) -> None:
         pages = tree.tree_core.get_hash_values(node)
         if pages:
             owner.cache_linker.set_prefix(pages[0], tree.get_prefix_hash_values(node))
-        owner.cache_linker.path_slots = tree.tree_core.collect_full_device_indices(node, tree.root_node_handle())
+        collect = tree.tree_core.collect_full_device_indices
+        owner.cache_linker.path_slots = functools.partial(collect, node, tree.root_node_handle())
         try:
             return call()
         finally:

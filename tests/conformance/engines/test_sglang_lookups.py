@@ -213,6 +213,7 @@ def test_pages_that_the_gpu_evicts_meanwhile_are_fetched_and_the_request_keeps_i
 
 def test_an_offload_stores_the_earlier_pages_that_the_cell_has_lost(cell, writer, reader, monkeypatch):
     monkeypatch.setattr(offloads, "PREFIX_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(offloads, "RESTORE_PAUSE_RATIO", 1e9)
     prompt = new_prompt()
     slots = writer.allocator.alloc(6 * PAGE).view(-1, PAGE).flip(0).flatten()
     for at, block in zip(slots[::PAGE], prompt.blocks, strict=True):
@@ -224,11 +225,16 @@ def test_an_offload_stores_the_earlier_pages_that_the_cell_has_lost(cell, writer
         wait_until(lambda: writer.tree.check_hicache_events() or not writer.tree.linker.pending_offloads, "no offload")
         return pools.keys_of(get_storage_hash_str(key, None, page_size=PAGE))
 
+    cell_pools = writer.linker._cell
     keys = insert(0, 4)
-    writer.linker._cell.store.delete(writer.linker._cell.layouts["kv"], [keys[0], keys[2]])
-    insert(4, 6)
+    cell_pools.store.delete(cell_pools.layouts["kv"], [keys[0], keys[2]])
+    insert(4, 5)
     cell.wait_for_gossip()
-    assert reader.prefill(prompt) == list(prompt.blocks)
+    assert reader.prefill(prompt) == list(prompt.blocks[:5])
+
+    cell_pools.store.delete(cell_pools.layouts["kv"], keys[:1])
+    insert(5, 6)
+    assert cell_pools.store.locate(cell_pools.layouts["kv"], keys[:1]) == [None], "restores do not pause"
 
 
 def test_a_waiting_miss_finds_what_a_peer_has_computed_since(cell, writer, reader, monkeypatch):
