@@ -33,7 +33,9 @@ def convert_to_windowed(model):
         sliding_window=128, layer_types=["sliding_attention", "full_attention"],
     )  # fmt: skip
     torch.manual_seed(0)
-    transformers.Gemma3ForCausalLM(config).save_pretrained(model / "gemma")
+    gemma = transformers.Gemma3ForCausalLM(config)
+    gemma.model.embed_tokens.weight.data /= 20  # or it would only repeat the last token
+    gemma.save_pretrained(model / "gemma")
     for name in ("config.json", "model.safetensors"):
         shutil.move(model / "gemma" / name, model / name)
     shutil.rmtree(model / "gemma")
@@ -82,14 +84,17 @@ def test_servers_share_equal_text_through_faults(cell, tmp_path, monkeypatch, ki
             return tokens, info["cached_tokens"]
 
         prompt, expected = computed(1)
+        other_history = prompt_of(0, TOKENS) + prompt[TOKENS:]
+        assert holder.generate(other_history)[0] != expected, "the text would not reveal wrong KV"
         assert served(prompt) == (expected, TOKENS)
         reader.post("/flush_cache?timeout=60")
         assert served(prompt) == (expected, TOKENS)
 
-        reader.post("/flush_cache?timeout=60")
-        for route in ("/release_memory_occupation", "/resume_memory_occupation"):
-            reader.post(route, tags=["kv_cache"])
-        assert served(prompt) == (expected, TOKENS)
+        if BEFORE_1_0:  # only there does p2pkv take part in a release
+            reader.post("/flush_cache?timeout=60")
+            for route in ("/release_memory_occupation", "/resume_memory_occupation"):
+                reader.post(route, tags=["kv_cache"])
+            assert served(prompt) == (expected, TOKENS)
 
         prompt, expected = computed(2)
         with cell.stopped(cell.b):

@@ -5,6 +5,7 @@ Attention and sampling are SGLang's own in torch. Only HiCache's copy between de
 
 import sys
 from importlib.machinery import ModuleSpec
+from importlib.metadata import version
 from unittest.mock import MagicMock
 
 import transformers  # noqa: F401 (it must find torchvision missing)
@@ -60,6 +61,25 @@ if __name__ == "__mp_main__" and "--attn-dp-size=2" in sys.argv:
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
 
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1  # for padding, as in its backend for AMX
+
+
+def _read_windows_from_their_own_slots(backend, name):
+    """SGLang's attention in torch writes to the windows' pool, but reads it with the slots of the full pool."""
+    attend = getattr(backend, name)
+
+    def translated(self, query, output, keys, values, slots, *arguments, **named):
+        if named["sliding_window_size"] and self.use_sliding_window_kv_pool:
+            slots = self.runner_ids.ids_in(IdSpaceKind.SLIDING_WINDOW, slots.flatten().long()).view_as(slots)
+        return attend(self, query, output, keys, values, slots, *arguments, **named)
+
+    setattr(backend, name, translated)
+
+
+if __name__ == "__mp_main__" and not version("sglang").startswith("0."):
+    from sglang.srt.layers.attention.torch_native_backend import IdSpaceKind, TorchNativeAttnBackend
+
+    for method in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
+        _read_windows_from_their_own_slots(TorchNativeAttnBackend, method)
 
 if __name__ == "__main__":
     from sglang.launch_server import prepare_server_args, run_server
