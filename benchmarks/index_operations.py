@@ -28,7 +28,7 @@ STEPS = 100
 
 def build_without_holes(directory: Path) -> Path:
     """Build the index extension without its check for missing blocks, and return the library's path."""
-    from tests.sanitize.test_index_core import MUTANTS
+    from tests.sanitize.index_mutants import MUTANTS
 
     name, guard, instead = MUTANTS["holes are not looked at"]
     for part in ("CMakeLists.txt", "p2pkv/native", "p2pkv/store/core", "p2pkv/index/core", "third_party"):
@@ -63,7 +63,7 @@ def run(operations: int) -> tuple[int, str]:
     from hypothesis import HealthCheck, settings
     from hypothesis.stateful import run_state_machine_as_test
 
-    from tests.unit.index.test_prefix_against_reference import SideBySide
+    from tests.unit.index.side_by_side import SideBySide
 
     chosen: Any = settings(
         max_examples=200,

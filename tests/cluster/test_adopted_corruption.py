@@ -3,10 +3,10 @@
 import pytest
 
 from tests.cluster.agents import visible
+from tests.cluster.blocked_transfers import MUTANT
 from tests.cluster.blocks import blocks_of
+from tests.cluster.corruption import arena_of
 from tests.cluster.kept_blocks import CAPACITY, LAYOUT, SIZE, WAIT, assert_served, restart, store
-from tests.cluster.test_fault_invalid_leases import MUTANT
-from tests.cluster.test_gets_over_nixl import arena_of
 
 pytestmark = [pytest.mark.cluster]
 

@@ -11,9 +11,9 @@ from p2pkv.agent.kept.runs import CRASHES_MAX
 from p2pkv.cli.ops.status import status
 from tests.cluster.admin_api import OPERATOR, ask, settings  # noqa: F401
 from tests.cluster.agents import alive_peers, eventually, visible
+from tests.cluster.event_streams import endpoints, here, numbers
 from tests.cluster.kept_blocks import BLOCKS, CAPACITY, LAYOUT, SIZE, WAIT, assert_served, restart, store
-from tests.cluster.test_evict_cell import wait_until_ready
-from tests.cluster.test_kv_events import endpoints, here, numbers
+from tests.cluster.readiness import wait_until_ready
 
 pytestmark = [pytest.mark.cluster]
 

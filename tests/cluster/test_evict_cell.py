@@ -11,15 +11,12 @@ from tests.cluster.admin_api import DRAINER, LAYOUT, OPERATOR, SIZE, ask, settin
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.commands import command
+from tests.cluster.readiness import wait_until_ready
 from tests.cluster.tiers import objects
 
 pytestmark = [pytest.mark.cluster]
 
 BLUE = LAYOUT.replace(tenant="blue")
-
-
-def wait_until_ready(agent):
-    eventually(lambda: agent.http("/readyz")[0] == 200, 30)
 
 
 def served(agent, layout, keys):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.blocked_transfers import blocked_transfer
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.peer_reads import MIB, Read, put
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_slot_reuse import blocked_transfer
 from tests.cluster.transports import NIXL, TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -9,10 +9,10 @@ import pytest
 
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible, wait_for_holders
+from tests.cluster.blocked_transfers import MUTANT, WARM, blocked_transfer
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.peer_reads import SMALL, Read, put
 from tests.cluster.proxy import Proxy
-from tests.cluster.test_slot_reuse import MUTANT, WARM, blocked_transfer
 from tests.cluster.transports import NIXL, TCP, options
 
 pytestmark = [pytest.mark.cluster]

@@ -21,7 +21,7 @@ from tests.cluster.agents import READY_S, Cluster, eventually, make_layout, visi
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess, ask
-from tests.unit.gossip.auth.test_keyfile import BOTH, ONE
+from tests.unit.gossip.auth.key_files import BOTH, ONE
 from tests.unit.gossip.certificates import Authority
 
 pytestmark = [pytest.mark.cluster]

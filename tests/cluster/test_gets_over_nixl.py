@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import mmap
 import os
 import signal
 import threading
@@ -32,9 +31,10 @@ from tests.cluster.agents import (
     state_of,
     visible,
 )
-from tests.cluster.blocks import UNIT_BYTES, block_of, blocks_of, new_keys
+from tests.cluster.blocks import block_of, blocks_of, new_keys
+from tests.cluster.corruption import OVER_TCP, PULLED, Pair, flip_a_bit, start
 from tests.cluster.raw import RawConnection, engine_connection
-from tests.cluster.transports import NIXL, options
+from tests.cluster.transports import NIXL
 
 pytestmark = [pytest.mark.cluster, *NIXL.marks]
 
@@ -43,37 +43,9 @@ BATCHED = make_layout(256 << 10)
 MIB = make_layout(1 << 20)
 LARGE = make_layout((5 << 20) + 4096)
 
-OVER_TCP = 'p2pkv_served_bytes_total{transport="tcp"}'
 REJECTED = "p2pkv_rejected_blocks_total"
-PULLED = "p2pkv_pulled_blocks_total"
 PARKED = 'p2pkv_arena_used_bytes{use="quarantined"}'
 QUARANTINED = "p2pkv_nixl_quarantined_bytes"
-
-
-class Pair(NamedTuple):
-    """The agent that holds the blocks and the agent that reads them."""
-
-    owner: AgentProcess
-    reader: AgentProcess
-
-    def counters(self) -> tuple[float, float]:
-        """Return the reader's count of pulled blocks and the owner's count of bytes served over TCP."""
-        return self.reader.metric(PULLED), self.owner.metric(OVER_TCP)
-
-
-def start(cluster: Cluster, *, owner: str = "192MiB", reader: str = "192MiB", flush_ms: int = 5) -> Pair:
-    """Start two connected agents with the given arena sizes. ``flush_ms`` delays the owner's index updates."""
-    [first] = cluster.start(
-        1,
-        capacity=owner,
-        **options("nixl", **{"peer.flush_ms": flush_ms, "store.eviction": "lru", "pool.enabled": "false"}),
-    )
-    # A whole large read may be quarantined at once; exceeding the limit would kill the NIXL process.
-    [second] = cluster.start(
-        1, capacity=reader, seeds=(first.address,), **options("nixl", **{"transport.quarantine": "90%"})
-    )
-    cluster.connected()
-    return Pair(first, second)
 
 
 @pytest.fixture(scope="module")
@@ -316,34 +288,6 @@ def test_evicted_blocks_miss_and_others_arrive(cluster: Cluster) -> None:
 
 
 # --- corrupted data
-
-
-@contextlib.contextmanager
-def arena_of(agent: AgentProcess) -> Iterator[mmap.mmap]:
-    """Map an agent's arena for writing, to simulate memory corruption."""
-    for entry in os.listdir(f"/proc/{agent.pid}/fd"):
-        path = f"/proc/{agent.pid}/fd/{entry}"
-        if os.readlink(path).startswith("/memfd:p2pkv-arena"):
-            os.chmod(path, 0o600)  # the agent makes the arena read-only for non-root users
-            fd = os.open(path, os.O_RDWR)
-            try:
-                memory = mmap.mmap(fd, os.fstat(fd).st_size)
-            finally:
-                os.close(fd)
-            with memory:
-                yield memory
-            return
-    raise AssertionError("the agent has no arena")
-
-
-def flip_a_bit(agent: AgentProcess, key: bytes, layout: Layout, at: int) -> None:
-    """Flip a bit at byte offset ``at`` in the agent's only copy of a block."""
-    with arena_of(agent) as memory:
-        first = block_of(key, UNIT_BYTES)
-        start = memory.find(first)
-        assert start >= 0 and memory[start : start + layout.block_bytes] == block_of(key, layout.block_bytes)
-        assert memory.find(first, start + layout.block_bytes) < 0
-        memory[start + at] ^= 1 << 4
 
 
 @pytest.mark.parametrize("layout", [SMALL, MIB, LARGE], ids=["64K", "1M", "5M"])

@@ -22,7 +22,7 @@ from tests.cluster.admin_api import OPERATOR, drained
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.queries import ask
-from tests.cluster.test_warm import warmed
+from tests.cluster.warming import warmed
 
 pytestmark = [pytest.mark.cluster]
 

@@ -25,7 +25,7 @@ from p2pkv.launch.agent import agent_arguments
 from p2pkv.launch.keeper import LocalKeeper
 from tests.cluster.agents import AgentProcess, Cluster, eventually, state_of
 from tests.cluster.keepers import WAIT_S, KeeperProcess
-from tests.cluster.test_other_user import AGENT, ENGINE, SHARED, as_user
+from tests.cluster.other_users import AGENT, ENGINE, SHARED, as_user
 
 pytestmark = pytest.mark.cluster
 

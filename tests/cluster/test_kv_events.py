@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import stat
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 from p2pkv.client import Cache
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.event_streams import endpoints, here, numbers
 from tests.cluster.kv_consumer import Consumer
 
 pytestmark = [pytest.mark.cluster]
@@ -20,26 +20,10 @@ BLOCK = 65_536
 LAYOUTS = [make_layout(BLOCK, model="one", hash_algo="sha256"), make_layout(BLOCK, model="two", hash_algo="xxhash")]
 
 
-def endpoints(cluster: Cluster) -> tuple[str, str]:
-    return f"ipc://{cluster.directory}/events", f"ipc://{cluster.directory}/replay"
-
-
 def start(cluster: Cluster, **settings: object) -> AgentProcess:
     publish, replay = endpoints(cluster)
     events = {"events.publish": publish, "events.replay": replay, "events.topic": "kv@10.0.0.5:8000@{model}"}
     return cluster.launch(capacity="8MiB", settings=events | settings).ready()
-
-
-def numbers(keys: list[bytes]) -> set[int]:
-    """Convert block hashes to the 64-bit integers that vLLM's events use."""
-    return {int.from_bytes(key, "big") & (1 << 64) - 1 for key in keys}
-
-
-def here(agent: AgentProcess) -> set[int]:
-    """Return the hashes of the blocks that the agent reports in memory."""
-    status, body = agent.http("/v1/blocks?limit=10000")
-    assert status == 200, body
-    return numbers([bytes.fromhex(key) for each in json.loads(body)["namespaces"] for key in each["hashes"]])
 
 
 def put(cache: Cache, keys: list[bytes]) -> None:

@@ -6,25 +6,17 @@ import signal
 import pytest
 
 from p2pkv.errors import LayoutMismatch
-from p2pkv.index.vllm_hashes import VllmHasher, pack_tokens
-from tests.cluster.agents import eventually, make_layout, visible
+from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.test_warm import warmed
+from tests.cluster.layout_versions import NEW, OLD, WAIT, prompt_keys, put
+from tests.cluster.warming import warmed
 
 pytestmark = [pytest.mark.cluster]
 
-OLD = make_layout(16_384, engine="vllm-pages", hash_algo="sha256", engine_format="vllm-0.36/backend=A/dtype=bf16")
-NEW = OLD.replace(block_bytes=32_768, engine_format="vllm-0.36/backend=B/dtype=bf16")
-WAIT = {"deadline_ms": 30_000}
 AGENT_WITHOUT_GRACE = """import runpy
 from p2pkv.agent.diagnostics import layouts
 layouts.UPDATE_S = 0
 runpy.run_module("p2pkv.cli", run_name="__main__")"""
-
-
-def put(cache, keys):
-    assert all(cache.put(keys, blocks_of(keys, cache.layout.block_bytes), **WAIT))
-    return keys
 
 
 def hits(cache, keys):
@@ -33,10 +25,6 @@ def hits(cache, keys):
     found = cache.get_into(keys, buffers, **WAIT)
     assert all(got == block for ok, got, block in zip(found, buffers, blocks_of(keys, size), strict=True) if ok)
     return sum(found)
-
-
-def prompt_keys(layout, tokens):
-    return VllmHasher(layout.hash_algo).packed_hashes(pack_tokens(tokens), layout.block_tokens).unpacked()
 
 
 def differences(agent, route="/v1/status"):

@@ -14,13 +14,13 @@ import pytest
 import p2pkv
 from p2pkv.launch.child import ProcessFailed
 from tests.cluster.agents import AgentProcess, Cluster
+from tests.cluster.other_users import AGENT, ENGINE, SHARED, as_user
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root, to run as other users"),
 ]
 
-AGENT, ENGINE, SHARED = 61_001, 61_002, 61_003  # two UIDs and a GID; no named accounts are needed
 
 ENGINE_PROGRAM = """
 import os, sys
@@ -45,15 +45,6 @@ with AgentClient(sys.argv[1]) as client:
     assert os.pread(fd, 8 << 20, 0) == b"".join(blocks), "loaded other bytes"
 print("shared")
 """
-
-
-def as_user(user: int, group: int) -> list[str]:
-    """Return a command prefix that runs as another user, with read access to the checkout and interpreter."""
-    rights = "+dac_read_search"
-    return [
-        "setpriv", f"--reuid={user}", f"--regid={user}", f"--groups={group}", f"--inh-caps=-all,{rights}",
-        f"--ambient-caps={rights}", f"--bounding-set=-all,{rights}",
-    ]  # fmt: skip
 
 
 @pytest.fixture

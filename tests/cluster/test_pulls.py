@@ -13,9 +13,9 @@ from p2pkv.types import Status
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holders
 from tests.cluster.blocks import block_of, blocks_of, new_keys
+from tests.cluster.corruption import flip_a_bit
 from tests.cluster.proxy import Proxy
 from tests.cluster.queries import ask
-from tests.cluster.test_gets_over_nixl import flip_a_bit
 from tests.cluster.transports import TCP, options
 
 MIB = make_layout(1 << 20)

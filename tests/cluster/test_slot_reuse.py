@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import os
 import random
-import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
 
 import pytest
 
 from p2pkv.client.cache import Cache
 from p2pkv.types import Status
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, state_of, visible
+from tests.cluster.agents import Cluster, eventually, make_layout, visible
+from tests.cluster.blocked_transfers import MUTANT, WARM, blocked_transfer
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.transports import NIXL, TCP, options
@@ -33,34 +30,9 @@ READS = int(os.environ.get("P2PKV_TEST_READS", "30000"))
 BATCH = 48
 HELD_UP = 256
 PINNED = 'p2pkv_arena_used_bytes{use="pinned"}'
-WARM = 128
-MUTANT = str(Path(__file__).with_name("mutant_agent.py"))
 
 
 # --- mutation tests
-
-
-@contextmanager
-def blocked_transfer(kind: str, reader: AgentProcess, proxy: Proxy) -> Iterator[Callable[[], object]]:
-    """Block the transfer of the next pull, and yield a function that waits until it is blocked.
-
-    Over TCP, the proxy forwards only 100 kB more. Over NIXL, the reader's NIXL process is stopped.
-    """
-    if kind == "tcp":
-        proxy.hold_after = proxy.passed + 100_000
-        try:
-            yield lambda: proxy.holding.wait(10)
-        finally:
-            proxy.resume()
-        return
-    [child] = reader.children()
-    os.kill(child, signal.SIGSTOP)
-    eventually(lambda: state_of(child) == "T", why="the NIXL process stops")
-    try:
-        yield lambda: True
-    finally:
-        with suppress(ProcessLookupError):
-            os.kill(child, signal.SIGCONT)
 
 
 def count_failed(statuses: list[Status]) -> int:

@@ -6,15 +6,14 @@ from contextlib import closing
 import pytest
 
 from p2pkv.client import traced
-from tests.cluster.agents import FOREVER_MS, eventually, make_layout, visible
+from tests.cluster.agents import FOREVER_MS, eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.collector import CALLER, new_trace
-from tests.cluster.test_loads import Engine
+from tests.cluster.loading_engine import Engine
+from tests.cluster.traced_layout import BLOCK, LAYOUT
 
 pytestmark = pytest.mark.cluster
 
-BLOCK = 65_536
-LAYOUT = make_layout(BLOCK)
 PROTOCOLS = ["grpc", "http/protobuf"]
 
 

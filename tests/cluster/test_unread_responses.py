@@ -8,7 +8,7 @@ from p2pkv.client import traced, tracing
 from p2pkv.client.channel import IN_FLIGHT_MAX
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.collector import new_trace
-from tests.cluster.test_tracing import BLOCK, LAYOUT
+from tests.cluster.traced_layout import BLOCK, LAYOUT
 
 pytestmark = pytest.mark.cluster
 

@@ -10,10 +10,10 @@ import pytest
 
 from p2pkv.errors import Busy
 from p2pkv.types import Status
-from p2pkv.wire.engine import Warming
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.transports import NIXL, TCP, long, options
+from tests.cluster.warming import warmed
 
 pytestmark = [pytest.mark.cluster]
 
@@ -27,16 +27,6 @@ def fill(agent: AgentProcess, keys: list[bytes]) -> None:
     for first in range(0, len(keys), 16):
         part = keys[first : first + 16]
         assert all(cache.put(part, blocks_of(part, SIZE), deadline_ms=10_000))
-
-
-def warmed(agent: AgentProcess, size: int) -> Warming:
-    """Start a warm-up on the agent, wait for it to finish, and return its final state."""
-    client = agent.client()
-    client.warm(size)
-    state = client.warm()
-    while state.running:
-        state = eventually(lambda: client.warm())
-    return state
 
 
 def here(agent: AgentProcess, keys: list[bytes]) -> list[bytes]:

@@ -21,9 +21,9 @@ from p2pkv.connectors.pages.gather import _gather_runs, gather
 from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 from tests.cluster.agents import eventually
 from tests.cuda import standin
+from tests.cuda.addresses import UNMAPPED
 
 HOST_BYTES = 3 * CHUNK_BYTES + 8192
-UNMAPPED = 1 << 44
 
 
 @pytest.fixture

@@ -21,8 +21,8 @@ from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.store.memory import AvailableMemory
 from tests.cluster.agents import eventually
 from tests.cuda import standin
-from tests.cuda.test_device import UNMAPPED
-from tests.cuda.test_worker import PAGES, RANK, Rank, store
+from tests.cuda.addresses import UNMAPPED
+from tests.cuda.worker_ranks import PAGES, RANK, Rank, store
 from tests.vllm.engine import make_config, make_model
 
 GIB, BLOCK_BYTES = 1 << 30, 2 << 20

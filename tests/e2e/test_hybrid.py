@@ -9,6 +9,7 @@ from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.engine import Connector
 from tests.cluster.agents import eventually
+from tests.e2e.hybrid_settings import BLOCK_TOKENS, BLOCKS, FLAGS, PREFIX_TOKENS, STATE_GROUPS
 from tests.e2e.pair import (
     agent_metric,
     complete_and_count,
@@ -23,9 +24,6 @@ from tests.e2e.verify import verify
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 
-BLOCK_TOKENS, BLOCKS, STATE_GROUPS = 384, 3, 2
-PREFIX_TOKENS = BLOCKS * BLOCK_TOKENS
-FLAGS = ["--dtype", "bfloat16", "--block-size", "384", "--max-model-len", "2048", "--max-num-batched-tokens", "2048"]
 _seeds = itertools.count(80_000)
 
 

@@ -17,7 +17,7 @@ from p2pkv.launch.completions import Completion, complete
 from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.queries import query_agent
 from tests.e2e.pair import Pair, agent_metric, pinning, say
-from tests.e2e.test_engine_outlives_agent import engine_is_back, wait
+from tests.e2e.reconnection import engine_is_back, wait
 from tests.storage.servers import BUCKET, RedisServer, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]

@@ -17,6 +17,7 @@ from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
 from tests.cluster import agents, switched_agent
 from tests.cluster.agents import eventually
+from tests.e2e.hybrid_settings import FLAGS, PREFIX_TOKENS
 from tests.e2e.pair import (
     agent_metric,
     complete_and_count,
@@ -26,7 +27,6 @@ from tests.e2e.pair import (
     reset_caches,
     stored_blocks,
 )
-from tests.e2e.test_hybrid import FLAGS, PREFIX_TOKENS
 
 pytestmark = [
     pytest.mark.e2e,

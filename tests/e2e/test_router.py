@@ -6,7 +6,6 @@ import json
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 
@@ -14,6 +13,7 @@ from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import wait_visible
 from tests.cluster.agents import eventually
+from tests.e2e.completions import ask
 from tests.e2e.pair import SHORT_TOKENS, Pair, agent_metric, say
 from tests.router.process import RouterProcess
 from tests.router.process import ask as ask_with_headers
@@ -28,14 +28,6 @@ def router(pair: Pair) -> Iterator[str]:
     """Start a router for both replicas and yield its URL."""
     with RouterProcess([pair.a.url, pair.b.url], f"peer.seeds=127.0.0.1:{pair.agent_a.peer_port}") as process:
         yield process.url
-
-
-def ask(router: str, body: dict[str, Any], path: str = "/v1/completions") -> tuple[dict[str, Any], str, str]:
-    """Send a request and return the response, the chosen endpoint and the routing reason."""
-    data = json.dumps({"model": "demo", "temperature": 0, "max_tokens": 8} | body).encode()
-    request = urllib.request.Request(router + path, data, {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request, timeout=300) as answer:
-        return json.load(answer), answer.headers["x-p2pkv-endpoint"], answer.headers["x-p2pkv-why"]
 
 
 def test_prompt_is_routed_to_cached_prefix(pair: Pair, router: str) -> None:

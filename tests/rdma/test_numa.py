@@ -3,10 +3,8 @@
 import asyncio
 import ctypes
 import errno
-import multiprocessing
 import os
 import struct
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -18,6 +16,7 @@ from p2pkv.keeper.protocol import Create
 from p2pkv.store import numa
 from p2pkv.store.arena import Arena
 from tests.cluster.agents import eventually
+from tests.rdma.commands import run, unconfined
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -29,10 +28,6 @@ EVEN = pytest.approx({0: SIZE / 2, 1: SIZE / 2}, rel=0.15)
 MBIND, SET_MEMPOLICY, MPOL_BIND = 237, 238, 2
 PR_SET_SECCOMP, SECCOMP_MODE_FILTER = 22, 2
 LIBC = ctypes.CDLL(None)
-
-
-def unconfined():
-    pass
 
 
 def seccomp():
@@ -58,11 +53,6 @@ def cpuset():
     group.mkdir()
     (group / "cpuset.mems").write_text("1")
     (group / "cgroup.procs").write_text("0")
-
-
-def run(confine, function, *arguments):
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), confine) as child:
-        return child.submit(function, *arguments).result()
 
 
 def reserve_huge_pages(*sizes):

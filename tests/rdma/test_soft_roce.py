@@ -22,7 +22,7 @@ from tests.cluster import agents, forked, mutant_agent
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.pages.engine import LAYOUT, Engine
-from tests.rdma.test_numa import run, unconfined
+from tests.rdma.commands import run, unconfined
 
 DEVICES = sorted(Path("/sys/class/infiniband").glob("rxe*"))
 pytestmark = [pytest.mark.timeout(600), pytest.mark.skipif(not DEVICES, reason="NO SOFT-ROCE: run `make test-rdma`")]

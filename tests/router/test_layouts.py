@@ -5,7 +5,7 @@ import pytest
 from p2pkv.connectors.agent_metric import reported_layout
 from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
-from tests.cluster.test_layouts import NEW, OLD, prompt_keys, put
+from tests.cluster.layout_versions import NEW, OLD, prompt_keys, put
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess, ask, by
 

@@ -13,22 +13,9 @@ from tests.cluster.agents import eventually
 from tests.router.cells import Cell
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
-from tests.router.process import RouterProcess, always_hand_off, ask, by
-from tests.router.test_ranks import HEADER, metrics
-
-LONG = {"model": "m", "prompt": list(range(30_000))}
-NIXL = "vllm:nixl_num_failed_transfers_total 0"
-
-
-def as_vllm(prefillers, decoders):
-    for each in *prefillers, *decoders:
-        each.metrics = NIXL
-
-
-def as_sglang(prefillers, decoders):
-    for each in *prefillers, *decoders:
-        mode = "prefill" if each in prefillers else "decode"
-        each.kind, each.metrics = "sglang", f'sglang:num_running_reqs{{engine_type="{mode}"}} 0'
+from tests.router.prefill_engines import LONG, NIXL, as_sglang, as_vllm, complete
+from tests.router.process import RouterProcess, always_hand_off, by
+from tests.router.rank_metrics import HEADER, metrics
 
 
 @pytest.fixture
@@ -46,10 +33,6 @@ def sglang():
         second.waiting = 5
         with RouterProcess([first.address, second.address, decoder.address]) as router:
             yield router, first, second, decoder
-
-
-def complete(router, body=LONG, **headers):
-    return ask(f"{router.url}/v1/completions", body, headers)
 
 
 def results(router):

@@ -7,16 +7,9 @@ from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask, by
+from tests.router.rank_metrics import HEADER, metrics
 
-HEADER = "x-data-parallel-rank"
 SHORT = {"model": "m", "prompt": "x"}
-
-
-def metrics(*waiting, first=0):
-    return "\n".join(
-        f'vllm:num_requests_running{{engine="{rank}"}} 0\nvllm:num_requests_waiting{{engine="{rank}"}} {count}'
-        for rank, count in enumerate(waiting, first)
-    )
 
 
 def ranks_reached(url, engine, body=SHORT, count=12):

@@ -10,8 +10,8 @@ from tests.cluster.collector import CALLER, new_trace
 from tests.router.engines import Engine
 from tests.router.envoy import BODY_MODES, EnvoyProcess
 from tests.router.overload import Overloaded
+from tests.router.prefill_engines import as_sglang, as_vllm, complete
 from tests.router.process import RouterProcess, ask
-from tests.router.test_prefillers import as_sglang, as_vllm, complete
 
 SECRET = {"model": "m", "prompt": "s3cret"}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sanitize.test_store_core import HERE, INCLUDE, ROOT, SANITIZERS, SOURCES
+from tests.sanitize.store_build import HERE, INCLUDE, ROOT, SANITIZERS, SOURCES
 
 NATIVE = ROOT / "p2pkv" / "native"
 

@@ -10,15 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.sanitize.once import once
+from tests.sanitize.store_build import INCLUDE, SANITIZERS, SOURCES
 
 pytestmark = pytest.mark.timeout(900)  # on a busy machine; most of it is the compiler
 
-HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
-CORE = ROOT / "p2pkv" / "store" / "core"
-SOURCES = [HERE / "store_threads.cpp", *sorted(CORE.glob("*.cpp")), ROOT / "p2pkv/index/core/index_key.cpp"]
-INCLUDE = [f"-I{CORE}", f"-I{ROOT / 'third_party' / 'xxhash'}"]
-SANITIZERS = ("thread", "address,undefined")
 ROUNDS = 10_000
 
 

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from p2pkv.launch.child import ProcessFailed
 from p2pkv.launch.completions import SUFFIX_TOKENS, complete, prompt_of
 from p2pkv.launch.engine import CHUNK_TOKENS
-from tests.e2e.test_router import ask as ask_engine
+from tests.e2e.completions import ask as ask_engine
 from tests.router.process import ask
 from tests.soak.cell import Cell
 

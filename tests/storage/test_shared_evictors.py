@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.storage.usage import used
+
 SIZE = 1 << 20
 CAPACITY = int(os.environ.get("SHARED_CAPACITY_MB", "256")) << 20
 TIMES = int(os.environ.get("SHARED_TIMES", "2"))
@@ -66,13 +68,3 @@ def test_storage_stays_within_capacity_with_many_writers_and_evictors(tmp_path: 
     assert read > 20 and wrong == 0
     assert most <= CAPACITY
     assert used(tmp_path / "kv") > CAPACITY // 2
-
-
-def used(directory: Path) -> int:
-    total = 0
-    for file in directory.rglob("*"):
-        try:
-            total += file.stat().st_size if file.is_file() else 0
-        except FileNotFoundError:
-            continue
-    return total

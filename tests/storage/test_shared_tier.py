@@ -16,7 +16,7 @@ from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.commands import command
 from tests.storage.agents import BLOCK, LAYOUT, read, start, written
-from tests.storage.test_shared_evictors import used
+from tests.storage.usage import used
 
 pytestmark = [pytest.mark.cluster]
 

@@ -11,7 +11,7 @@ from tests.cluster.admin_api import OPERATOR, settings  # noqa: F401
 from tests.cluster.agents import alive_peers, eventually, visible
 from tests.cluster.commands import command
 from tests.cluster.kept_blocks import LAYOUT, WAIT, assert_served, restart, store
-from tests.cluster.test_evict_cell import wait_until_ready
+from tests.cluster.readiness import wait_until_ready
 from tests.upgrade.conftest import only_1_2, since_1_2, since_1_3
 from tests.upgrade.releases import ROOT, agent_of, running_in
 

@@ -5,11 +5,11 @@ import pytest
 from tests.cluster.admin_api import OPERATOR, settings  # noqa: F401
 from tests.cluster.agents import visible
 from tests.cluster.commands import command
+from tests.cluster.pools import LAYOUT
+from tests.cluster.readiness import wait_until_ready
 from tests.cluster.retained_prompts import stored
-from tests.cluster.test_evict_cell import wait_until_ready
-from tests.cluster.test_retention import LAYOUT
 from tests.upgrade.conftest import before_1_2, since_1_1
-from tests.upgrade.test_released import agent_of
+from tests.upgrade.releases import agent_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 

@@ -6,7 +6,7 @@ from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.upgrade.conftest import since_1_0
-from tests.upgrade.test_released import agent_of
+from tests.upgrade.releases import agent_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 

@@ -31,7 +31,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.transport.tcp.transport import split
 from p2pkv.types import Tier
-from tests.unit.fetch.test_cost_model import recompute_deadlines_s
+from tests.unit.fetch.deadlines import recompute_deadlines_s
 
 BLOCK = 5 << 20
 LONG = 12_500

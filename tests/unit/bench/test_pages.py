@@ -20,7 +20,7 @@ from p2pkv.bench.harness.report import at_most, make_report, times
 from p2pkv.bench.node import run as node
 from p2pkv.bench.node.cases import Measured
 from p2pkv.launch.child import ProcessFailed
-from tests.unit.bench.test_single import hit_report
+from tests.unit.bench.hit_reports import hit_report
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
 

@@ -28,7 +28,7 @@ from p2pkv.connectors.files.record import Record
 from p2pkv.connectors.files.source import Part, Source
 from p2pkv.connectors.format_items import FORMAT_MAX, format_items
 from tests.cluster.agents import eventually
-from tests.unit.connectors.test_weights import safetensors
+from tests.unit.connectors.weight_files import safetensors
 
 FIRST, SECOND = "1" * 40, "2" * 40
 

@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-import json
-import struct
 import zipfile
 from pathlib import Path
 
 import pytest
 
 from p2pkv.connectors import weights as module
+from tests.unit.connectors.weight_files import safetensors
 
 LARGE = 5 << 20
 TENSORS = {"embed": b"e" * LARGE, "norm": b"n" * 16_000, "bias": b"b" * 6}
-
-
-def safetensors(path: Path, tensors: dict[str, bytes], *, rows: int = 0) -> None:
-    header, offset = {}, 0
-    for name, data in tensors.items():
-        shape = [rows, len(data) // rows] if rows else [len(data)]
-        header[name] = {"dtype": "U8", "shape": shape, "data_offsets": [offset, offset + len(data)]}
-        offset += len(data)
-    text = json.dumps(header).encode()
-    path.write_bytes(struct.pack("<Q", len(text)) + text + b"".join(tensors.values()))
 
 
 def fingerprint(folder: Path) -> str:

@@ -15,19 +15,15 @@ from p2pkv.fetch.cost_model import (
 )
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import IN_ARENA, Estimate, Plan, PlanLimit, Prefill, Source, source_runs
+from p2pkv.fetch.plan import IN_ARENA, Estimate, PlanLimit, Prefill, Source, source_runs
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
+from tests.unit.fetch.deadlines import recompute_deadlines_s
 
 MIB = 1 << 20
 PEER = Source(7, Tier.DRAM)
 PREFILL = Prefill(0.1)
-
-
-def recompute_deadlines_s(planned: Plan, blocks: int, prefill: Prefill) -> list[float]:
-    """Return each block's deadline in a load that runs alone."""
-    return list(map(LoadDeadlines(EngineDeadlines(), planned, blocks, prefill, 0.0).until, range(blocks)))
 
 
 class Scene:

@@ -23,15 +23,13 @@ from p2pkv.query.engine_prompts import BLOCKS_MAX, RECIPES_MAX
 from p2pkv.query.prompts import ResolvedQuery, resolve_hashes, resolve_tokens, select
 from p2pkv.query.types import PromptQuery
 from p2pkv.types import Layout, Tier
-from tests.unit.query.test_prompts import HOLDER, agent_with
+from tests.unit.query.holders import HOLDER, agent_with
+from tests.unit.query.sglang_layouts import KV, MAMBA, PLAIN
 
 VECTORS = json.loads((Path(__file__).parent / "vectors" / "engine_keys.json").read_text(encoding="utf-8"))
 CASES = {case["name"]: case for case in VECTORS}
 TOKENS = pack_tokens([(i * 2654435761 % 2**32) >> (i % 32) for i in range(2100)])
 
-PLAIN = Layout(model="m", revision="r", kv_dtype="bfloat16", block_tokens=64, block_bytes=8)
-KV = PLAIN.replace(engine="sglang", engine_format="sglang-0.5.23/(1, 1, 1)/arguments", order="layer-major")
-MAMBA = KV.replace(group=1, block_tokens=1, kv_dtype="float32", order="state")
 WINDOW = KV.replace(group=2, order="window")
 INDEXER = KV.replace(group=4, order="indexer")
 CHUNKS = PLAIN.replace(engine="lmcache/shapes", block_tokens=256)

@@ -12,19 +12,18 @@ import pytest
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import index_keys
-from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.vllm_hashes import VllmHasher, pack_tokens
 from p2pkv.query import scoring
 from p2pkv.query.prompts import KnownLayouts, ResolvedQuery, adapter_paths, resolve_hashes, resolve_tokens, select
 from p2pkv.query.types import PromptQuery
-from p2pkv.types import Layout, NodeId, Tier
+from p2pkv.types import Layout, Tier
+from tests.unit.query.holders import HOLDER, agent_with
 
 VECTORS = json.loads((Path(__file__).parent / "vectors" / "vllm_layouts.json").read_text(encoding="utf-8"))
 TOKENS = pack_tokens(VECTORS["tokens"])
 CASES = {case["name"]: case for case in VECTORS["cases"]}
 FOUND = dict(zip(CASES, [592, 512, 592, 576, 512, 576, 576, 592, 576], strict=True))
 """The expected hit for a 600-token prompt: the longest prefix that ends at a chunk boundary in every group."""
-HOLDER = NodeId(7)
 
 
 def layouts_of(case: dict[str, Any], **changes: Any) -> list[Layout]:
@@ -38,16 +37,6 @@ def layouts_of(case: dict[str, Any], **changes: Any) -> list[Layout]:
         )
         for group, (tokens, window) in enumerate(zip(case["block_tokens"], case["window_tokens"], strict=True))
     ]  # fmt: skip
-
-
-def agent_with(*layouts: Layout) -> Any:
-    """Return a fake agent with the parts that queries need. Slot 1 of its index is HOLDER."""
-    return SimpleNamespace(
-        index=PrefixIndex(),
-        node=1,
-        store=SimpleNamespace(layouts=lambda: list(layouts)),
-        network=SimpleNamespace(slot_node={0: NodeId(1), 1: HOLDER}.get, peers=tuple, changes=0),
-    )
 
 
 def holding(case: dict[str, Any], *others: Layout, last_window_only: bool = False) -> Any:

@@ -16,7 +16,7 @@ from p2pkv.query.shards import SHARDS_MAX, lookup_only, shard_positions
 from p2pkv.query.types import PromptQuery
 from p2pkv.types import Layout, Tier
 from tests.cluster.shards import stages
-from tests.unit.query.test_engine_prompts import KV, MAMBA
+from tests.unit.query.sglang_layouts import KV, MAMBA
 
 STATE, FIRST, SECOND = STAGES = stages()
 

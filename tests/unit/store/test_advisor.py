@@ -18,8 +18,8 @@ from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import POLICIES, Key, Policy, policy_class
 from p2pkv.store.eviction.reuse import ReuseAware
 from p2pkv.types import Layout
+from tests.unit.store.dram_world import KEY, World, run
 from tests.unit.store.single_blocks import SingleBlockStore, put_unwritten
-from tests.unit.store.test_dram_model import KEY, World, run
 
 PAGE = 4096
 

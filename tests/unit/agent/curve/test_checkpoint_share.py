@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pkv.agent.curve import checkpoint_share
 from p2pkv.agent.curve.checkpoint_share import CheckpointShare
-from tests.unit.agent.curve.test_curve_simulation import prompt
+from tests.unit.agent.curve.prompts import prompt
 
 AMPLE_BYTES = 1 << 40
 

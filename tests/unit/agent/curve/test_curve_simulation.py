@@ -21,6 +21,7 @@ from p2pkv.types import Layout
 from p2pkv.wire.curve import SAMPLE_BYTES_MAX, SCALES, CapacityCurve, Simulate
 from p2pkv.wire.frame import FrameDecoder
 from p2pkv.wire.peer import CODEC
+from tests.unit.agent.curve.prompts import prompt
 from tests.unit.agent.nodes import BLOCK, BLUE
 
 
@@ -40,10 +41,6 @@ class Cell:
         self.now += 0.1
         assert self.simulation.add(self.batch(keys, self.now, self.now, layout, start), self.now)
         return self.simulation.advance(self.now, self.size)
-
-
-def prompt(name: object, blocks: int) -> bytes:
-    return random.Random(str(name)).randbytes(8 * blocks)
 
 
 def rates(curve: CapacityCurve) -> list[float]:

@@ -12,7 +12,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.query.kv_groups import PAGED_ENGINE
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.engine import Matched
-from tests.unit.agent.misses.test_miss_counter import Cell
+from tests.unit.agent.misses.counted_cell import Cell
 
 BLOCK_TOKENS = 16
 STATE = 1

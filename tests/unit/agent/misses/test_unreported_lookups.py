@@ -8,7 +8,7 @@ from p2pkv.agent.misses import lookups
 from p2pkv.index.chain import Chain
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched
-from tests.unit.agent.misses.test_miss_counter import Cell
+from tests.unit.agent.misses.counted_cell import Cell
 
 PROMPT = Chain.of(2, [bytes([n]) * 32 for n in range(16)])
 STATUSES = {"L": Status.OK, "P": Status.OK, "S": Status.RECOMPUTE, "-": Status.MISS}

@@ -20,7 +20,7 @@ from p2pkv.gossip.addresses import format_address
 from p2pkv.transport.nixl import transport
 from tests.cluster.agents import FOREVER_MS, make_layout, state_of, until, visible
 from tests.cluster.blocks import new_keys
-from tests.unit.transport.nixl.test_process import needs_nixl
+from tests.unit.transport.nixl.marks import needs_nixl
 
 LAYOUT = make_layout()
 SETTINGS = [

@@ -11,7 +11,7 @@ from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout
-from tests.unit.agent.pool.test_pool import BLOCKS, hashes, prompt
+from tests.unit.agent.pool.conversations import BLOCKS, hashes, prompt
 
 STATES, WINDOWS = with_states(LAYOUT), with_window(LAYOUT)
 STATE, WINDOW = STATES[0], WINDOWS[0]

@@ -16,6 +16,7 @@ from p2pkv.types import Layout
 from p2pkv.wire.checkpoints import Attach, Attached, Attachment, OfferedCheckpoint
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import Collect
+from tests.unit.agent.pool.conversations import BLOCKS, conversations, hashes, hit_rate, prompt
 from tests.unit.agent.pool.hybrid_nodes import (
     CHAT,
     STATE,
@@ -30,7 +31,6 @@ from tests.unit.agent.pool.hybrid_nodes import (
     short_of_memory,
     sweep,
 )
-from tests.unit.agent.pool.test_pool import BLOCKS, conversations, hashes, hit_rate, prompt
 
 
 @pytest.mark.parametrize(("layouts", "busy_nodes"), [(STATES, 4), (WINDOWS, 1)], ids=["states", "windows"])

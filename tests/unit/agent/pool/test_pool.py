@@ -22,7 +22,7 @@ from p2pkv.agent.pool.peers import LATE_LOAD_S, NetworkPeers
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import virtual_time
-from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
+from p2pkv.bench.sim.pool import Cell, Node, TimedCell
 from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.gossip.views import PeerState
@@ -31,16 +31,7 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.types import Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
-
-BLOCKS = 512
-
-
-def prompt(name: int, length: int) -> list[int]:
-    return [1_000 * name + place for place in range(length)]
-
-
-def hashes(chain: Sequence[int]) -> list[bytes]:
-    return [key.to_bytes(8, "little") for key in chain]
+from tests.unit.agent.pool.conversations import BLOCKS, conversations, hashes, hit_rate, prompt
 
 
 def owned(node: Node, chain: Sequence[int]) -> int:
@@ -53,28 +44,6 @@ async def full_cell(nodes: int) -> Cell:
     for name in range(40 * nodes):
         await cell.serve(Request(name / 100, prompt(1_000 + name, 20)), name % nodes)
     return cell
-
-
-def conversations(requests: int, at_once: int) -> list[Request]:
-    """Return conversations that share a system prompt and grow by three blocks a turn."""
-    rng, turns, trace = random.Random(5), dict.fromkeys(range(1, at_once + 1), 0), []
-    for number in range(requests):
-        name = rng.choice(list(turns))
-        turns[name] += 1
-        trace.append(Request(number / 10, prompt(0, 8) + prompt(name, 3 * turns[name])))
-        if turns[name] == 12:
-            turns[max(turns) + 1] = 0
-            del turns[name]
-    return trace
-
-
-def hit_rate(cell: Cell, trace: Sequence[Request], busy_nodes: int) -> float:
-    rng = random.Random(1)
-    totals = replay(cell, trace, lambda _: rng.randrange(busy_nodes), lambda _: None)
-    assert totals.sent <= totals.requested
-    for node in cell.nodes:
-        node.store.check_integrity()
-    return totals.hits / totals.requested
 
 
 @pytest.mark.parametrize("busy_nodes", [4, 1])

@@ -5,6 +5,7 @@ import pytest
 from p2pkv.agent.placement import superseded
 from p2pkv.bench.sim.pool import HybridCell
 from p2pkv.index.chain import Chain
+from tests.unit.agent.pool.conversations import BLOCKS, hashes, prompt
 from tests.unit.agent.pool.hybrid_nodes import (
     CHAT,
     STATE,
@@ -17,7 +18,6 @@ from tests.unit.agent.pool.hybrid_nodes import (
     short_of_memory,
     sweep,
 )
-from tests.unit.agent.pool.test_pool import BLOCKS, hashes, prompt
 
 
 def queued_blocks(node):

@@ -5,8 +5,8 @@ from p2pkv.bench.sim.pool import HybridCell
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.checkpoints import TAILS_MAX
 from p2pkv.wire.engine import Tail
+from tests.unit.agent.pool.conversations import BLOCKS, hashes, prompt
 from tests.unit.agent.pool.hybrid_nodes import CHAT, STATE, STATES, advisor, chat_on_full_node, serve, sweep
-from tests.unit.agent.pool.test_pool import BLOCKS, hashes, prompt
 
 PARTIAL = b"partial!" * 4
 

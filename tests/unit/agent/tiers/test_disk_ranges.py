@@ -28,7 +28,7 @@ from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
 from tests.cluster.agents import until
-from tests.unit.agent.tiers.test_promotion_and_demotion import LAYOUT, MIB, SIZE
+from tests.unit.agent.tiers.sizes import LAYOUT, MIB, SIZE
 from tests.unit.store.disk_blocks import content, memory, put, reserve
 
 KEYS = [bytes([i]) * 16 for i in range(64)]

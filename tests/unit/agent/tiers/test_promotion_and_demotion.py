@@ -21,14 +21,12 @@ from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import IoWorkers
-from p2pkv.types import Layout, Status
+from p2pkv.types import Status
 from tests.cluster.agents import until
+from tests.unit.agent.tiers.sizes import LAYOUT, MIB, SIZE
 from tests.unit.store.disk_blocks import put
 from tests.unit.store.kept_memory import Kept
 
-MIB = 1 << 20
-SIZE = 4096
-LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=SIZE)
 KEYS = [bytes([i]) * 16 for i in range(3)]
 
 

@@ -11,10 +11,8 @@ import pytest
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyfile import read, watch, write
-from p2pkv.gossip.auth.keyring import Key, Keyring, text_of
-
-A, B = (Key(bytes([n]) * 32) for n in (1, 2))
-ONE, BOTH, ROTATED = Keyring([A]), Keyring([A, B]), Keyring([B, A])
+from p2pkv.gossip.auth.keyring import Keyring, text_of
+from tests.unit.gossip.auth.key_files import BOTH, ONE, ROTATED, A, B
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import importlib.util
 import mmap
 import os
 import random
@@ -30,9 +29,8 @@ from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import NixlEndpoint
 from tests.cluster.agents import eventually, state_of
 from tests.unit.transport.nixl.blocks import ReadRange, packed
+from tests.unit.transport.nixl.marks import needs_nixl
 
-HAVE_NIXL = any(importlib.util.find_spec(name) for name in ("nixl_cu12", "nixl_cu13"))
-needs_nixl = pytest.mark.skipif(not HAVE_NIXL, reason="NIXL IS NOT INSTALLED (make nixl): its process is not tested")
 pytestmark = [pytest.mark.nixl]
 
 MIB = 1 << 20

@@ -1,0 +1,38 @@
+"""Stalls a transfer while its slots are reused."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from tests.cluster.agents import AgentProcess, eventually, state_of
+from tests.cluster.proxy import Proxy
+
+WARM = 128
+MUTANT = str(Path(__file__).with_name("mutant_agent.py"))
+
+
+@contextmanager
+def blocked_transfer(kind: str, reader: AgentProcess, proxy: Proxy) -> Iterator[Callable[[], object]]:
+    """Block the transfer of the next pull, and yield a function that waits until it is blocked.
+
+    Over TCP, the proxy forwards only 100 kB more. Over NIXL, the reader's NIXL process is stopped.
+    """
+    if kind == "tcp":
+        proxy.hold_after = proxy.passed + 100_000
+        try:
+            yield lambda: proxy.holding.wait(10)
+        finally:
+            proxy.resume()
+        return
+    [child] = reader.children()
+    os.kill(child, signal.SIGSTOP)
+    eventually(lambda: state_of(child) == "T", why="the NIXL process stops")
+    try:
+        yield lambda: True
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(child, signal.SIGCONT)

@@ -1,0 +1,3 @@
+"""Addresses for tests of the CUDA stand-in."""
+
+UNMAPPED = 1 << 44
