@@ -45,7 +45,6 @@ nav:
       - Tracing: tracing.md
       - Monitoring: hit-rate.md
       - Troubleshooting: runbook.md
-      - Guards: guards.md
       - Eviction tuning: eviction.md
   - Reference:
       - Glossary: glossary.md
@@ -54,7 +53,6 @@ nav:
       - Metrics: metrics.md
       - HTTP API: http.md
       - Python client: client.md
-      - Conformance kit: conformance.md
       - Compatibility: compatibility.md
   - Performance:
       - Results: performance.md
@@ -70,6 +68,8 @@ nav:
 
 # Messages of released versions name these pages.
 not_in_nav: |
+  /conformance.md
+  /guards.md
   /hbm.md
   /keys.md
   /kubernetes-engines.md
