@@ -18,12 +18,13 @@ from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program, pr
 
 DASHBOARDS = sorted((FILES / "dashboards").glob("*.json"))
 RARE = (
+    "p2pkv_disk_used_bytes",
     "p2pkv_evictions_total",
     "p2pkv_prompt_tokens_by_source_total",
     "p2pkv_saved_prompt_",
     "p2pkv_capacity_curve_warming_up",
 )
-"""Metrics whose queries are empty without evictions, until vLLM reports its prompts, or during warm-up."""
+"""Metrics whose queries are empty without a disk or evictions, until vLLM reports its prompts, or during warm-up."""
 
 
 def queries(dashboard: Path) -> Iterator[str]:
@@ -144,7 +145,7 @@ def test_prometheus_scrapes_a_cell_and_an_alert_fires_when_an_agent_is_killed(cl
         assert cache.match(new_keys(3), deadline_ms=10_000).anywhere == 0
         eventually(lambda: json.loads(first.http("/v1/status")[1])["curve"], 30)
         for expression in (each for path in DASHBOARDS for each in queries(path)):
-            now = re.sub(r'"\$\w+"', '".*"', expression).replace("$__range", "1h")
+            now = re.sub(r'"\$[a-z]+"', '".*"', expression).replace("$__range", "1h")
             now = re.sub(r"\$\w+(?=\])", "5s", now)
             if any(name in now for name in RARE):
                 prometheus.query(now)

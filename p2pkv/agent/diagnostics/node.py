@@ -31,6 +31,7 @@ from p2pkv.query.types import BlockOutcomes
 from p2pkv.store.memory import AvailableMemory, available_memory
 from p2pkv.types import Status
 from p2pkv.wire.causes import Cause
+from p2pkv.wire.peer import OBSERVER
 from p2pkv.wire.pool import FEATURE as POOL
 
 RESIDENCE_S_MIN: Final = 600.0
@@ -244,8 +245,9 @@ def _index(network: PeerNetwork) -> Iterator[Finding]:
         return
     coarsest = max(sampling, key=lambda card: card.index_stride)
     smallest = min((card for card in cards if card.index_room), key=lambda card: card.index_room)
+    nodes = sum(OBSERVER not in card.features for card in cards)
     text = (
-        f"the prefix index is sampled for {len(sampling)} of {len(cards)} nodes, so remote hits are slightly shorter: "
+        f"the prefix index is sampled for {len(sampling)} of {nodes} nodes, so remote hits are slightly shorter: "
         f"{network.label(coarsest.node)} announces {sampling_of(coarsest).describe()}"
     )
     todo = f"Use larger blocks, or raise peer.index_budget; {network.label(smallest.node)} has the least room."

@@ -31,6 +31,7 @@ from p2pkv.monitor.miss_summary import MissSummary
 from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.wire.causes import MissTotals
 from p2pkv.wire.curve import CapacityCurve
+from p2pkv.wire.peer import OBSERVER
 
 DAY_S: Final = 86_400
 NOTE: Final = "p2pkv-note"
@@ -157,6 +158,7 @@ def as_json(value: Any, status: int = 200, notes: Sequence[str] = ()) -> Respons
 def _row(examined: PeerExamination) -> ExaminedRow:
     peer = examined.peer
     row = ExaminedRow(node=str(peer.node), name=peer.card.name, address=format_address(peer.address), why=examined.why)
+    row.router = OBSERVER in peer.card.features
     if examined.answer is not None:
         row.version, row.state, row.mtu = examined.answer.version, examined.answer.state, examined.mtu
         row.rtt_ms, row.clock_ms = round(examined.rtt_ms, 3), round(examined.clock_ms, 1)

@@ -80,6 +80,7 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     about = {
         "version": p2pkv.__version__,
         "node": str(plane.identity.node),
+        "node_name": plane.network.card.name,
         "epoch": str(plane.identity.epoch),
         "pages": plane.tiers.arena.backing.pages.value,
         "checksum": _native.HASH_IMPLEMENTATION,

@@ -274,6 +274,7 @@ class ExaminedRow(msgspec.Struct, kw_only=True):
     rtt_ms: float | None = None
     clock_ms: float | None = None
     mtu: int = 0
+    router: bool = False
     why: str = ""
 
 

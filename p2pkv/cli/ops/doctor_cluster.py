@@ -34,5 +34,9 @@ def _nodes(report: dict[str, Any]) -> list[str]:
         )
     unreachable = sum(bool(row["why"]) for row in report["nodes"])
     queried = len(report["nodes"])
-    noun = "node" if queried == 1 else "nodes"
-    return [*lines, f"{node_text(report)} queried {queried} {noun}; {queried - unreachable} responded."]
+    routers = sum(bool(row.get("router")) for row in report["nodes"])  # agents up to 1.4.0 do not report this
+    nodes = queried - routers
+    whom = f"{nodes} node{'s' * (nodes != 1)}"
+    if routers:
+        whom += f" and {routers} router{'s' * (routers != 1)}"
+    return [*lines, f"{node_text(report)} queried {whom}; {queried - unreachable} responded."]

@@ -68,9 +68,10 @@ def top(
 def render(cell: dict[str, Any], height: int) -> list[str]:
     """Render the current state of all nodes in the cluster as at most ``height`` lines of text."""
     names = {row["node"]: node_label(row) for row in cell["nodes"]}
-    alive = sum(row["state"] == "alive" or row["self"] for row in cell["nodes"])
+    agents = [row for row in cell["nodes"] if not row.get("router")]
+    alive = sum(row["state"] == "alive" or row["self"] for row in agents)
     lines = [
-        f"{time.strftime('%H:%M:%S')}  cell {plain(cell['cell'])}: {alive} of {len(cell['nodes'])} nodes, "
+        f"{time.strftime('%H:%M:%S')}  cell {plain(cell['cell'])}: {alive} of {len(agents)} nodes, "
         f"throughput {rate(cell['flowing_bytes_per_s'])}",
         *(f"{'' if i else 'hit rate':<10}{plain(line)}" for i, line in enumerate(hit_lines(cell, TEXT_CHARS))),
         *(f"{'' if i else 'pool':<10}{line}" for i, line in enumerate(pool_lines(cell.get("pool")))),
@@ -93,8 +94,12 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
             state = "router"
         throughput = f"{rate(row['pulls_bytes_per_s']):>11}{rate(row['gives_bytes_per_s']):>11}"
         lines.append(f"{names[row['node']]:<28}{plain(state):<15}{usage}{throughput}")
-    if len(order) > node_rows:
-        lines.append(f"and {len(order) - node_rows} more nodes")
+    if omitted := order[node_rows:]:
+        routers = sum(bool(row.get("router")) for row in omitted)
+        counts = {"node": len(omitted) - routers, "router": routers}
+        lines.append(
+            " ".join(f"and {count} more {noun}{'s' * (count != 1)}" for noun, count in counts.items() if count)
+        )
     if flows:
         lines += ["", "transfers (reader <- source)"]
         lines += [

@@ -140,6 +140,11 @@ class Observer:
         peer = self.network.peer(node) if node else None
         return peer.card.epoch if peer is not None and peer.alive else None
 
+    def name_of(self, node: int) -> str:
+        """Return a node's name, or an empty string if the node is unknown."""
+        peer = self.network.peer(node) if node else None
+        return peer.card.name if peer is not None else ""
+
     def age_s(self, node: int) -> float:
         """Return the seconds since the last index update from a node, or 0 if it is not a live peer."""
         peer = self.network.peer(node) if node else None

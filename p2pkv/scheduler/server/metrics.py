@@ -93,6 +93,9 @@ class _RouterCollector(Collector):
         now = time.monotonic()
         usable = {engine for engine in fleet.usable() if not engine.generation_paused and now >= engine.stopping_until}
         by = "endpoint"
+        text = "Always 1. Names the node of the engine's agent, if it is known."
+        names = {(each.url, self._traffic.observer.name_of(each.node)): 1 for each in engines}
+        yield gauge("p2pkv_router_engine_info", text, names, by=(by, "node_name"))
         text = "Requests answered by each engine."
         yield counter("p2pkv_router_requests", text, {each.url: each.answered for each in engines}, by=by)
         text = "Requests answered by each data-parallel rank."

@@ -75,6 +75,7 @@ class Traffic:
     def __init__(self, chooser: EngineRanker, client: EngineClient, observer: Observer, settings: Settings) -> None:
         self.chooser = chooser
         self.client = client
+        self.observer = observer
         self.responses = StoredResponses(client)
         self.shutdown_checks = ShutdownChecks(client)
         self.leases = Leases(observer)

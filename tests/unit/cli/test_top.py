@@ -49,3 +49,11 @@ def test_unknown_hit_rate_differs_from_an_idle_node() -> None:
 def test_routers_are_marked() -> None:
     lines = render(cell([node(0), node(1, vitals=None, router=True)], []), 24)
     assert ["router" in line for line in lines if line.startswith("10.0.0.")] == [False, True]
+
+
+def test_routers_do_not_count_as_nodes() -> None:
+    routers = [node(30, vitals=None, router=True), node(31, vitals=None, router=True, state="unreachable")]
+    lines = render(cell([*map(node, range(30)), *routers], []), 24)
+    assert "30 of 30 nodes" in lines[0]
+    shown = sum("70.0 %" in line for line in lines)
+    assert lines[-1] == f"and {30 - shown} more nodes and 1 more router"

@@ -26,8 +26,9 @@ function showSummary() {
   setText("pulling", rate(cell.flowing_bytes_per_s));
   setText("memory", percent(sum(known, (each) => each.live_bytes), size));
   setText("memory-of", `Memory used, of ${bytes(size)}`);
-  const alive = cell.nodes.filter((node) => node.state === "alive").length;
-  const unreachable = cell.nodes.filter((node) => node.state === "unreachable").length;
+  const agents = cell.nodes.filter((node) => !node.router);
+  const alive = agents.filter((node) => node.state === "alive").length;
+  const unreachable = agents.filter((node) => node.state === "unreachable").length;
   setText("nodes", count(alive));
   byId("nodes-of").replaceChildren(alive === 1 ? "Node" : "Nodes", ...(unreachable ? [", ", html("b", { class: "bad" }, `${unreachable} unreachable`)] : []));
 }

@@ -87,7 +87,7 @@ function labelMargin(nodes, step, size) {
 
 // Highlights the transfers of `chosen`, and calls `choose` with the node under the pointer. Returns whether labels fit.
 export function drawRing(chart, cell, chosen, choose) {
-  const nodes = sortNodes(cell.nodes);
+  const nodes = sortNodes(cell.nodes.filter((node) => !node.router));
   const [where, step] = angles(nodes);
   const size = Math.max(12, (12 * 2 * HALF) / (chart.clientWidth || 2 * HALF)); // 12 pixels, whatever the scale
   const [room, letters] = labelMargin(nodes, step, size);
