@@ -3,6 +3,7 @@
 from typing import Final
 
 COMMANDS: Final[dict[str, str]] = {
+    "plan": "Size a fleet, and write its chart values.",
     "agent": "Run this node's agent.",
     "keeper": "Keep this node's memory tier across agent restarts.",
     "router": "Route requests to the engine with the lowest TTFT.",

@@ -1,0 +1,168 @@
+"""``p2pkv plan``: size a fleet and write its chart values (:mod:`p2pkv.plan`)."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from p2pkv.cli import output
+from p2pkv.config import parse_size
+from p2pkv.errors import InvalidArgument
+from p2pkv.plan import advice, architectures, chart, model_config
+from p2pkv.plan.engine_log import GpuCache, read_figure, read_log
+from p2pkv.plan.fleet import Engine, Fleet, Load, Node
+from p2pkv.plan.kv_sizes import Bytes, KvSizes
+from p2pkv.plan.quantities import read_count, read_disks, read_size, read_speed
+from p2pkv.plan.report import Report
+from p2pkv.plan.sizing import make_plan
+
+NODES_MAX: Final = 100_000
+RANKS_MAX: Final = 4096
+
+
+def _text(metavar: str, help_: str) -> Any:
+    return typer.Option(metavar=metavar, help=help_)
+
+
+def _ranks(*names: str, help_: str) -> Any:
+    return typer.Option(*names, min=1, max=RANKS_MAX, help=help_)
+
+
+def plan(
+    model: Annotated[str, typer.Argument(metavar="MODEL", help="A Hub name, a model's folder, or its config.json.")],
+    *,
+    nodes: Annotated[int, typer.Option(min=1, max=NODES_MAX, help="The number of nodes.")],
+    memory: Annotated[str, _text("SIZE", "Each node's host memory, such as 2TB or 512Gi.")],
+    sessions: Annotated[str, _text("COUNT", "The sessions to keep cached, including idle ones that will return.")],
+    tokens: Annotated[str, _text("COUNT", "A session's mean length, such as 50,000 or 50k.")],
+    gpus_per_node: Annotated[int, _ranks(help_="The GPUs of each node that serve the model.")] = 8,
+    tp: Annotated[int, _ranks("--tp", "--tensor-parallel-size", help_="Tensor-parallel ranks.")] = 1,
+    pp: Annotated[int, _ranks("--pp", "--pipeline-parallel-size", help_="Pipeline stages.")] = 1,
+    dp: Annotated[
+        int, _ranks("--dp", "--data-parallel-size", help_="Data-parallel ranks, also with expert parallelism.")
+    ] = 1,
+    dcp: Annotated[int, _ranks("--dcp", "--decode-context-parallel-size", help_="Decode context-parallel ranks.")] = 1,
+    kv_cache_dtype: Annotated[str, _text("TYPE", "auto (16 bits), bfloat16, float16, float32 or fp8.")] = "auto",
+    drafter: Annotated[str, _text("MODEL", "A separate model for speculative decoding, such as EAGLE's.")] = "",
+    engine: Annotated[Engine, typer.Option(case_sensitive=False, help="The inference engine.")] = Engine.VLLM,
+    engine_log: Annotated[
+        typer.FileBinaryRead | None,
+        typer.Option(help="vLLM's startup log, or - for standard input. It has the size of the GPUs' KV cache."),
+    ] = None,
+    gpu_cache: Annotated[
+        str, _text("SIZE", "In place of the log: each GPU's KV cache, such as 50GiB, or an engine's tokens.")
+    ] = "",
+    bytes_per_token: Annotated[str, _text("SIZE", "A token's KV on all ranks. The model is then not read.")] = "",
+    bytes_per_checkpoint: Annotated[str, _text("SIZE", "A checkpoint's size on all ranks, to override it.")] = "",
+    reserve: Annotated[str, _text("SIZE", "Host memory to leave to the engines and the system.")] = "25%",
+    disk: Annotated[
+        list[str] | None, _text("PATH", "A local disk's mount point. Repeat it, or write /mnt/nvme{0..7} in quotes.")
+    ] = None,
+    disk_size: Annotated[str, _text("SIZE", "The size of each disk, such as 3.84TB.")] = "",
+    link: Annotated[str, _text("SPEED", "Each node's network speed, such as 100Gb/s.")] = "",
+    prefill_rate: Annotated[str, _text("COUNT", "The tokens that one engine prefills per second.")] = "",
+    arm: Annotated[bool, typer.Option("--arm", help="The nodes have Arm CPUs.")] = False,
+    values: Annotated[
+        Path | None, typer.Option(help="Write the Helm chart's values to this file, or - for standard output.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+) -> None:
+    """Estimate the sessions that fit with and without p2pkv, the link speed from which a fetch pays, and the arena
+    and disk to configure.
+
+    It needs no agent, engine or GPU. For a Hub name, it downloads only config.json, with huggingface_hub.
+    """
+    if disk_size and not disk:
+        raise InvalidArgument("--disk-size needs --disk", hint="Name each disk's mount point, as in --disk /mnt/nvme0.")
+    node = Node(
+        gpus=gpus_per_node,
+        memory_bytes=_usable_memory(memory, reserve),
+        disks=read_disks(disk or []),
+        disk_bytes=read_size(disk_size, "--disk-size") if disk_size else None,
+        link_bytes_per_s=read_speed(link, "--link") if link else None,
+        is_arm=arm,
+    )
+    fleet = Fleet(nodes=nodes, node=node, engine=engine, tp=tp, pp=pp, dp=dp, dcp=dcp)
+    load = Load(
+        sessions=read_count(sessions, "--sessions"),
+        tokens=read_count(tokens, "--tokens"),
+        prefill_tokens_per_s=read_count(prefill_rate, "--prefill-rate") if prefill_rate else None,
+    )
+    logged = read_log(engine_log) if engine_log else None
+    cache = read_figure(gpu_cache) if gpu_cache else logged or GpuCache()
+
+    if bytes_per_token:
+        found = _Found(KvSizes(token=_given_bytes(bytes_per_token, "--bytes-per-token")), "--bytes-per-token")
+    else:
+        found = _find_sizes(model, drafter, kv_cache_dtype.lower(), fleet, logged)
+    sizes = found.sizes
+    if bytes_per_checkpoint:
+        sizes = replace(sizes, checkpoint=_given_bytes(bytes_per_checkpoint, "--bytes-per-checkpoint"))
+
+    result = make_plan(sizes, fleet, load, cache.engine_bytes(sizes, fleet))
+    report = Report(
+        plan=result,
+        fleet=fleet,
+        sizes_from=found.source,
+        little_gain=list(advice.reasons_for_little_gain(result, fleet, load)),
+        notes=[*found.notes, *advice.notes(result, fleet, load)],
+    )
+    if values is not None:
+        _write_values(values, chart.values(result, fleet))
+    stream = sys.stdout if values is None else output.messages(values)
+    print(report.as_json() if as_json else report.as_text(), file=stream)
+
+
+def _write_values(path: Path, text: str) -> None:
+    """Write the values, but replace only an earlier plan: for Helm, ``--values`` names a file to read."""
+    if path == output.STDOUT:
+        sys.stdout.write(text)
+        return
+    output.check_writable(path, "--values")
+    if path.is_file():
+        with path.open(errors="replace") as file:
+            beginning = file.read(len(chart.HEADER))
+        if beginning not in ("", chart.HEADER):
+            hint = "Choose another file, and give Helm both."
+            raise InvalidArgument("--values would replace a file that p2pkv plan did not write", path=path, hint=hint)
+    path.write_text(text)
+
+
+@dataclass(frozen=True)
+class _Found:
+    """A model's sizes, and where they come from."""
+
+    sizes: KvSizes
+    source: str
+    notes: tuple[str, ...] = ()
+
+
+def _find_sizes(model: str, drafter: str, kv_dtype: str, fleet: Fleet, logged: GpuCache | None) -> _Found:
+    """Derive the sizes from the configurations. For an unknown architecture, take them from the log."""
+    configs = [model_config.load(name) for name in ([model, drafter] if drafter else [model])]
+    try:
+        parts = [architectures.kv_sizes(config, fleet.ranks_per_token, kv_dtype) for config in configs]
+    except model_config.UnknownArchitecture as error:
+        if logged is None:
+            raise
+        caveat = "The log's figure includes padding and the ranks' copies, but not a whole checkpoint."
+        note = f"{error.message[0].upper()}{error.message[1:]}. {caveat}"
+        return _Found(logged.measured_sizes(fleet.tp * fleet.pp), "the engine's log", (note,))
+    return _Found(sum(parts, KvSizes()), "the model's configuration")
+
+
+def _given_bytes(text: str, option: str) -> Bytes:
+    return Bytes(split=read_size(text, option, needs_unit=False))
+
+
+def _usable_memory(memory: str, reserve: str) -> int:
+    total = read_size(memory, "--memory")
+    if reserve in ("0", "0%"):
+        return total
+    if reserve.endswith("%"):
+        return total - parse_size(reserve, key="--reserve", percent_of=total)
+    return max(0, total - read_size(reserve, "--reserve"))

@@ -1,0 +1,154 @@
+"""Derives the KV sizes of the known architectures from their configurations.
+
+A model type must be listed here, because one that looks ordinary may share, compress or skip some layers' KV.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Final
+
+from p2pkv.errors import InvalidArgument
+from p2pkv.plan import layers
+from p2pkv.plan.kv_sizes import Bytes, KvSizes
+from p2pkv.plan.layers import Serving
+from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture
+
+FULL: Final = "full_attention"
+WINDOW: Final = "sliding_attention"
+LINEAR: Final = "linear_attention"
+
+_GEMMA: Final = {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 256, "sliding_window": 4096}
+_DEFAULTS: Final[dict[str, dict[str, int]]] = {
+    "gemma2": _GEMMA | {"sliding_window_pattern": 2},
+    "gemma3_text": _GEMMA | {"sliding_window_pattern": 6},
+    "qwen3": {"head_dim": 128},
+}
+"""The defaults in transformers of settings that published configurations omit."""
+
+
+def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str) -> KvSizes:
+    """Return a model's sizes if this many tensor-parallel ranks hold each token.
+
+    Raises:
+        UnknownArchitecture: no rule covers the model, or its configuration lacks a size.
+    """
+    if config.model_type not in _RULES:
+        raise UnknownArchitecture(f"its model_type is {config.model_type or 'missing'}")
+    complete = ModelConfig(_DEFAULTS.get(config.model_type, {}) | config.settings)
+    sizes = _RULES[config.model_type](complete, Serving(ranks, _value_bytes(config, kv_dtype)))
+    if sizes.token == Bytes():
+        raise UnknownArchitecture("it has no layer with full attention")
+    return sizes
+
+
+def _value_bytes(config: ModelConfig, kv_dtype: str) -> int:
+    if kv_dtype in layers.VALUE_BYTES:
+        return layers.VALUE_BYTES[kv_dtype]
+    if kv_dtype != "auto":
+        raise UnknownArchitecture(f"--kv-cache-dtype {kv_dtype} is none of auto, bfloat16, float16, float32 and fp8")
+    quantization = config.section("quantization_config")
+    if quantization.has("kv_cache_scheme") or quantization.has("kv_cache_quant_algo"):
+        hint = "Pass the --kv-cache-dtype that the engine logs, such as fp8."
+        raise InvalidArgument("the model's quantization may change the KV cache's data type", hint=hint)
+    return layers.HALF  # on GPUs, vLLM also serves float32 weights with 16 bits
+
+
+def _count(entries: list[str], known: Collection[str]) -> Counter[str]:
+    counts = Counter(entries)
+    for kind in counts:
+        if kind not in known:
+            raise UnknownArchitecture(f"it has layers of type {kind}")
+    return counts
+
+
+def _layer_counts(config: ModelConfig, other: str, interval_name: str) -> Counter[str]:
+    """Count the layers with full attention and those of one other type, from a list or from their interval."""
+    if config.has("layer_types"):
+        return _count(config.entries("layer_types"), (FULL, other))
+    total = config.number("num_hidden_layers")
+    full = total // config.number(interval_name)
+    return Counter({FULL: full, other: total - full})
+
+
+def _ordinary(config: ModelConfig, serving: Serving) -> KvSizes:
+    layer = layers.attention(config, serving)
+    is_window_off = config.settings.get("use_sliding_window") is False
+    if is_window_off or not config.has("sliding_window"):
+        _count(config.entries("layer_types") if config.has("layer_types") else [], (FULL,))
+        return KvSizes(token=layer * config.number("num_hidden_layers"))
+    counts = _layer_counts(config, WINDOW, "sliding_window_pattern")
+    return KvSizes(token=layer * counts[FULL], checkpoint=layer * counts[WINDOW] * config.number("sliding_window"))
+
+
+def _latent(config: ModelConfig, serving: Serving) -> KvSizes:
+    return KvSizes(token=layers.latent_attention(config, serving) * config.number("num_hidden_layers"))
+
+
+def _sparse_latent(config: ModelConfig, serving: Serving) -> KvSizes:
+    total = config.number("num_hidden_layers")
+    indexers = total
+    if config.has("indexer_types") or config.has("index_topk_freq"):
+        indexers = _count(config.entries("indexer_types"), ("full", "shared"))["full"]
+    return KvSizes(token=layers.sparse_latent_attention(config, serving) * total + layers.indexer(config) * indexers)
+
+
+def _deepseek_v4(config: ModelConfig, serving: Serving) -> KvSizes:
+    """Every layer has a window. Most also keep one entry for 4 or 128 tokens, and the state of their compressor."""
+    if serving.value_bytes != layers.FP8:
+        raise InvalidArgument("DeepSeek-V4's sizes are known only for an fp8 cache", hint="Pass --kv-cache-dtype fp8.")
+    total = config.number("num_hidden_layers")
+    ratios = _count(config.entries("compress_ratios")[:total], ("0", "1", "4", "128"))
+    head_size = config.number("head_dim")
+    scale_bytes = 8
+    entry = head_size + config.number("qk_rope_head_dim") + scale_bytes  # the positional values take a second byte
+    indexed_entry = entry + layers.indexer(config).latent
+    token = ratios["4"] * indexed_entry // 4 + ratios["128"] * entry // 128
+
+    windows = total * config.number("sliding_window") * entry
+    # A compressor keeps a value and a score for each channel. At ratio 4, two groups of tokens overlap, in two halves.
+    channel_bytes = 2 * layers.FLOAT32
+    overlapping_state = 8 * 2 * (head_size + config.number("index_head_dim")) * channel_bytes
+    plain_state = 128 * head_size * channel_bytes
+    checkpoint = windows + ratios["4"] * overlapping_state + ratios["128"] * plain_state
+    return KvSizes(Bytes(latent=token), Bytes(latent=checkpoint))
+
+
+def _qwen_hybrid(config: ModelConfig, serving: Serving) -> KvSizes:
+    counts = _layer_counts(config, LINEAR, "full_attention_interval")
+    token = layers.attention(config, serving) * counts[FULL]
+    return KvSizes(token, layers.gated_delta_net(config, serving) * counts[LINEAR])
+
+
+def _nemotron_h(config: ModelConfig, serving: Serving) -> KvSizes:
+    attention_names = ("*", "attention", FULL)
+    mamba_names = ("M", "mamba", LINEAR)
+    entries = config.entries("layers_block_type" if config.has("layers_block_type") else "hybrid_override_pattern")
+    counts = _count(entries, (*attention_names, *mamba_names, "-", "mlp", "E", "moe"))
+    token = layers.attention(config, serving) * sum(counts[name] for name in attention_names)
+    return KvSizes(token, layers.mamba2(config, serving) * sum(counts[name] for name in mamba_names))
+
+
+def _kimi_linear(config: ModelConfig, serving: Serving) -> KvSizes:
+    if config.has("dsa_config"):
+        raise UnknownArchitecture("it combines linear and sparse attention")
+    linear = config.section("linear_attn_config")
+    token = layers.latent_attention(config, serving) * len(linear.entries("full_attn_layers"))
+    return KvSizes(token, layers.kimi_delta_attention(linear, serving) * len(linear.entries("kda_layers")))
+
+
+_ORDINARY_TYPES: Final = (
+    "gemma2", "gemma3_text", "glm4", "glm4_moe", "gpt_oss", "granite", "llama", "minimax_m2", "mistral", "mixtral",
+    "olmo2", "phi3", "qwen2", "qwen2_5_vl", "qwen2_5_vl_text", "qwen2_moe", "qwen3", "qwen3_moe", "qwen3_vl_moe_text",
+    "qwen3_vl_text",
+)  # fmt: skip
+_RULES: Final[dict[str, Callable[[ModelConfig, Serving], KvSizes]]] = {
+    **dict.fromkeys(_ORDINARY_TYPES, _ordinary),
+    **dict.fromkeys(("deepseek_v2", "deepseek_v3", "kimi_k2"), _latent),
+    **dict.fromkeys(("deepseek_v32", "glm_moe_dsa"), _sparse_latent),
+    **dict.fromkeys(("qwen3_next", "qwen3_5_text", "qwen3_5_moe_text"), _qwen_hybrid),
+    "deepseek_v4": _deepseek_v4,
+    "kimi_linear": _kimi_linear,
+    "nemotron_h": _nemotron_h,
+}

@@ -1,0 +1,80 @@
+"""The sizes agree with the model matrix, and with the layouts that vLLM's connector opens."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Any
+
+import pytest
+
+from p2pkv.errors import InvalidArgument
+from p2pkv.plan.architectures import kv_sizes
+from p2pkv.plan.kv_sizes import KvSizes
+from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture
+from tests.unit.plan.models import MODELS, ROOT
+
+MIB = 1 << 20
+ROW = re.compile(r"(?m)^\| ([^|]+) \| (\d+) \| [^|]+ \| ([\d,]+) tokens, (\d+) MiB \|")
+MATRIX = ROW.findall((ROOT / "docs" / "models.md").read_text())
+LLAMA = MODELS["Llama 3.3 70B"]["config"]
+
+
+def sizes_of(model: dict[str, Any], ranks: int) -> KvSizes:
+    configs = [ModelConfig(model[part]) for part in ("config", "drafter") if part in model]
+    return sum((kv_sizes(config, ranks, model["kv_dtype"]) for config in configs), KvSizes())
+
+
+def test_the_matrix_was_found() -> None:
+    assert len(MATRIX) >= 11
+
+
+@pytest.mark.parametrize(("name", "ranks", "tokens", "chunk_mib"), MATRIX)
+def test_a_token_agrees_with_the_matrix(name: str, ranks: str, tokens: str, chunk_mib: str) -> None:
+    found_mib = sizes_of(MODELS[name], int(ranks)).token.total(1) * int(tokens.replace(",", "")) / MIB
+    assert round(found_mib) == pytest.approx(int(chunk_mib), rel=0.05)  # the matrix has whole MiB
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_tokens_and_checkpoints_agree_with_the_connector(name: str) -> None:
+    model = MODELS[name]
+    token = sum(size / tokens for tokens, size, window in model["layouts"] if not window)
+    checkpoint = sum(size * math.ceil(window / tokens) for tokens, size, window in model["layouts"])
+    sizes = sizes_of(model, model["tp"])
+    assert sizes.token.total(1) == pytest.approx(token, rel=0.001)
+    assert sizes.checkpoint.total(1) == pytest.approx(checkpoint, rel=0.001)
+
+
+def test_kimis_layers_are_counted_by_type() -> None:
+    linear = {"num_heads": 32, "head_dim": 128, "short_conv_kernel_size": 4}
+    linear_layers = linear | {"kda_layers": [1, 2, 3], "full_attn_layers": [4]}
+    config = {"model_type": "kimi_linear", "kv_lora_rank": 512, "qk_rope_head_dim": 64}
+    sizes = kv_sizes(ModelConfig(config | {"linear_attn_config": linear_layers}), 8, "auto")
+    assert sizes.token.latent == 1152
+    assert sizes.checkpoint.split == 3 * (2 * MIB + 72 * 1024)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"model_type": "novel"},
+        {"model_type": ["llama"]},
+        {"num_hidden_layers": None},
+        {"num_hidden_layers": "80"},
+        {"num_key_value_heads": -8},
+        {"sliding_window": 4096},
+        {"layer_types": ["full_attention", "chunked_attention"]},
+        {"layer_types": ["sliding_attention"], "sliding_window": 128},
+    ],
+    ids=str,
+)
+def test_nothing_is_guessed(change: dict[str, Any]) -> None:
+    with pytest.raises(UnknownArchitecture):
+        kv_sizes(ModelConfig(LLAMA | change), 1, "auto")
+
+
+def test_a_quantized_cache_needs_its_type() -> None:
+    config = ModelConfig(LLAMA | {"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}})
+    with pytest.raises(InvalidArgument, match="data type"):
+        kv_sizes(config, 1, "auto")
+    assert kv_sizes(config, 1, "fp8").token.split == 160 << 10
