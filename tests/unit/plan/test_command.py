@@ -64,6 +64,13 @@ def test_latent_kv_is_on_every_rank_but_once_in_an_arena(capsys: Capture) -> Non
     assert answer(capsys, f"{fleet} --tp 16")["bytes_per_token"] == 2 * tensor["bytes_per_token"]
 
 
+def test_context_parallel_ranks_share_a_head(capsys: Capture) -> None:
+    write_config(Path("four-heads"), MODELS["Qwen3-235B-A22B"]["config"])
+    block_bytes = 24_641_536  # recorded like the layouts in models.yaml, for 64 tokens and for 128
+    assert answer(capsys, f"four-heads {FLEET} --tp 8")["bytes_per_token"] == block_bytes / 64
+    assert answer(capsys, f"four-heads {FLEET} --tp 8 --dcp 2")["bytes_per_token"] == block_bytes / 128
+
+
 def test_disks_hold_what_memory_cannot(capsys: Capture) -> None:
     small = f"{LLAMA} --memory 256GiB --reserve 56GiB"
     plan = answer(capsys, small)
