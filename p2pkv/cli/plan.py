@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -12,10 +11,9 @@ import typer
 from p2pkv.cli import output
 from p2pkv.config import parse_size
 from p2pkv.errors import InvalidArgument
-from p2pkv.plan import advice, architectures, chart, model_config
+from p2pkv.plan import advice, chart, model_config, model_sizes
 from p2pkv.plan.engine_log import GpuCache, read_figure, read_log
 from p2pkv.plan.fleet import Engine, Fleet, Load, Node
-from p2pkv.plan.kv_sizes import Bytes, KvSizes
 from p2pkv.plan.quantities import read_count, read_disks, read_size, read_speed
 from p2pkv.plan.report import Report
 from p2pkv.plan.sizing import make_plan
@@ -40,10 +38,12 @@ def plan(
     sessions: Annotated[str, _text("COUNT", "The sessions to keep cached, including idle ones that will return.")],
     tokens: Annotated[str, _text("COUNT", "A session's mean length, such as 50,000 or 50k.")],
     gpus_per_node: Annotated[int, _ranks(help_="The GPUs of each node that serve the model.")] = 8,
-    tp: Annotated[int, _ranks("--tp", "--tensor-parallel-size", help_="Tensor-parallel ranks.")] = 1,
+    tp: Annotated[
+        int, _ranks("--tp", "--tensor-parallel-size", help_="The tensor-parallel GPUs of each data-parallel rank.")
+    ] = 1,
     pp: Annotated[int, _ranks("--pp", "--pipeline-parallel-size", help_="Pipeline stages.")] = 1,
     dp: Annotated[
-        int, _ranks("--dp", "--data-parallel-size", help_="Data-parallel ranks, also with expert parallelism.")
+        int, _ranks("--dp", "--data-parallel-size", help_="Data-parallel ranks, each with its own --tp GPUs.")
     ] = 1,
     dcp: Annotated[int, _ranks("--dcp", "--decode-context-parallel-size", help_="Decode context-parallel ranks.")] = 1,
     kv_cache_dtype: Annotated[str, _text("TYPE", "auto (16 bits), bfloat16, float16, float32 or fp8.")] = "auto",
@@ -56,7 +56,9 @@ def plan(
     gpu_cache: Annotated[
         str, _text("SIZE", "In place of the log: each GPU's KV cache, such as 50GiB, or an engine's tokens.")
     ] = "",
-    bytes_per_token: Annotated[str, _text("SIZE", "A token's KV on all ranks. The model is then not read.")] = "",
+    bytes_per_token: Annotated[
+        str, _text("SIZE", "A token's KV on all ranks, with latent (MLA) KV counted once.")
+    ] = "",
     bytes_per_checkpoint: Annotated[str, _text("SIZE", "A checkpoint's size on all ranks, to override it.")] = "",
     reserve: Annotated[str, _text("SIZE", "Host memory to leave to the engines and the system.")] = "25%",
     disk: Annotated[
@@ -74,7 +76,7 @@ def plan(
     """Estimate the sessions that fit with and without p2pkv, the link speed from which a fetch pays, and the arena
     and disk to configure.
 
-    It needs no agent, engine or GPU. For a Hub name, it downloads only config.json, with huggingface_hub.
+    It needs no agent, engine or GPU. For a Hub name, it downloads only the configuration, with huggingface_hub.
     """
     if disk_size and not disk:
         raise InvalidArgument("--disk-size needs --disk", hint="Name each disk's mount point, as in --disk /mnt/nvme0.")
@@ -92,24 +94,29 @@ def plan(
         tokens=read_count(tokens, "--tokens"),
         prefill_tokens_per_s=read_count(prefill_rate, "--prefill-rate") if prefill_rate else None,
     )
-    logged = read_log(engine_log) if engine_log else None
+    size_options = model_sizes.SizeOptions(
+        kv_dtype=kv_cache_dtype.lower(),
+        token_bytes=_given_bytes(bytes_per_token, "--bytes-per-token"),
+        checkpoint_bytes=_given_bytes(bytes_per_checkpoint, "--bytes-per-checkpoint"),
+        session_tokens=load.tokens,
+    )
+    logged = read_log(engine_log, fleet, size_options.kv_dtype) if engine_log else None
     cache = read_figure(gpu_cache) if gpu_cache else logged or GpuCache()
 
-    if bytes_per_token:
-        found = _Found(KvSizes(token=_given_bytes(bytes_per_token, "--bytes-per-token")), "--bytes-per-token")
-    else:
-        found = _find_sizes(model, drafter, kv_cache_dtype.lower(), fleet, logged)
+    names = [model, drafter] if drafter else [model]
+    configs = [model_config.load(name) for name in names]
+    found = model_sizes.find(configs, size_options, fleet, logged)
     sizes = found.sizes
-    if bytes_per_checkpoint:
-        sizes = replace(sizes, checkpoint=_given_bytes(bytes_per_checkpoint, "--bytes-per-checkpoint"))
+    log_notes = cache.compare(sizes, fleet)
 
     result = make_plan(sizes, fleet, load, cache.engine_bytes(sizes, fleet))
+    little_gain = advice.reasons_for_little_gain(result, fleet, load, may_lack_checkpoints=found.may_lack_checkpoints)
     report = Report(
         plan=result,
         fleet=fleet,
         sizes_from=found.source,
-        little_gain=list(advice.reasons_for_little_gain(result, fleet, load)),
-        notes=[*found.notes, *advice.notes(result, fleet, load)],
+        little_gain=list(little_gain),
+        notes=[*found.notes, *log_notes, *advice.notes(result, fleet, load)],
     )
     if values is not None:
         _write_values(values, chart.values(result, fleet))
@@ -132,31 +139,8 @@ def _write_values(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-@dataclass(frozen=True)
-class _Found:
-    """A model's sizes, and where they come from."""
-
-    sizes: KvSizes
-    source: str
-    notes: tuple[str, ...] = ()
-
-
-def _find_sizes(model: str, drafter: str, kv_dtype: str, fleet: Fleet, logged: GpuCache | None) -> _Found:
-    """Derive the sizes from the configurations. For an unknown architecture, take them from the log."""
-    configs = [model_config.load(name) for name in ([model, drafter] if drafter else [model])]
-    try:
-        parts = [architectures.kv_sizes(config, fleet.ranks_per_token, kv_dtype) for config in configs]
-    except model_config.UnknownArchitecture as error:
-        if logged is None:
-            raise
-        caveat = "The log's figure includes padding and the ranks' copies, but not a whole checkpoint."
-        note = f"{error.message[0].upper()}{error.message[1:]}. {caveat}"
-        return _Found(logged.measured_sizes(fleet.tp * fleet.pp), "the engine's log", (note,))
-    return _Found(sum(parts, KvSizes()), "the model's configuration")
-
-
-def _given_bytes(text: str, option: str) -> Bytes:
-    return Bytes(split=read_size(text, option, needs_unit=False))
+def _given_bytes(text: str, option: str) -> int:
+    return read_size(text, option, needs_unit=False) if text else 0
 
 
 def _usable_memory(memory: str, reserve: str) -> int:

@@ -5,6 +5,7 @@ A model type must be listed here, because one that looks ordinary may share, com
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
@@ -13,7 +14,7 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.plan import layers
 from p2pkv.plan.kv_sizes import Bytes, KvSizes
 from p2pkv.plan.layers import Serving
-from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture
+from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture, UnknownSizes
 
 FULL: Final = "full_attention"
 WINDOW: Final = "sliding_attention"
@@ -26,13 +27,18 @@ _DEFAULTS: Final[dict[str, dict[str, int]]] = {
     "qwen3": {"head_dim": 128},
 }
 """The defaults in transformers of settings that published configurations omit."""
+_HYBRID_SETTING: Final = re.compile(
+    r"sliding_window|window_size|attention_chunk|mamba|ssm_|linear_(attn|conv|num)|hybrid|conv_(kernel|L_cache)"
+)
+_LAYER_LISTS: Final = ("layer_types", "layers_block_type")
+_LAYERS_WITHOUT_CHECKPOINTS: Final = (FULL, "attention", "deepseek_sparse_attention")
 
 
 def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str) -> KvSizes:
     """Return a model's sizes if this many tensor-parallel ranks hold each token.
 
     Raises:
-        UnknownArchitecture: no rule covers the model, or its configuration lacks a size.
+        UnknownSizes: no rule covers the model or the data type, or the configuration lacks a size.
     """
     if config.model_type not in _RULES:
         raise UnknownArchitecture(f"its model_type is {config.model_type or 'missing'}")
@@ -43,16 +49,48 @@ def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str) -> KvSizes:
     return sizes
 
 
+def seems_hybrid(config: ModelConfig) -> bool:
+    """Return whether a configuration of any architecture mentions sliding windows or recurrent layers."""
+    for name in _LAYER_LISTS:
+        kinds = config.settings.get(name)
+        if isinstance(kinds, list) and any(kind not in _LAYERS_WITHOUT_CHECKPOINTS for kind in kinds):
+            return True
+    names = [name for name in config.settings if config.has(name) and _HYBRID_SETTING.search(name)]
+    if _is_window_off(config):
+        names = [name for name in names if "window" not in name]
+    return bool(names)
+
+
+def has_latent_tokens(config: ModelConfig) -> bool:
+    """Return whether every tensor-parallel rank has a token's whole KV."""
+    return config.has("kv_lora_rank") or has_latent_checkpoints(config)
+
+
+def has_latent_checkpoints(config: ModelConfig) -> bool:
+    """Return whether every tensor-parallel rank has a whole checkpoint."""
+    return config.model_type == "deepseek_v4"
+
+
+def _is_window_off(config: ModelConfig) -> bool:
+    return config.settings.get("use_sliding_window") is False
+
+
 def _value_bytes(config: ModelConfig, kv_dtype: str) -> int:
     if kv_dtype in layers.VALUE_BYTES:
         return layers.VALUE_BYTES[kv_dtype]
     if kv_dtype != "auto":
-        raise UnknownArchitecture(f"--kv-cache-dtype {kv_dtype} is none of auto, bfloat16, float16, float32 and fp8")
-    quantization = config.section("quantization_config")
-    if quantization.has("kv_cache_scheme") or quantization.has("kv_cache_quant_algo"):
+        known = "auto, bfloat16, float16, float32 and fp8"
+        raise UnknownSizes(f"sizes are known for {known}, but not for --kv-cache-dtype {kv_dtype}")
+    if _quantizes_kv(config):
         hint = "Pass the --kv-cache-dtype that the engine logs, such as fp8."
         raise InvalidArgument("the model's quantization may change the KV cache's data type", hint=hint)
     return layers.HALF  # on GPUs, vLLM also serves float32 weights with 16 bits
+
+
+def _quantizes_kv(config: ModelConfig) -> bool:
+    outer = config.section("quantization_config")
+    sections = (outer, outer.section("quantization"))
+    return any(section.has(name) for section in sections for name in ("kv_cache_scheme", "kv_cache_quant_algo"))
 
 
 def _count(entries: list[str], known: Collection[str]) -> Counter[str]:
@@ -74,8 +112,7 @@ def _layer_counts(config: ModelConfig, other: str, interval_name: str) -> Counte
 
 def _ordinary(config: ModelConfig, serving: Serving) -> KvSizes:
     layer = layers.attention(config, serving)
-    is_window_off = config.settings.get("use_sliding_window") is False
-    if is_window_off or not config.has("sliding_window"):
+    if _is_window_off(config) or not config.has("sliding_window"):
         _count(config.entries("layer_types") if config.has("layer_types") else [], (FULL,))
         return KvSizes(token=layer * config.number("num_hidden_layers"))
     counts = _layer_counts(config, WINDOW, "sliding_window_pattern")

@@ -7,7 +7,7 @@ from typing import Any, Final
 import yaml
 
 from p2pkv.plan.fleet import Engine, Fleet
-from p2pkv.plan.quantities import GIB
+from p2pkv.plan.quantities import format_gib
 from p2pkv.plan.sizing import INDEX_BYTES, Plan
 
 HEADER: Final = "# Written by p2pkv plan. Use these values in place of an engine's preset, and add image.repository.\n"
@@ -21,17 +21,17 @@ def values(plan: Plan, fleet: Fleet) -> str:
     """Return a values file. Apart from the sizes, it agrees with the chart's presets."""
     disks = fleet.node.disks
     config: dict[str, Any] = {
-        "store": {"capacity": _gib(plan.arena_bytes)},
-        "peer": {"index_budget": _gib(INDEX_BYTES)},
+        "store": {"capacity": format_gib(plan.arena_bytes)},
+        "peer": {"index_budget": format_gib(INDEX_BYTES)},
     }
     if disks:
-        config["disk"] = {"path": list(disks), "capacity": _gib(plan.disk_bytes // len(disks))}
+        config["disk"] = {"path": list(disks), "capacity": format_gib(plan.disk_bytes // len(disks))}
     if fleet.engine is Engine.SGLANG:  # its pages are smaller, so more are in flight
         config["engine"] = {"in_flight_max": 1024}
         config["store"]["leases_max"] = 262_144
     document: dict[str, Any] = {
         "config": config,
-        "memoryOverhead": _gib(plan.overhead_bytes),
+        "memoryOverhead": format_gib(plan.overhead_bytes),
         "resources": {"requests": {"cpu": str(LINK_CORES + len(disks) // DISKS_PER_CORE)}},
         "gpuNodesOnly": True,
     }
@@ -45,7 +45,3 @@ def values(plan: Plan, fleet: Fleet) -> str:
 
 def _arm_toleration() -> dict[str, str]:
     return {"key": "kubernetes.io/arch", "value": "arm64", "effect": "NoSchedule"}
-
-
-def _gib(size_bytes: int) -> str:
-    return f"{size_bytes // GIB}GiB"

@@ -41,6 +41,7 @@ class Fleet:
     dcp: int = 1
 
     def __post_init__(self) -> None:
+        self._refuse_ambiguous_dp()
         gpus = self.nodes * self.node.gpus
         replica_gpus = self.tp * self.pp * self.dp
         if gpus % replica_gpus:
@@ -48,6 +49,14 @@ class Fleet:
             raise InvalidArgument("the GPUs do not form whole replicas", gpus=gpus, replica=replica_gpus, hint=hint)
         if self.tp % self.dcp:
             raise InvalidArgument("--tp must be a multiple of --dcp", tp=self.tp, dcp=self.dcp)
+
+    def _refuse_ambiguous_dp(self) -> None:
+        """SGLang's --dp divides the --tp GPUs if DP attention is on, and otherwise multiplies them."""
+        may_be_dp_attention = self.engine is Engine.SGLANG and self.dp > 1 and self.tp % self.dp == 0
+        if may_be_dp_attention:
+            problem = f"in SGLang, --tp {self.tp} --dp {self.dp} can mean {self.tp} GPUs or {self.tp * self.dp}"
+            hint = f"Omit --dp. Pass --tp {self.tp // self.dp} with DP attention, and --tp {self.tp} without it."
+            raise InvalidArgument(problem, hint=hint)
 
     @property
     def ranks_per_token(self) -> int:

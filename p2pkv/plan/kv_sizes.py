@@ -33,6 +33,11 @@ class KvSizes:
     def __add__(self, other: KvSizes) -> KvSizes:
         return KvSizes(self.token + other.token, self.checkpoint + other.checkpoint)
 
+    @property
+    def has_checkpoints(self) -> bool:
+        """Whether the model is hybrid."""
+        return self.checkpoint != Bytes()
+
     def session(self, tokens: int) -> Bytes:
         """Return the KV of a session, with its last checkpoint."""
         return self.token * tokens + self.checkpoint

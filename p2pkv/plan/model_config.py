@@ -13,6 +13,8 @@ from typing import Any, Final
 from p2pkv.errors import ConfigError, InvalidArgument
 
 FILE_NAME: Final = "config.json"
+QUANTIZATION_FILE_NAME: Final = "hf_quant_config.json"
+"""vLLM reads ModelOpt's settings from this file if the configuration has none."""
 FILE_BYTES_MAX: Final = 16 << 20
 """Quantized models list their modules, which can take megabytes."""
 NUMBER_MAX: Final = 1 << 24
@@ -20,12 +22,19 @@ _HUB_NAME: Final = re.compile(r"(?:https://huggingface\.co/|hf://)?(\w[-.\w]*(?:
 _TEXT_SECTIONS: Final = ("text_config", "llm_config", "language_config")
 
 
-class UnknownArchitecture(InvalidArgument):
+class UnknownSizes(InvalidArgument):
+    """The model's KV sizes cannot be derived, so a figure must give them."""
+
+    def __init__(self, problem: str) -> None:
+        hint = "Pass vLLM's startup log with --engine-log, or the size with --bytes-per-token."
+        super().__init__(problem, hint=hint)
+
+
+class UnknownArchitecture(UnknownSizes):
     """The model's KV sizes do not follow from its configuration by any known rule."""
 
     def __init__(self, reason: str) -> None:
-        hint = "Pass vLLM's startup log with --engine-log, or the size with --bytes-per-token."
-        super().__init__(f"the model's architecture is unknown: {reason}", hint=hint)
+        super().__init__(f"the model's architecture is unknown: {reason}")
 
 
 @dataclass(frozen=True)
@@ -69,7 +78,20 @@ class ModelConfig:
 
 def load(model: str) -> ModelConfig:
     """Read the configuration of a model, given as a file, a folder or a Hub name."""
-    path = _locate(model)
+    settings = _read(_locate(model, FILE_NAME))
+    if not settings.get("quantization_config"):
+        settings["quantization_config"] = _separate_quantization(model)
+    return _language_model(ModelConfig(settings))
+
+
+def _separate_quantization(model: str) -> dict[str, Any]:
+    try:
+        return _read(_locate(model, QUANTIZATION_FILE_NAME))
+    except FileNotFoundError:
+        return {}
+
+
+def _read(path: Path) -> dict[str, Any]:
     with path.open("rb") as file:
         content = file.read(FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
@@ -80,7 +102,7 @@ def load(model: str) -> ModelConfig:
         raise InvalidArgument("the model's configuration is not JSON", path=path, reason=error) from error
     if not isinstance(settings, dict):
         raise InvalidArgument("the model's configuration is not a JSON object", path=path)
-    return _language_model(ModelConfig(settings))
+    return settings
 
 
 def _language_model(config: ModelConfig) -> ModelConfig:
@@ -92,27 +114,31 @@ def _language_model(config: ModelConfig) -> ModelConfig:
     return config
 
 
-def _locate(model: str) -> Path:
+def _locate(model: str, file_name: str) -> Path:
     path = Path(model).expanduser() if model.startswith("~/") else Path(model)
     if path.is_dir():
-        return path / FILE_NAME
+        return path / file_name
     hub_name = _HUB_NAME.fullmatch(model)
     if path.exists() or model.endswith(".json") or hub_name is None:
-        return path
-    return _download(hub_name[1])
+        return path if file_name == FILE_NAME else path.parent / file_name
+    return _download(hub_name[1], file_name)
 
 
-def _download(name: str) -> Path:
+def _download(name: str, file_name: str) -> Path:
     """Return the file in the Hub's cache, which engines also use. The client handles tokens and offline mode."""
     alternative = f"pass the path of the model's {FILE_NAME}"
     try:
         from huggingface_hub import hf_hub_download
+        from huggingface_hub.errors import EntryNotFoundError
     except ImportError as error:
         install = shlex.join([sys.executable, "-m", "pip", "install", "huggingface_hub"])
         raise ConfigError("a Hub name needs huggingface_hub", hint=f"Run {install}, or {alternative}.") from error
     try:
-        return Path(hf_hub_download(name, FILE_NAME))
+        return Path(hf_hub_download(name, file_name))
     except Exception as error:  # the client's errors have no common base, and vary with its HTTP library
+        is_optional = file_name != FILE_NAME
+        if is_optional and isinstance(error, EntryNotFoundError):
+            raise FileNotFoundError(file_name) from error
         reason = str(error).strip().partition("\n")[0]
         hint = f"Check the name, set HF_TOKEN for a gated model, or {alternative}."
         problem = "the model is no local path, and the Hub did not return its configuration"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from decimal import Decimal
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -20,6 +21,10 @@ _COUNT: Final = re.compile(_NUMBER + r" ?([km]?)(?: ?tokens(?:/s)?)?", re.IGNORE
 _SIZE: Final = re.compile(_NUMBER + r" ?([a-z]*)", re.IGNORECASE)
 _SPEED: Final = re.compile(_NUMBER + r" ?([MGTmgt])(B/s|Bps|(?i:bit/s|bit|bps|b/s|bE|b))?")
 _RANGE: Final = re.compile(r"\{(\d{1,3})\.\.(\d{1,3})\}")
+_SHELL_SYNTAX: Final = re.compile(r"[*?\[\]{}$\s]")
+_KERNEL_DIRECTORIES: Final = ("dev", "proc", "sys")
+_OWNED_BY_CHART: Final = re.compile(r"/[^/]+/.*p2pkv")
+"""The chart takes ownership only of such directories."""
 _PREFIXES: Final = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 
 
@@ -28,13 +33,23 @@ def _digits(match: re.Match[str]) -> str:
     return re.sub("[,_]", "", match[1]) + (match[2] or "")
 
 
+def _is_bare_fraction(match: re.Match[str]) -> bool:
+    """Return whether a number has a point but no suffix. In ``50.000``, the point may separate thousands."""
+    return bool(match[2]) and not match[3]
+
+
 def read_count(text: str, option: str) -> int:
     """Read a positive count, such as ``50000``, ``50,000`` or ``50k``."""
     match = _COUNT.fullmatch(text.strip())
-    count = round(float(_digits(match)) * _PREFIXES[match[3].lower()]) if match else 0
-    if not 1 <= count <= COUNT_MAX:
-        raise InvalidArgument(f"{option} is not a positive count", value=text, hint="Examples: 400, 50,000, 128k, 1M.")
-    return count
+    problem = f"{option} is not a positive whole number"
+    hint = "Examples: 400, 50,000, 128k, 1.5M."
+    if match is None:
+        raise InvalidArgument(problem, value=text, hint=hint)
+    count = Decimal(_digits(match)) * _PREFIXES[match[3].lower()]
+    is_whole = count == int(count) and not _is_bare_fraction(match)
+    if not is_whole or not 1 <= count <= COUNT_MAX:
+        raise InvalidArgument(problem, value=text, hint=hint)
+    return int(count)
 
 
 def read_size(text: str, option: str, *, needs_unit: bool = True) -> int:
@@ -43,7 +58,8 @@ def read_size(text: str, option: str, *, needs_unit: bool = True) -> int:
     hint = "Examples: 120KiB, 512Gi, 1.5TiB, 3.84TB."
     if match is None:
         raise InvalidArgument(f"{option} is not a size", value=text, hint=hint)
-    if needs_unit and not match[3]:
+    lacks_unit = needs_unit and not match[3]
+    if lacks_unit or _is_bare_fraction(match):
         raise InvalidArgument(f"{option} needs a unit", value=text, hint=hint)
     size_bytes = parse_size(_digits(match) + match[3], key=option)
     if size_bytes == 0:
@@ -83,11 +99,22 @@ def _expand(text: str) -> list[str]:
 
 def _directory(mount: str) -> str:
     path = PurePosixPath(mount)
-    if not path.is_absolute() or ".." in path.parts or "{" in mount:
-        hint = "Give mount points, such as /mnt/nvme0 or /mnt/nvme{0..7}."
+    hint = "Give the mount points of local disks, such as /mnt/nvme0 or '/mnt/nvme{0..7}'."
+    if not path.is_absolute() or ".." in path.parts:
         raise InvalidArgument("--disk is not an absolute path", value=mount, hint=hint)
-    # The chart takes ownership only of directories that are named for p2pkv.
-    return str(path if "p2pkv" in mount else path / "p2pkv")
+    if _SHELL_SYNTAX.search(mount):
+        raise InvalidArgument("--disk has a pattern, a variable or a space", value=mount, hint=hint)
+    if not path.name:
+        raise InvalidArgument("--disk is the root directory", value=mount, hint=hint)
+    if path.parts[1] in _KERNEL_DIRECTORIES:
+        raise InvalidArgument("--disk is a device or a kernel directory, not a mount point", value=mount, hint=hint)
+    is_owned = _OWNED_BY_CHART.match(str(path))
+    return str(path if is_owned else path / "p2pkv")
+
+
+def format_gib(size_bytes: int) -> str:
+    """Format a whole number of GiB exactly, for a setting or an option."""
+    return f"{size_bytes // GIB}GiB"
 
 
 def format_size(size_bytes: float) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 
 from p2pkv.plan.fleet import Fleet
-from p2pkv.plan.quantities import GIB, format_size, format_speed
+from p2pkv.plan.quantities import format_gib, format_size, format_speed
 from p2pkv.plan.sizing import Plan
 
 
@@ -50,6 +50,8 @@ class Report:
 
     def _sessions(self) -> Iterator[tuple[str, str]]:
         plan = self.plan
+        gpus = self.fleet.tp * self.fleet.pp
+        yield "engines", f"{plan.engines:,}, each with its own KV cache on {gpus} GPU{'s' if gpus > 1 else ''}"
         if plan.sessions_without_p2pkv is None:
             yield "without p2pkv", "unknown"
         else:
@@ -68,11 +70,11 @@ class Report:
         plan = self.plan
         disks = self.fleet.node.disks
         total = format_size(plan.host_memory_bytes)
-        yield "store.capacity", f"{plan.arena_bytes // GIB}GiB (the arena; {total} with the agent and the GPU driver)"
+        yield "store.capacity", f"{format_gib(plan.arena_bytes)} (the arena; {total} with the agent and the GPU driver)"
         if disks:
             yield "disk.path", ", ".join(disks)
-            yield "disk.capacity", f"{plan.disk_bytes // len(disks) // GIB}GiB (for each path)"
+            yield "disk.capacity", f"{format_gib(plan.disk_bytes // len(disks))} (for each path)"
         elif plan.disk_wanted_bytes:
-            yield "disk", f"{format_size(plan.disk_wanted_bytes)}, to hold every session"
+            yield "disk", f"a disk of {format_gib(plan.disk_size_wanted_bytes)}, to hold every session"
         else:
             yield "disk", "none needed"

@@ -33,7 +33,10 @@ REFERENCE_TOKENS_PER_S: Final = 10_000
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The result, whose fields are those of ``--json``. Arena, disk and host memory are those of one node."""
+    """The result, whose fields are those of ``--json``. Arena, disk and host memory are those of one node.
+
+    ``disk_wanted_bytes`` is a tier that holds every session, and ``disk_size_wanted_bytes`` each disk's size for that.
+    """
 
     bytes_per_token: int
     bytes_per_checkpoint: int
@@ -52,6 +55,7 @@ class Plan:
     host_memory_bytes: int
     disk_bytes: int
     disk_wanted_bytes: int
+    disk_size_wanted_bytes: int
 
 
 def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int) -> Plan:
@@ -100,6 +104,7 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
         host_memory_bytes=arena + round(arena * BOOKKEEPING_SHARE) + overhead + INDEX_BYTES,
         disk_bytes=disk,
         disk_wanted_bytes=disk_wanted,
+        disk_size_wanted_bytes=_disk_size(fleet.node, disk_wanted),
     )
 
 
@@ -123,6 +128,13 @@ def _disk_tier(node: Node, wanted_bytes: int) -> int:
     if per_disk == 0:
         raise InvalidArgument("--disk-size is too small for a disk tier", hint="Give the size of one disk, as 3.84TB.")
     return per_disk * len(node.disks)
+
+
+def _disk_size(node: Node, tier_bytes: int) -> int:
+    """Return the size that each disk needs for a tier. A node without disks is to get one."""
+    disks = max(1, len(node.disks))
+    per_disk = _round_up(tier_bytes / disks)
+    return _round_up(per_disk / DISK_SHARE_MAX)
 
 
 def _round_up(size_bytes: float) -> int:

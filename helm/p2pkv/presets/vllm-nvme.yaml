@@ -18,7 +18,7 @@ config:
       - /mnt/nvme5/p2pkv
       - /mnt/nvme6/p2pkv
       - /mnt/nvme7/p2pkv
-    # For each drive: an eighth of 2,000 new tokens/s x 320 KiB x 8 hours.
+    # For each drive. All eight hold about 900 sessions of 50,000 tokens. For your load, run p2pkv plan.
     capacity: 2200GiB
     # Also keeps sessions that have had only one turn. The drives must endure two full writes a day.
     write: all

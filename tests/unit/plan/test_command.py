@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +17,7 @@ Capture = pytest.CaptureFixture[str]
 GIB = 1 << 30
 FLEET = "--tp 4 --nodes 8 --memory 2TiB --sessions 400 --tokens 50k"
 LLAMA = f"llama {FLEET} --engine-log vllm.log"
+QUANTIZATION = {"quantization": {"quant_algo": "FP8", "kv_cache_quant_algo": "FP8"}}
 
 
 @pytest.fixture(autouse=True)
@@ -108,8 +111,67 @@ def test_a_hub_name_uses_the_hubs_client(capsys: Capture, monkeypatch: pytest.Mo
     assert "pip install huggingface_hub" in answer(capsys, f"meta/Llama {FLEET}", code=2)["hint"]
     files = {("meta/Llama", "config.json"): "llama/config.json"}
     monkeypatch.setitem(sys.modules, "huggingface_hub", SimpleNamespace(hf_hub_download=lambda *key: files[key]))
+    monkeypatch.setitem(sys.modules, "huggingface_hub.errors", SimpleNamespace(EntryNotFoundError=KeyError))
     assert answer(capsys, f"meta/Llama {FLEET}")["bytes_per_token"] == 320 << 10
     assert "HF_TOKEN" in answer(capsys, f"meta/Gated {FLEET}", code=2)["hint"]
+    Path("quantization.json").write_text(json.dumps(QUANTIZATION))
+    files["meta/Llama", "hf_quant_config.json"] = "quantization.json"
+    assert "data type" in answer(capsys, f"meta/Llama {FLEET}", code=2)["message"]
+
+
+@pytest.mark.parametrize("model", ["llama", "llama/config.json"])
+def test_a_separate_file_may_quantize_the_cache(capsys: Capture, model: str) -> None:
+    Path("llama/hf_quant_config.json").write_text(json.dumps(QUANTIZATION))
+    assert "--kv-cache-dtype" in answer(capsys, f"{model} {FLEET}", code=2)["hint"]
+    assert answer(capsys, f"{model} {FLEET} --kv-cache-dtype fp8")["bytes_per_token"] == 160 << 10
+
+
+def test_an_unknown_data_type_needs_a_figure(capsys: Capture) -> None:
+    message = answer(capsys, f"llama {FLEET} --kv-cache-dtype nvfp4", code=2)["message"]
+    assert "nvfp4" in message and "architecture" not in message
+    assert answer(capsys, f"{LLAMA} --kv-cache-dtype nvfp4")["sizes_from"] == "the engine's log"
+
+
+def test_given_sizes_keep_the_models_copies_and_checkpoints(capsys: Capture) -> None:
+    for model in ("deepseek", "qwen", "llama"):
+        fleet = f"{model} {FLEET} --tp 8 --gpu-cache 40GiB"
+        derived = answer(capsys, fleet)
+        given = answer(capsys, f"{fleet} --bytes-per-token {derived['bytes_per_token']}")
+        assert given == derived | {"sizes_from": "--bytes-per-token"}
+
+
+def test_an_unknown_latent_model_has_a_copy_on_each_rank(capsys: Capture) -> None:
+    write_config(
+        Path("novel"),
+        MODELS["DeepSeek-V3.2"]["config"] | {"model_type": "novel", "layer_types": ["deepseek_sparse_attention"]},
+    )
+    plan = answer(capsys, f"novel {FLEET} --tp 8 --gpu-cache 37GiB --bytes-per-token 78324")
+    assert plan["sessions_without_p2pkv"] == 80
+
+
+def test_sglangs_dp_is_not_guessed(capsys: Capture) -> None:
+    fleet = f"deepseek {FLEET} --engine sglang"
+    assert "--tp 1 with DP attention" in answer(capsys, f"{fleet} --tp 8 --dp 8", code=2)["hint"]
+    assert answer(capsys, f"{fleet} --tp 1 --dp 8")["engines"] == 64
+    assert any("DP attention" in note for note in answer(capsys, f"{fleet} --tp 8")["notes"])
+
+
+@pytest.mark.parametrize("disks", ["", "--disk /a --disk-size 100GiB", "--disk /a,/b,/c --disk-size 100GiB"])
+def test_the_advised_disks_hold_every_session(capsys: Capture, disks: str) -> None:
+    small = f"{LLAMA} --memory 256GiB"
+    notes = " ".join(answer(capsys, f"{small} {disks}")["notes"])
+    (size,) = re.findall(r"disks? of (\w+)", notes)
+    plan = answer(capsys, f"{small} {disks or '--disk /a'} --disk-size {size}")
+    assert plan["sessions_with_p2pkv"] >= 400
+
+
+@pytest.mark.parametrize(
+    ("options", "is_slow"),
+    [("--link 10G", True), ("--link 40G", True), ("--link 40G --prefill-rate 10k", True), ("--link 100G", False)],
+)
+def test_a_nodes_engines_share_its_link(capsys: Capture, options: str, is_slow: bool) -> None:
+    notes = " ".join(answer(capsys, f"{LLAMA} {options}")["notes"])
+    assert ("need 52 Gb/s" in notes) == is_slow
 
 
 def test_values_replace_only_an_earlier_plan(capsys: Capture) -> None:
@@ -136,6 +198,10 @@ def test_values_replace_only_an_earlier_plan(capsys: Capture) -> None:
         ("llama", "--dcp 8", "multiple"),
         ("llama", "--kv-cache-dtype int3", "int3"),
         ("llama", "--engine-log llama/config.json", "no size"),
+        ("llama", "--gpu-cache 55.16", "unit"),
+        ("llama", "--gpu-cache 0.9", "unit"),
+        ("llama", "--gpu-cache 55", "unit"),
+        ("qwen", "--gpu-cache 290,864", "hybrid"),
         ("llama", "--disk nvme0", "absolute"),
         ("llama", "--disk /a --disk /a/", "twice"),
         ("llama", "--disk-size 1TB", "needs --disk"),

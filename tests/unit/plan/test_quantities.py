@@ -32,5 +32,23 @@ def test_other_text_is_refused(read: Reader, text: str) -> None:
         read(text, "--option")
 
 
+@pytest.mark.parametrize("text", ["50.000", "1.5", "2.0", "1.2345k"])
+def test_a_count_is_whole(text: str) -> None:
+    with pytest.raises(P2PKVError, match="whole"):
+        read_count(text, "--option")
+
+
+def test_a_fraction_of_bytes_needs_a_unit() -> None:
+    with pytest.raises(P2PKVError, match="unit"):
+        read_size("78.324", "--option", needs_unit=False)
+
+
+@pytest.mark.parametrize("text", ["/dev/nvme0n1", "/dev/shm", "/mnt/nvme*", "/mnt/d[01]", "/a /b", "/$D", "/", "//"])
+def test_a_disk_is_a_mount_point(text: str) -> None:
+    with pytest.raises(P2PKVError, match="--disk"):
+        read_disks([text])
+
+
 def test_each_disk_gets_a_directory() -> None:
     assert read_disks(["/d{09..10}", "/a/, /b/p2pkv"]) == ("/d09/p2pkv", "/d10/p2pkv", "/a/p2pkv", "/b/p2pkv")
+    assert read_disks(["/p2pkv"]) == ("/p2pkv/p2pkv",)
