@@ -193,6 +193,7 @@ def test_variables_count_unless_they_are_harmless(tmp_path, monkeypatch):
 @pytest.mark.parametrize("has_state", [False, True])
 def test_the_layout_of_recurrent_state_counts_only_for_models_with_such_state(tmp_path, monkeypatch, has_state):
     config = make_config(make_model(tmp_path))
+    monkeypatch.delenv("VLLM_SSM_CONV_STATE_LAYOUT", raising=False)  # vLLM may have set it for an earlier test
     layers = {"attention": SimpleNamespace()}
     if has_state:
         layers["state"] = SimpleNamespace(get_state_shape=MambaBase.get_state_shape)
