@@ -76,7 +76,8 @@ def plan(
     """Estimate the sessions that fit with and without p2pkv, the link speed from which a fetch pays, and the arena
     and disk to configure.
 
-    It needs no agent, engine or GPU. For a Hub name, it downloads only the configuration, with huggingface_hub.
+    It needs no agent, engine or GPU. For a Hub name, it downloads only the configuration. Set HF_TOKEN for a
+    gated model.
     """
     if disk_size and not disk:
         raise InvalidArgument("--disk-size needs --disk", hint="Name each disk's mount point, as in --disk /mnt/nvme0.")
@@ -101,11 +102,12 @@ def plan(
         session_tokens=load.tokens,
     )
     logged = read_log(engine_log, fleet, size_options.kv_dtype) if engine_log else None
-    cache = read_figure(gpu_cache) if gpu_cache else logged or GpuCache()
+    given = read_figure(gpu_cache) if gpu_cache else None
+    cache = given or logged or GpuCache()
 
-    names = [model, drafter] if drafter else [model]
-    configs = [model_config.load(name) for name in names]
-    found = model_sizes.find(configs, size_options, fleet, logged)
+    config = model_config.load(model)
+    drafter_config = model_config.load(drafter) if drafter else None
+    found = model_sizes.find(config, drafter_config, size_options, fleet, logged)
     sizes = found.sizes
     log_notes = cache.compare(sizes, fleet)
 

@@ -17,9 +17,10 @@ TCP_BYTES_PER_S_MAX: Final = 100e9 / 8
 def reasons_for_little_gain(plan: Plan, fleet: Fleet, load: Load, *, may_lack_checkpoints: bool) -> Iterator[str]:
     """Yield each reason why p2pkv would gain little."""
     without = plan.sessions_without_p2pkv
-    if without is not None and without >= load.sessions:
+    if without is not None and load.sessions <= without * WORTHWHILE_RATIO:
         subject = "Unless the model is hybrid, the GPUs" if may_lack_checkpoints else "The GPUs"
-        yield f"{subject} already hold every session. p2pkv helps only after restarts, or if sessions change engines."
+        held = "every session" if without >= load.sessions else "most sessions"
+        yield f"{subject} already hold {held}. p2pkv helps mainly after restarts, or if sessions change engines."
     elif without is not None and plan.sessions_with_p2pkv <= without * WORTHWHILE_RATIO:
         yield "The nodes have too little memory to hold many more sessions than their GPUs do."
 
@@ -64,6 +65,11 @@ def _slow_link(plan: Plan, fleet: Fleet, load: Load) -> Iterator[str]:
 
 
 def _shortfalls(plan: Plan, fleet: Fleet) -> Iterator[str]:
+    if plan.sessions_without_p2pkv == 0:
+        yield (
+            "One session exceeds an engine's KV cache, so the engine cannot run it, even with p2pkv. "
+            "Check --tokens, and the size of the GPUs' caches."
+        )
     if plan.arena_bytes < plan.arena_wanted_bytes:
         yield f"Host memory limits the arena, which would otherwise have {format_size(plan.arena_wanted_bytes)}."
     if plan.sessions_with_p2pkv < plan.sessions:

@@ -24,9 +24,26 @@ _GEMMA: Final = {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim":
 _DEFAULTS: Final[dict[str, dict[str, int]]] = {
     "gemma2": _GEMMA | {"sliding_window_pattern": 2},
     "gemma3_text": _GEMMA | {"sliding_window_pattern": 6},
-    "qwen3": {"head_dim": 128},
+    "glm4": {"num_key_value_heads": 2, "head_dim": 128},
+    "glm4_moe": {"num_key_value_heads": 8},
+    "gpt_oss": {"num_key_value_heads": 8, "head_dim": 64, "sliding_window": 128, "sliding_window_pattern": 2},
+    "minimax_m2": {"num_key_value_heads": 8, "head_dim": 128},
+    "mistral": {"num_key_value_heads": 8, "sliding_window": 4096},
+    "mixtral": {"num_key_value_heads": 8},
+    "nemotron_h": {"num_key_value_heads": 8},
+    "qwen2": {"num_key_value_heads": 32},
+    "qwen2_5_vl": {"num_key_value_heads": 8},
+    "qwen2_5_vl_text": {"num_key_value_heads": 8},
+    "qwen2_moe": {"num_key_value_heads": 16},
+    "qwen3": {"num_key_value_heads": 32, "head_dim": 128},
+    "qwen3_5_moe_text": {"num_key_value_heads": 2, "head_dim": 256},
+    "qwen3_5_text": {"num_key_value_heads": 4, "head_dim": 256},
+    "qwen3_moe": {"num_key_value_heads": 4},
+    "qwen3_next": {"num_key_value_heads": 2, "head_dim": 256},
+    "qwen3_vl_moe_text": {"num_key_value_heads": 16},
+    "qwen3_vl_text": {"num_key_value_heads": 32, "head_dim": 128},
 }
-"""The defaults in transformers of settings that published configurations omit."""
+"""The defaults in transformers of settings that a configuration may omit, unless they follow from other settings."""
 _HYBRID_SETTING: Final = re.compile(
     r"sliding_window|window_size|attention_chunk|mamba|ssm_|linear_(attn|conv|num)|hybrid|conv_(kernel|L_cache)"
 )
@@ -72,7 +89,16 @@ def has_latent_checkpoints(config: ModelConfig) -> bool:
 
 
 def _is_window_off(config: ModelConfig) -> bool:
-    return config.settings.get("use_sliding_window") is False
+    """Return whether the window is disabled, or holds the model's longest context, as in Phi-4-mini."""
+    if config.settings.get("use_sliding_window") is False:
+        return True
+    window_tokens = config.settings.get("sliding_window")
+    context_tokens = config.settings.get("max_position_embeddings")
+    if not isinstance(window_tokens, int) or not isinstance(context_tokens, int):
+        return False
+    # With a list of layers, engines may still keep the windows apart from the other layers.
+    has_layer_types = config.has("layer_types") or config.has("sliding_window_pattern")
+    return window_tokens >= context_tokens and not has_layer_types
 
 
 def _value_bytes(config: ModelConfig, kv_dtype: str) -> int:
@@ -93,12 +119,15 @@ def _quantizes_kv(config: ModelConfig) -> bool:
     return any(section.has(name) for section in sections for name in ("kv_cache_scheme", "kv_cache_quant_algo"))
 
 
-def _count(entries: list[str], known: Collection[str]) -> Counter[str]:
-    counts = Counter(entries)
-    for kind in counts:
+def _refuse_other_layers(entries: list[str], known: Collection[str]) -> None:
+    for kind in entries:
         if kind not in known:
             raise UnknownArchitecture(f"it has layers of type {kind}")
-    return counts
+
+
+def _count(entries: list[str], known: Collection[str]) -> Counter[str]:
+    _refuse_other_layers(entries, known)
+    return Counter(entries)
 
 
 def _layer_counts(config: ModelConfig, other: str, interval_name: str) -> Counter[str]:
@@ -113,8 +142,11 @@ def _layer_counts(config: ModelConfig, other: str, interval_name: str) -> Counte
 def _ordinary(config: ModelConfig, serving: Serving) -> KvSizes:
     layer = layers.attention(config, serving)
     if _is_window_off(config) or not config.has("sliding_window"):
-        _count(config.entries("layer_types") if config.has("layer_types") else [], (FULL,))
+        if config.has("layer_types"):
+            _refuse_other_layers(config.entries("layer_types"), (FULL,))
         return KvSizes(token=layer * config.number("num_hidden_layers"))
+    if not config.has("layer_types") and not config.has("sliding_window_pattern"):
+        raise UnknownArchitecture("it has a sliding window, and lists no layers with full attention")
     counts = _layer_counts(config, WINDOW, "sliding_window_pattern")
     return KvSizes(token=layer * counts[FULL], checkpoint=layer * counts[WINDOW] * config.number("sliding_window"))
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
-import shlex
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.errors import InvalidArgument
+from p2pkv.plan import hub
 
 FILE_NAME: Final = "config.json"
 QUANTIZATION_FILE_NAME: Final = "hf_quant_config.json"
@@ -33,8 +33,9 @@ class UnknownSizes(InvalidArgument):
 class UnknownArchitecture(UnknownSizes):
     """The model's KV sizes do not follow from its configuration by any known rule."""
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"the model's architecture is unknown: {reason}")
+    def __init__(self, reason: str, role: str = "model") -> None:
+        super().__init__(f"the {role}'s architecture is unknown: {reason}")
+        self.reason = reason
 
 
 @dataclass(frozen=True)
@@ -78,22 +79,56 @@ class ModelConfig:
 
 def load(model: str) -> ModelConfig:
     """Read the configuration of a model, given as a file, a folder or a Hub name."""
-    settings = _read(_locate(model, FILE_NAME))
-    if not settings.get("quantization_config"):
-        settings["quantization_config"] = _separate_quantization(model)
+    path = Path(model).expanduser() if model.startswith("~/") else Path(model)
+    hub_name = _HUB_NAME.fullmatch(model)
+    if path.is_dir():
+        settings = _from_file(path / FILE_NAME)
+    elif path.exists() or model.endswith(".json") or hub_name is None:
+        settings = _from_file(path)
+    else:
+        settings = _from_hub_or_cache(hub_name[1])
     return _language_model(ModelConfig(settings))
 
 
-def _separate_quantization(model: str) -> dict[str, Any]:
+def _from_file(path: Path) -> dict[str, Any]:
+    settings = _read(path)
+    if not settings.get("quantization_config"):
+        with contextlib.suppress(FileNotFoundError):  # few models have this file
+            settings["quantization_config"] = _read(path.parent / QUANTIZATION_FILE_NAME)
+    return settings
+
+
+def _from_hub_or_cache(name: str) -> dict[str, Any]:
+    """Prefer the Hub, as engines do, because the cache may be old or have only some of the files."""
     try:
-        return _read(_locate(model, QUANTIZATION_FILE_NAME))
-    except FileNotFoundError:
-        return {}
+        return _from_hub(name)
+    except hub.DownloadFailed:
+        folder = hub.cached_folder(name)
+        if folder is None or not (folder / FILE_NAME).is_file():
+            raise
+    return _from_file(folder / FILE_NAME)
+
+
+def _from_hub(name: str) -> dict[str, Any]:
+    settings = _download(name, FILE_NAME)
+    if not settings.get("quantization_config"):
+        with contextlib.suppress(hub.NotFound):  # few models have this file
+            settings["quantization_config"] = _download(name, QUANTIZATION_FILE_NAME)
+    return settings
+
+
+def _download(name: str, file_name: str) -> dict[str, Any]:
+    content = hub.download(name, file_name, FILE_BYTES_MAX + 1)
+    return _parse(content, f"hf://{name}/{file_name}")
 
 
 def _read(path: Path) -> dict[str, Any]:
     with path.open("rb") as file:
         content = file.read(FILE_BYTES_MAX + 1)
+    return _parse(content, str(path))
+
+
+def _parse(content: bytes, path: str) -> dict[str, Any]:
     if len(content) > FILE_BYTES_MAX:
         raise InvalidArgument("the model's configuration is too large", path=path, hint=f"Give its {FILE_NAME}.")
     try:
@@ -112,34 +147,3 @@ def _language_model(config: ModelConfig) -> ModelConfig:
             inherited = {"quantization_config": config.settings.get("quantization_config")}
             return ModelConfig(inherited | config.section(name).settings)
     return config
-
-
-def _locate(model: str, file_name: str) -> Path:
-    path = Path(model).expanduser() if model.startswith("~/") else Path(model)
-    if path.is_dir():
-        return path / file_name
-    hub_name = _HUB_NAME.fullmatch(model)
-    if path.exists() or model.endswith(".json") or hub_name is None:
-        return path if file_name == FILE_NAME else path.parent / file_name
-    return _download(hub_name[1], file_name)
-
-
-def _download(name: str, file_name: str) -> Path:
-    """Return the file in the Hub's cache, which engines also use. The client handles tokens and offline mode."""
-    alternative = f"pass the path of the model's {FILE_NAME}"
-    try:
-        from huggingface_hub import hf_hub_download
-        from huggingface_hub.errors import EntryNotFoundError
-    except ImportError as error:
-        install = shlex.join([sys.executable, "-m", "pip", "install", "huggingface_hub"])
-        raise ConfigError("a Hub name needs huggingface_hub", hint=f"Run {install}, or {alternative}.") from error
-    try:
-        return Path(hf_hub_download(name, file_name))
-    except Exception as error:  # the client's errors have no common base, and vary with its HTTP library
-        is_optional = file_name != FILE_NAME
-        if is_optional and isinstance(error, EntryNotFoundError):
-            raise FileNotFoundError(file_name) from error
-        reason = str(error).strip().partition("\n")[0]
-        hint = f"Check the name, set HF_TOKEN for a gated model, or {alternative}."
-        problem = "the model is no local path, and the Hub did not return its configuration"
-        raise ConfigError(problem, model=name, reason=reason, hint=hint) from error

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -11,7 +10,8 @@ from p2pkv.plan import architectures
 from p2pkv.plan.engine_log import GpuCache
 from p2pkv.plan.fleet import Fleet
 from p2pkv.plan.kv_sizes import Bytes, KvSizes
-from p2pkv.plan.model_config import ModelConfig, UnknownSizes
+from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture, UnknownSizes
+from p2pkv.plan.quantities import format_size
 
 _NO_CHECKPOINTS: Final = "The plan has no checkpoints. With sliding windows or recurrent layers, fewer sessions fit."
 
@@ -36,11 +36,14 @@ class ModelSizes:
     may_lack_checkpoints: bool = False
 
 
-def find(configs: Sequence[ModelConfig], options: SizeOptions, fleet: Fleet, logged: GpuCache | None) -> ModelSizes:
-    """Return the sizes of a model, whose configuration is the first, together with its drafter."""
-    model = configs[0]
+def find(
+    model: ModelConfig, drafter: ModelConfig | None, options: SizeOptions, fleet: Fleet, logged: GpuCache | None
+) -> ModelSizes:
+    """Return the sizes of a model together with its drafter."""
     try:
-        parts = [architectures.kv_sizes(config, fleet.ranks_per_token, options.kv_dtype) for config in configs]
+        sizes = architectures.kv_sizes(model, fleet.ranks_per_token, options.kv_dtype)
+        if drafter is not None:
+            sizes += _drafter_sizes(drafter, options, fleet)
     except UnknownSizes as error:
         if options.token_bytes:
             found = _from_options(model, options)
@@ -49,8 +52,15 @@ def find(configs: Sequence[ModelConfig], options: SizeOptions, fleet: Fleet, log
         else:
             raise
     else:
-        found = ModelSizes(sum(parts, KvSizes()), "the model's configuration")
+        found = ModelSizes(sizes, "the model's configuration")
     return _override(found, model, options)
+
+
+def _drafter_sizes(drafter: ModelConfig, options: SizeOptions, fleet: Fleet) -> KvSizes:
+    try:
+        return architectures.kv_sizes(drafter, fleet.ranks_per_token, options.kv_dtype)
+    except UnknownArchitecture as error:
+        raise UnknownArchitecture(error.reason, role="drafter") from error
 
 
 def _from_options(model: ModelConfig, options: SizeOptions) -> ModelSizes:
@@ -69,9 +79,13 @@ def _from_options(model: ModelConfig, options: SizeOptions) -> ModelSizes:
 
 def _from_log(model: ModelConfig, options: SizeOptions, fleet: Fleet, logged: GpuCache, reason: str) -> ModelSizes:
     """Return the log's mean size of a token, which for a hybrid model holds only at one length."""
-    sizes = KvSizes(token=Bytes(split=logged.measured_token_bytes(fleet)))
+    if options.checkpoint_bytes:
+        problem = f"{reason}. The log's figures include the checkpoints, so --bytes-per-checkpoint would count twice"
+        raise InvalidArgument(problem, hint="Omit --bytes-per-checkpoint, or also pass --bytes-per-token.")
+    token_bytes = logged.measured_token_bytes(fleet)
+    seems_hybrid = architectures.seems_hybrid(model)
     is_same_length = logged.is_for_requests_of(options.session_tokens)
-    if architectures.seems_hybrid(model) and not is_same_length:
+    if seems_hybrid and not is_same_length:
         problem = f"{reason}. It seems to be hybrid, so the log's figures hold only for requests of --max-model-len"
         hint = (
             f"Pass the log of vLLM with --max-model-len {options.session_tokens}, "
@@ -79,10 +93,21 @@ def _from_log(model: ModelConfig, options: SizeOptions, fleet: Fleet, logged: Gp
         )
         raise InvalidArgument(problem, hint=hint)
     notes = [f"{reason[0].upper()}{reason[1:]}. The log's figure includes padding and the ranks' copies."]
-    may_lack_checkpoints = not is_same_length and not options.checkpoint_bytes
-    if may_lack_checkpoints:
+    if seems_hybrid:
+        notes.append("The model seems to be hybrid. The size of a token includes its share of the checkpoint.")
+    elif not is_same_length:
         notes.append(_NO_CHECKPOINTS)
-    return ModelSizes(sizes, "the engine's log", tuple(notes), may_lack_checkpoints)
+    # Only a note, because vLLM serves some models that have a kv_lora_rank with ordinary attention.
+    copies = fleet.ranks_per_token
+    if architectures.has_latent_tokens(model) and copies > fleet.latent_copies and not seems_hybrid:
+        latent_bytes = token_bytes // copies
+        notes.append(
+            f"If the engine logs an MLA backend, this plan is {copies / fleet.latent_copies:g} times too large: "
+            f"a node's ranks share one copy of {format_size(latent_bytes)} per token. "
+            f"Then also pass --bytes-per-token {latent_bytes}."
+        )
+    sizes = KvSizes(token=Bytes(split=token_bytes))
+    return ModelSizes(sizes, "the engine's log", tuple(notes), may_lack_checkpoints=not is_same_length)
 
 
 def _override(found: ModelSizes, model: ModelConfig, options: SizeOptions) -> ModelSizes:

@@ -78,3 +78,18 @@ def test_a_quantized_cache_needs_its_type() -> None:
     with pytest.raises(InvalidArgument, match="data type"):
         kv_sizes(config, 1, "auto")
     assert kv_sizes(config, 1, "fp8").token.split == 160 << 10
+
+
+@pytest.mark.parametrize(
+    ("model_type", "heads", "head_size"), [("llama", 32, 160), ("mixtral", 8, 160), ("glm4", 2, 128)]
+)
+def test_omitted_heads_have_the_defaults_of_transformers(model_type: str, heads: int, head_size: int) -> None:
+    config = {"model_type": model_type, "num_hidden_layers": 1, "hidden_size": 5120, "num_attention_heads": 32}
+    assert kv_sizes(ModelConfig(config), 1, "auto").token.split == 2 * heads * head_size * 2
+
+
+def test_a_window_that_holds_the_whole_context_is_full_attention() -> None:
+    phi = LLAMA | {"model_type": "phi3", "max_position_embeddings": 131_072}
+    assert kv_sizes(ModelConfig(phi | {"sliding_window": 262_144}), 1, "auto") == kv_sizes(ModelConfig(phi), 1, "auto")
+    with pytest.raises(UnknownArchitecture, match="has a sliding window"):
+        kv_sizes(ModelConfig(phi | {"sliding_window": 2047}), 1, "auto")

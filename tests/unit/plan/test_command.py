@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -23,7 +21,7 @@ QUANTIZATION = {"quantization": {"quant_algo": "FP8", "kv_cache_quant_algo": "FP
 @pytest.fixture(autouse=True)
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(sys.modules, "huggingface_hub", None)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     write_config(Path("llama"), MODELS["Llama 3.3 70B"]["config"])
     write_config(Path("qwen"), {"model_type": "qwen3_5_moe", "text_config": MODELS["Qwen3.5-397B-A17B"]["config"]})
     write_config(Path("deepseek"), MODELS["DeepSeek-V3.2"]["config"])
@@ -87,7 +85,8 @@ def test_disks_hold_what_memory_cannot(capsys: Capture) -> None:
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ("--sessions 100", "already hold"),
+        ("--sessions 208", "already hold every session"),
+        ("--sessions 210", "already hold most sessions"),
         ("--memory 64GiB", "too little memory"),
         ("--link 25G --prefill-rate 25k", "Recomputing is faster"),
     ],
@@ -107,16 +106,15 @@ def test_an_unknown_architecture_needs_a_figure(capsys: Capture) -> None:
     assert given["bytes_per_session"] == 50_000 * 1024 + (1 << 20)
 
 
-def test_a_hub_name_uses_the_hubs_client(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "pip install huggingface_hub" in answer(capsys, f"meta/Llama {FLEET}", code=2)["hint"]
-    files = {("meta/Llama", "config.json"): "llama/config.json"}
-    monkeypatch.setitem(sys.modules, "huggingface_hub", SimpleNamespace(hf_hub_download=lambda *key: files[key]))
-    monkeypatch.setitem(sys.modules, "huggingface_hub.errors", SimpleNamespace(EntryNotFoundError=KeyError))
-    assert answer(capsys, f"meta/Llama {FLEET}")["bytes_per_token"] == 320 << 10
-    assert "HF_TOKEN" in answer(capsys, f"meta/Gated {FLEET}", code=2)["hint"]
-    Path("quantization.json").write_text(json.dumps(QUANTIZATION))
-    files["meta/Llama", "hf_quant_config.json"] = "quantization.json"
-    assert "data type" in answer(capsys, f"meta/Llama {FLEET}", code=2)["message"]
+def test_a_drafter_adds_its_layers(capsys: Capture) -> None:
+    write_config(Path("eagle"), MODELS["Llama 3.1 8B, EAGLE-3"]["drafter"])
+    assert answer(capsys, f"llama {FLEET} --drafter eagle")["bytes_per_token"] == 324 << 10
+    assert "drafter's architecture" in answer(capsys, f"llama {FLEET} --drafter novel", code=2)["message"]
+
+
+def test_a_session_must_fit_an_engine(capsys: Capture) -> None:
+    assert "cannot run it" in answer(capsys, f"llama {FLEET} --gpu-cache 49,000")["notes"][0]
+    assert "cannot run it" not in answer(capsys, f"llama {FLEET} --gpu-cache 50,000")["notes"][0]
 
 
 @pytest.mark.parametrize("model", ["llama", "llama/config.json"])

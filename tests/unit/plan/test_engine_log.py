@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -75,3 +76,20 @@ def test_the_verdict_on_an_unknown_model_has_its_condition(capsys: Capture) -> N
     write_config(Path("novel"), {"model_type": "novel", "sliding_window": 4096, "use_sliding_window": False})
     (verdict,) = answer(capsys, f"novel {FLEET}")["little_gain"]
     assert verdict.startswith("Unless the model is hybrid")
+
+
+def test_a_logged_checkpoint_is_not_counted_twice(capsys: Capture) -> None:
+    write_config(Path("novel"), {"model_type": "novel", "sliding_window": 1024})
+    fleet = f"novel {FLEET} --tokens 131,072"
+    assert any("share of the checkpoint" in note for note in answer(capsys, fleet)["notes"])
+    assert "twice" in answer(capsys, f"{fleet} --bytes-per-checkpoint 4GiB", code=2)["message"]
+
+
+def test_the_advised_figure_sizes_an_unknown_latent_model(capsys: Capture) -> None:
+    write_config(Path("known"), MODELS["DeepSeek-V3.2"]["config"])
+    write_config(Path("novel"), MODELS["DeepSeek-V3.2"]["config"] | {"model_type": "novel"})
+    Path("vllm.log").write_text("Available KV cache memory: 37.0 GiB\nGPU KV cache size: 507,200 tokens\n")
+    notes = " ".join(answer(capsys, f"novel {FLEET}")["notes"])
+    assert "4 times too large" in notes
+    (option,) = re.findall(r"--bytes-per-token \d+", notes)
+    assert answer(capsys, f"novel {FLEET} {option}")["arena_bytes"] == answer(capsys, f"known {FLEET}")["arena_bytes"]
