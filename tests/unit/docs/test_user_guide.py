@@ -8,7 +8,7 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 TEXT = "\n".join(page.read_text() for page in [DOCS / "index.md", *(DOCS / "guide").rglob("*.md")])
 WORDS_MAX = 8_000
-MANUAL_WORDS_MAX = 50_000
+MANUAL_WORDS_MAX = 48_000
 REFERENCES = ("cli.md", "configuration.md", "messages.md", "metrics.md", "recipes.md", "sglang-recipes.md")
 
 
