@@ -7,6 +7,9 @@ from tests.cuda import standin
 
 collect_ignore_glob = [] if standin.ACTIVE else ["test_*.py"]
 
+# By default, pytest shows the operands of a failed assertion only in test files.
+pytest.register_assert_rewrite("tests.vllm.connector_suite", "tests.vllm.paged_fleet")
+
 
 @pytest.fixture(autouse=True)
 def follows_the_rules_of_cuda():

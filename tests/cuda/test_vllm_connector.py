@@ -10,8 +10,9 @@ from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from tests.cluster.agents import eventually
 from tests.cuda import standin
-from tests.vllm.test_connector import *  # noqa: F403
-from tests.vllm.test_connector import BLOCKING, A, B, prompt_of
+from tests.vllm.connector_suite import *  # noqa: F403
+from tests.vllm.paged_fleet import BLOCKING, A, B
+from tests.vllm.prompts import prompt_of
 
 
 def saved_at_b(fleet):

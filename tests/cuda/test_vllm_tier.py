@@ -6,7 +6,8 @@ from tests.cluster.agents import eventually
 from tests.cuda import standin
 from tests.vllm.engine import PATIENCE_MS
 from tests.vllm.paged_engine import PagedEngine
-from tests.vllm.test_connector import A, B, agents, fleet, prompt_of  # noqa: F401 (fixtures)
+from tests.vllm.paged_fleet import A, B, agents, fleet  # noqa: F401 (fixtures)
+from tests.vllm.prompts import prompt_of
 
 
 def start(fleet, node, **arguments):  # noqa: F811

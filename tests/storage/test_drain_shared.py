@@ -13,7 +13,7 @@ from p2pkv.agent.tiers import shared
 from p2pkv.store.shared.directory import DirectoryBackend
 from p2pkv.types import Layout
 from tests.cluster.agents import until
-from tests.storage.test_tier_findings import Start, start  # noqa: F401
+from tests.storage.listing_agent import Start, start  # noqa: F401
 from tests.unit.store.single_blocks import put_unwritten
 
 LAYOUT = Layout(model="drained", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=4096)

@@ -18,14 +18,14 @@ from p2pkv.types import Status
 from p2pkv.wire.eviction import Evict, MissingNode, Selection, Step
 from tests.cluster.agents import make_layout, until
 from tests.cluster.tiers import objects
-from tests.storage import test_shared_repair
+from tests.storage import cells
 from tests.storage.stores import SIZE, SPACE, key
 from tests.unit.agent import nodes
 from tests.unit.store.single_blocks import put_unwritten
 
 LAYOUT = make_layout(SIZE)
 FIRST = Evict(7, Step.LOCAL, True, Selection(model=LAYOUT.model), False, "alice")
-cell = test_shared_repair.cell
+cell = cells.cell
 start = nodes.start
 
 

@@ -5,6 +5,13 @@ from __future__ import annotations
 import os
 import warnings
 
+import pytest
+
+# By default, pytest shows the operands of a failed assertion only in test files.
+pytest.register_assert_rewrite(
+    "tests.vllm.connector_suite", "tests.vllm.offloading_cell", "tests.vllm.paged_fleet", "tests.vllm.sharded_fleet"
+)
+
 # Set before anything imports vLLM, since these engines are only tests.
 os.environ |= {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1", "VLLM_CPU_KVCACHE_SPACE": "1"}
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.cluster.agents import eventually
-from tests.vllm.test_connector import A, agents, fleet  # noqa: F401  (skips this module without vLLM)
+from tests.vllm.paged_fleet import A, agents, fleet  # noqa: F401  (skips this module without vLLM)
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

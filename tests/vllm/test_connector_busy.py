@@ -8,14 +8,17 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
-from tests.vllm.test_connector import BLOCKING, A, B, RequestStatus, agents, fleet, prompt_of  # noqa: F401 (first: it silences vLLM)
+from tests.vllm.paged_fleet import BLOCKING, A, B, abort, agents, fleet, with_params  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
+from vllm.v1.request import RequestStatus
+
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged import lookup, requests
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from tests.cluster.agents import eventually
 from tests.vllm.engine import PATIENCE_MS
+from tests.vllm.prompts import prompt_of
 
 # ruff: noqa: F811 (the fixtures are imported)
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -39,15 +42,6 @@ def occupy(engine, tokens=165):
     request = engine.add(prompt_of(tokens), max_tokens=500)
     eventually(lambda: engine.step() or request.num_output_tokens)
     return request
-
-
-def abort(engine, request):
-    engine.scheduler.finish_requests([request.request_id], RequestStatus.FINISHED_ABORTED)
-
-
-def with_params(engine, prompt, **params):
-    engine.add(prompt, extra_args={"kv_transfer_params": params})
-    return engine.computes()
 
 
 @pytest.fixture

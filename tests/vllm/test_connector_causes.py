@@ -9,20 +9,19 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
-from tests.vllm.test_large_models import HYBRID, Fleet  # first: it silences vLLM
+from tests.vllm.sharded_fleet import HYBRID, CountingFleet, Fleet, pool_of  # first: it silences vLLM
 
 # isort: split
 from p2pkv.connectors.pages import pool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.paged import lookup, requests
-from p2pkv.launch.metrics import parse, total
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import Cluster, eventually
 from tests.vllm.engine import PATIENCE_MS
 from tests.vllm.paged_engine import PagedEngine, connector
-from tests.vllm.test_connector import prompt_of
-from tests.vllm.test_connector_busy import abort, with_params
+from tests.vllm.paged_fleet import abort, with_params
+from tests.vllm.prompts import prompt_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 DENSE, WINDOWED = ("full",), ("window", "full")
@@ -33,77 +32,6 @@ CHUNKED = {"max_num_batched_tokens": 56, "max_num_seqs": 4}  # chunks end inside
 def agents():
     with Cluster() as cluster:
         yield cluster.start(2, transport="tcp")
-
-
-class CountingFleet(Fleet):
-    def __init__(self, agents, folder):
-        super().__init__(agents, folder)
-        self._before = self._counts()
-        self._saved_before = self._saved()
-        self._sources_before = self._sources()
-
-    def _saved(self):
-        names = ("saved_prompt_tokens", "saved_prompt_untimed_tokens", "saved_prompt_seconds", "unconfirmed_tokens")
-        pages = [parse(agent.http("/metrics")[1].decode()) for agent in self.agents]
-        return [sum(total(page, f"p2pkv_{name}_total") for page in pages) for name in names]
-
-    def saved(self):
-        """Return this test's saved tokens, the untimed ones among them, and the seconds of the others."""
-        *saved, unconfirmed = (now - then for now, then in zip(self._saved(), self._saved_before, strict=True))
-        assert not unconfirmed
-        return saved
-
-    def _sources(self):
-        sources = Counter()
-        for agent in self.agents:
-            totals = json.loads(agent.http("/v1/misses")[1])
-            sources.update(totals["sources"], unreported=totals["unreported_tokens"])
-        return sources
-
-    def sources(self):
-        """Return this test's prompt tokens by source."""
-        return self._sources() - self._sources_before
-
-    def _counts(self):
-        counts = Counter()
-        for agent in self.agents:
-            totals = json.loads(agent.http("/v1/misses")[1])
-            counts.update(totals["computed"], cached=totals["prompt_tokens"] - sum(totals["computed"].values()))
-        return counts
-
-    def take(self, tokens):
-        """Wait until the agents have counted ``tokens`` more prompt tokens, and return them by cause."""
-        eventually(lambda: (self._counts() - self._before).total() >= tokens, 60)
-        before, self._before = self._before, self._counts()
-        return self._before - before
-
-    def expect(self, **tokens):
-        assert self.take(sum(tokens.values())) == Counter(tokens)
-
-    def computed_by(self, engine):
-        prompt = super().computed_by(engine)
-        self.expect(new=160, uncacheable=5)
-        return prompt
-
-    def saved_without(self, blocks, hosts=(0,)):
-        """Return a prompt that is only in the arenas, where its last shard lacks some blocks."""
-        engine = self.start(hosts, {"save": True})
-        request = engine.add(prompt := self.computed_by(engine))
-        engine.computes()
-        self.expect(cached=160, uncacheable=5)
-        layouts, keys = pool_of(engine).layouts, request.block_hashes
-        caches = [self.agents[host].open(layout) for host, layout in zip(hosts, layouts, strict=True)]
-        eventually(lambda: all(cache.match(keys, attributed=False).local == 10 for cache in caches))
-        self.engines.pop().close()
-        caches[-1].delete([keys[at] for at in blocks], deadline_ms=PATIENCE_MS)
-        views = [agent.open(layouts[-1]) for agent in self.agents]
-        eventually(lambda: all(it.match(keys, attributed=False).present.count(None) == len(blocks) for it in views))
-        self.wait_seen(prompt, 16 * blocks[0])
-        return prompt
-
-
-def pool_of(engine):
-    return engine.scheduler.connector._scheduler.pool
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
-from tests.vllm.test_connector import A, B, agents, fleet, multi, prompt_of  # noqa: F401 (first: it silences vLLM)
+from tests.vllm.paged_fleet import A, B, agents, fleet, multi  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
@@ -31,6 +31,7 @@ from p2pkv.errors import ConfigError, InvalidArgument
 from tests.cluster.agents import eventually
 from tests.vllm.engine import make_config
 from tests.vllm.paged_engine import connector
+from tests.vllm.prompts import prompt_of
 from tests.vllm.sharded_engine import ShardedEngine
 
 # ruff: noqa: F811 (the fixtures are imported)

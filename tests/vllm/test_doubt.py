@@ -7,9 +7,10 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
-    from tests.vllm.test_connector import BLOCKING, A, B, agents, fleet, prompt_of  # noqa: F401 (fixtures)
+    from tests.vllm.paged_fleet import BLOCKING, A, B, agents, fleet  # noqa: F401 (fixtures)
 
 from tests.cluster.agents import eventually
+from tests.vllm.prompts import prompt_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 CROWDED = {"blocks": 16, "scheduling_policy": "priority", "long_prefill_token_threshold": 32, "max_model_len": 200}

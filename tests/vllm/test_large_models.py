@@ -1,7 +1,6 @@
 """``P2PKVConnector`` with recurrent state, several hosts and sleep mode, under vLLM's scheduler with real agents."""
 
 import contextlib
-import itertools
 import json
 import random
 import threading
@@ -19,9 +18,7 @@ with warnings.catch_warnings():
 
     from p2pkv.connectors.vllm.common.checks import CheckFailed
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
-    from tests.vllm.engine import PATIENCE_MS, make_model
-    from tests.vllm.paged_engine import connector
-    from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS, ShardedEngine
+    from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS
 
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import HostDevice
@@ -30,56 +27,18 @@ from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
 from tests.cluster.agents import Cluster, eventually
 from tests.cluster.transports import HAVE_NIXL
-from tests.vllm.test_connector import prompt_of
+from tests.vllm.prompts import prompt_of
+from tests.vllm.sharded_fleet import HYBRID, Fleet
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 NEWEST = pytest.mark.skipif(not HAS_LAYER_CONFIGS, reason="needs the KV cache groups of vLLM 0.35")
 STATE_IN_STAGES = pytest.mark.skipif(HAS_KNOWN_FAULTS, reason="vLLM 0.31 does not share a pipeline's recurrent state")
-HYBRID = ("state", "full")
-_models = itertools.count()
 
 
 @pytest.fixture(scope="module")
 def agents():
     with Cluster() as cluster:
         yield cluster.start(4, transport="nixl" if HAVE_NIXL else "tcp")
-
-
-class Fleet:
-    """Starts engines of a model that no other test uses."""
-
-    def __init__(self, agents, folder):
-        self.agents, self.engines, self.name, self.model = agents, [], f"large {next(_models)}", make_model(folder)
-
-    def start(self, nodes, options=None, **arguments):
-        """Start an engine that has one worker on each entry of ``nodes``."""
-        sockets = [self.agents[node].socket for node in nodes]
-        defaults = {"save": False, "lookup_wait_ms": PATIENCE_MS}  # so that no lookup defers a request
-        transfer = connector(sockets[0], model=self.name, **(defaults | (options or {})))
-        self.engines.append(ShardedEngine(self.model, transfer, sockets, **arguments))
-        return self.engines[-1]
-
-    def pair(self, hosts, options=None, **arguments):
-        """Start an engine on nodes 0 and 1, and another on nodes 2 and 3."""
-        return [self.start([first + host for host in hosts], options, **arguments) for first in (0, 2)]
-
-    def wait_seen(self, prompt, tokens):
-        def seen(agent):
-            _, body = agent.http("/query", body=json.dumps({"model": self.name, "token_ids": prompt}).encode())
-            return max(
-                (hit["longest_matched"] for each in json.loads(body).values() for hit in each.values()), default=0
-            )
-
-        eventually(lambda: all(seen(agent) == tokens for agent in self.agents))
-
-    def computed_by(self, engine, tokens=165):
-        prompt = prompt_of(tokens)
-        assert engine.computes(prompt) == tokens
-        self.wait_seen(prompt, 160)
-        return prompt
-
-    def total(self, metric):
-        return sum(agent.metric(metric) for agent in self.agents)
 
 
 @pytest.fixture

@@ -22,15 +22,15 @@ with warnings.catch_warnings():
     from tests.vllm.schedules.generate import has_partial_hits
     from tests.vllm.schedules.run import HAS_KERNEL_CHECKPOINTS, run
     from tests.vllm.schedules.search import SeedFailed, check_seed
-    from tests.vllm.test_connector_causes import CountingFleet
+    from tests.vllm.sharded_fleet import CountingFleet
 
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.paged.partial_search import PartialSearch
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import Cluster, eventually
 from tests.vllm.engine import PATIENCE_MS
+from tests.vllm.prompts import prompt_of
 from tests.vllm.schedules.scenario import Ask, FailLoad, Finish, Reset, Scenario, Settings, Step
-from tests.vllm.test_connector import prompt_of
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),

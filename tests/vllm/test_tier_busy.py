@@ -17,8 +17,8 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.common.metrics import LOAD_BLOCKS, LOAD_FAILURES, STORE_BLOCKS
     from p2pkv.connectors.vllm.tier import lookup
     from tests.vllm.engine import PATIENCE_MS, make_model
+    from tests.vllm.offloading_cell import PROMPT, agents, both_connectors, cell, chunks  # noqa: F401
     from tests.vllm.offloading_engine import OffloadingEngine
-    from tests.vllm.test_tier_usable_prefix import PROMPT, agents, both_connectors, cell, chunks  # noqa: F401
 
 from tests.cluster.agents import COMMAND, eventually
 

@@ -20,7 +20,7 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.common import source_names
     from p2pkv.connectors.vllm.common.metrics import SHARING_DISABLED, STORE_BLOCKS
     from p2pkv.connectors.vllm.tier import internals, self_test
-    from tests.vllm.test_tier_usable_prefix import PROMPT, agents, cell  # noqa: F401
+    from tests.vllm.offloading_cell import PROMPT, agents, cell  # noqa: F401
 
 from tests.cluster.agents import eventually
 

@@ -7,13 +7,14 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
-from tests.vllm.test_connector import A, B, agents, fleet, prompt_of  # noqa: F401 (first: it silences vLLM)
+from tests.vllm.paged_fleet import A, B, agents, fleet  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.verify_reports import SALT_PREFIX
 from tests.cluster.agents import eventually
 from tests.vllm import paged_engine
+from tests.vllm.prompts import prompt_of
 
 # ruff: noqa: F811 (the fixtures are imported)
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -13,9 +13,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.types import Status
 from p2pkv.wire.fields import pack_hashes
-from tests.unit.agent.cache.test_reader import KEYS, SIZE, bench
-
-__all__ = ["bench"]
+from tests.unit.agent.cache.service_bench import KEYS, SIZE
 
 
 class Replica:
