@@ -3,7 +3,8 @@
 A clone must build wherever pip is configured to find packages, so no file may name an index, a link page or a path
 outside the repository. `make test` must pass on a busy machine, so its tests may not assert a maximum duration.
 
-Also reject import cycles in fetch/, including those under ``TYPE_CHECKING``, which the import contracts ignore.
+Also reject import cycles in fetch/, including those under ``TYPE_CHECKING``, which the import contracts ignore, and
+imports of test files, which tie unrelated tests together and can make pytest load a module twice.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import ast
 import re
 import subprocess
 import sys
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 
 import grimp
@@ -65,6 +66,28 @@ def duration_limits(source: str) -> list[int]:
     return sorted(lines)
 
 
+def imported_test_files(path: Path, root: Path) -> list[tuple[int, Path]]:
+    """Return the line and the target of each import in ``path`` that names a ``test_*.py`` file under ``root``."""
+    found = set()
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        directories = [root, path.parent]  # a script can also import the files beside it
+        if isinstance(node, ast.Import):
+            modules = [alias.name.split(".") for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            parent = node.module.split(".") if node.module else []
+            modules = [parent, *([*parent, alias.name] for alias in node.names)]
+            if node.level:
+                directories = [path.parents[node.level - 1]]
+        else:
+            continue
+        for directory, parts in product(directories, modules):
+            if parts and parts[-1].startswith("test_"):
+                target = directory.joinpath(*parts).with_suffix(".py")
+                if target.is_file():
+                    found.add((node.lineno, target.relative_to(root)))
+    return sorted(found)
+
+
 def find_problems(path: Path) -> list[str]:
     """Return the problems in one file, formatted as ``path:line: message``."""
     name = path.relative_to(ROOT)
@@ -87,6 +110,10 @@ def find_problems(path: Path) -> list[str]:
     if name.suffix == ".py" and name.parts[0] == "tests" and name.parts[1] not in MAY_MEASURE:
         hint = "assert an event instead (CONTRIBUTING.md, Timing in tests)"
         found += [f"{name}:{line}: an upper bound on elapsed time: {hint}" for line in duration_limits(text)]
+    if name.suffix == ".py":
+        hint = "move the shared code into a support module (CONTRIBUTING.md, Tests)"
+        for line, target in imported_test_files(path, ROOT):
+            found.append(f"{name}:{line}: an import of the test file {target}: {hint}")
     return found
 
 
