@@ -68,7 +68,7 @@ seLinuxOptions: {}
 prepareDirectories: true
 
 # Memory that agent and keeper need in addition to the blocks and the index budget: block metadata, connections and the Python runtime.
-# With vLLM, NVIDIA's driver also takes 1/128 of config.store.capacity for each GPU, and no pod is charged for it.
+# With vLLM and SGLang's linker, NVIDIA's driver also takes 1/128 of config.store.capacity for each GPU, and no pod is charged for it.
 # auto: 2GiB, and the driver's memory for eight GPUs. A size must include the driver's memory.
 memoryOverhead: 2GiB
 # Resources of the agent container. The chart adds memory to both requests and limits.

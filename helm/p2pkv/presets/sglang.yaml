@@ -9,8 +9,8 @@ config:
     leases_max: 262144
   peer:
     index_budget: 4GiB
-# SGLang does not register the arena with its GPUs, so their driver needs no memory for it.
-memoryOverhead: 2GiB
+# The linker registers the arena with each GPU, for which NVIDIA's driver needs host memory.
+memoryOverhead: auto
 # Enough for 100 Gb/s of TCP in both directions, and for saves (docs/gpu.md).
 resources:
   requests:
