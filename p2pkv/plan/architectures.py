@@ -6,6 +6,7 @@ A model type must be listed here, because one that looks ordinary may share, com
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
@@ -51,7 +52,7 @@ _LAYER_LISTS: Final = ("layer_types", "layers_block_type")
 _LAYERS_WITHOUT_CHECKPOINTS: Final = (FULL, "attention", "deepseek_sparse_attention")
 
 
-def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str) -> KvSizes:
+def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str, session_tokens: int = sys.maxsize) -> KvSizes:
     """Return a model's sizes if this many tensor-parallel ranks hold each token.
 
     Raises:
@@ -60,7 +61,8 @@ def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str) -> KvSizes:
     if config.model_type not in _RULES:
         raise UnknownArchitecture(f"its model_type is {config.model_type or 'missing'}")
     complete = ModelConfig(_DEFAULTS.get(config.model_type, {}) | config.settings)
-    sizes = _RULES[config.model_type](complete, Serving(ranks, _value_bytes(config, kv_dtype)))
+    serving = Serving(ranks, _value_bytes(config, kv_dtype), session_tokens)
+    sizes = _RULES[config.model_type](complete, serving)
     if sizes.token == Bytes():
         raise UnknownArchitecture("it has no layer with full attention")
     return sizes
@@ -148,7 +150,8 @@ def _ordinary(config: ModelConfig, serving: Serving) -> KvSizes:
     if not config.has("layer_types") and not config.has("sliding_window_pattern"):
         raise UnknownArchitecture("it has a sliding window, and lists no layers with full attention")
     counts = _layer_counts(config, WINDOW, "sliding_window_pattern")
-    return KvSizes(token=layer * counts[FULL], checkpoint=layer * counts[WINDOW] * config.number("sliding_window"))
+    window_tokens = min(config.number("sliding_window"), serving.session_tokens)
+    return KvSizes(token=layer * counts[FULL], checkpoint=layer * counts[WINDOW] * window_tokens)
 
 
 def _latent(config: ModelConfig, serving: Serving) -> KvSizes:

@@ -22,10 +22,14 @@ SCALED_VALUES: Final = 128
 
 @dataclass(frozen=True)
 class Serving:
-    """The engine's options that change the sizes: its tensor-parallel ranks, and the bytes of a KV value."""
+    """The engine's options that change the sizes: its tensor-parallel ranks, and the bytes of a KV value.
+
+    A session of ``session_tokens`` fills at most that much of a sliding window.
+    """
 
     ranks: int
     value_bytes: int
+    session_tokens: int
 
     @property
     def activation_bytes(self) -> int:

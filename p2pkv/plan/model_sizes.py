@@ -41,7 +41,7 @@ def find(
 ) -> ModelSizes:
     """Return the sizes of a model together with its drafter."""
     try:
-        sizes = architectures.kv_sizes(model, fleet.ranks_per_token, options.kv_dtype)
+        sizes = architectures.kv_sizes(model, fleet.ranks_per_token, options.kv_dtype, options.session_tokens)
         if drafter is not None:
             sizes += _drafter_sizes(drafter, options, fleet)
     except UnknownSizes as error:
@@ -58,7 +58,7 @@ def find(
 
 def _drafter_sizes(drafter: ModelConfig, options: SizeOptions, fleet: Fleet) -> KvSizes:
     try:
-        return architectures.kv_sizes(drafter, fleet.ranks_per_token, options.kv_dtype)
+        return architectures.kv_sizes(drafter, fleet.ranks_per_token, options.kv_dtype, options.session_tokens)
     except UnknownArchitecture as error:
         raise UnknownArchitecture(error.reason, role="drafter") from error
 

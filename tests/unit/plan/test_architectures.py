@@ -93,3 +93,10 @@ def test_a_window_that_holds_the_whole_context_is_full_attention() -> None:
     assert kv_sizes(ModelConfig(phi | {"sliding_window": 262_144}), 1, "auto") == kv_sizes(ModelConfig(phi), 1, "auto")
     with pytest.raises(UnknownArchitecture, match="has a sliding window"):
         kv_sizes(ModelConfig(phi | {"sliding_window": 2047}), 1, "auto")
+
+
+def test_a_session_shorter_than_the_window_fills_only_part_of_it():
+    gemma = ModelConfig({"model_type": "gemma2", "num_hidden_layers": 26, "torch_dtype": "bfloat16"})
+    sizes = kv_sizes(gemma, 1, "auto", session_tokens=1_000)
+    layer_bytes_per_token = 2 * 4 * 256 * 2
+    assert sizes.session(1_000).split == 26 * layer_bytes_per_token * 1_000
