@@ -238,7 +238,8 @@ class Peer(Section, frozen=True):
     rack: str = ""
     """Label of this node's rack, used to estimate transfer times from peers that have not been measured yet. Peers in
     the same rack are assumed to have lower latency. Peers in other racks are assumed to have less bandwidth, because
-    they share their rack's uplink.
+    they share their rack's uplink. Only nodes with the same label form a
+    [pool](placement.md#the-pool).
     """
     insecure: bool = False
     """Allow the agent to listen on a non-loopback `host` without a key file (`keys`). Anyone who can reach the port can
@@ -431,8 +432,8 @@ class Router(Section, frozen=True):
     `auto` uses the handshake if the metrics of both engines show that connector.
     """
     ranks: bool = True
-    """Route to the [data-parallel ranks](router.md#data-parallel-ranks) of a vLLM server. If false, the server chooses
-    the rank, and a client's `X-data-parallel-rank` header reaches it.
+    """Route to the [data-parallel ranks](router.md#data-parallel-ranks) of a vLLM or SGLang server. If false, the
+    server chooses the rank, and a client's `X-data-parallel-rank` header reaches it.
     """
     api_key_file: Annotated[str, PATH] = ""
     """File with the API key of engines started with `--api-key`. The router uses it to list their models; clients must
