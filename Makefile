@@ -64,7 +64,7 @@ setup: $(VENV)/.stamp-package $(VENV)/.stamp-native ## create .venv with the pac
 prerequisites:
 	@PYTHON=$${PYTHON:-$(wildcard $(BIN)/python)} scripts/prerequisites.sh >/dev/null
 
-$(VENV)/.stamp-venv: | prerequisites
+$(VENV)/.stamp-venv: .python-version | prerequisites
 	@scripts/make_venv.sh "$(VENV)"
 	@touch $@
 
@@ -81,15 +81,9 @@ $(VENV)/.stamp-package: pyproject.toml $(VENV)/.stamp-tools
 	  --config-settings wheel.cmake=false --config-settings wheel.py-api=py3 --config-settings editable.mode=inplace
 	@touch $@
 
-# The build tree is inside the venv, because it is specific to that interpreter and should be deleted with it.
 $(VENV)/.stamp-native: $(NATIVE_SOURCES) $(VENV)/.stamp-tools
 	@echo "setup: building the C++ extensions"
-	@$(BIN)/cmake -S . -B $(VENV)/native -G Ninja --log-level=WARNING -DCMAKE_BUILD_TYPE=Release \
-	  -DCMAKE_CXX_COMPILER="$(CXX)" -DCMAKE_MAKE_PROGRAM="$(abspath $(BIN))/ninja" \
-	  -DPython_EXECUTABLE="$(abspath $(BIN))/python" >/dev/null
-	@MAKEFLAGS= $(BIN)/cmake --build $(VENV)/native | \
-	  sed -u -E 's|^\[([0-9]+0)/([0-9]+)\] .*|setup: built \1 of \2 files|; /^\[[0-9]+\/[0-9]+\] |^ninja: /d'
-	@$(BIN)/cmake --install $(VENV)/native --prefix . >/dev/null
+	@CXX="$(CXX)" scripts/build_native.sh $(VENV) $(VENV)
 	@touch $@
 
 .PHONY: nixl
@@ -118,8 +112,7 @@ nixl-if-there: setup
 	  echo "warning: NIXL cannot be installed here; tests and benchmarks that need it are skipped" >&2
 
 .PHONY: vllm
-vllm: ## build the vLLM environment for the demo and the end-to-end tests
-	@scripts/setup-vllm.sh
+vllm: environments ## build the vLLM environment for the demo and the end-to-end tests
 
 .PHONY: vllm-newest
 vllm-newest: environments ## build .venv-vllm-newest, in which the newest supported vLLM runs on a CPU
@@ -213,7 +206,7 @@ test-netns: setup ## eight real agents in network namespaces, with loss and part
 	@$(PYTEST) tests/netns -s
 
 .PHONY: test-rdma
-test-rdma: setup nixl ## agents and engines over soft-RoCE in a virtual machine (needs Debian and scripts/rdma-vm.sh --packages)
+test-rdma: environments nixl ## agents and engines over soft-RoCE in a virtual machine (needs Debian and scripts/rdma-vm.sh --packages)
 	@scripts/rdma-vm.sh $(PYTEST) tests/rdma -v -p no:cacheprovider --durations=5
 
 .PHONY: test-arm test-arm-4k test-arm-64k test-arm-mixed arm-wheel test-memory-model
@@ -294,11 +287,14 @@ $(VENV_HELM)/.stamp: requirements/helm.txt scripts/setup-helm.sh
 	@touch $@
 
 # The two environments are independent. Building them concurrently saves a minute on the first run.
-.PHONY: environments
+.PHONY: environments vllm-packages
 environments:
 	@scripts/prerequisites.sh --vllm >/dev/null
-	@$(MAKE) --no-print-directory -j2 nixl-if-there vllm SETUP_P2PKV=0
-	@scripts/setup-vllm.sh  # the extensions exist now, so this links the checkout instead of building a copy
+	@$(MAKE) --no-print-directory -j2 nixl-if-there vllm-packages
+	@CXX="$(CXX)" TOOLS_VENV=$(VENV) scripts/setup-vllm.sh
+
+vllm-packages:
+	@SETUP_P2PKV=0 scripts/setup-vllm.sh
 
 .PHONY: test-e2e
 test-e2e: vllm-newest test-connectors $(VENV_S3)/.stamp ## two real vLLM replicas
@@ -315,7 +311,7 @@ test-dynamo: environments .venv-dynamo/.stamp $(VENV_ROUTERS)/.stamp ## real NVI
 	@touch $@
 
 .PHONY: test-package
-test-package: setup ## build the wheel, and use it outside the checkout under Python 3.12 to 3.14 (needs them, or micromamba)
+test-package: setup ## build the wheel, and use it outside the checkout under Python 3.11 to 3.15 (needs them, or micromamba)
 	@$(PYTEST) tests/package -m e2e
 
 .PHONY: test-upgrade

@@ -7,8 +7,9 @@
 #
 # /opt/p2pkv/engine is the unpacked wheel, with its metadata and without any other package. It works under Python 3.12 and
 # later, with glibc 2.34 or newer. A newer Debian as BASE would raise that glibc version. For engines with Python 3.11, use
-# python:3.11-slim-bookworm. To pin BASE, add its digest: --build-arg BASE=python:3.12-slim-bookworm@sha256:...
-ARG BASE=python:3.12-slim-bookworm
+# python:3.11-slim-bookworm. To pin BASE, add its digest: --build-arg BASE=python:3.14-slim-bookworm@sha256:...
+# NIXL has no wheel for Python 3.15.
+ARG BASE=python:3.14-slim-bookworm
 
 # Extracts the inputs of the slow steps, so that a change to Python code compiles no C++ and installs no dependency.
 FROM ${BASE} AS inputs

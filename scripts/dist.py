@@ -24,7 +24,7 @@ from scripts import pythons
 from scripts.check_wheel import GLIBC_FLOOR, find_problems, required_glibc
 from scripts.pythons import ROOT
 
-BUILT_WITH = {"abi3": ("3.12", "3.13", "3.14"), "cp311": ("3.11",)}
+BUILT_WITH = {"abi3": ("3.14", "3.15", "3.13", "3.12"), "cp311": ("3.11",)}
 """The Python versions that can build each wheel, in order of preference."""
 BUILD_TIMEOUT_S = 3600
 

@@ -4,4 +4,4 @@ set -euo pipefail
 
 python=$("$(dirname "$0")/prerequisites.sh")
 echo "setup: creating $1 with $("$python" --version)"
-"$python" -m venv "$1"
+"$python" -m venv --clear "$1"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -13,14 +14,18 @@ CAN_BUILD = """
 import ensurepip, os, sys, sysconfig
 assert "%d.%d" % sys.version_info[:2] == sys.argv[1] and not sysconfig.get_config_var("Py_GIL_DISABLED")
 assert os.path.exists(sysconfig.get_path("include") + "/Python.h")
+print(sys.executable)
 """
 
 
 def installed(version: str) -> Path | None:
     """Return this machine's Python of a version such as "3.12", if it has venv and the headers to build extensions."""
+    environment = os.environ | {"PYENV_VERSION": version}  # pyenv hides every version but that of .python-version
     for candidate in filter(None, (sys.executable, shutil.which(f"python{version}"))):
-        if subprocess.run([candidate, "-c", CAN_BUILD, version], capture_output=True, timeout=60).returncode == 0:
-            return Path(candidate)
+        command = [candidate, "-c", CAN_BUILD, version]
+        probe = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+        if probe.returncode == 0:
+            return Path(probe.stdout.strip())
     return None
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import hashlib
 import importlib.metadata
-import io
 import os
 import platform
 import re
@@ -21,13 +20,12 @@ import shlex
 import subprocess
 import sys
 import sysconfig
-import tarfile
 import tempfile
 import venv
 from pathlib import Path
 from typing import Final
 
-from vllm_sources import ROOT, download, unpack
+from vllm_sources import ROOT, download, extract, unpack
 
 ENVIRONMENT: Final = ROOT / ".venv-vllm-newest"
 REQUIREMENTS: Final = ROOT / "requirements" / "vllm-newest.txt"
@@ -71,12 +69,11 @@ def compile_kernels(csrc: Path, library: Path) -> None:
 def install_vllm(version: str) -> None:
     """Install a vLLM version's Python sources and kernels in the new environment."""
     archive, package = download(version), PACKAGES / "vllm"
-    with tempfile.TemporaryDirectory(dir=ENVIRONMENT) as scratch, tarfile.open(fileobj=io.BytesIO(archive)) as files:
+    with tempfile.TemporaryDirectory(dir=ENVIRONMENT) as scratch:
         unpack(archive, version, Path(scratch))
         Path(scratch, version, "vllm").rename(package)
-        csrc = f"vllm-{version}/csrc/"
-        files.extractall(scratch, (each for each in files if each.name.startswith(csrc)), filter="data")
-        compile_kernels(Path(scratch, csrc), package / "_runner_ops.so")
+        extract(archive, version, "csrc", Path(scratch))
+        compile_kernels(Path(scratch, "csrc"), package / "_runner_ops.so")
     for library in (BASE_PACKAGES / "vllm").glob("_C*.so"):
         (package / library.name).symlink_to(library)
 

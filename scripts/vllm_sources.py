@@ -22,6 +22,7 @@ import sys
 import tarfile
 import urllib.parse
 import urllib.request
+from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -87,24 +88,29 @@ def download(version: str) -> bytes:
     return archive
 
 
-def unpack(archive: bytes, version: str, into: Path) -> None:
-    """Extract the Python and JSON files of the ``vllm`` package, and move them into place atomically."""
-    part = into / f".{version}.{os.getpid()}"
+def extract(archive: bytes, version: str, directory: str, into: Path, suffixes: Collection[str] | None = None) -> None:
+    """Write the regular files of one of the archive's top-level directories below ``into``.
+
+    ``TarFile.extractall`` has no safe filter in Debian 12's Python.
+    """
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as files:
         for member in files:
             path = PurePosixPath(member.name).relative_to(f"vllm-{version}")
-            if (
-                not member.isfile()
-                or path.parts[0] != "vllm"
-                or path.suffix not in UNPACKED_SUFFIXES
-                or ".." in path.parts
-            ):
+            is_in_directory = path.parts[:1] == (directory,) and ".." not in path.parts
+            is_wanted = suffixes is None or path.suffix in suffixes
+            if not (member.isfile() and is_in_directory and is_wanted):
                 continue
-            target = part / path
+            target = into / path
             target.parent.mkdir(parents=True, exist_ok=True)
             content = files.extractfile(member)
             assert content is not None
             target.write_bytes(content.read())
+
+
+def unpack(archive: bytes, version: str, into: Path) -> None:
+    """Extract the Python and JSON files of the ``vllm`` package, and move them into place atomically."""
+    part = into / f".{version}.{os.getpid()}"
+    extract(archive, version, "vllm", part, UNPACKED_SUFFIXES)
     (part / "vllm" / "_version.py").write_text(f"__version__ = version = {version!r}\n__version_tuple__ = (0, 0, 0)\n")
     shutil.rmtree(into / version, ignore_errors=True)
     part.rename(into / version)

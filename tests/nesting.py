@@ -1,7 +1,10 @@
 """Deeply nested values, which are valid as both JSON and YAML."""
 
-DEPTHS = (150, 300, 900, 5_000)
-"""The parsers accept the smaller depths, at which a later copy, comparison or encoding can still overflow the stack."""
+DEPTHS = (150, 300, 900, 5_000, 20_000, 50_000, 200_000)
+"""The parsers accept the smaller depths, at which a later copy, comparison or encoding can still overflow the stack.
+
+From Python 3.14 on, the limit for C code depends on the size of the stack, and is tens of thousands of levels.
+"""
 
 
 def nested_values(depths: tuple[int, ...] = DEPTHS) -> list[str]:

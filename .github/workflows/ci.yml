@@ -19,7 +19,7 @@ jobs:
     runs-on: ${{ matrix.runner || 'ubuntu-24.04' }}
     container:
       # .ci/run installs Debian's packages as root.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # Tests stop and kill agents, whose orphans need a reaper. Engines exchange tensors through /dev/shm.
       options: --init --shm-size=4g
     timeout-minutes: 90
@@ -45,10 +45,13 @@ jobs:
             runner: ubuntu-24.04-arm
             stages: tools setup servers nixl test optional stress
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the compatibility tests build releases from the history
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: requirements/azurite/package.json
       - name: Let git read a checkout that the runner's user owns
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Run the stages

@@ -39,7 +39,8 @@ class LayoutView(Layout, frozen=True, kw_only=True):
     @functools.lru_cache(maxsize=1_024)
     def of(stored: Layout, block_tokens: int, window_tokens: int = 0) -> LayoutView:
         """Return a view of the layout ``stored`` with the given block size and attention window."""
-        fields = stored.asdict() | {"block_tokens": block_tokens, "window_tokens": window_tokens}
+        fields = stored.asdict()
+        fields.update(block_tokens=block_tokens, window_tokens=window_tokens)
         return LayoutView(stored=stored, **fields)
 
     @property
@@ -58,8 +59,9 @@ class UnitView(LayoutView, frozen=True, kw_only=True):
     def in_units(stored: Layout) -> UnitView:
         """Return the view of the layout ``stored``. A recurrent state keeps its size."""
         block_units = 1 if stored.window_tokens else stored.block_tokens // stored.hash_block_tokens
-        sizes = {"block_tokens": stored.hash_block_tokens, "block_bytes": stored.block_bytes // block_units}
-        return UnitView(stored=stored, **stored.asdict() | sizes)
+        fields = stored.asdict()
+        fields.update(block_tokens=stored.hash_block_tokens, block_bytes=stored.block_bytes // block_units)
+        return UnitView(stored=stored, **fields)
 
     @property
     def block_units(self) -> int:

@@ -260,11 +260,12 @@ def serve(connection: Connection) -> None:
             try:
                 if isinstance(command, messages.Inspect):
                     reply = gpu_environment() if command.gpu else messages.Environment()
-                elif rank is None:
+                elif rank is not None:
+                    reply = rank.execute(command)
+                else:
+                    assert isinstance(command, messages.Allocate)
                     rank = Rank(command)
                     reply = rank.describe()
-                else:
-                    reply = rank.execute(command)
             except P2PKVError as error:
                 reply = messages.Failure(error.problem, error.hint)
             except Exception as error:  # PyTorch's and NIXL's errors have no common base

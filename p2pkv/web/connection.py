@@ -232,10 +232,11 @@ class LimitedHttpProtocol(WithoutUpgrades):
         self._disconnect()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse received bytes, or discard them if a request on this connection was rejected."""
         if self._rejection is None:
-            self._unparsed = memoryview(bytes(self._unparsed) + data if self._unparsed else data)
+            received = bytes(data)  # a view's buffer may be reused before it is parsed
+            self._unparsed = memoryview(bytes(self._unparsed) + received if self._unparsed else received)
             if not self.flow.held:
                 self._parse()
             elif len(self._unparsed) >= READ_AHEAD_BYTES:
@@ -302,7 +303,7 @@ class LimitedHttpProtocol(WithoutUpgrades):
         self.scope["state"][CERTIFIED] = self._certified
         self.scope["state"][_ABORT] = self._abort
         previous = self.cycle
-        super().on_headers_complete()
+        self._start_request()
         self._framing_bytes = 0
         if self.cycle is previous:  # the head offered an upgrade, and will be parsed again
             return
@@ -316,6 +317,17 @@ class LimitedHttpProtocol(WithoutUpgrades):
         self._shared.idle.pop(self, None)
         self._stop_head_timer()
         self._unset_keepalive_if_required()
+
+    def _start_request(self) -> None:
+        """Pass a request's head to uvicorn. Its newer versions need a ``Host`` header, which health checks may omit."""
+        host_count = sum(name == b"host" for name, _ in self.headers)
+        if host_count > 1:
+            raise _Rejection(400, "the request has several Host headers", "Send only one.")
+        if host_count == 0:
+            self.headers.append((b"host", b""))
+        super().on_headers_complete()
+        if host_count == 0:
+            self.headers.pop()
 
     def on_body(self, body: bytes) -> None:
         """Pass part of a request body to the application."""

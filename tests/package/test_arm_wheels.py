@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 REQUIREMENTS = ROOT / "requirements"
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 NOT_INSTALLED = {"vllm-cpu-overrides.txt", "vllm-sources.txt"}
-WITHOUT_PYTHON_3_14 = {"engines.txt", "rivals.txt", "sglang.txt"}
-"""SGLang and Mooncake's build without CUDA have no wheels for Python 3.14."""
+WITHOUT_PYTHON_3_14 = {"engines.txt", "sglang.txt"}
+"""SGLang has no wheels for Python 3.14."""
 UNCHECKED = re.compile(r"^(netifaces==|torch==\S+\+cpu).*", re.MULTILINE)
 """pip compiles netifaces on every architecture, and only PyTorch's own index has its CPU build."""
 CASES = [

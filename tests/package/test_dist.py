@@ -72,14 +72,14 @@ def share_both_ways(cluster: Cluster, first: Path, second: Path) -> None:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    interpreter("3.12")
+    interpreter("3.14")  # as in the image
     return build("abi3", tmp_path_factory.mktemp("dist"))
 
 
 @pytest.fixture(scope="module")
 def newest(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a Python 3.14 in which the wheel is installed."""
-    return pythons.create_environment(interpreter("3.14"), tmp_path_factory.mktemp("newest"), wheel)
+    """Return a Python 3.15 in which the wheel is installed."""
+    return pythons.create_environment(interpreter("3.15"), tmp_path_factory.mktemp("newest"), wheel)
 
 
 @pytest.fixture(scope="module")
@@ -127,7 +127,7 @@ def test_engine_directory_shadows_no_other_package(engine_directory: Path) -> No
     assert sorted(os.listdir(engine_directory)) == ["p2pkv", f"p2pkv-{p2pkv.__version__}.dist-info"]
 
 
-@pytest.mark.parametrize("version", ["3.12", pytest.param("3.13", marks=pytest.mark.long), "3.14"])
+@pytest.mark.parametrize("version", ["3.12", pytest.param("3.13", marks=pytest.mark.long), "3.14", "3.15"])
 def test_engine_directory_needs_only_msgspec(
     version: str, engine_directory: Path, newest: Path, cluster: Cluster, tmp_path: Path
 ) -> None:

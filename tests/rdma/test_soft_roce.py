@@ -5,7 +5,6 @@ import functools
 import json
 import os
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -100,9 +99,9 @@ def is_connected(reader, holder):
 
 
 def test_doctor_registers_memory_with_every_device():
-    said = subprocess.run(
-        [sys.executable, "-m", "p2pkv.cli", "doctor", "--json"], capture_output=True, text=True
-    ).stdout
+    # Debian builds pyverbs only for its own Python, which the engines' environment has.
+    command = [Path(".venv-vllm/bin/python").absolute(), "-m", "p2pkv.cli", "doctor", "--json"]
+    said = subprocess.run(command, capture_output=True, text=True).stdout
     assert "uses rxe0:1 (registers memory, MTU 4096), rxe1:1 (registers memory" in json.dumps(json.loads(said))
 
 

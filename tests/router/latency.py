@@ -107,12 +107,12 @@ def store(caches: list[Cache], tokens: list[int], salt: str) -> None:
 
 
 def main() -> None:
-    tokenizer = Tokenizer.from_file(sys.argv[1]) if sys.argv[1:] else None
+    tokenizer = Tokenizer.from_file(sys.argv[1]).compile() if sys.argv[1:] else None
 
     def encode(text: str) -> list[int]:
         if tokenizer is None:
             return array("H", text.encode()[: len(text) // 4 * 4])[::2].tolist()
-        return tokenizer.encode_batch_fast([text])[0].ids
+        return tokenizer.encode_batch([text])[0].ids
 
     source = "".join(path.read_text() for path in sorted(Path(p2pkv.__file__).parent.rglob("*.py")))
     token_chars = 400_000 / len(encode(source[:400_000]))

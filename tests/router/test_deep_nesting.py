@@ -46,4 +46,4 @@ def test_nested_probe_response_does_not_stop_routing(path, capfd):
             assert by(ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x"})) == "a"
     log = capfd.readouterr().err
     assert "Traceback" not in log
-    assert path != "/v1/models" or "does not list its models (it is nested too deeply" in log
+    assert path != "/v1/models" or "does not list its models" in log

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pkv.agent import daemon  # noqa: TID251
-from p2pkv.agent.daemon import Agent  # noqa: TID251
+from p2pkv.agent import daemon
+from p2pkv.agent.daemon import Agent
 from p2pkv.agent.tiers import shared as shared_tier
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.config import Config, Engine, Http, Peer, Shared, Store, Transport

@@ -89,8 +89,11 @@ def build_app(
     plane: DataPlane, diagnostics: Diagnostics, ops: Operations, prefixes: PrefixCounter, tokenizers: Tokenizers
 ) -> FastAPI:
     """Build the FastAPI application of one agent."""
-    app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, docs_url=None, redoc_url=None)
+    app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, openapi_url=None, docs_url=None, redoc_url=None)
     app.router.route_class = _Route
+    # FastAPI adds the schema's route, which must be a _Route too.
+    app.openapi_url = "/openapi.json"
+    app.setup()
     app.state.network = plane.network  # it watches the server's certificate files
     add_error_handlers(app)
     add_schemas(app)

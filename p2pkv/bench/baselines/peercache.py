@@ -24,7 +24,14 @@ from p2pkv.bench.baselines.child import (
 from p2pkv.bench.baselines.pair import Baseline
 from p2pkv.bench.harness.child import answer, requests
 
-BASELINE: Final = Baseline("peercache", "peercache", "tcp", "Its wheel needs libibverbs.so.1 and librdmacm.so.1.")
+BASELINE: Final = Baseline(
+    "peercache",
+    "peercache",
+    "tcp",
+    "Install PeerCache alongside p2pkv or in P2PKV_VLLM_PYTHON's environment; `make bench-rivals` does this. "
+    "Its wheel needs Python 3.12 or older, libibverbs.so.1 and librdmacm.so.1.",
+    engine=True,
+)
 SPARE_BYTES: Final = 16 << 20
 JOIN_S: Final = 30.0
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,7 @@ from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.query import tokenizers as module
 from p2pkv.query.tokenizers import Tokenizers, UnknownModel
 
-tokenizers = pytest.importorskip("tokenizers", reason="the tokenizers extra is not installed here")
+pytest.importorskip("tokenizers", reason="the tokenizers extra is not installed here")
 
 
 def save(path: Path, **fields: object) -> str:
@@ -66,28 +68,39 @@ async def test_long_text_gets_its_special_tokens_once(tmp_path: Path) -> None:
     assert await made.encode("m", "a b " * 10_000) == [0, *[1, 2] * 10_000, 3]
 
 
-@pytest.mark.skipif(not hasattr(tokenizers, "trainers"), reason="this version of tokenizers cannot train")
-@pytest.mark.parametrize("style", ["byte level", "leading space"])
+BYTE_ALPHABET = [chr(code) for code in (*range(33, 127), *range(161, 173), *range(174, 324))]
+BYTE_LEVEL = {"type": "ByteLevel", "add_prefix_space": True, "trim_offsets": True, "use_regex": True}
+LEADING_SPACE = {"type": "Metaspace", "replacement": "▁", "prepend_scheme": "always", "split": True}
+
+
+def bpe_of(text: str, space: str) -> dict[str, object]:
+    """Return a BPE model in which the text's common words, with the symbol for a leading space, are single tokens."""
+    tokens = dict.fromkeys(["<s>", space, *BYTE_ALPHABET, *text])
+    merges = []
+    for word, _ in Counter(re.findall("[a-z]+", text)).most_common(100):
+        prefix = space
+        for letter in word:
+            if prefix + letter not in tokens:
+                tokens[prefix + letter] = None
+                merges.append([prefix, letter])
+            prefix += letter
+    return {"type": "BPE", "vocab": {token: index for index, token in enumerate(tokens)}, "merges": merges}
+
+
+@pytest.mark.parametrize(("pre_tokenizer", "space"), [(BYTE_LEVEL, "Ġ"), (LEADING_SPACE, "▁")])
 async def test_chunked_encoding_gives_the_same_tokens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, style: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pre_tokenizer: dict[str, object], space: str
 ) -> None:
     text = Path(module.__file__).read_text(encoding="utf-8") * 3 + "缓存命中" * 900
-    made = tokenizers.Tokenizer(tokenizers.models.BPE())
-    made.pre_tokenizer = (
-        tokenizers.pre_tokenizers.ByteLevel() if style == "byte level" else tokenizers.pre_tokenizers.Metaspace()
-    )
-    trainer = tokenizers.trainers.BpeTrainer(
-        vocab_size=600, special_tokens=["<s>", "</s>"], max_token_length=12, show_progress=False
-    )
-    made.train_from_iterator([text], trainer)
-    made.post_processor = tokenizers.processors.TemplateProcessing(
-        single="<s> $A </s>", special_tokens=[("<s>", 0), ("</s>", 1)]
-    )
-    made.save(str(tmp_path / "tokenizer.json"))
+    path = save(tmp_path / "tokenizer.json", model=bpe_of(text, space), pre_tokenizer=pre_tokenizer)
+    made = Tokenizers([f"m={path}"])
+    assert len(text) <= module.PIECE_CHARS
+    unchunked = await made.encode("m", text)
+
     sizes, ids = list[int](), module._ids
     monkeypatch.setattr(module, "PIECE_CHARS", 1_000)
     monkeypatch.setattr(module, "_ids", lambda of, part, **more: sizes.append(len(part)) or ids(of, part, **more))
-    assert await Tokenizers([f"m={tmp_path}"]).encode("m", text) == made.encode(text).ids
+    assert await made.encode("m", text) == unchunked
     assert max(sizes) <= 1_000 + module.CONTEXT_CHARS
 
 

@@ -27,8 +27,10 @@ class Machine:
 
     def add_python(self, name, minor, *, complete=True):
         pretend = f"import ctypes, importlib.util, os, sys, sysconfig; sys.version_info = (3, {minor}, 0)"
-        parts = f"importlib.util.find_spec = os.path.exists = lambda name: {complete}"
-        return self.add(name, f"exec '{sys.executable}' -c \"{pretend}; {parts}\n$2\"")
+        path = f"sys.executable = '{self.folder / name}'"
+        parts = f"importlib.util.find_spec = os.path.exists = ctypes.CDLL = lambda name: {complete}"
+        program = f'program=$2; shift 2; exec {sys.executable} -c "{pretend}; {path}; {parts}\n$program" "$@"'
+        return self.add(name, program)
 
     def run(self, script, *arguments, **variables):
         environment = {"PATH": str(self.folder), **variables}
@@ -48,7 +50,7 @@ def test_missing_packages_are_named_in_one_command(machine):
     assert done.stderr.endswith("\nsudo apt-get update && sudo apt-get install -y g++ python3.12-venv python3.12-dev\n")
 
 
-@pytest.mark.parametrize(("minor", "complete"), [(10, True), (15, True), (12, False)])
+@pytest.mark.parametrize(("minor", "complete"), [(10, True), (16, True), (12, False)])
 def test_unsuitable_default_python_is_passed_over(machine, minor, complete):
     machine.add("g++")
     machine.add_python("python3", minor, complete=complete)
@@ -58,6 +60,20 @@ def test_unsuitable_default_python_is_passed_over(machine, minor, complete):
     suitable = machine.add_python("python3.14", 14)
     assert machine.run("prerequisites.sh").stdout == f"{suitable}\n"
     assert machine.run("prerequisites.sh", PYTHON="python3").returncode == 2
+
+
+def test_setup_prefers_the_pinned_python_and_engines_get_the_oldest(machine):
+    machine.add("g++")
+    machine.add("uname", "echo Linux x86_64")
+    newest = machine.add_python("python3", 15)
+    assert machine.run("prerequisites.sh").stdout == f"{newest}\n"
+    assert "needs Python 3.11 to 3.14" in machine.run("prerequisites.sh", "--vllm").stderr
+
+    pinned = machine.add_python("python3.14", 14)
+    hidden_by_pyenv = machine.add_python("hidden", 12)
+    machine.add("python3.12", '[ "$PYENV_VERSION" = 3.12 ] && exec hidden "$@"')
+    assert machine.run("prerequisites.sh").stdout == f"{pinned}\n"
+    assert machine.run("prerequisites.sh", "--vllm").stdout == f"{hidden_by_pyenv}\n"
 
 
 def test_a_machine_without_vllm_wheels_is_told_so_first(machine):
@@ -76,6 +92,7 @@ def install_vllm(machine, *, torch_at, architecture="x86_64"):
         "python3",
         f"""case "$*" in
         -V) echo Python 3.12.3 ;;
+        -c*version_info*) echo "$0" ;;
         "-m venv"*) mkdir -p "$3/bin"; cp "$0" "$3/bin/python" ;;
         "-m pip"*) echo "$*" >>"$PATH/calls"; case "$*" in *{torch_at}*) ;; *torch==*) exit 1 ;; esac ;;
         esac""",

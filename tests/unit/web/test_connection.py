@@ -105,6 +105,8 @@ CASES = {
     "endless trailer": (CHUNKED + b"0\r\nx: " + b"a" * (1 << 20), [431]),
     "many trailers": (CHUNKED + b"0\r\n" + b"x:\r\n" * 5_000, [431]),
     "chunk extensions": (CHUNKED + (b"1;" + b"a" * 10_000 + b"\r\nx\r\n") * 100, [431]),
+    "no host": (b"GET / HTTP/1.1\r\n\r\n" + LAST, [200, 200]),
+    "two hosts": (GET + b"host: b\r\n\r\n", [400]),
     "not HTTP": (b"\x16\x03\x01" * 100_000, [400]),
     "after good requests": ((GET + b"\r\n") * 2 + GET + b"x" * (1 << 20), [200, 200, 431]),
     "malformed after a good request": (GET + b"\r\n\x00", [200, 400]),
