@@ -9,6 +9,7 @@ if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
 option(P2PKV_SANITIZE "Build with AddressSanitizer and UBSan" OFF)
+set(P2PKV_CORES_FROM "" CACHE PATH "The build directory of another Python, whose core libraries are used as they are")
 
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module Development.SABIModule)
 find_package(Threads REQUIRED)
@@ -39,10 +40,25 @@ file(CONFIGURE OUTPUT exports.map CONTENT "{ global: PyInit_*; local: *; };\n")
 add_link_options("LINKER:--version-script=${CMAKE_CURRENT_BINARY_DIR}/exports.map")
 
 # add_extension(NAME PACKAGE_DIRECTORY SOURCE...)
+# Only bind_*.cpp and module.cpp include Python. The other sources form the static library NAME_core, which serves every Python.
 # Python 3.12 and later get the stable ABI. Each extension has its own nanobind domain, because the extensions of one
 # domain handle each other's exceptions, which requires a shared C++ runtime.
 function(add_extension name directory)
-  nanobind_add_module(${name} STABLE_ABI NOMINSIZE NB_DOMAIN p2pkv${name} ${ARGN})
+  set(binding_sources ${ARGN})
+  list(FILTER binding_sources INCLUDE REGEX "/(bind_[a-z_]+|module)\\.cpp$")
+  set(core_sources ${ARGN})
+  list(REMOVE_ITEM core_sources ${binding_sources})
+  if(P2PKV_CORES_FROM)
+    add_library(${name}_core STATIC IMPORTED)
+    set_target_properties(${name}_core PROPERTIES IMPORTED_LOCATION ${P2PKV_CORES_FROM}/lib${name}_core.a)
+  else()
+    add_library(${name}_core STATIC ${core_sources})
+    set_target_properties(${name}_core PROPERTIES POSITION_INDEPENDENT_CODE ON)
+    target_compile_options(${name}_core PRIVATE -fno-stack-protector -ffunction-sections -fdata-sections) # as nanobind's
+  endif()
+
+  nanobind_add_module(${name} STABLE_ABI NOMINSIZE NB_DOMAIN p2pkv${name} ${binding_sources})
+  target_link_libraries(${name} PRIVATE "$<LINK_LIBRARY:WHOLE_ARCHIVE,${name}_core>" Threads::Threads)
   if(Python_VERSION VERSION_GREATER_EQUAL 3.12)
     # Python would prefer an earlier build for its own version to one for the stable ABI.
     install(CODE "file(REMOVE \"\$ENV{DESTDIR}\${CMAKE_INSTALL_PREFIX}/${directory}/${name}.${Python_SOABI}.so\")")
@@ -50,12 +66,12 @@ function(add_extension name directory)
   install(TARGETS ${name} LIBRARY DESTINATION ${directory})
 endfunction()
 
+include_directories(SYSTEM third_party/xxhash)
+include_directories(p2pkv/native p2pkv/store/core p2pkv/index/core p2pkv/gossip/core p2pkv/gossip/simulator)
+
 file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/native/disk/*.cpp p2pkv/store/core/*.cpp)
 list(APPEND NATIVE_SOURCES p2pkv/index/core/index_key.cpp)
 add_extension(_native p2pkv ${NATIVE_SOURCES})
-target_include_directories(_native SYSTEM PRIVATE third_party/xxhash)
-target_include_directories(_native PRIVATE p2pkv/native p2pkv/store/core)
-target_link_libraries(_native PRIVATE Threads::Threads)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   # The same checksum for three vector widths; hash.cpp picks one at run time.
   set_source_files_properties(p2pkv/native/hash_avx2.cpp PROPERTIES COMPILE_OPTIONS "-mavx2")
@@ -64,13 +80,7 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
 endif()
 
 file(GLOB INDEX_SOURCES CONFIGURE_DEPENDS p2pkv/index/core/*.cpp)
-if(INDEX_SOURCES)
-  add_extension(_core p2pkv/index ${INDEX_SOURCES})
-  target_include_directories(_core SYSTEM PRIVATE third_party/xxhash)
-  target_include_directories(_core PRIVATE p2pkv/index/core)
-  target_link_libraries(_core PRIVATE Threads::Threads)
-endif()
+add_extension(_core p2pkv/index ${INDEX_SOURCES})
 
 file(GLOB GOSSIP_SOURCES CONFIGURE_DEPENDS p2pkv/gossip/core/*.cpp p2pkv/gossip/simulator/*.cpp)
 add_extension(_gossip p2pkv/gossip ${GOSSIP_SOURCES})
-target_include_directories(_gossip PRIVATE p2pkv/gossip/core p2pkv/gossip/simulator)

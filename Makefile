@@ -337,8 +337,9 @@ CONFORMANCE := TEST_ENGINES=1 PATH="$$PATH:$(abspath $(BIN))" $(VLLM_PYTHON) -m 
 test-conformance: environments $(ENGINES)/.stamp $(VENV_SGLANG)/.stamp ## every connector against its engine's classes (needs libssl-dev, redis-server)
 	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-engines test-sglang-1
 
+# With TEST_SHORT=1, only the newest SGLang is tested.
 test-engines:
-	@PYTHONPATH=$(ENGINES) $(CONFORMANCE) $(PYTEST_ARGS) tests/conformance
+	@PYTHONPATH=$(ENGINES) $(CONFORMANCE) $(if $(filter 1,$(TEST_SHORT)),-k 'not sglang') $(PYTEST_ARGS) tests/conformance
 
 test-sglang-1:
 	@PYTHONPATH=$(VENV_SGLANG):$(ENGINES) $(CONFORMANCE) -p no:cacheprovider -k sglang $(PYTEST_ARGS) \

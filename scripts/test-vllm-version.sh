@@ -1,5 +1,5 @@
 #!/bin/sh
-# Run tests/vllm, plus PYTEST_ARGS, against the Python sources of one vLLM version.
+# Run tests/vllm, plus PYTEST_ARGS, against the Python sources of one vLLM version. The tests often wait, so two run at once.
 #
 #   scripts/test-vllm-version.sh VERSION
 #
@@ -20,7 +20,7 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 export TEST_VLLM_VERSION="$version" # checked by tests/vllm/conftest.py
 report=$(PYTHONPATH=$sources/$version "${VLLM_PYTHON:-.venv-vllm/bin/python}" -m pytest --basetemp "$scratch/pytest" \
-    ${PYTEST_ARGS:-} tests/vllm 2>&1)
+    -n 2 --dist loadfile ${PYTEST_ARGS:-} tests/vllm 2>&1)
 code=$?
 printf '==== vLLM %s\n%s\n' "$version" "$report"
 exit "$code"

@@ -14,6 +14,7 @@ import ssl
 import subprocess
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -97,6 +98,9 @@ class ApiServer:
     def _ready(self) -> bool:
         try:
             return bool(self.get("/api/v1/namespaces/default"))
+        except urllib.error.HTTPError as error:
+            error.close()
+            return False
         except OSError:
             return False
 
