@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final, TextIO
 
+from p2pkv import file_checks
 from p2pkv.errors import ConfigError, InvalidArgument
 
 STDOUT: Final = Path("-")
@@ -30,9 +31,14 @@ def check_writable(path: Path | None, option: str) -> None:
     """Raise InvalidArgument if an option's file cannot be written, so that a long run does not fail at its end."""
     if path is None:
         return
-    if not path.parent.is_dir():
+    try:
+        has_directory = file_checks.is_dir(path.parent)
+        exists = file_checks.exists(path)
+    except OSError as error:
+        raise InvalidArgument(f"the file for {option} cannot be written", path=path, reason=error.strerror) from error
+    if not has_directory:
         raise InvalidArgument(f"the directory for {option} does not exist", path=path.parent)
-    if not os.access(path if path.exists() else path.parent, os.W_OK):
+    if not os.access(path if exists else path.parent, os.W_OK):
         raise InvalidArgument(f"the file for {option} cannot be written", path=path, hint=f"{_choose_writable()}.")
 
 

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
+from p2pkv import file_checks
 from p2pkv.agent.http.auth import NAME, ROLES, read
 from p2pkv.config.files import encoding_of
 from p2pkv.errors import ConfigError, InvalidArgument
@@ -35,7 +36,7 @@ def token(
         raise InvalidArgument(
             "invalid name for an API token", name=name, hint="Use up to 64 letters, digits and _ . @ - only."
         )
-    new = not file.exists()
+    new = not file_checks.exists(file)
     known = [] if new else read(file)
     if any(each.name == name for each in known):
         raise InvalidArgument(

@@ -24,6 +24,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from p2pkv import file_checks
 from p2pkv.atomic_files import replace_file
 from p2pkv.errors import ConfigError
 from p2pkv.paths import default_state_dir
@@ -113,7 +114,7 @@ class Identity:
             _check_writable(directory)
             with contextlib.suppress(FileNotFoundError):
                 (directory / FILE).read_bytes()
-            if not running and (directory / LOCK).exists():
+            if not running and file_checks.exists(directory / LOCK):
                 with open(directory / LOCK, "rb") as lock:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return directory
@@ -167,7 +168,7 @@ def _directory(state_dir: str) -> Path | None:
 
 def _check_writable(directory: Path) -> None:
     """Create a temporary file in the directory or its nearest existing parent, to detect full or read-only disks."""
-    while not directory.exists():
+    while not file_checks.exists(directory):
         directory = directory.parent
     tempfile.TemporaryFile(dir=directory).close()
 

@@ -33,7 +33,7 @@ from typing import Final
 import msgspec
 import xxhash
 
-from p2pkv import _native
+from p2pkv import _native, file_checks
 from p2pkv.atomic_files import replace_file
 from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import PAGE_BYTES, BlockRange, LeaseLimits, StoreStats
@@ -155,12 +155,12 @@ class DiskStore:
         directory = Path(path)
         with contextlib.ExitStack() as undo, as_config_errors(directory):
             mount = MountGuard(directory, state_dir)
-            if not (directory / LOCK).exists():
+            if not file_checks.exists(directory / LOCK):
                 mount.check()
             lock_fd = lock_directory(directory)
             undo.callback(os.close, lock_fd)
             check_free_space(directory, directory, capacity_bytes)
-            found_bytes = (directory / BLOCKS).stat().st_size if (directory / BLOCKS).exists() else 0
+            found_bytes = (directory / BLOCKS).stat().st_size if file_checks.exists(directory / BLOCKS) else 0
             manifest, manifest_problem = read_manifest(directory, capacity_bytes)
             store = cls(directory, capacity_bytes, manifest, lock_fd, mount)
             undo.callback(os.close, store._fd)
@@ -180,15 +180,15 @@ class DiskStore:
         """
         directory = nearest = Path(path)
         with as_config_errors(directory):
-            if not (directory / LOCK).exists():
+            if not file_checks.exists(directory / LOCK):
                 MountGuard(directory).check()
-            while not nearest.exists():
+            while not file_checks.exists(nearest):
                 nearest = nearest.parent
             with tempfile.TemporaryFile(dir=nearest):  # permission bits do not reveal a read-only mount
                 pass
             check_free_space(directory, nearest, capacity_bytes)
             read_manifest(directory, capacity_bytes)
-            if not running and (directory / LOCK).exists():
+            if not running and file_checks.exists(directory / LOCK):
                 with open(directory / LOCK, "rb") as lock:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
@@ -255,7 +255,7 @@ class DiskStore:
             and is_at(self._lock_fd, self.directory / LOCK)
             and is_at(self._fd, self.directory / BLOCKS)
             and os.fstat(self._fd).st_size >= self._blocks_bytes
-            and (self.directory / MANIFEST).exists()
+            and file_checks.exists(self.directory / MANIFEST)
             and self._journal.intact
         )
 

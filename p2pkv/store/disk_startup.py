@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 import xxhash
 
+from p2pkv import file_checks
 from p2pkv.errors import ConfigError
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_files import DiskFault, as_config_errors, write_synced
@@ -122,7 +123,7 @@ def _markers(disk_directory: Path, directories: Sequence[Path]) -> list[Path]:
 
 def _empty_if_returned(disk: DiskStore, markers: Sequence[Path]) -> None:
     with as_config_errors(disk.directory):
-        if not any(marker.exists() for marker in markers):
+        if not any(file_checks.exists(marker) for marker in markers):
             return
         disk.discard_all("the agent has run without it, so it may have missed deletions")
         for marker in markers:

@@ -16,6 +16,7 @@ from typing import Final
 
 import xxhash
 
+from p2pkv import file_checks
 from p2pkv._native import JournalFile
 
 RECORD_BYTES: Final = 128
@@ -66,7 +67,8 @@ class Journal:
         """The newest file. After a failed append it stays valid, but lacks the records until :meth:`begin`."""
 
     def _files(self) -> list[Path]:
-        return sorted(path for path in self._directory.iterdir() if NAME.fullmatch(path.name) and path.is_file())
+        named = [path for path in self._directory.iterdir() if NAME.fullmatch(path.name)]
+        return sorted(filter(file_checks.is_file, named))
 
     @property
     def intact(self) -> bool:

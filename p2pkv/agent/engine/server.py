@@ -12,6 +12,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from p2pkv import file_checks
 from p2pkv.agent.engine.census import engine_names
 from p2pkv.agent.engine.connection import EngineConnection
 from p2pkv.agent.engine.session import EngineContext
@@ -144,7 +145,7 @@ class EngineServer:
         socket.
         """
         search = (self._mode & 0o044) >> 2  # users who may connect need search permission
-        if not directory.exists():
+        if not file_checks.exists(directory):
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             set_permissions(directory, group, 0o700 | search)
             return

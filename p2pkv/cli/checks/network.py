@@ -9,6 +9,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from p2pkv import file_checks
 from p2pkv.agent.engine.server import group_id, set_permissions
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.http import auth
@@ -143,7 +144,7 @@ def check_socket(path: str, *, running: bool = False, group: str = "") -> Check:
         return fail(f"{path}: another agent listens there", "Give each agent its own engine.socket.")
     directory = Path(path).parent
     nearest = directory
-    while not nearest.exists() and nearest != nearest.parent:
+    while not file_checks.exists(nearest) and nearest != nearest.parent:
         nearest = nearest.parent
     if reason := _socket_error(nearest, group_id(group)):
         return fail(f"{nearest}: {reason}", "Set engine.socket or P2PKV_SOCKET to a path that this user can write.")
@@ -151,7 +152,7 @@ def check_socket(path: str, *, running: bool = False, group: str = "") -> Check:
     if nearest == directory and info.st_mode & stat.S_IWOTH and not info.st_mode & stat.S_ISVTX:
         hint = f"chmod o-w {directory}, or set engine.socket."
         return warn(f"{directory}: any user can replace files in it", hint)
-    if Path(path).exists() and not stat.S_ISSOCK(Path(path).stat().st_mode):
+    if file_checks.exists(Path(path)) and not stat.S_ISSOCK(Path(path).stat().st_mode):
         return fail(f"{path}: exists and is not a socket", "Move it away, or set engine.socket.")
-    left = "; a stale socket is there and will be replaced" if Path(path).exists() else ""
+    left = "; a stale socket is there and will be replaced" if file_checks.exists(Path(path)) else ""
     return ok(path + left)

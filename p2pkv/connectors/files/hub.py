@@ -11,6 +11,8 @@ import re
 from pathlib import Path
 from typing import Final
 
+from p2pkv import file_checks
+
 COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 SNAPSHOT: Final = re.compile(r"(?P<root>.*/models--(?P<name>[^/]+))/snapshots/(?P<commit>[^/]+)(?:/(?P<inner>.+))?")
 _NAME: Final = re.compile(r"\w[-.\w]*(/\w[-.\w]*)?")
@@ -33,7 +35,7 @@ def repositories(name: str, download_dir: str | None) -> list[Path]:
 
     caches = dict.fromkeys(filter(None, (download_dir, constants.HF_HUB_CACHE)))
     folders = (Path(cache, "models--" + name.replace("/", "--")).expanduser() for cache in caches)
-    return [folder for folder in folders if (folder / "snapshots").is_dir()]
+    return [folder for folder in folders if file_checks.is_dir(folder / "snapshots")]
 
 
 def pinned_commit(revision: str | None) -> str:
@@ -53,7 +55,11 @@ def cached_commit(repository: Path, branch: str) -> str:
 def hub_snapshot(name: str, branch: str) -> Path | None:
     """Return the folder of a repository's branch in the default cache, or None if it is not cached."""
     for repository in repositories(name, None):
-        if (commit := cached_commit(repository, branch)) and (folder := repository / "snapshots" / commit).is_dir():
+        commit = cached_commit(repository, branch)
+        if not commit:
+            continue
+        folder = repository / "snapshots" / commit
+        if file_checks.is_dir(folder):
             return folder
     return None
 

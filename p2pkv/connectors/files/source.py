@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from p2pkv import file_checks
 from p2pkv.connectors.files import hub
 from p2pkv.connectors.files.folder import Listing, is_harmless
 from p2pkv.connectors.weights import WEIGHT_SUFFIXES
@@ -78,7 +79,7 @@ class Location:
         self.branches = Listing()
         """The cache's references that select the commit, if they might have selected another one."""
         path = Path(source.name).absolute()
-        if path.exists():
+        if file_checks.exists(path):
             self.paths = [path]
             if found := hub.SNAPSHOT.fullmatch(str(path)):
                 self.commit = found["commit"]
@@ -87,13 +88,13 @@ class Location:
         self.grows = PULLED in path.parts or bool(self.commit and not hub.is_offline())
         """Whether the engine itself downloads files to this place."""
         self._has_safetensors = source.load_format in SAFETENSORS_FORMATS and any(
-            each.is_dir() and next(each.glob("*.safetensors"), None) for each in self.paths
+            file_checks.is_dir(each) and next(each.glob("*.safetensors"), None) for each in self.paths
         )
         self.listing = Listing(self.wants)
         for each in self.paths:
             self.listing.add(each)
-        if beside and path.is_file():
-            for each in filter(Path.is_file, path.parent.iterdir()):
+        if beside and file_checks.is_file(path):
+            for each in filter(file_checks.is_file, path.parent.iterdir()):
                 shard = _SHARD_NUMBER.sub("", each.name) == _SHARD_NUMBER.sub("", path.name)
                 if (shard or _BESIDE_FILE.fullmatch(each.name)) and self.wants(each.name):
                     self.listing.add(each)
@@ -119,4 +120,4 @@ class Location:
                     self.branches.add(each / "refs" / branch)
         self.commit = pinned or "+".join(dict.fromkeys(filter(None, commits.values())))
         folders = (each / "snapshots" / commit for each, commit in commits.items() if commit)
-        return [folder.absolute() for folder in folders if folder.is_dir()]
+        return [folder.absolute() for folder in folders if file_checks.is_dir(folder)]

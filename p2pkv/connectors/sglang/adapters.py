@@ -14,6 +14,7 @@ from array import array
 from pathlib import Path
 from typing import Any, Final
 
+from p2pkv import file_checks
 from p2pkv.connectors.adapter_files import content_digest
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.hub import hub_snapshot
@@ -55,13 +56,13 @@ def identify_adapters(arguments: Arguments, record: Record) -> list[tuple[str, s
 def _loaded_content(name: str, record: Record) -> str:
     """Return the digest of the files that SGLang has loaded for an adapter, or "" if they may have changed since."""
     try:
-        folder = Path(name).absolute() if Path(name).is_dir() else hub_snapshot(name, "main")
+        folder = Path(name).absolute() if file_checks.is_dir(Path(name)) else hub_snapshot(name, "main")
         if folder is None:
             return ""
         weights = sorted(folder.glob("*.safetensors"))
         if not weights:
             weights = sorted(file for file in folder.iterdir() if file.suffix in WEIGHT_SUFFIXES)
-        configurations = [folder / file for file in CONFIG_FILES if (folder / file).exists()]
+        configurations = [folder / file for file in CONFIG_FILES if file_checks.exists(folder / file)]
         content = content_digest(weights + configurations) if weights else ""
         record.check_source(adapter_source(name))
     except (OSError, UnknownFiles):

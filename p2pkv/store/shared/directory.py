@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from p2pkv import file_checks
 from p2pkv.store.mounts import MountGuard, NotMounted
 from p2pkv.store.shared.destination import ReadBuffer, writable
 from p2pkv.store.shared.fan_out import FanOut
@@ -83,7 +84,7 @@ class DirectoryBackend:
         This distinguishes a missing mount from objects that do not exist.
         """
         if not (in_use := os.path.isdir(self._top + FORMAT)):
-            if not self._root.parent.is_dir():
+            if not file_checks.is_dir(self._root.parent):
                 raise FileNotFoundError(errno.ENOENT, "no such directory; is it mounted?", str(self._root.parent))
             try:
                 self._mount.check()
