@@ -20,6 +20,7 @@ import xxhash
 
 from p2pkv import _native, memfd
 from p2pkv.transport.tcp.transport import TcpTransport
+from p2pkv.transport.nixl.worker import SETTLE_S
 from p2pkv.types import Status
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import CODEC, GOT_RECORD, Get, Release
@@ -40,6 +41,7 @@ SMALL = make_layout(4_096)
 MIDDLE = make_layout(65_536)
 MIB = make_layout(1 << 20)
 ODD = make_layout((5 << 20) + 13)
+RECONNECT_ATTEMPTS = 20
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=KINDS)
@@ -338,16 +340,32 @@ async def test_the_same_block_can_be_asked_for_twice(owner: Node, reader: Node) 
     drop(owner, MIDDLE, [key])
 
 
-async def test_both_can_read_each_other_at_the_same_time(owner: Node, reader: Node) -> None:
-    await owner.meet(reader.id, ("127.0.0.1", reader.network.port))
-    there, here = put(owner, MIDDLE, 32), put(reader, MIDDLE, 32)
-    to_here, to_there = await asyncio.gather(reader.pull(owner.id, MIDDLE, there), owner.pull(reader.id, MIDDLE, here))
-    assert all_right(reader, there, to_here)
-    assert all_right(owner, here, to_there)
-    reader.forget(to_here)
-    owner.forget(to_there)
-    drop(owner, MIDDLE, there)
-    drop(reader, MIDDLE, here)
+@pytest.mark.parametrize("kind", KINDS)
+async def test_both_can_read_each_other_at_the_same_time(kind: str) -> None:
+    async with meeting(Node(kind), Node(kind)) as (owner, reader):
+        await owner.meet(reader.id, ("127.0.0.1", reader.network.port))
+        there, here = put(owner, MIDDLE, 32), put(reader, MIDDLE, 32)
+        pulls = reader.pull(owner.id, MIDDLE, there), owner.pull(reader.id, MIDDLE, here)
+        to_here, to_there = await asyncio.gather(*pulls)
+        assert all_right(reader, there, to_here)
+        assert all_right(owner, here, to_there)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_peer_that_has_disconnected_can_be_read(kind: str) -> None:
+    async with meeting(Node(kind), Node(kind)) as (owner, reader):
+        await owner.meet(reader.id, ("127.0.0.1", reader.network.port))
+        there = put(owner, MIDDLE, 2)
+        assert all_right(reader, there, await reader.pull(owner.id, MIDDLE, there))
+        reader.transport.peer_gone(owner.id)
+
+        for _ in range(RECONNECT_ATTEMPTS):
+            here = put(reader, MIDDLE, 2)
+            pulled = await owner.pull(reader.id, MIDDLE, here)
+            if pulled.statuses == [Status.OK] * 2:
+                break
+            await asyncio.sleep(SETTLE_S)  # until then, a failed connection is not replaced
+        assert all_right(owner, here, pulled)
 
 
 async def test_unknown_node_is_unreachable_at_once(reader: Node) -> None:

@@ -26,6 +26,9 @@ def for_agent(given: Mapping[str, str], environment: Mapping[str, str], root: Pa
     """Return the variables of the agent's NIXL process. ``given`` overrides ``environment``, and both the defaults."""
     defaults = ucx_settings(root=root) | {"UCX_NUM_EPS": str(PEERS_EXPECTED), "UCX_TLS": "all"}
     defaults["UCX_TCP_CONN_NB"] = "y"  # or one peer that drops packets blocks the process, and so all other peers
+    # From NIXL 1.6 on, a peer that disconnects does not say so. A new connection to it then reuses the dead endpoint,
+    # and hangs until UCX's next keepalive check, by default for 20 s.
+    defaults["UCX_KEEPALIVE_INTERVAL"] = "1s"
     ucx = {name: environment.get(name) or value for name, value in defaults.items()} | dict(given)
     # NIXL refuses to start without cuda_copy if sysfs lists an NVIDIA GPU, even one that the process cannot open.
     transports = with_cuda_copy(ucx["UCX_TLS"])

@@ -21,6 +21,10 @@ def test_the_agent_expects_many_peers_unless_told_otherwise():
     assert [for_agent({}, given)["UCX_NUM_EPS"] for given in ({}, {"UCX_NUM_EPS": "4"})] == ["256", "4"]
 
 
+def test_the_agent_soon_notices_dead_endpoints():
+    assert for_agent({}, {})["UCX_KEEPALIVE_INTERVAL"] == "1s"
+
+
 def test_the_agent_connects_without_blocking():
     assert for_agent({}, {})["UCX_TCP_CONN_NB"] == "y"
 
