@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 from http import HTTPStatus
-from http.client import HTTPException, HTTPMessage
+from http.client import HTTPException, HTTPMessage, IncompleteRead
 from pathlib import Path
 from typing import IO, Final
 from urllib.error import HTTPError, URLError
@@ -64,6 +64,8 @@ def download(model: str, file_name: str, bytes_max: int) -> bytes:
             request.add_unredirected_header("Authorization", f"Bearer {token}")
         with build_opener(_Redirects).open(request, timeout=TIMEOUT_S) as response:
             content: bytes = response.read(bytes_max)
+            if len(content) < bytes_max and response.length:
+                raise IncompleteRead(content, response.length)
     except HTTPError as error:
         error.close()
         raise _status_error(model, error.code) from error

@@ -25,12 +25,12 @@ QUANTIZATION = "/meta/Llama/resolve/main/hf_quant_config.json"
 
 
 class Server(ThreadingHTTPServer):
-    """Answers each path with a JSON object, a redirect to a URL, or an error status."""
+    """Answers each path with a JSON object, a redirect to a URL, an error status, or the start of a longer body."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.responses: dict[str, dict[str, Any] | str | int] = {}
+        self.responses: dict[str, dict[str, Any] | str | int | bytes] = {}
         self.authorizations: dict[str, str | None] = {}
 
 
@@ -42,6 +42,11 @@ class Handler(BaseHTTPRequestHandler):
         response = self.server.responses.get(self.path, 404)
         if isinstance(response, int):
             self.send_error(response)
+        elif isinstance(response, bytes):
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(response) + 1))
+            self.end_headers()
+            self.wfile.write(response)
         elif isinstance(response, str):
             self.send_response(307)
             self.send_header("Location", response)
@@ -121,8 +126,9 @@ def test_a_saved_token_is_used_but_never_printed(hub: Server, capsys: Capture) -
 def test_the_cache_is_the_fallback(hub: Server, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     write_cache(LLAMA | {"num_hidden_layers": 40})
     assert answer(capsys, f"meta/Llama {FLEET}")["bytes_per_token"] == TOKEN_BYTES
-    hub.responses[CONFIG] = 401
-    assert answer(capsys, f"meta/Llama {FLEET}")["bytes_per_token"] == TOKEN_BYTES // 2
+    for refused_or_truncated in 401, b'{"model_type":':
+        hub.responses[CONFIG] = refused_or_truncated
+        assert answer(capsys, f"meta/Llama {FLEET}")["bytes_per_token"] == TOKEN_BYTES // 2
 
     hub.authorizations.clear()
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
