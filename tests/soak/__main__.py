@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from p2pkv.bench.harness.report import make_report, write_tables
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import ProcessFailed
+from p2pkv.launch.engine import Connector
 from tests.soak.cell import ROOT, Cell, own_mounts
 from tests.soak.claims import Record, Snapshot, after_faults, claims_of, rows_of
 from tests.soak.client import WORKLOADS
@@ -140,6 +141,7 @@ def main() -> int:
         "--every", type=positive, default=30.0, metavar="S", help="fault interval (default: %(default)s)"
     )
     parser.add_argument("--no-engines", action="store_true", help="use mock engines instead of vLLM")
+    parser.add_argument("--connector", type=Connector, choices=list(Connector), default=Connector.PAGES)
     parser.add_argument("--transport", choices=("tcp", "nixl"), default="tcp")
     parser.add_argument("--workload", choices=WORKLOADS, default="mixed", help="churn: many small blocks")
     parser.add_argument("--seed", type=int, default=0, help="random seed for faults, blocks and prompts")
@@ -153,10 +155,18 @@ def main() -> int:
         say("SKIPPED: disk-full faults, which need permission to mount")
     engines = not options.no_engines
     try:
-        cell = Cell(engines=engines, transport=options.transport, may_mount=may_mount, logs=options.logs, progress=say)
+        cell = Cell(
+            engines=engines,
+            connector=options.connector,
+            transport=options.transport,
+            may_mount=may_mount,
+            logs=options.logs,
+            progress=say,
+        )
     except ConfigError as error:
         parser.error(f"{error}. {error.hint} Use --no-engines to run without vLLM.")
-    record = Record(options.minutes * 60, cell.sizes.shared)
+    saves_late = engines and options.connector is Connector.PAGES
+    record = Record(options.minutes * 60, cell.sizes.shared, saves_late=saves_late)
     with contextlib.suppress(KeyboardInterrupt), cell:
         say(f"starting; logs are in {options.logs}")
         try:

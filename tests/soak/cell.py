@@ -23,15 +23,15 @@ from typing import Any, NamedTuple
 from p2pkv.launch.agent import AGENT_S, LocalAgent
 from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.launch.cluster import Cluster, warm
-from p2pkv.launch.engine import find_vllm_python, kv_transfer_config
-from p2pkv.launch.model import make_model
+from p2pkv.launch.engine import Connector, find_vllm_python, kv_transfer_config
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.progress import Progress
 from p2pkv.launch.queries import responds_ok
 from tests.router.engines import Engine
 
 ROOT = Path(__file__).resolve().parents[2]
-MODEL = ROOT / ".cache" / "demo-model"
+MAKE_MODEL = ROOT / "tests" / "e2e" / "tiny_gemma.py"
+"""A hybrid model with sliding windows. Recurrent state would not do: its rounding depends on the batches."""
 MIB = 1 << 20
 SPARE_BYTES = 64 * MIB
 """Extra space on each volume beyond the capacity of its tier."""
@@ -39,8 +39,11 @@ CLONE_NEWNS = 0x20000  # linux/sched.h
 DISK_WRITES = ("all", "through", "reused")
 SHARED_WRITES = ("all", "through", "all")
 """Write policy of the shared tier, indexed by agent."""
-ENGINE_FLAGS = ("--num-gpu-blocks-override", "24", "--max-model-len", "2048", "--max-num-batched-tokens", "2048")
-ENGINE_TIER_BYTES = 64 * MIB
+ENGINE_FLAGS = (
+    "--skip-tokenizer-init", "--block-size", "32", "--num-gpu-blocks-override", "192",
+    "--max-model-len", "2048", "--max-num-batched-tokens", "384", "--shutdown-timeout", "20",
+)  # fmt: skip
+ENGINE_TIER_BYTES = 32 * MIB
 """With these limits an engine caches about six prompts itself and needs its agent for the rest."""
 
 
@@ -69,11 +72,14 @@ def own_mounts() -> bool:
 class Cell(Cluster):
     """A context manager for the deployment. :meth:`start` launches it, and on exit only ``logs`` is kept."""
 
-    def __init__(self, *, engines: bool, transport: str, may_mount: bool, logs: Path, progress: Progress) -> None:
+    def __init__(
+        self, *, engines: bool, connector: Connector, transport: str, may_mount: bool, logs: Path, progress: Progress
+    ) -> None:
         python = find_vllm_python() if engines else Path()
-        model = make_model(python, MODEL, progress) if engines else Path()
         self.sizes = WITH_ENGINES if engines else WITHOUT_ENGINES
-        super().__init__(python, model, transport, str(self.sizes.memory), threads=1, gpu=False, progress=progress)
+        options: dict[str, Any] = {"threads": 1, "gpu": False, "connector": connector, "progress": progress}
+        super().__init__(python, Path(), transport, str(self.sizes.memory), **options)
+        self.model = self.directory / "model"
         self.has_engines, self.may_mount, self.log_directory = engines, may_mount, logs
         self.disk_volume = self.directory / "node0"
         self.shared_volume = self.directory / "storage"
@@ -148,9 +154,12 @@ class Cell(Cluster):
             self._exits.callback(subprocess.run, ["umount", "--lazy", path], check=False)
 
     def _start_replicas(self) -> list[str]:
+        subprocess.run([self.python, MAKE_MODEL, self.model], check=True)
         for letter, agent in ("A", self.agents[1]), ("B", self.agents[0]):
-            config: dict[str, Any] = kv_transfer_config(agent.socket, f"{self.directory.name}-{letter}", gpu=False)
-            config["kv_connector_extra_config"]["cpu_bytes_to_use"] = ENGINE_TIER_BYTES
+            engine_id = f"{self.directory.name}-{letter}"
+            config: dict[str, Any] = kv_transfer_config(agent.socket, engine_id, gpu=False, connector=self.connector)
+            if self.connector is Connector.TIER:
+                config["kv_connector_extra_config"]["cpu_bytes_to_use"] = ENGINE_TIER_BYTES
             flags = ["--kv-transfer-config", json.dumps(config), *ENGINE_FLAGS]
             self.start_replica(None, name=f"replica {letter}", flags=flags)
         self.wait_for(*self.replicas)

@@ -72,6 +72,7 @@ class Record:
         snapshots: one snapshot before each fault.
         calm: snapshots right after the last fault was undone and some time later.
         last: a snapshot after the load has stopped.
+        saves_late: whether the engines can save late, which the run must then exercise.
     """
 
     planned_s: float
@@ -83,6 +84,7 @@ class Record:
     in_flight: float = math.nan
     logs: list[Log] = field(default_factory=list)
     seconds: float = 0.0
+    saves_late: bool = False
 
 
 def rows_of(record: Record) -> list[Row]:
@@ -101,6 +103,7 @@ def claims_of(record: Record) -> list[Target]:
         at_least("soak.minutes", finished_s / 60, rounded(record.planned_s / 60) or 0, "minutes", "run completed"),
         at_least("soak.faults", min(record.faults.values(), default=0), 1, "times", "the rarest kind of fault"),
         *_calls(record),
+        *_short_memory(record),
         *_flat(record.snapshots),
         *_left(record),
         *after_faults(*record.calm or (Snapshot({}, {}, 0),) * 2),
@@ -132,6 +135,14 @@ def _calls(record: Record) -> Iterator[Target]:
     yield at_least("soak.shared_errors", total("agent", "shared_errors"), 1, "errors", "storage faults took effect")
     if "fill_disk" in record.faults:
         yield at_least("soak.disk_errors", total("agent", "disk_errors"), 1, "errors", "disk faults took effect")
+
+
+def _short_memory(record: Record) -> Iterator[Target]:
+    if not record.saves_late:
+        return
+    is_short = [snapshot.total("agent 0", "memory_short") > 0 for snapshot in record.snapshots]
+    percent = 100 * statistics.mean(is_short) if is_short else math.nan
+    yield at_least("soak.memory_short", percent, 50, "%", "of the time, agent 0 saved late")
 
 
 def growth(snapshots: Sequence[Snapshot]) -> dict[str, tuple[ResourceUsage, ResourceUsage]]:

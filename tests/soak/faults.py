@@ -13,14 +13,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.child import ProcessFailed
+from p2pkv.launch.child import Child, ProcessFailed
 from tests.soak.cell import MIB, Cell
 from tests.soak.client import continued_file, replace
 
 DURATION_RANGE = (0.1, 0.5)
 """Range of fault durations as fractions of the interval. At 30 s: from ``peer.silence_ms`` to longer than a lease."""
 ENGINE_ROUNDS = 3
-"""An engine is killed only once in this many rounds, because it takes minutes to start."""
+"""An engine is killed and restarted only once in this many rounds, because it takes minutes to start."""
+ENGINE_STOP_S = 60.0
 
 Fault = Callable[[float], None]
 """A function that injects a fault for the given number of seconds."""
@@ -34,7 +35,7 @@ class Faults:
         self._rng = random.Random(f"{seed} faults")
         self._round: list[Fault] = [self.kill_agent, self.stop_agent, self.restart_agent, self.kill_router]
         self._round += [self.take_shared_away] + ([self.fill_disk, self.fill_shared] if cell.may_mount else [])
-        self._seldom: list[Fault] = [self.kill_engine] if cell.has_engines else []
+        self._seldom: list[Fault] = [self.kill_engine, self.restart_engine] if cell.has_engines else []
         self._order = self._rounds()
         self.done = Counter({fault.__name__: 0 for fault in self._round + self._seldom})
 
@@ -91,12 +92,18 @@ class Faults:
         self._cell.broken_until[name] = time.monotonic()
 
     def kill_engine(self, _: float) -> None:
+        self._replace_engine("SIGKILL", Child.kill)
+
+    def restart_engine(self, _: float) -> None:
+        self._replace_engine("SIGTERM", lambda child: child.stop(ENGINE_STOP_S))
+
+    def _replace_engine(self, signal_name: str, end: Callable[[Child], object]) -> None:
         replica = self._cell.replicas[1]
         name = replica.child.name
         self._cell.wait_for(replica)
-        self._cell.progress(f"SIGKILL to {name}, which restarts immediately")
+        self._cell.progress(f"{signal_name} to {name}, which restarts immediately")
         self._cell.broken_until[name] = math.inf
-        replica.child.kill()
+        end(replica.child)
         self._cell.broken_until[name] = time.monotonic()
         replica.child = self._cell.start_again(name)
 

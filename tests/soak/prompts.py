@@ -1,4 +1,4 @@
-"""Continuous request load through the routers. An answer is correct if it equals the prompt's first answer."""
+"""Continuous request load through the routers. An answer is correct if it equals the one that was computed in full."""
 
 from __future__ import annotations
 
@@ -22,6 +22,10 @@ PAUSE_S = 0.2
 KNOWN = 20
 """Number of prompts that are repeated: more than the engines cache themselves, fewer than the tiers hold."""
 NEW = 0.1
+NEXT_TURN = 0.1
+"""The share of requests that continue a known prompt and its answer, which supersedes a checkpoint."""
+TURN_TOKENS = 100
+PROMPT_TOKENS_MAX = 1_500
 CHUNKS_MAX = 4
 ANSWER_TOKENS = 8
 HUNG_S = 120.0
@@ -96,6 +100,8 @@ class Prompts:
         with self._lock:
             is_new = len(self._known) < THREADS or rng.random() < NEW
             prompt, right = (_new_prompt(rng), []) if is_new else rng.choice(self._known)
+        if not is_new and len(prompt) < PROMPT_TOKENS_MAX and rng.random() < NEXT_TURN:
+            prompt, right = self._next_turn(url, prompt + right, rng)
         answer = complete(url, prompt, max_tokens=ANSWER_TOKENS)
         if len(answer.tokens) != ANSWER_TOKENS or not answer.prompt_tokens:
             raise ProcessFailed(f"the answer was truncated after {len(answer.tokens)} tokens")
@@ -113,6 +119,16 @@ class Prompts:
             self._count("ties", f"two tokens are equally likely: {detail}")
         else:
             self._count("wrong", f"WRONG ANSWER: {detail}")
+
+    def _next_turn(self, url: str, history: list[int], rng: random.Random) -> tuple[list[int], list[int]]:
+        """Return a conversation's next prompt and its right answer, which a new salt keeps from using any cache."""
+        prompt = history + prompt_of(rng.getrandbits(64), TURN_TOKENS)
+        right = complete(url, prompt, max_tokens=ANSWER_TOKENS, salt=secrets.token_hex(8)).tokens
+        if len(right) != ANSWER_TOKENS:
+            raise ProcessFailed(f"the answer was truncated after {len(right)} tokens")
+        with self._lock:
+            self._known.append((prompt, right))
+        return prompt, right
 
     def _is_tie(self, prompt: list[int], one: int, other: int) -> bool:
         """Return whether two tokens tie as the most likely next token when the prompt is fully recomputed."""

@@ -69,6 +69,15 @@ def test_process_that_does_not_resume_work_fails_the_run(process: str, what: str
     assert failed(record) == {f"after.{what}"}
 
 
+def test_a_run_that_could_save_late_needs_short_memory() -> None:
+    record = good_run()
+    record.saves_late = True
+    assert failed(record) == {"memory_short"}
+    for snapshot in record.snapshots[10:]:
+        snapshot.counts["agent 0"]["memory_short"] = 1
+    assert failed(record) == set()
+
+
 def test_a_client_without_hits_between_two_faults_fails_the_run() -> None:
     record = good_run()
     record.snapshots[7].counts["client 0"]["got"] -= 1

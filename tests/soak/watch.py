@@ -31,6 +31,7 @@ AGENT_METRICS = {
     "shared_errors": ("p2pkv_shared_errors_total", {}),
     "disk_bad": ("p2pkv_disk_bad_blocks_total", {}),
     "shared_bad": ("p2pkv_shared_bad_blocks_total", {}),
+    "memory_short": ("p2pkv_memory_short", {}),
     "rejected": ("p2pkv_rejected_blocks_total", {}),
 }
 ENGINE_METRICS = {"engine_loads": ("vllm:p2pkv_load_blocks_total", {})}
