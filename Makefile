@@ -18,7 +18,8 @@ VENV_SGLANG ?= .venv-sglang
 VENV_ROUTERS ?= .venv-routers
 VENV_MOONCAKE ?= .venv-mooncake
 VENV_CUDA ?= .venv-cuda
-VLLM_PYTHON ?= .venv-vllm/bin/python
+VENV_VLLM := .venv-vllm
+VLLM_PYTHON ?= $(VENV_VLLM)/bin/python
 CXX := $(if $(filter default undefined,$(origin CXX)),g++,$(CXX))
 JOBS ?= $(shell nproc)
 TEST_JOBS ?= $(shell echo $$(($(JOBS) < 4 ? 3 * $(JOBS) : 12)))  # tests with agents mostly wait
@@ -84,6 +85,7 @@ $(VENV)/.stamp-package: pyproject.toml $(VENV)/.stamp-tools
 $(VENV)/.stamp-native: $(NATIVE_SOURCES) $(VENV)/.stamp-tools
 	@echo "setup: building the C++ extensions"
 	@CXX="$(CXX)" scripts/build_native.sh $(VENV) $(VENV)
+	@[ ! -d $(VENV_VLLM)/native ] || CXX="$(CXX)" scripts/build_native.sh $(VENV_VLLM) $(VENV)  # Python 3.11's own build
 	@touch $@
 
 .PHONY: nixl
@@ -323,7 +325,7 @@ test-scale: setup ## ten times the usual blocks, engines, nodes and keys (needs 
 	@$(PYTEST) tests/scale -s
 
 .PHONY: soak
-soak: environments ## all tiers, routers and two real engines under load, with a fault every 30 s; SOAK_ARGS="--minutes 5"
+soak: environments ## all tiers, routers and two real engines under load, with a fault every 30 s; SOAK_ARGS="--minutes 15"
 	@$(BIN)/python -m tests.soak $(SOAK_ARGS)
 
 .PHONY: test-connectors

@@ -31,7 +31,8 @@ def build_without_holes(directory: Path) -> Path:
     from tests.sanitize.index_mutants import MUTANTS
 
     name, guard, instead = MUTANTS["holes are not looked at"]
-    for part in ("CMakeLists.txt", "p2pkv/native", "p2pkv/store/core", "p2pkv/index/core", "third_party"):
+    cores = ("p2pkv/native", "p2pkv/store/core", "p2pkv/index/core", "p2pkv/gossip/core", "p2pkv/gossip/simulator")
+    for part in ("CMakeLists.txt", "third_party", *cores):
         to = directory / part
         to.parent.mkdir(parents=True, exist_ok=True)
         (shutil.copytree if (ROOT / part).is_dir() else shutil.copy)(ROOT / part, to)

@@ -37,11 +37,12 @@ def extract(version):
     return tree
 
 
-def build(source):
-    """Return the directory that a release is installed in, built once."""
-    site = source.with_name("site")
+def build(source, python=sys.executable):
+    """Return the directory that a release is installed in, built once for each version of Python."""
+    tag = subprocess.check_output([python, "-c", "import sys; print(sys.implementation.cache_tag)"], text=True)
+    site = source.with_name(f"site-{tag.strip()}")
     if not site.exists():
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", site, source]
+        install = [python, "-m", "pip", "install", "--quiet", "--no-deps", "--target", site, source]
         subprocess.run(install, check=True)
     return site
 

@@ -12,10 +12,17 @@ from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.engine import Connector
 from p2pkv.launch.queries import wait_visible
 from tests.upgrade.conftest import before_1_3, since_1_3
+from tests.upgrade.releases import build
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 TOKENS = 1024
+
+
+@pytest.fixture
+def released(source, vllm_python):
+    """The directory that the release is installed in, for the engines' Python."""
+    return build(source, vllm_python)
 
 
 def released_config(cluster, socket):

@@ -38,6 +38,6 @@ def find_baseline(directory: Path) -> Baseline:
     installed = list(importlib.metadata.distributions(name="p2pkv", path=[str(directory)]))
     has_sources = os.path.isfile(directory / "p2pkv" / "__init__.py")
     if len(installed) != 1 or not has_sources:
-        hint = "Run `pip install --no-deps --target DIRECTORY WHEEL` with a new directory."
+        hint = "Unpack each of a release's wheels into one new directory: `python -m zipfile -e WHEEL DIRECTORY`."
         raise InvalidArgument("--baseline must contain one installed p2pkv", path=directory, hint=hint)
     return Baseline(directory.absolute(), installed[0].version)
