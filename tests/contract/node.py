@@ -33,6 +33,7 @@ from p2pkv.transport.base import (
     Transport,
 )
 from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.transport.nixl.environment import for_agent
 from p2pkv.transport.nixl.supervisor import NixlOptions
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.transport.tcp.transport import TcpTransport
@@ -171,7 +172,7 @@ class Node:
             )  # fmt: skip
         return NixlTransport(
             arena=self.arena, io=self.io, source=self.source, network=self.network, node=self.id, epoch=1,
-            options=NixlOptions(ucx=UCX_OVER_TCP if self.kind == "nixl-tcp" else {}),
+            options=NixlOptions(ucx=for_agent(UCX_OVER_TCP, {}) if self.kind == "nixl-tcp" else {}),
             lease_ttl_s=LEASE_TTL_S, on_clear=self.cleared.append, on_endpoint=lambda: None,
         )  # fmt: skip
 

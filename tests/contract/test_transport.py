@@ -19,8 +19,8 @@ import pytest_asyncio
 import xxhash
 
 from p2pkv import _native, memfd
-from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.transport.nixl.worker import SETTLE_S
+from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Status
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import CODEC, GOT_RECORD, Get, Release
