@@ -15,8 +15,8 @@ LIMIT_MS = 100.0
 """CPU time allowed for the import. msgspec accounts for two thirds of the measured time."""
 BARE_STARTUP_MULTIPLE = 8
 """On a slow or busy machine, the time limit rises to this multiple of a bare interpreter's startup time."""
-MODULES_MAX = 90
-"""Modules of other packages that the import may add."""
+MODULES_MAX = 100
+"""Modules of other packages that the import may add. Most are the standard library's, and Python 3.15 needs 95."""
 RUNS_MAX = 60
 HEAVY = (
     "torch", "numpy", "nixl", "nixl_cu12", "nixl_cu13", "vllm", "fastapi", "starlette", "pydantic", "uvicorn", "uvloop",
