@@ -1,6 +1,6 @@
 # Image with the agent and the package that engines import. Build it from the root of a checkout:
 #
-#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.4.0 .
+#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.5.0 .
 #
 # That builds for this machine's architecture. Add --platform linux/amd64,linux/arm64 --push for a cluster that has both. Each
 # node then pulls its own variant, so an engine's init container copies extensions that the engine can load.

@@ -3,4 +3,4 @@
 Importing this package imports nothing else: engines import :mod:`p2pkv.client`, operators run the ``p2pkv`` command.
 """
 
-__version__ = "1.4.0"
+__version__ = "1.5.0"

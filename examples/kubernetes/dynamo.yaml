@@ -26,7 +26,7 @@ spec:
             supplementalGroups: [7841]
           initContainers:
             - name: p2pkv
-              image: p2pkv:1.4.0
+              image: p2pkv:1.5.0
               command: [cp, -r, /opt/p2pkv/engine/., /p2pkv]
               volumeMounts:
                 - {name: package, mountPath: /p2pkv}

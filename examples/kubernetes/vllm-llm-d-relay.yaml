@@ -28,7 +28,7 @@ spec:
       terminationGracePeriodSeconds: 75 # includes the preStop hook
       initContainers:
         - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
-          image: p2pkv:1.4.0
+          image: p2pkv:1.5.0
           command: [cp, -r, /opt/p2pkv/engine/., /p2pkv]
           volumeMounts:
             - {name: package, mountPath: /p2pkv}
@@ -70,7 +70,7 @@ spec:
             - {name: shm, mountPath: /dev/shm}
             - {name: kv-events, mountPath: /kv-events}
         - name: kv-events
-          image: p2pkv:1.4.0
+          image: p2pkv:1.5.0
           command: [socat, "TCP-LISTEN:5557,fork,reuseaddr,keepalive,max-children=32", "UNIX-CONNECT:/run/p2pkv/events"]
           ports:
             - {name: kv-events, containerPort: 5557}
@@ -80,7 +80,7 @@ spec:
           volumeMounts:
             - {name: agent, mountPath: /run/p2pkv, readOnly: true}
         - name: kv-replay
-          image: p2pkv:1.4.0
+          image: p2pkv:1.5.0
           command: [socat, "TCP-LISTEN:5558,fork,reuseaddr,keepalive,max-children=32", "UNIX-CONNECT:/run/p2pkv/events-replay"]
           ports:
             - {name: kv-replay, containerPort: 5558}
