@@ -20,6 +20,8 @@ RELEASED = {
 }
 OLD = {"store.prefault": None}
 """Removes the test agents' settings that 0.1.0 lacks."""
+QUICK_BUILD = ("--config-settings", "cmake.define.CMAKE_CXX_FLAGS_RELEASE=-Og -DNDEBUG")
+"""Optimizing would take most of the compile time, and these tests need no speed."""
 
 
 def extract(version):
@@ -42,7 +44,7 @@ def build(source, python=sys.executable):
     tag = subprocess.check_output([python, "-c", "import sys; print(sys.implementation.cache_tag)"], text=True)
     site = source.with_name(f"site-{tag.strip()}")
     if not site.exists():
-        install = [python, "-m", "pip", "install", "--quiet", "--no-deps", "--target", site, source]
+        install = [python, "-m", "pip", "install", "--quiet", "--no-deps", *QUICK_BUILD, "--target", site, source]
         subprocess.run(install, check=True)
     return site
 
