@@ -10,6 +10,7 @@ import pytest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
+MEMFD_SHIM = HERE / "memfd_shim.py"
 RELEASED = {
     "0.1.0": "b46ba25",
     "1.0.0": "80344df",
@@ -46,14 +47,20 @@ def build(source, python=sys.executable):
     if not site.exists():
         install = [python, "-m", "pip", "install", "--quiet", "--no-deps", *QUICK_BUILD, "--target", site, source]
         subprocess.run(install, check=True)
+        shutil.copy(MEMFD_SHIM, site / "sitecustomize.py")
     return site
 
 
 def running_in(site, code):
     """Return interpreter arguments that run ``code`` with the p2pkv in ``site``. Site hooks would import this tree."""
     paths = [str(site), sysconfig.get_path("purelib")]
+    shim = f"runpy.run_path({str(MEMFD_SHIM)!r})"
     check = f"import p2pkv; assert p2pkv.__file__.startswith({str(site / 'p2pkv')!r})"
-    return ["-S", "-c", f"import runpy, sys; sys.path = {paths!r} + sys.path[1:]; {check}; {code}"]
+    return [
+        "-S",
+        "-c",
+        f"import runpy, sys; sys.path = {paths!r} + sys.path[1:]; {shim}; {check}; {code}",
+    ]
 
 
 def script_in(site, name):
