@@ -226,8 +226,11 @@ CUresult memcpy_batch(uintptr_t* to, uintptr_t* from, size_t* lengths, size_t co
                       size_t* firsts, size_t attribute_count, CUstream stream) {
     if (!has_context) return CUresult(violate("a batched copy on a thread without a context"));
     Call call;
-    if (!count || attribute_count != 1 || firsts[0] || attributes->srcAccessOrder != CU_MEMCPY_SRC_ACCESS_ORDER_STREAM)
-        return CUresult(violate("a batched copy is empty, or not in stream order"));
+    if (!count || attribute_count != 1 || firsts[0]) return CUresult(violate("a batched copy is empty, or has several attributes"));
+    // Kernels may still write device memory. vLLM's offloading reads host memory in any order, which is safe.
+    const bool reads_device = std::any_of(from, from + count, [](uintptr_t address) { return device_of(address) >= 0; });
+    if (reads_device && attributes->srcAccessOrder != CU_MEMCPY_SRC_ACCESS_ORDER_STREAM)
+        return CUresult(violate("a batched copy from a device is not in stream order"));
     if (number(stream) <= number(cudaStreamLegacy)) return CUresult(violate("a batched copy on the default stream"));
     std::vector<Copy> copies(count);
     for (size_t n = 0; n < count; ++n) copies[n] = {to[n], from[n], lengths[n]};
