@@ -67,6 +67,7 @@ def prompt_tokens(url):
 def start(stack, name, command, **variables):
     environment = engine_environment() | cpu_environment(threads=1) | IN_PROCESS_WORKER | variables
     environment |= {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "TORCHDYNAMO_DISABLE": "1"}
+    del environment["PYTHONHASHSEED"]  # vllm-router expects vLLM's default seed
     child = Child(name, list(map(str, command)), stack.cluster.directory / f"{name}.log", environment)
     stack.callback(child.kill)
     return child
@@ -74,30 +75,27 @@ def start(stack, name, command, **variables):
 
 def start_vllm(stack, agent, port, events_port, replay_port):
     endpoints = {"endpoint": f"tcp://*:{events_port}", "replay_endpoint": f"tcp://*:{replay_port}"}
+    endpoints["topic"] = f"engine-{port}"
     command = [
         find_vllm_python(), "-m", "vllm.entrypoints.cli.main", "serve", stack._model, "--served-model-name", MODEL,
         "--host", "127.0.0.1", "--port", port, "--dtype", "float32", "--enforce-eager", "--max-model-len", 3_072,
         "--block-size", BLOCK_TOKENS, "--num-gpu-blocks-override", CACHE_TOKENS // BLOCK_TOKENS + 1,
-        "--enable-scale-out", "--kv-transfer-config", json.dumps(CONNECTOR),
+        "--prefix-caching-hash-algo", "sha256_cbor", "--enable-scale-out", "--kv-transfer-config", json.dumps(CONNECTOR),
         "--kv-events-config", json.dumps({"enable_kv_cache_events": True, **endpoints}),
     ]  # fmt: skip
-    return start(stack, f"vllm-{port}", command, P2PKV_SOCKET=agent.socket)
+    return start(stack, f"vllm-{port}", command, P2PKV_SOCKET=agent.socket, VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES="0")
 
 
 def test_vllm_router_routes_to_the_arena(new_stack):
     with new_stack() as stack:
         agents = stack.cluster.start(2, capacity="256MiB")
         router_port, metrics_port, *ports = free_ports(8)
-        command = [
-            VLLM_ROUTER, "--policy", "kv_aware", "--kv-event-model", MODEL, "--kv-event-block-size", BLOCK_TOKENS,
-            "--host", "127.0.0.1", "--port", router_port, "--prometheus-port", metrics_port,
-        ]  # fmt: skip
+        command = [VLLM_ROUTER, "--policy", "kv_aware", "--host", "127.0.0.1", "--port", router_port]
+        command += ["--prometheus-port", metrics_port]
         engines = {}
         for agent, (port, events_port, replay_port) in zip(agents, (ports[:3], ports[3:]), strict=True):
             url = f"http://127.0.0.1:{port}"
             engines[url] = start_vllm(stack, agent, port, events_port, replay_port)
-            command += ["--kv-event-source", f"{url}=tcp://127.0.0.1:{events_port}"]
-            command += ["--kv-event-replay-source", f"{url}=tcp://127.0.0.1:{replay_port}"]
         for url, engine in engines.items():
             engine.wait_until(lambda url=url: responds_ok(f"{url}/health"), START_S)
         urls = list(engines)
