@@ -23,7 +23,7 @@ from tests.conformance.replicas.sglang_server import ON_CPU
 
 pytestmark = pytest.mark.timeout(900)
 DOCS = Path(__file__).parents[3] / "docs"
-HICACHE, LINKER, TOKENS = 0, 1, 1024
+LINKER, HICACHE, TOKENS = 0, 1, 1024
 PROMPT = prompt_of(1, TOKENS + 8)
 ADMIN = {"headers": {"Authorization": "Bearer test"}, "timeout": 300}
 SGLANG = ("-m", "tests.conformance.replicas.sglang_on_cpu")
