@@ -472,6 +472,7 @@ $(VENV_ROUTERS)/.stamp: requirements/routers.txt
 	@echo "setup: installing vllm-router and SMG (requirements/routers.txt)"
 	@scripts/make_venv.sh $(VENV_ROUTERS)
 	@$(VENV_ROUTERS)/bin/python -m pip install --quiet --no-deps -r $<
+	@$(VENV_ROUTERS)/bin/python -m pip install --quiet --no-deps --target $(VENV_ROUTERS)/plugin $$(grep ^vllm-router= $<)
 	@touch $@
 
 $(VENV_MOONCAKE)/.stamp: requirements/mooncake.txt scripts/mooncake_without_gpu.sh | environments

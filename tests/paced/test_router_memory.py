@@ -42,7 +42,7 @@ def nodes(tmp_path):
         contextlib.closing(Nodes(launcher, SPEC, network, range(REPLICAS), tmp_path / "nodes")) as started,
     ):
         started.start()
-        command = systems.parse("p2pkv-router").router_command(started, range(REPLICAS), ROUTER_PORT, BLOCK_TOKENS)
+        command = systems.parse("p2pkv-router").router_command(started, range(REPLICAS), ROUTER_PORT)
         started.run("router", started.front, command, {})
         started.wait_until(lambda: responds_ok(f"{ROUTER}/readyz"), "the router's start")
         yield started

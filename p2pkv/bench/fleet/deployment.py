@@ -18,12 +18,12 @@ from typing import Final, Literal, NamedTuple, TypeVar
 from p2pkv.bench.fleet.records import Sample
 from p2pkv.bench.fleet.replay import Replay, fingerprint
 from p2pkv.bench.fleet.scenarios import Change, Hardware, Scenario, Script, scripts
-from p2pkv.bench.fleet.systems import EVENTS_PORT, P2PKV, REPLAY_PORT, System
+from p2pkv.bench.fleet.systems import P2PKV, System
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.paced import engines
+from p2pkv.bench.paced import engines, kv_events
 from p2pkv.bench.paced.caches import CACHES
 from p2pkv.bench.paced.client import Frontend
 from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes, Launcher
@@ -67,9 +67,8 @@ class Job(NamedTuple):
         engine = EngineSizes(context, max(host // HOST_OVER_GPU, 2 * context + 1_024))
         if hardware is Hardware.LARGE_BLOCKS:
             engine = engine._replace(block_tokens=256, token_bytes=1_024)
-        events = {"endpoint": f"tcp://*:{EVENTS_PORT}", "replay_endpoint": f"tcp://*:{REPLAY_PORT}"}
-        publish = ["--kv-events-config", json.dumps({"enable_kv_cache_events": True, **events})]
-        return NodeSpec(self.system.cache, engine, host, self.connector, publish * self.system.router.reads_events)
+        publishes_events = self.system.router.reads_events
+        return NodeSpec(self.system.cache, engine, host, self.connector, publishes_events=publishes_events)
 
 
 def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:
@@ -139,6 +138,11 @@ class _Fleet:
         """Return the CPU time used so far, by role. Raise if a process has exited."""
         return self._nodes.cpu_seconds()
 
+    def check_router(self) -> None:
+        """Raise ProcessFailed if the router has not followed its policy so far."""
+        if self._job.system.router.reads_events:
+            kv_events.require_use(f"http://127.0.0.1:{ROUTER_PORTS['router'] + 1}")
+
     def computed_tokens(self) -> Counter[str]:
         """Return the tokens that the running nodes have computed, by cause."""
         return sum(map(self._nodes.computed_tokens, self._hosts), self._computed_before_restarts)
@@ -178,7 +182,7 @@ class _Fleet:
     def start_router(self, role: str) -> None:
         job, nodes, port = self._job, self._nodes, ROUTER_PORTS[role]
         hosts = self._hosts if self._program == "smg" else range(job.replicas + 1)  # the others need all at their start
-        command = job.system.router_command(nodes, hosts, port, nodes.spec.engine.block_tokens)
+        command = job.system.router_command(nodes, hosts, port)
         nodes.run(role, nodes.front, command, {} if self._program == P2PKV else {"PYTHONPATH": ""})
         ready = f"http://127.0.0.1:{port}/{'readyz' if self._program == P2PKV else 'readiness'}"
         nodes.wait_until(lambda: responds_ok(ready), "the router's start")
@@ -199,6 +203,7 @@ class _Fleet:
         playing = in_background(replay.play(script))
         self._change(scenario.change)  # on this thread, because a child process ends with the thread that started it
         records = playing.result()
+        self.check_router()
         used = {role: round(seconds - cpu_s[role], 2) for role, seconds in nodes.cpu_seconds().items()}
         counted = sum((nodes.computed_tokens(h) - causes.get(h, Counter()) for h in self._hosts), Counter[str]())
         nodes.stop("router2", nodes.front)

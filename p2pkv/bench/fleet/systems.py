@@ -13,13 +13,11 @@ from typing import Final, NamedTuple
 from p2pkv.bench.harness.baseline import Baseline
 from p2pkv.bench.paced import pace, scaled_cli
 from p2pkv.bench.paced.caches import CACHES, seeds_of
-from p2pkv.bench.paced.engines import MODEL_NAME, EngineSizes
+from p2pkv.bench.paced.engines import EngineSizes
 from p2pkv.bench.paced.nodes import Nodes
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.launch.agent import cell_arguments
 
-EVENTS_PORT: Final = 5557
-REPLAY_PORT: Final = 5558
 FAST_FAILOVER: Final = (
     "--worker-startup-check-interval 1 --health-check-interval-secs 1 --health-failure-threshold 1 "
     "--health-success-threshold 1 --cb-failure-threshold 2 --cb-timeout-duration-secs 2"
@@ -93,7 +91,7 @@ class System(NamedTuple):
     router: Router
     version: str = ""
 
-    def router_command(self, nodes: Nodes, hosts: Sequence[int], port: int, block_tokens: int) -> list[str]:
+    def router_command(self, nodes: Nodes, hosts: Sequence[int], port: int) -> list[str]:
         """Return the command of a router for the engines on ``hosts``, which need not all run."""
         urls = list(map(nodes.url, hosts))
         router = self.router
@@ -109,11 +107,6 @@ class System(NamedTuple):
         if router.schedules_programs:
             config = json.dumps(program_scheduling(nodes.spec.engine), separators=(",", ":"))
             flags += f" --enable-program-scheduling --program-scheduling-config-json {config}"
-        if router.reads_events:
-            flags += f" --kv-event-model {MODEL_NAME} --kv-event-block-size {block_tokens}"
-            for host in hosts:
-                source = f"{nodes.url(host)}=tcp://{nodes.address(host)}"
-                flags += f" --kv-event-source {source}:{EVENTS_PORT} --kv-event-replay-source {source}:{REPLAY_PORT}"
         return [find_program(router.program), *flags.split(), "--log-level", "error", "--worker-urls", *urls]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.raw_nixl import NETWORK
-from p2pkv.bench.paced import pace, scaled_cli
+from p2pkv.bench.paced import kv_events, pace, scaled_cli
 from p2pkv.bench.paced.engines import NEWEST, OLDEST, EngineSizes, Vllm, find_python
 from p2pkv.bench.paced.ssd import Ssd
 from p2pkv.connectors.vllm.common import sizes
@@ -122,7 +122,8 @@ def environment_for(names: Iterable[str]) -> dict[str, str]:
     """
     needed = {name: CACHES[name] for name in names if CACHES[name].modules}
     paths = dict.fromkeys(str(Path(each).absolute()) for cache in needed.values() for each in cache.packages)
-    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), *paths]))
+    plugin = str(kv_events.PLUGIN_DIRECTORY.absolute())
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), *paths, plugin]))
     variables = {
         "PYTHONPATH": path,
         "DO_NOT_TRACK": "1",

@@ -174,6 +174,7 @@ def launcher(
     """Run a fork server with additional environment variables. It also imports ``modules``."""
     python = find_python(vllm)
     variables = {**engine_environment(), **IN_PROCESS_WORKER, **VARIABLES, **variables}
+    del variables["PYTHONHASHSEED"]  # vllm-router expects vLLM's default seed
     log.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="p2pkv-paced-", ignore_cleanup_errors=True) as private:
         variables |= ssd.build_library(Path(private))

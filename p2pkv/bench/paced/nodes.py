@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
-from p2pkv.bench.paced import pace, ranks
+from p2pkv.bench.paced import kv_events, pace, ranks
 from p2pkv.bench.paced.caches import CACHE_URL, CACHES, COORDINATOR_PORT, Node, Setup
 from p2pkv.bench.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model
 from p2pkv.bench.paced.ssd import Ssd
@@ -34,6 +34,7 @@ class NodeSpec(NamedTuple):
     Attributes:
         host_tokens: the capacity of the cache in the replica's host memory.
         arguments: additional arguments of the engine.
+        publishes_events: whether the engine publishes KV events for vllm-router.
         settings: additional settings of p2pkv's agent.
         options: additional options of the connector.
         ssd_tokens: the capacity of the replica's simulated SSDs, or 0. A cache without a disk tier leaves them unused.
@@ -47,6 +48,7 @@ class NodeSpec(NamedTuple):
     host_tokens: int
     connector: Connector = Connector.PAGES
     arguments: Sequence[str] = ()
+    publishes_events: bool = False
     settings: Mapping[str, object] = {}
     options: Mapping[str, object] = {}
     ssd_tokens: int = 0
@@ -250,6 +252,9 @@ class Nodes:
             config = dict[str, Any](setup.transfer_config)
             config["kv_connector_extra_config"] = {**config.get("kv_connector_extra_config", {}), **spec.options}
             arguments += ["--kv-transfer-config", json.dumps(config)]
+        if spec.publishes_events:
+            arguments += kv_events.engine_arguments()
+            variables |= kv_events.VARIABLES
         if spec.to_scale:
             scale = pace.scale(spec.engine.dense_token_bytes)
             variables[pace.HOST_COPY_VARIABLE] = str(pace.HOST_COPY_BYTES_PER_S * scale)

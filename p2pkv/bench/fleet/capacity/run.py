@@ -274,6 +274,7 @@ class Sweep:
         cpu_busy = busy.share()
         cpu_s = {role: round(seconds - cpu_s_before[role], 2) for role, seconds in fleet.cpu_seconds().items()}
         point = self._point(sessions, playing.result(), fmean(open_tokens))
+        fleet.check_router()
         causes = fleet.computed_tokens() - causes_before
         return replace(
             point,
