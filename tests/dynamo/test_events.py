@@ -80,7 +80,8 @@ def start_vllm(stack, agent, port, events_port, replay_port):
         find_vllm_python(), "-m", "vllm.entrypoints.cli.main", "serve", stack._model, "--served-model-name", MODEL,
         "--host", "127.0.0.1", "--port", port, "--dtype", "float32", "--enforce-eager", "--max-model-len", 3_072,
         "--block-size", BLOCK_TOKENS, "--num-gpu-blocks-override", CACHE_TOKENS // BLOCK_TOKENS + 1,
-        "--prefix-caching-hash-algo", "sha256_cbor", "--enable-scale-out", "--kv-transfer-config", json.dumps(CONNECTOR),
+        "--prefix-caching-hash-algo", "sha256_cbor", "--enable-scale-out",
+        "--kv-transfer-config", json.dumps(CONNECTOR),
         "--kv-events-config", json.dumps({"enable_kv_cache_events": True, **endpoints}),
     ]  # fmt: skip
     return start(stack, f"vllm-{port}", command, P2PKV_SOCKET=agent.socket, VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES="0")

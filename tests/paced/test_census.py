@@ -8,7 +8,7 @@ import pytest
 
 from p2pkv.bench.fleet.capacity import contents, uses
 from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import caches, client, engines, kv, layouts
+from p2pkv.bench.paced import caches, client, engines, kv, kv_events, layouts
 from p2pkv.bench.paced.nodes import Nodes, NodeSpec
 from p2pkv.errors import InvalidArgument
 
@@ -41,7 +41,7 @@ def launcher(tmp_path_factory):
 
 @contextlib.contextmanager
 def fleet(launcher, logs, cache, engine, replicas=REPLICAS):
-    spec = NodeSpec(cache, engine, HOST_TOKENS, to_scale=True)
+    spec = NodeSpec(cache, engine, HOST_TOKENS, arguments=kv_events.HASH_ARGUMENTS, to_scale=True)
     if cache == "p2pkv":
         spec = spec._replace(options=ALWAYS_LOAD)
     with (

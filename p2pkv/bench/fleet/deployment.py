@@ -67,8 +67,14 @@ class Job(NamedTuple):
         engine = EngineSizes(context, max(host // HOST_OVER_GPU, 2 * context + 1_024))
         if hardware is Hardware.LARGE_BLOCKS:
             engine = engine._replace(block_tokens=256, token_bytes=1_024)
-        publishes_events = self.system.router.reads_events
-        return NodeSpec(self.system.cache, engine, host, self.connector, publishes_events=publishes_events)
+        return NodeSpec(
+            self.system.cache,
+            engine,
+            host,
+            self.connector,
+            arguments=kv_events.HASH_ARGUMENTS,
+            publishes_events=self.system.router.reads_events,
+        )
 
 
 def measure(job: Job, launcher: Launcher, out: Path) -> Iterator[Sample]:

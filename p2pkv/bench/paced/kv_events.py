@@ -13,6 +13,9 @@ from p2pkv.launch.metrics import scrape, total
 PLUGIN_DIRECTORY: Final = Path(".venv-routers/plugin")
 """vllm-router without its dependencies. Its plugin tells the router about an engine's KV cache groups."""
 VARIABLES: Final = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0", "VLLM_PLUGINS": "p2pkv,vllm-router-kv-aware"}
+HASH_ALGORITHM: Final = "sha256_cbor"
+HASH_ARGUMENTS: Final = ("--prefix-caching-hash-algo", HASH_ALGORITHM)
+"""Every system of a fleet benchmark gets these, so that all spend the same time on hashes."""
 DECISIONS: Final = "vllm_router_prefix_routing_decisions_total"
 BY_PREFIX_SHARE_MIN: Final = 0.5
 """The router cannot use the events of an engine that has just started, so some decisions always lack them."""
@@ -26,7 +29,7 @@ def engine_arguments() -> list[str]:
         "replay_endpoint": "tcp://*:5558",
         "topic": uuid.uuid4().hex,
     }
-    return ["--prefix-caching-hash-algo", "sha256_cbor", "--kv-events-config", json.dumps(config)]
+    return ["--kv-events-config", json.dumps(config)]
 
 
 def require_use(metrics_url: str) -> None:

@@ -19,14 +19,14 @@ import numpy as np
 
 from p2pkv.bench.fleet.capacity.contents import GPU, HOST, Blocks, Contents, Tier
 from p2pkv.bench.fleet.points import Census
-from p2pkv.bench.paced import kv
+from p2pkv.bench.paced import kv, kv_events
 from p2pkv.bench.paced.engines import EngineSizes
 from p2pkv.bench.paced.layouts import Layout
 from p2pkv.index.vllm_hashes import VllmHasher
 
 CACHED_PROMPTS: Final = 2_048
 """The prompts whose hashes are kept from one census to the next."""
-_HASHER: Final = VllmHasher("sha256", seed="0")
+_HASHER: Final = VllmHasher(kv_events.HASH_ALGORITHM, seed=None)
 
 
 class Use(enum.Enum):
