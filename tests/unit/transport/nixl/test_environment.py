@@ -21,8 +21,9 @@ def test_the_agent_expects_many_peers_unless_told_otherwise():
     assert [for_agent({}, given)["UCX_NUM_EPS"] for given in ({}, {"UCX_NUM_EPS": "4"})] == ["256", "4"]
 
 
-def test_the_agent_soon_notices_dead_endpoints():
+def test_agents_and_workers_soon_notice_dead_endpoints():
     assert for_agent({}, {})["UCX_KEEPALIVE_INTERVAL"] == "1s"
+    assert for_worker({}, GPU, all_rails=False)["UCX_KEEPALIVE_INTERVAL"] == "1s"
 
 
 def test_the_agent_connects_without_blocking():
