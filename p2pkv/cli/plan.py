@@ -20,6 +20,7 @@ from p2pkv.plan.sizing import make_plan
 
 NODES_MAX: Final = 100_000
 RANKS_MAX: Final = 4096
+USUAL_GPUS_PER_NODE: Final = 8
 
 
 def _text(metavar: str, help_: str) -> Any:
@@ -37,10 +38,15 @@ def plan(
     memory: Annotated[str, _text("SIZE", "Each node's host memory, such as 2TB or 512Gi.")],
     sessions: Annotated[str, _text("COUNT", "The sessions to keep cached, including idle ones that will return.")],
     tokens: Annotated[str, _text("COUNT", "A session's mean length, such as 50,000 or 50k.")],
-    gpus_per_node: Annotated[int, _ranks(help_="The GPUs of each node that serve the model.")] = 8,
+    gpus_per_node: Annotated[
+        int | None, _ranks(help_="The GPUs of each node that serve the model; default: 8, except with --arm.")
+    ] = None,
     tp: Annotated[
-        int, _ranks("--tp", "--tensor-parallel-size", help_="The tensor-parallel GPUs of each data-parallel rank.")
-    ] = 1,
+        int | None,
+        _ranks(
+            "--tp", "--tensor-parallel-size", help_="The tensor-parallel GPUs of each data-parallel rank; default: 1."
+        ),
+    ] = None,
     pp: Annotated[int, _ranks("--pp", "--pipeline-parallel-size", help_="Pipeline stages.")] = 1,
     dp: Annotated[
         int, _ranks("--dp", "--data-parallel-size", help_="Data-parallel ranks, each with its own --tp GPUs.")
@@ -54,7 +60,8 @@ def plan(
         typer.Option(help="vLLM's startup log, or - for standard input. It has the size of the GPUs' KV cache."),
     ] = None,
     gpu_cache: Annotated[
-        str, _text("SIZE", "In place of the log: each GPU's KV cache, such as 50GiB, or an engine's tokens.")
+        str,
+        _text("SIZE", "In place of the log: each GPU's KV cache, such as 50GiB, or vLLM's KV cache size in tokens."),
     ] = "",
     bytes_per_token: Annotated[
         str, _text("SIZE", "A token's KV on all ranks, with latent (MLA) KV counted once.")
@@ -81,15 +88,17 @@ def plan(
     """
     if disk_size and not disk:
         raise InvalidArgument("--disk-size needs --disk", hint="Name each disk's mount point, as in --disk /mnt/nvme0.")
+    if arm and gpus_per_node is None:
+        raise InvalidArgument("--arm needs --gpus-per-node", hint="A GB200 or GB300 node has four GPUs.")
     node = Node(
-        gpus=gpus_per_node,
+        gpus=gpus_per_node or USUAL_GPUS_PER_NODE,
         memory_bytes=_usable_memory(memory, reserve),
         disks=read_disks(disk or []),
         disk_bytes=read_size(disk_size, "--disk-size") if disk_size else None,
         link_bytes_per_s=read_speed(link, "--link") if link else None,
         is_arm=arm,
     )
-    fleet = Fleet(nodes=nodes, node=node, engine=engine, tp=tp, pp=pp, dp=dp, dcp=dcp)
+    fleet = Fleet(nodes=nodes, node=node, engine=engine, tp=tp or 1, pp=pp, dp=dp, dcp=dcp)
     load = Load(
         sessions=read_count(sessions, "--sessions"),
         tokens=read_count(tokens, "--tokens"),
@@ -112,13 +121,23 @@ def plan(
     log_notes = cache.compare(sizes, fleet)
 
     result = make_plan(sizes, fleet, load, cache.engine_bytes(sizes, fleet))
-    little_gain = advice.reasons_for_little_gain(result, fleet, load, may_lack_checkpoints=found.may_lack_checkpoints)
+    notes = [*found.notes, *log_notes]
+    doubts = []
+    if found.may_lack_checkpoints:
+        doubts.append("the model is hybrid")
+    if log_notes:
+        doubts.append("the log's size of a token applies")
+    assumes_one_gpu = tp is None and pp == dp == 1
+    if assumes_one_gpu:
+        doubts.append("an engine has several GPUs")
+        notes.append("Each engine counts as one GPU. If yours have more, pass --tp.")
+    little_gain = advice.reasons_for_little_gain(result, fleet, load, doubts)
     report = Report(
         plan=result,
         fleet=fleet,
         sizes_from=found.source,
         little_gain=list(little_gain),
-        notes=[*found.notes, *log_notes, *advice.notes(result, fleet, load)],
+        notes=[*notes, *advice.notes(result, fleet, load)],
     )
     if values is not None:
         _write_values(values, chart.values(result, fleet))

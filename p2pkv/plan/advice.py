@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from p2pkv.plan.fleet import Engine, Fleet, Load
@@ -14,11 +14,11 @@ WORTHWHILE_RATIO: Final = 1.25
 TCP_BYTES_PER_S_MAX: Final = 100e9 / 8
 
 
-def reasons_for_little_gain(plan: Plan, fleet: Fleet, load: Load, *, may_lack_checkpoints: bool) -> Iterator[str]:
-    """Yield each reason why p2pkv would gain little."""
+def reasons_for_little_gain(plan: Plan, fleet: Fleet, load: Load, doubts: Sequence[str]) -> Iterator[str]:
+    """Yield each reason why p2pkv would gain little. Under each of the ``doubts``, the GPUs hold fewer sessions."""
     without = plan.sessions_without_p2pkv
     if without is not None and load.sessions <= without * WORTHWHILE_RATIO:
-        subject = "Unless the model is hybrid, the GPUs" if may_lack_checkpoints else "The GPUs"
+        subject = f"Unless {' or '.join(doubts)}, the GPUs" if doubts else "The GPUs"
         held = "every session" if without >= load.sessions else "most sessions"
         yield f"{subject} already hold {held}. p2pkv helps mainly after restarts, or if sessions change engines."
     elif without is not None and plan.sessions_with_p2pkv <= without * WORTHWHILE_RATIO:
@@ -76,5 +76,5 @@ def _shortfalls(plan: Plan, fleet: Fleet) -> Iterator[str]:
         size = format_gib(plan.disk_size_wanted_bytes)
         disks = f"use disks of {size} each" if fleet.node.disks else f"give each node a disk of {size} with --disk"
         yield f"Not all sessions fit. Add nodes or memory, or {disks}."
-    elif fleet.node.disks and plan.disk_bytes < LARGE_TIER_FACTOR * plan.arena_bytes:
+    if fleet.node.disks and plan.disk_bytes < LARGE_TIER_FACTOR * plan.arena_bytes:
         yield "The disks hold less than twice the arena, so they add little (docs/placement.md#writes)."

@@ -19,12 +19,19 @@ TOLERANCE: Final = 1.25
 """MTP layers, padding and unequal ranks explain a smaller ratio between a log's figures and the plan's."""
 TOKENS_MIN: Final = 1000
 """A smaller number is more likely to be GiB, or vLLM's --gpu-memory-utilization."""
+GPU_BYTES_MAX: Final = 1 << 40
+"""No GPU has more memory. A larger figure is that of several GPUs, or a number of bytes that was read as tokens."""
 CONCURRENCY_PRECISION: Final = 0.01
 _MEMORY: Final = re.compile(r"Available KV cache memory: ([\d.]+ GiB)")
 _TOKENS: Final = re.compile(r"KV cache size: ([\d,]+) tokens")
 _CONCURRENCY: Final = re.compile(r"Maximum concurrency for ([\d,]+) tokens per request: (\d{1,9}\.\d+)x")
 _CONFIG: Final = re.compile(r"with config: (model=.*)")
 _SETTING: Final = re.compile(r"\b(\w{1,64})='?([^,'\s]+)")
+_ARGUMENTS: Final = re.compile(r"non-default args: (\{.*)")
+_ARGUMENT: Final = re.compile(r"'(\w{1,64})': '?([^,'\s{}]+)")
+_NESTED: Final = re.compile(r"\{[^{}]*\}")
+"""A drafter's settings have the same names as its model's."""
+_FIGURE_HINT: Final = "Give each GPU's KV cache memory, such as 55.16GiB, or the engine's tokens, such as 401,648."
 _LINES: Final = '"Available KV cache memory" and "GPU KV cache size"'
 
 
@@ -40,9 +47,16 @@ class GpuCache:
     request_tokens: int = 0
 
     def engine_bytes(self, sizes: KvSizes, fleet: Fleet) -> int:
-        """Return the bytes on all of the engine's GPUs."""
-        if self.bytes_per_gpu:
-            return self.bytes_per_gpu * fleet.tp * fleet.pp
+        """Return the bytes on all of the engine's GPUs. Refuse a size that no GPU has."""
+        gpus = fleet.tp * fleet.pp
+        total_bytes = self.bytes_per_gpu * gpus or self._bytes_of_tokens(sizes, fleet)
+        if total_bytes > GPU_BYTES_MAX * gpus:
+            figure = "this size" if self.bytes_per_gpu else f"{self.tokens:,} tokens"
+            problem = f"with {figure}, each GPU's KV cache would have {format_size(total_bytes / gpus)}"
+            raise InvalidArgument(problem, hint=_FIGURE_HINT)
+        return total_bytes
+
+    def _bytes_of_tokens(self, sizes: KvSizes, fleet: Fleet) -> int:
         if not self.tokens:
             return 0
         token_bytes = self._expected_token_bytes(sizes, fleet)
@@ -101,6 +115,9 @@ def read_log(log: BinaryIO, fleet: Fleet, kv_dtype: str) -> GpuCache:
     text = log.read(LOG_BYTES_MAX).decode(errors="replace")
     for line in _CONFIG.findall(text):
         _check_options(dict(_SETTING.findall(line)), fleet, kv_dtype)
+    for line in _ARGUMENTS.findall(text):
+        top_level = _NESTED.sub("", line[1:])
+        _check_options(dict(_ARGUMENT.findall(top_level)), fleet, kv_dtype)
     sizes = [read_size(found, "the log's KV cache memory") for found in _MEMORY.findall(text)]
     tokens, request_tokens = _read_tokens(text)
     if not sizes and not tokens:
@@ -159,11 +176,10 @@ def read_figure(text: str) -> GpuCache:
     if is_size:
         return GpuCache(bytes_per_gpu=read_size(text, "--gpu-cache"))
     problem = "--gpu-cache is neither a size with a unit nor an engine's tokens"
-    hint = "Give each GPU's KV cache memory, such as 55.16GiB, or the engine's tokens, such as 401,648."
     try:
         tokens = read_count(text, "--gpu-cache")
     except InvalidArgument as error:
-        raise InvalidArgument(problem, value=text, hint=hint) from error
+        raise InvalidArgument(problem, value=text, hint=_FIGURE_HINT) from error
     if tokens < TOKENS_MIN:
-        raise InvalidArgument(problem, value=text, hint=hint)
+        raise InvalidArgument(problem, value=text, hint=_FIGURE_HINT)
     return GpuCache(tokens=tokens)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from p2pkv import file_checks
 from p2pkv.errors import InvalidArgument
 from p2pkv.plan import hub
 
@@ -26,7 +27,10 @@ class UnknownSizes(InvalidArgument):
     """The model's KV sizes cannot be derived, so a figure must give them."""
 
     def __init__(self, problem: str) -> None:
-        hint = "Pass vLLM's startup log with --engine-log, or the size with --bytes-per-token."
+        hint = (
+            "Pass vLLM's startup log with --engine-log. Or pass --bytes-per-token, "
+            "and for a hybrid model --bytes-per-checkpoint."
+        )
         super().__init__(problem, hint=hint)
 
 
@@ -81,9 +85,9 @@ def load(model: str) -> ModelConfig:
     """Read the configuration of a model, given as a file, a folder or a Hub name."""
     path = Path(model).expanduser() if model.startswith("~/") else Path(model)
     hub_name = _HUB_NAME.fullmatch(model)
-    if path.is_dir():
+    if file_checks.is_dir(path):
         settings = _from_file(path / FILE_NAME)
-    elif path.exists() or model.endswith(".json") or hub_name is None:
+    elif file_checks.exists(path) or model.endswith(".json") or hub_name is None:
         settings = _from_file(path)
     else:
         settings = _from_hub_or_cache(hub_name[1])

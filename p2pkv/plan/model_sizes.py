@@ -94,7 +94,10 @@ def _from_log(model: ModelConfig, options: SizeOptions, fleet: Fleet, logged: Gp
         raise InvalidArgument(problem, hint=hint)
     notes = [f"{reason[0].upper()}{reason[1:]}. The log's figure includes padding and the ranks' copies."]
     if seems_hybrid:
-        notes.append("The model seems to be hybrid. The size of a token includes its share of the checkpoint.")
+        notes.append(
+            "The model seems to be hybrid. The size of a token includes its share of the checkpoint, and what vLLM "
+            "reserves for a running request. An idle session can be several times smaller."
+        )
     elif not is_same_length:
         notes.append(_NO_CHECKPOINTS)
     # Only a note, because vLLM serves some models that have a kv_lora_rank with ordinary attention.

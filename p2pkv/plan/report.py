@@ -51,6 +51,7 @@ class Report:
     def _sessions(self) -> Iterator[tuple[str, str]]:
         plan = self.plan
         gpus = self.fleet.tp * self.fleet.pp
+        yield "GPUs", f"{self.fleet.nodes * self.fleet.node.gpus:,} ({self.fleet.node.gpus} per node)"
         yield "engines", f"{plan.engines:,}, each with its own KV cache on {gpus} GPU{'s' if gpus > 1 else ''}"
         if plan.sessions_without_p2pkv is None:
             yield "without p2pkv", "unknown"
@@ -75,6 +76,7 @@ class Report:
             yield "disk.path", ", ".join(disks)
             yield "disk.capacity", f"{format_gib(plan.disk_bytes // len(disks))} (for each path)"
         elif plan.disk_wanted_bytes:
-            yield "disk", f"a disk of {format_gib(plan.disk_size_wanted_bytes)}, to hold every session"
+            size = format_gib(plan.disk_size_wanted_bytes)
+            yield "disk", f"a disk of {size}, to hold every session (a disk needs at least twice the arena's size)"
         else:
             yield "disk", "none needed"

@@ -71,7 +71,8 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
     gpu_caches = sessions_per_engine * fleet.engines * session_bytes / fleet.nodes
     saves_late = fleet.engine is Engine.VLLM
     added = gpu_caches * ADDED_GPU_SHARE if saves_late else 0
-    room_for_gpu_caches = gpu_caches if saves_late else 2 * gpu_caches
+    # The arena takes over the GPUs' caches when engines stop, but never needs room for more than all sessions.
+    room_for_gpu_caches = min(demand, gpu_caches if saves_late else 2 * gpu_caches)
     room_for_prompts = SESSIONS_PER_ARENA_MIN * session_bytes / fleet.nodes_per_engine
 
     arena_wanted = _round_up(max(demand - added, room_for_gpu_caches, room_for_prompts))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import re
 from pathlib import Path
 
@@ -94,6 +96,37 @@ def test_disks_hold_what_memory_cannot(capsys: Capture) -> None:
 def test_it_says_when_p2pkv_gains_little(capsys: Capture, options: str, reason: str) -> None:
     (found,) = answer(capsys, f"{LLAMA} {options}")["little_gain"]
     assert reason in found
+
+
+def test_a_default_of_one_gpu_is_named(capsys: Capture) -> None:
+    fleet = "deepseek --nodes 4 --memory 2TB --sessions 100 --tokens 32k --gpu-cache 50GiB"
+    assumed = answer(capsys, fleet)
+    assert assumed["little_gain"][0].startswith("Unless an engine has several GPUs")
+    assert "pass --tp" in assumed["notes"][0]
+    assert answer(capsys, f"{fleet} --tp 1")["little_gain"][0].startswith("The GPUs already")
+
+
+def test_few_sessions_get_a_small_arena(capsys: Capture) -> None:
+    plan = answer(capsys, f"{LLAMA} --sessions 80")
+    assert plan["arena_bytes"] == 191 * GIB  # 80 x 15.26 GiB x 1.25 / 8 nodes; the GPUs have 400 GiB
+
+
+def test_disks_that_are_too_small_to_help_are_named(capsys: Capture) -> None:
+    notes = " ".join(answer(capsys, f"{LLAMA} --sessions 4000 --disk /a --disk-size 960GB")["notes"])
+    assert "Not all sessions fit" in notes and "they add little" in notes
+
+
+def test_an_unreadable_folder_is_not_taken_for_a_hub_name(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_stat = os.stat
+
+    def stat(path, **options):
+        if str(path) == "llama":
+            raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+        return real_stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", stat)
+    assert run(f"{LLAMA} --json") != 0
+    assert os.strerror(errno.EIO) in capsys.readouterr().err
 
 
 def test_an_unknown_architecture_needs_a_figure(capsys: Capture) -> None:
@@ -199,7 +232,11 @@ def test_values_replace_only_an_earlier_plan(capsys: Capture) -> None:
         ("llama", "--gpu-cache 55.16", "unit"),
         ("llama", "--gpu-cache 0.9", "unit"),
         ("llama", "--gpu-cache 55", "unit"),
+        ("llama", "--gpu-cache 59055800320", "59,055,800,320 tokens, each GPU's KV cache would have"),
+        ("llama", "--gpu-cache 256M", "each GPU's KV cache would have 19.1 TiB"),
+        ("llama", "--gpu-cache 3TiB", "each GPU's KV cache would have 3 TiB"),
         ("qwen", "--gpu-cache 290,864", "hybrid"),
+        ("llama", "--arm", "needs --gpus-per-node"),
         ("llama", "--disk nvme0", "absolute"),
         ("llama", "--disk /a --disk /a/", "twice"),
         ("llama", "--disk-size 1TB", "needs --disk"),

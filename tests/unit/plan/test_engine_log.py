@@ -49,8 +49,17 @@ def test_an_engine_with_other_options_is_refused(capsys: Capture, setting: str, 
     assert answer(capsys, f"llama {FLEET}", code=2)["message"].endswith(f"had {option}")
 
 
+def test_the_api_servers_arguments_are_checked_too(capsys: Capture) -> None:
+    line = "non-default args: {'speculative_config': {'kv_cache_dtype': 'fp8'}, 'tensor_parallel_size': 4}\n"
+    Path("vllm.log").write_text(line + LOG)
+    answer(capsys, f"llama {FLEET}")
+    assert answer(capsys, f"llama {FLEET} --tp 8", code=2)["message"].endswith("had --tp 4")
+
+
 def test_a_hybrid_model_may_take_more_than_planned_but_not_less(capsys: Capture) -> None:
-    assert "The log implies" in answer(capsys, f"qwen {FLEET}")["notes"][0]
+    plan = answer(capsys, f"qwen {FLEET}")
+    assert "The log implies" in plan["notes"][0]
+    assert plan["little_gain"][0].startswith("Unless the log's size of a token applies")
     Path("vllm.log").write_text(LOG.replace("50.0 GiB", "5.0 GiB"))
     assert "it implies" in answer(capsys, f"qwen {FLEET}", code=2)["message"]
 
