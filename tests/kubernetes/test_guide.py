@@ -179,5 +179,6 @@ def test_uninstall_and_cleanup_leave_nothing(kube: Kube, guide: Guide, release: 
 
 def test_every_block_of_the_guide_ran(guide: Guide) -> None:
     skipped = [] if VLLM else ["Start engines", "Connect your own engines"]
+    skipped.append("Arm nodes")  # it needs Docker and a registry
     skipped.append("Pod Security")  # it needs the reader's manifest; Engines runs the command on its own
     assert [heading for heading, left in guide.remaining.items() if left] == skipped
