@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 
 CONVERSATIONS = 6
 TURNS = 6
-WARM_TURNS = 4
+WARM_TURNS = 5
 """The turns in which the shortage shows, and after which every turn must hit."""
 ANSWER_TOKENS = 40
 
@@ -81,8 +81,7 @@ def test_short_memory_and_a_restart_change_no_answer(vllm_python, kind, request)
         for turn in range(WARM_TURNS):
             take_turn(replica, turn)
         eventually(lambda: agent_metric(agent, "p2pkv_memory_short"))
-        take_turn(replica, WARM_TURNS)
-        for turn in range(WARM_TURNS + 1, TURNS):
+        for turn in range(WARM_TURNS, TURNS):
             assert all(take_turn(replica, turn))
 
         replica.child.stop(60)

@@ -49,7 +49,8 @@ def test_busy_replica_is_skipped_and_other_replica_pulls(pair: Pair, router: str
     pair.wait_visible_on_b(prompt)
     with ThreadPoolExecutor(12) as busy:  # more requests than the engine runs concurrently
         others = [busy.submit(complete, pair.a.url, pair.prompt(SHORT_TOKENS)) for _ in range(12)]
-        eventually(lambda: total(scrape(router), "p2pkv_router_engine_waiting", endpoint=pair.a.url) >= 2, 30.0)
+        # vLLM reports its queue only after the step that prefills the first batch.
+        eventually(lambda: total(scrape(router), "p2pkv_router_engine_waiting", endpoint=pair.a.url) >= 2, 240.0)
         _, by, why = ask(router, {"prompt": prompt})
         say(f"router, while that replica is busy: {by}, {why}")
         assert by == pair.b.url and f"pulled={SHORT_TOKENS}" in why
