@@ -82,7 +82,7 @@ def test_sessions_beyond_host_memory_hit_only_with_an_ssd(tmp_path):
     sizing = Sizing(prompt_tokens=8_000, host_tokens=76_800, gpus=2, ttft_s=60.0, decode_per_s=1.0, window_s=12.0)
     out = ResultDirectory(tmp_path, SHAPE, add=False, sizing=sizing)
     chosen = [regime for regime in regimes.PACED if regime.name in ("capacity-host", "capacity-ssd")]
-    options = capacity.Options(SHAPE, sizing, profile.AGENTIC, sessions=[40])
+    options = capacity.Options(SHAPE, sizing, profile.AGENTIC, sessions=[60])  # twice the host memory
     run.on_paced_engines([], out, capacity.plan(chosen, ["offload"], options, out))
     without_ssd, with_ssd = out.points
     assert without_ssd.failed == with_ssd.failed == 0
