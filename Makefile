@@ -468,11 +468,13 @@ bench-setup: ## install what the benchmarks on paced engines need: the newest vL
 bench-fleet: bench-setup ## a fleet's capacity, TTFT and throughput beside other caches (needs root); BENCH_ARGS="--json"
 	@$(BIN)/p2pkv bench fleet $(BENCH_ARGS)
 
+# The router's plugin reports Mooncake's keys only if it reads an attribute where vLLM 0.36 has it.
 $(VENV_ROUTERS)/.stamp: requirements/routers.txt
 	@echo "setup: installing vllm-router and SMG (requirements/routers.txt)"
 	@scripts/make_venv.sh $(VENV_ROUTERS)
 	@$(VENV_ROUTERS)/bin/python -m pip install --quiet --no-deps -r $<
 	@$(VENV_ROUTERS)/bin/python -m pip install --quiet --no-deps --target $(VENV_ROUTERS)/plugin $$(grep ^vllm-router= $<)
+	@sed -i 's/group.kv_cache_spec.prefix_cacheable/group.prefix_cacheable/' $(VENV_ROUTERS)/plugin/vllm_router/worker_kv_layout/mooncake.py
 	@touch $@
 
 $(VENV_MOONCAKE)/.stamp: requirements/mooncake.txt scripts/mooncake_without_gpu.sh | environments

@@ -10,6 +10,7 @@ seeds of few systems, and "counts" has a file counts.NAME.json for each model an
 from __future__ import annotations
 
 import json
+import math
 import re
 import shutil
 import sys
@@ -304,7 +305,8 @@ def headline_table(reports: dict[str, Report]) -> str:
         means = [f"{row['ttft_mean_ms'] / 1e3:.2f}" if row else None for row in by_scenario[scenario]]
         rows.append([f"{label}, mean", *means])
     points = [row for row in reports["capacity-other"]["rows"] if row.get("point_of") == "slow-link"]
-    slow_link = {row["system"]: f"{row['ttft_p90_s']:.2f}" for row in points}
+    slowest_first = sorted(points, key=lambda row: row["ttft_p90_s"] or math.inf, reverse=True)
+    slow_link = {without_policy(row["system"]): f"{row['ttft_p90_s'] or math.inf:.2f}" for row in slowest_first}
     rows.append(["25 Gb/s and short memory, p90", *map(slow_link.get, SYSTEMS)])
     return table(["TTFT, s", *SYSTEMS.values()], rows)
 

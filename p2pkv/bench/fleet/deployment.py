@@ -130,6 +130,8 @@ class _Fleet:
         self._hosts = list(range(job.replicas))  # each replica's first host
         self._joiner = job.replicas
         self._computed_before_restarts = Counter[str]()
+        metrics_url = f"http://127.0.0.1:{ROUTER_PORTS['router'] + 1}"
+        self._event_use = kv_events.EventUse(metrics_url, reads_store_events=job.system.reads_store_events)
 
     @property
     def nodes(self) -> Nodes:
@@ -145,9 +147,9 @@ class _Fleet:
         return self._nodes.cpu_seconds()
 
     def check_router(self) -> None:
-        """Raise ProcessFailed if the router has not followed its policy so far."""
+        """Raise ProcessFailed if the router has not followed its policy since the last check."""
         if self._job.system.router.reads_events:
-            kv_events.require_use(f"http://127.0.0.1:{ROUTER_PORTS['router'] + 1}")
+            self._event_use.require()
 
     def computed_tokens(self) -> Counter[str]:
         """Return the tokens that the running nodes have computed, by cause."""

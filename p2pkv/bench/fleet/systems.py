@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.baseline import Baseline
-from p2pkv.bench.paced import pace, scaled_cli
+from p2pkv.bench.paced import mooncake_events, pace, scaled_cli
 from p2pkv.bench.paced.caches import CACHES, seeds_of
 from p2pkv.bench.paced.engines import EngineSizes
 from p2pkv.bench.paced.nodes import Nodes
@@ -91,6 +91,11 @@ class System(NamedTuple):
     router: Router
     version: str = ""
 
+    @property
+    def reads_store_events(self) -> bool:
+        """Whether the router also reads the events of Mooncake's master."""
+        return self.cache == "mooncake" and self.router.reads_events
+
     def router_command(self, nodes: Nodes, hosts: Sequence[int], port: int) -> list[str]:
         """Return the command of a router for the engines on ``hosts``, which need not all run."""
         urls = list(map(nodes.url, hosts))
@@ -102,6 +107,8 @@ class System(NamedTuple):
             command = [sys.executable, *program, "--port", str(port), "--set", "peer.port=0"]
             return [*command, *cell, *(f"--endpoint={url}" for url in urls)]
         flags = f"{router.flags} {FAST_FAILOVER} --host 127.0.0.1 --port {port} --prometheus-port {port + 1}"
+        if self.reads_store_events:
+            flags += " " + mooncake_events.router_flags(nodes.address(nodes.front), nodes.spec.link_gbit_s)
         if router.program == "smg":
             flags = f"launch --backend vllm --disable-tokenizer-autoload --load-monitor-interval 1 {flags}"
         if router.schedules_programs:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.raw_nixl import NETWORK
-from p2pkv.bench.paced import kv_events, pace, scaled_cli
+from p2pkv.bench.paced import kv_events, mooncake_events, pace, scaled_cli
 from p2pkv.bench.paced.engines import NEWEST, OLDEST, EngineSizes, Vllm, find_python
 from p2pkv.bench.paced.ssd import Ssd
 from p2pkv.connectors.vllm.common import sizes
@@ -56,7 +56,7 @@ class Node(NamedTuple):
         coordinator: the address of the host that runs the coordinator.
         memory_bytes: the host memory that the cache may use.
         settings: additional settings of p2pkv's agent.
-        to_scale, keeper: see :class:`NodeSpec`.
+        publishes_events, to_scale, keeper: see :class:`NodeSpec`.
     """
 
     python: str
@@ -69,6 +69,7 @@ class Node(NamedTuple):
     connector: Connector
     settings: Mapping[str, object]
     ssd: Ssd | None
+    publishes_events: bool
     to_scale: bool
     keeper: bool
 
@@ -236,6 +237,8 @@ def _mooncake(node: Node) -> Setup:
     if node.engine.layout.checkpoint_groups:
         # By default, a lookup also renews the checkpoints that the hit does not load.
         variables["VLLM_MOONCAKE_STORE_SELECTIVE_LEASE"] = "1"
+    if node.publishes_events:
+        coordinator += mooncake_events.master_arguments(node.coordinator, master)
     if node.ssd:
         settings["enable_offload"] = True
         store.append("-enable_offload")

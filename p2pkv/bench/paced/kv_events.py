@@ -7,6 +7,7 @@ import uuid
 from pathlib import Path
 from typing import Final
 
+from p2pkv.bench.paced import mooncake_events
 from p2pkv.launch.child import ProcessFailed
 from p2pkv.launch.metrics import scrape, total
 
@@ -17,8 +18,10 @@ HASH_ALGORITHM: Final = "sha256_cbor"
 HASH_ARGUMENTS: Final = ("--prefix-caching-hash-algo", HASH_ALGORITHM)
 """Every system of a fleet benchmark gets these, so that all spend the same time on hashes."""
 DECISIONS: Final = "vllm_router_prefix_routing_decisions_total"
+LOOKUPS: Final = "vllm_router_kv_placement_lookups_total"
 BY_PREFIX_SHARE_MIN: Final = 0.5
 """The router cannot use the events of an engine that has just started, so some decisions always lack them."""
+_HINT: Final = "Remove .venv-routers, and run `make bench-setup`, which installs the tested version and its plugin."
 
 
 def engine_arguments() -> list[str]:
@@ -32,10 +35,27 @@ def engine_arguments() -> list[str]:
     return ["--kv-events-config", json.dumps(config)]
 
 
-def require_use(metrics_url: str) -> None:
-    """Raise ProcessFailed unless a router has made most of its decisions by the engines' cached prefixes."""
-    samples = scrape(metrics_url, DECISIONS)
-    by_prefix = total(samples, DECISIONS, outcome="prefix_cost")
-    if by_prefix <= BY_PREFIX_SHARE_MIN * total(samples, DECISIONS):
-        hint = "Run `make bench-setup`, which installs the tested version and its plugin."
-        raise ProcessFailed("vllm-router does not use the engines' KV events", decisions=samples, hint=hint)
+class EventUse:
+    """Checks from a router's metrics that it routes by the events."""
+
+    def __init__(self, metrics_url: str, *, reads_store_events: bool) -> None:
+        self._metrics_url = metrics_url
+        self._reads_store_events = reads_store_events
+        self._previous: dict[str, float] = {}
+
+    def require(self) -> None:
+        """Raise ProcessFailed unless most decisions since the last call had the engines' cached prefixes."""
+        samples = scrape(self._metrics_url, "vllm_router_")
+        counters = {name: value for name, value in samples.items() if name.startswith((DECISIONS, LOOKUPS))}
+        recent = {name: value - self._previous.get(name, 0) for name, value in counters.items()}
+        self._previous = counters
+
+        by_prefix = total(recent, DECISIONS, outcome="prefix_cost")
+        # A decision also counts as one by prefix if the engine's index was unavailable.
+        answered = total(recent, LOOKUPS, result="hit") + total(recent, LOOKUPS, result="miss")
+        decides_by_prefix = by_prefix > BY_PREFIX_SHARE_MIN * total(recent, DECISIONS)
+        has_indexes = answered > BY_PREFIX_SHARE_MIN * total(recent, LOOKUPS)
+        if not (decides_by_prefix and has_indexes):
+            raise ProcessFailed("vllm-router does not use the engines' KV events", counters=recent, hint=_HINT)
+        if self._reads_store_events and not total(samples, mooncake_events.CHUNKS):
+            raise ProcessFailed("vllm-router does not use the events of Mooncake's master", hint=_HINT)

@@ -285,6 +285,7 @@ class Nodes:
                 connector=spec.connector,
                 settings=spec.settings,
                 ssd=self._create_ssd(host) if spec.ssd_tokens else None,
+                publishes_events=spec.publishes_events,
                 to_scale=spec.to_scale,
                 keeper=spec.keeper,
             )

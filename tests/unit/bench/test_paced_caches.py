@@ -25,6 +25,7 @@ def agent_setting(directory, kind, name, memory_bytes=MEMORY_BYTES):
         connector=Connector.TIER,
         settings={},
         ssd=None,
+        publishes_events=False,
         to_scale=True,
         keeper=False,
     )

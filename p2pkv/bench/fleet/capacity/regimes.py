@@ -139,6 +139,8 @@ class Regime(NamedTuple):
 HOST_RIVALS: Final = ("mooncake", "offload+sticky")
 COUNTS_RIVALS: Final = ("offload+sticky", "lazy-offload+sticky")
 SSD_RIVALS: Final = ("offload", "offload+sticky")
+SLOW_LINK_RIVALS: Final = ("mooncake", "mooncake+sticky")
+"""Mooncake's events do not name the node that has a block, so only sticky routing keeps its hits off the link."""
 SSD: Final = Regime("capacity-ssd", 2.0, (ROUTED, P2PKV, *SSD_RIVALS), has_ssd=True)
 COUNTS: Final = Regime("counts", 1.25, (ROUTED, *COUNTS_RIVALS), searches=False, counts=True)
 PACED: Final = (
@@ -148,7 +150,7 @@ PACED: Final = (
     Regime("host-crash", 1.25, ("mooncake", ROUTED), searches=False, disruption=Disruption.ENGINE_CRASH),
     SSD,
     Regime("ssd-restarts", 2.0, (P2PKV, ROUTED), searches=False, has_ssd=True, disruption=Disruption.NODE_RESTARTS),
-    Regime("slow-link", 1.15, ("mooncake", P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
+    Regime("slow-link", 1.15, (*SLOW_LINK_RIVALS, P2PKV, ROUTED), searches=False, link_gbit_s=25.0),
     COUNTS,
     Regime("counts-ssd", 2.0, (ROUTED, *SSD_RIVALS), searches=False, has_ssd=True, counts=True),
 )
