@@ -127,10 +127,10 @@ def plan(
         doubts.append("the model is hybrid")
     if log_notes:
         doubts.append("the log's size of a token applies")
-    assumes_one_gpu = tp is None and pp == dp == 1
-    if assumes_one_gpu:
-        doubts.append("an engine has several GPUs")
-        notes.append("Each engine counts as one GPU. If yours have more, pass --tp.")
+    is_tp_known = tp is not None or (logged is not None and logged.confirms_tp)
+    if not is_tp_known:
+        doubts.append("tensor-parallel ranks duplicate the KV")
+        notes.append("The plan assumes no tensor parallelism. If your engines use it, pass --tp.")
     little_gain = advice.reasons_for_little_gain(result, fleet, load, doubts)
     report = Report(
         plan=result,

@@ -15,7 +15,7 @@ TCP_BYTES_PER_S_MAX: Final = 100e9 / 8
 
 
 def reasons_for_little_gain(plan: Plan, fleet: Fleet, load: Load, doubts: Sequence[str]) -> Iterator[str]:
-    """Yield each reason why p2pkv would gain little. Under each of the ``doubts``, the GPUs hold fewer sessions."""
+    """Yield each reason why p2pkv would gain little. Under each of the ``doubts``, the GPUs hold less."""
     without = plan.sessions_without_p2pkv
     if without is not None and load.sessions <= without * WORTHWHILE_RATIO:
         subject = f"Unless {' or '.join(doubts)}, the GPUs" if doubts else "The GPUs"

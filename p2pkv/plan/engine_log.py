@@ -22,15 +22,15 @@ TOKENS_MIN: Final = 1000
 GPU_BYTES_MAX: Final = 1 << 40
 """No GPU has more memory. A larger figure is that of several GPUs, or a number of bytes that was read as tokens."""
 CONCURRENCY_PRECISION: Final = 0.01
+NESTING_MAX: Final = 8
 _MEMORY: Final = re.compile(r"Available KV cache memory: ([\d.]+ GiB)")
 _TOKENS: Final = re.compile(r"KV cache size: ([\d,]+) tokens")
 _CONCURRENCY: Final = re.compile(r"Maximum concurrency for ([\d,]+) tokens per request: (\d{1,9}\.\d+)x")
 _CONFIG: Final = re.compile(r"with config: (model=.*)")
 _SETTING: Final = re.compile(r"\b(\w{1,64})='?([^,'\s]+)")
-_ARGUMENTS: Final = re.compile(r"non-default args: (\{.*)")
+_ARGUMENTS: Final = re.compile(r"non-default args: \{(.*)")
 _ARGUMENT: Final = re.compile(r"'(\w{1,64})': '?([^,'\s{}]+)")
 _NESTED: Final = re.compile(r"\{[^{}]*\}")
-"""A drafter's settings have the same names as its model's."""
 _FIGURE_HINT: Final = "Give each GPU's KV cache memory, such as 55.16GiB, or the engine's tokens, such as 401,648."
 _LINES: Final = '"Available KV cache memory" and "GPU KV cache size"'
 
@@ -39,12 +39,14 @@ _LINES: Final = '"Available KV cache memory" and "GPU KV cache size"'
 class GpuCache:
     """An engine's KV cache, as the bytes on each GPU, the tokens on all, or both. Zero means unknown.
 
-    If the model has checkpoints, ``tokens`` fit only in requests of ``request_tokens`` each.
+    If the model has checkpoints, ``tokens`` fit only in requests of ``request_tokens`` each. ``confirms_tp``
+    says whether the log states the same tensor-parallel size as the options.
     """
 
     bytes_per_gpu: int = 0
     tokens: int = 0
     request_tokens: int = 0
+    confirms_tp: bool = False
 
     def engine_bytes(self, sizes: KvSizes, fleet: Fleet) -> int:
         """Return the bytes on all of the engine's GPUs. Refuse a size that no GPU has."""
@@ -113,17 +115,29 @@ def _is_close(first: float, second: float) -> bool:
 def read_log(log: BinaryIO, fleet: Fleet, kv_dtype: str) -> GpuCache:
     """Return the smallest figures in a log, because the smallest rank limits an engine. Refuse another engine's log."""
     text = log.read(LOG_BYTES_MAX).decode(errors="replace")
-    for line in _CONFIG.findall(text):
-        _check_options(dict(_SETTING.findall(line)), fleet, kv_dtype)
-    for line in _ARGUMENTS.findall(text):
-        top_level = _NESTED.sub("", line[1:])
-        _check_options(dict(_ARGUMENT.findall(top_level)), fleet, kv_dtype)
+    engines = _read_options(text)
+    for options in engines:
+        _check_options(options, fleet, kv_dtype)
     sizes = [read_size(found, "the log's KV cache memory") for found in _MEMORY.findall(text)]
     tokens, request_tokens = _read_tokens(text)
     if not sizes and not tokens:
         hint = f"vLLM logs {_LINES} at startup. For another engine, pass --gpu-cache."
         raise InvalidArgument("--engine-log has no size of a KV cache", hint=hint)
-    return GpuCache(min(sizes, default=0), tokens, request_tokens)
+    confirms_tp = any("tensor_parallel_size" in options for options in engines)
+    return GpuCache(min(sizes, default=0), tokens, request_tokens, confirms_tp)
+
+
+def _read_options(text: str) -> list[dict[str, str]]:
+    """Return the options of each engine in a log: the resolved ones, or in an excerpt without those, the given ones."""
+    resolved = [dict(_SETTING.findall(line)) for line in _CONFIG.findall(text)]
+    return resolved or [_top_level_arguments(line) for line in _ARGUMENTS.findall(text)]
+
+
+def _top_level_arguments(line: str) -> dict[str, str]:
+    """Leave out nested settings, because a drafter's have the same names as its model's."""
+    for _ in range(NESTING_MAX):
+        line = _NESTED.sub("", line)
+    return dict(_ARGUMENT.findall(line))
 
 
 def _read_tokens(text: str) -> tuple[int, int]:

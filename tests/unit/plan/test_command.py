@@ -98,10 +98,11 @@ def test_it_says_when_p2pkv_gains_little(capsys: Capture, options: str, reason: 
     assert reason in found
 
 
-def test_a_default_of_one_gpu_is_named(capsys: Capture) -> None:
-    fleet = "deepseek --nodes 4 --memory 2TB --sessions 100 --tokens 32k --gpu-cache 50GiB"
+@pytest.mark.parametrize("options", ["", "--pp 2", "--dp 2"])
+def test_the_default_of_tp_is_named(capsys: Capture, options: str) -> None:
+    fleet = f"deepseek --nodes 4 --memory 2TB --sessions 100 --tokens 32k --gpu-cache 50GiB {options}"
     assumed = answer(capsys, fleet)
-    assert assumed["little_gain"][0].startswith("Unless an engine has several GPUs")
+    assert assumed["little_gain"][0].startswith("Unless tensor-parallel ranks")
     assert "pass --tp" in assumed["notes"][0]
     assert answer(capsys, f"{fleet} --tp 1")["little_gain"][0].startswith("The GPUs already")
 

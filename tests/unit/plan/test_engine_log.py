@@ -50,10 +50,25 @@ def test_an_engine_with_other_options_is_refused(capsys: Capture, setting: str, 
 
 
 def test_the_api_servers_arguments_are_checked_too(capsys: Capture) -> None:
-    line = "non-default args: {'speculative_config': {'kv_cache_dtype': 'fp8'}, 'tensor_parallel_size': 4}\n"
+    drafter = {"kv_cache_dtype": "fp8", "draft_load_config": {"load_format": "auto"}}
+    arguments = {"speculative_config": drafter, "tensor_parallel_size": 4}
+    line = f"non-default args: {arguments}\n"
     Path("vllm.log").write_text(line + LOG)
     answer(capsys, f"llama {FLEET}")
     assert answer(capsys, f"llama {FLEET} --tp 8", code=2)["message"].endswith("had --tp 4")
+
+
+def test_resolved_options_count_before_the_given_ones(capsys: Capture) -> None:
+    given = "non-default args: {'kv_cache_dtype': 'nvfp4_swa_fp8'}\n"
+    Path("vllm.log").write_text(given + CONFIG_LINE.replace("dtype=auto", "dtype=nvfp4") + LOG)
+    assert answer(capsys, f"llama {FLEET} --kv-cache-dtype nvfp4")["sizes_from"] == "the engine's log"
+
+
+def test_a_log_can_confirm_the_default_of_tp(capsys: Capture) -> None:
+    config_line = CONFIG_LINE.replace("tensor_parallel_size=4", "tensor_parallel_size=1")
+    Path("vllm.log").write_text(config_line + "Available KV cache memory: 50.0 GiB\n")
+    plan = answer(capsys, f"llama {FLEET.removeprefix('--tp 4')}")
+    assert not any("--tp" in note for note in plan["notes"])
 
 
 def test_a_hybrid_model_may_take_more_than_planned_but_not_less(capsys: Capture) -> None:
