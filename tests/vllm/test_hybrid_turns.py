@@ -68,6 +68,13 @@ def overwritten_blocks(agent):
     return agent.metric('p2pkv_hbm_dropped_saves_total{reason="page_reused"}')
 
 
+def step_and_await_saves(engine):
+    """Run a step that outlasts its saves, as on a GPU. A running request does not wait for them."""
+    engine.step()
+    pool = side_of(engine).pool
+    eventually(lambda: pool.poll_saves() and not pool._expiry.has_unsent and not pool._expiry.unconfirmed)
+
+
 def saved_windows(node, engine, keys):
     layout = next(layout for layout in side_of(engine).pool.layouts if layout.window_tokens)
     return sum(in_arena(node.agent.open(layout), keys))
@@ -149,11 +156,11 @@ def test_lead_leaves_out_the_windows_that_a_long_prefill_reuses_itself(node):
     engine = node.start_late(windows=(None, *[WINDOW_BLOCKS * BLOCK_TOKENS] * 3), blocks=200, max_num_batched_tokens=96)
     fill(engine, 14)
     request = engine.add(new_prompt(40), max_tokens=1)
-    eventually(lambda: engine.step() or request.num_computed_tokens >= 3 * 96)
+    eventually(lambda: step_and_await_saves(engine) or request.num_computed_tokens >= 3 * 96)
     demand = side_of(engine).late_saves._pages
     two_steps_pages = 2 * 96 // BLOCK_TOKENS
     assert two_steps_pages <= demand.to_continue(2 * 96, {request.request_id: 300}) < 2 * two_steps_pages
-    engine.computes()
+    eventually(lambda: step_and_await_saves(engine) or request.is_finished())
     assert overwritten_blocks(node.agent) == 0
 
 

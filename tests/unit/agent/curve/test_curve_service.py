@@ -57,11 +57,16 @@ async def curve_with(node: Node, unlimited: float) -> CapacityCurve:
     return curve
 
 
+async def replayed_by(*simulating: Node) -> None:
+    """Wait until each node has replayed the first lookup. A curve leaves it out only if the next is replayed later."""
+    await until(lambda: all(node.plane.curve._simulator._curve for node in simulating))
+
+
 async def test_idle_node_shows_reuse_between_other_nodes(start: Start) -> None:
     first, second, idle = await cell(start, 3)
     assert await idle.plane.curve.refreshed() is None
     await look_up(first, keys := prompt(30))
-    await until(lambda: first.plane.curve._simulator._curve and second.plane.curve._simulator._curve)
+    await replayed_by(first, second)
     await look_up(second, keys + prompt(10))
     curve = await curve_with(idle, 0.75)
     assert (curve.capacity_bytes, curve.nodes, curve.warming_up) == (3 * ARENA, 3, True)
@@ -106,7 +111,7 @@ async def test_simulation_with_gpu_pages_is_preferred_to_an_older_one_without(st
 async def test_history_survives_the_loss_of_a_simulating_node(start: Start) -> None:
     first, second, third = await cell(start, 3)
     await look_up(third, keys := prompt(30))
-    await until(lambda: second.plane.curve._simulator._curve)
+    await replayed_by(second)
     await first.stop()
     await until(lambda: third.node in third.plane.curve.members.simulators)
     await look_up(third, keys)
@@ -177,9 +182,10 @@ async def test_lost_lookups_are_counted_and_logged_once(
 
 
 async def test_tokens_without_a_checkpoint_hit_at_no_size(start: Start) -> None:
-    *_, node = await cell(start, 3)
-    await look_up(node, keys := prompt(32))
-    await curve_with(node, 0)
+    *simulating, node = await cell(start, 3)
+    keys = prompt(32)
+    await look_up(node, keys)
+    await replayed_by(*simulating)
     node.plane.misses.add_computed(Cause.NO_CHECKPOINT, 8 * BLUE.block_tokens)
     await look_up(node, keys)
     curve = await curve_with(node, 0.75)

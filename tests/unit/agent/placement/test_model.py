@@ -283,7 +283,10 @@ def run(seeds, *, has_disks):
     return sum((virtual_time.run(run_one(seed)) for seed in seeds), Counter())
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.long)], ids=["few", "many"])
+MANY_SEEDS = pytest.param(range(3, 60), marks=[pytest.mark.long, pytest.mark.timeout(600)])
+
+
+@pytest.mark.parametrize("seeds", [range(3), MANY_SEEDS], ids=["few", "many"])
 @pytest.mark.parametrize("has_disks", [False, True])
 def test_spare_copies_have_another_copy_and_go_first(has_disks, seeds):
     seen = run(seeds, has_disks=has_disks)
