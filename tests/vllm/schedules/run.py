@@ -12,7 +12,6 @@ from typing import Any, Final
 import vllm
 from msgspec.structs import replace
 from packaging.version import Version
-from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
@@ -43,8 +42,8 @@ ROLLS_BACK_ENCODER: Final = Version(vllm.__version__).release >= (0, 35)
 """Whether a priority preemption undoes that step's encoder allocations. Otherwise the worker later crashes."""
 HAS_KERNEL_CHECKPOINTS: Final = Version(vllm.__version__).release >= (0, 36)
 """Whether vLLM names the pages for the states inside a step in the way that the hash model reads."""
-HAS_LOOKAHEAD: Final = hasattr(VllmConfig, "num_hash_lookahead_tokens")
-"""Whether block hashes can cover a drafter's next token."""
+HAS_LOOKAHEAD: Final = Version(vllm.__version__).release >= (0, 34)
+"""Whether block hashes can cover a drafter's next token in an engine with a KV connector."""
 
 
 def run(cell: Cell, scenario: Scenario) -> Counter[str]:
