@@ -6,6 +6,7 @@ import pytest
 
 from p2pkv.bench import fetch
 from p2pkv.bench.sglang import cases
+from p2pkv.bench.sglang.run import Hit, Sessions
 
 
 @pytest.mark.long
@@ -15,10 +16,12 @@ def test_hits_are_whole_and_hicaches_pool_counts_as_host_memory(monkeypatch):
     small = cases.Workload(hit_tokens=8_320, hit_rounds=1, turn_tokens=256, turns=2, host_bytes=160 << 20)
     monkeypatch.setattr(cases, "QUICK", small)
 
-    report = fetch.run(rival=["sglang:recurrent:p2pkv-linker:p2pkv-hicache"], quick=True)
+    report = fetch.run(rival=["sglang:dense:recurrent:p2pkv-linker:p2pkv-hicache"], quick=True)
 
-    *linker_hits, linker_sessions = report.rows[:3]
-    *hicache_hits, hicache_sessions = report.rows[3:]
-    assert [(hit.source, hit.samples) for hit in linker_hits + hicache_hits] == [("node", 1), ("peer", 1)] * 2
+    hits = [row for row in report.rows if isinstance(row, Hit)]
+    assert [(hit.source, hit.samples) for hit in hits] == [("node", 1), ("peer", 1)] * 4
+    # The recurrent counts depend on timing: states turn this arena over within the second for which orphans stay.
+    sessions = [row for row in report.rows if isinstance(row, Sessions)]
+    linker_sessions, hicache_sessions = [row for row in sessions if row.layout == "dense"]
     assert 0 < hicache_sessions.kept < linker_sessions.kept <= linker_sessions.ideal
     assert report.ok

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 
+from p2pkv.testing.cell import Cell
 from tests.conformance.replicas.sglang import BEFORE_1_0
 
 if BEFORE_1_0:
@@ -31,6 +32,13 @@ GLM = Command("GLM-5.2", f"--kv-cache-dtype=fp8_e4m3 --tp-size=8 {MTP}", gpu="B2
 DEEPSEEK = Command("DeepSeek-V4", f"--tp-size=4 {MTP}", gpu="B200")
 QWEN4 = Command("Qwen4", f"--tp-size=4 {MTP}", gpu="B200")
 PREFILL, DECODE = "--disaggregation-mode=prefill", "--disaggregation-mode=decode"
+
+
+@pytest.fixture(scope="module")
+def cell():
+    """Use other agents than the session's, because these models fill the arenas, and other tests use their names."""
+    with Cell() as started:
+        yield started
 
 
 @pytest.fixture(scope="module")
