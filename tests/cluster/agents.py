@@ -24,6 +24,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,6 +35,7 @@ from p2pkv.launch import metrics
 from p2pkv.launch.agent import AGENT_S, PROGRAM, ReadyPipe, agent_arguments, agent_command
 from p2pkv.launch.child import clean_environment
 from p2pkv.types import Tier
+from tests.cluster import switched_agent
 from tests.cluster.forked import Forked
 from tests.cluster.keepers import KeeperProcess
 
@@ -110,8 +112,10 @@ class AgentProcess:
         root = str(Path(p2pkv.__file__).parents[1])
         environment["PYTHONPATH"] = os.pathsep.join([root, *filter(None, [os.environ.get("PYTHONPATH")])])
         self.process: Forked | subprocess.Popen[bytes]
+        is_switched = self.program == switched_agent.PROGRAM
+        has_own_program = self.program and not is_switched
         with self._ready as fd:
-            if self.program or self._prefix or "LD_PRELOAD" in environment:
+            if has_own_program or self._prefix or "LD_PRELOAD" in environment:
                 # Not a Child, which would exit with the thread that started it: tests restart agents from threads.
                 command = agent_command(self.socket, [*self.arguments, "--ready-fd", str(fd)], self.program or PROGRAM)
                 with open(self.log_path, "ab") as log:
@@ -120,9 +124,9 @@ class AgentProcess:
                         pass_fds=(fd,),
                     )  # fmt: skip
             else:
-                self.process = Forked(
-                    ["agent", "--socket", self.socket, *self.arguments], environment, self.log_path, fd
-                )
+                arguments = ["agent", "--socket", self.socket, *self.arguments]
+                prepare = partial(switched_agent.follow_switch, self.socket) if is_switched else None
+                self.process = Forked(arguments, environment, self.log_path, fd, prepare)
 
     def ready(self) -> AgentProcess:
         """Wait until the agent has reported its node ID and ports."""

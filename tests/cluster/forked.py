@@ -15,7 +15,7 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -24,7 +24,12 @@ _CONTEXT.set_forkserver_preload(["tests.cluster.preloaded"])
 _LOCK = threading.Lock()  # an exit status can be read only once, and start() polls the other children
 
 
-def _run(arguments: list[str], environment: Mapping[str, str], files: list[Connection]) -> None:
+def _run(
+    arguments: list[str],
+    environment: Mapping[str, str],
+    files: list[Connection],
+    prepare: Callable[[], None] | None = None,
+) -> None:
     from p2pkv.cli import main
 
     os.environ.clear()
@@ -35,6 +40,8 @@ def _run(arguments: list[str], environment: Mapping[str, str], files: list[Conne
     arguments += [f"--ready-fd={os.dup(pipe.fileno())}" for pipe in ready]
     for file in files:
         file.close()
+    if prepare:
+        prepare()
     main(arguments)
 
 
@@ -58,6 +65,7 @@ class Forked:
     """The subset of :class:`subprocess.Popen` that tests use.
 
     ``output`` is a log file, or the descriptors for stdout and stderr. The caller keeps ownership of all descriptors.
+    ``prepare`` is called in the new process, before the command.
     """
 
     def __init__(
@@ -66,12 +74,14 @@ class Forked:
         environment: Mapping[str, str],
         output: Path | tuple[int, int] = (1, 2),
         ready_fd: int | None = None,
+        prepare: Callable[[], None] | None = None,
     ) -> None:
         with _LOCK, contextlib.ExitStack() as stack:
             if isinstance(output, Path):
                 output = (stack.enter_context(output.open("ab")).fileno(),) * 2
             files = [stack.enter_context(Connection(os.dup(fd))) for fd in (*output, ready_fd) if fd is not None]
-            self._process = _CONTEXT.Process(target=_run, args=(arguments, dict(environment), files), daemon=True)
+            call = (arguments, dict(environment), files, prepare)
+            self._process = _CONTEXT.Process(target=_run, args=call, daemon=True)
             self._process.start()
         self.pid: int = self._process.pid
         self.returncode: int | None = None

@@ -22,17 +22,18 @@ def _switch(socket: str) -> Path:
     return Path(f"{socket}.short")
 
 
-def _main() -> None:
+def follow_switch(socket: str) -> None:
+    """Make the agent that this process will run follow :func:`set_short`."""
     from p2pkv.agent.placement.shortage import MemoryShortage
 
-    switch = _switch(sys.argv[sys.argv.index("--socket") + 1])
+    switch = _switch(socket)
 
     def update(shortage: MemoryShortage) -> None:
         shortage.is_short = switch.exists()
 
     MemoryShortage.update = update
-    runpy.run_module("p2pkv.cli", run_name="__main__")
 
 
 if __name__ == "__main__":
-    _main()
+    follow_switch(sys.argv[sys.argv.index("--socket") + 1])
+    runpy.run_module("p2pkv.cli", run_name="__main__")
