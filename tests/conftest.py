@@ -53,6 +53,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if not item.get_closest_marker("long")]
 
 
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the collected tests from garbage collections, which would each visit them all."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_runtest_logfinish() -> None:
     """Close the descriptors that only garbage holds, before they reach 1,024, where ``select`` fails."""
     if len(os.listdir("/proc/self/fd")) > DESCRIPTORS_MAX:

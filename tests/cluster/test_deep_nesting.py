@@ -4,14 +4,15 @@ import json
 
 import pytest
 
-from tests.nesting import nested_values
+from tests.nesting import DEPTHS, QUICK_DEPTHS, nested_values
 
 pytestmark = [pytest.mark.cluster]
 
 TOKEN = "an-operator-s-token-of-tests"
 
 
-def test_nested_request_is_no_server_error(cluster, tmp_path):
+@pytest.mark.parametrize("depths", [QUICK_DEPTHS, pytest.param(DEPTHS, marks=pytest.mark.long)], ids=["some", "all"])
+def test_nested_request_is_no_server_error(cluster, tmp_path, depths):
     (tmp_path / "tokens").write_text(f"operator alice {TOKEN}\n")
     [agent] = cluster.start(settings={"http.tokens": tmp_path / "tokens"})
     routes = json.loads(agent.http("/openapi.json")[1])["paths"]
@@ -20,7 +21,7 @@ def test_nested_request_is_no_server_error(cluster, tmp_path):
     templates = ["@", '{"model": @}', '{"model": "m", "token_ids": @}', '{"tenant_id": "t", "undo": true, "extra": @}']
     for path in paths:
         for template in templates:
-            for value in nested_values():
+            for value in nested_values(depths):
                 status, body = agent.http(path, body=template.replace("@", value).encode(), token=TOKEN)
                 assert status < 500, (path, template, len(value), body)
     assert "Traceback" not in agent.log()

@@ -23,7 +23,7 @@ BEFORE, IN_MID_READ = False, True
         (TCP, "stop_tree", BEFORE),
         pytest.param("nixl", "kill", BEFORE, marks=NIXL.marks),
         pytest.param("nixl-tcp", "stop_tree", IN_MID_READ, marks=NIXL_TCP.marks),
-        pytest.param("nixl-tcp", "stop_tree", BEFORE, marks=NIXL_TCP.marks),
+        pytest.param("nixl-tcp", "stop_tree", BEFORE, marks=[*NIXL_TCP.marks, pytest.mark.long]),
     ],
 )
 def test_get_ends_early_when_all_holders_fail_and_the_next_sends_no_pull(

@@ -40,7 +40,7 @@ def test_block_above_the_budget_for_pulls_in_flight_is_pulled(cluster: Cluster, 
     assert (read(reader) == block) is True
 
 
-@pytest.mark.parametrize("tier", ["disk", "shared"])
+@pytest.mark.parametrize("tier", ["disk", pytest.param("shared", marks=pytest.mark.long)])
 def test_large_block_is_read_from_lower_tier_after_restart(
     cluster: Cluster, block: bytes, tier: str, tmp_path: Path
 ) -> None:

@@ -108,7 +108,7 @@ def test_node_of_another_tenant_receives_no_blocks(cluster: Cluster) -> None:
     assert other.metric('p2pkv_arena_used_bytes{use="live"}') == 0
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop_tree"])
+@pytest.mark.parametrize("fault", ["kill", pytest.param("stop_tree", marks=pytest.mark.long)])
 def test_losing_a_node_during_moves_costs_only_hits(cluster: Cluster, fault: str) -> None:
     first, second, lost = cluster.start(3)
     cluster.connected()
@@ -189,6 +189,7 @@ def test_new_owner_writes_forwarded_blocks_if_they_were_reused(cluster: Cluster,
     eventually(lambda: bool(idle.metric("p2pkv_disk_written_blocks_total")) is reused)
 
 
+@pytest.mark.long
 def test_idle_node_adds_its_disk(cluster: Cluster, tmp_path: Path) -> None:
     """The sender has written all that it forwards, and its disk is the first to fill."""
     busy, idle = with_disks(cluster, tmp_path, first={}, write="all")

@@ -19,7 +19,7 @@ from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocked_transfers import MUTANT, WARM, blocked_transfer
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
-from tests.cluster.transports import NIXL, TCP, options
+from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
 
@@ -116,7 +116,7 @@ def test_checksum_rejects_overwritten_blocks_without_leases(cluster: Cluster, ki
     assert count_failed(statuses) == rejected
 
 
-@pytest.mark.parametrize("kind", [TCP, NIXL])
+@pytest.mark.parametrize("kind", [TCP, *long(NIXL)])
 def test_corrupt_data_is_delivered_without_leases_or_checksums(cluster: Cluster, kind: str) -> None:
     """Prove that the two tests above would detect corruption."""
     statuses, wrong, _, _ = read_while_every_slot_is_reused(

@@ -31,6 +31,7 @@ def complete_concurrently(replica: Replica, prompts: list[list[int]]) -> list[Co
         return list(pool.map(lambda prompt: complete(replica.url, prompt, max_tokens=4), prompts))
 
 
+@pytest.mark.long
 def test_concurrent_prompts_all_hit_peer_cache(pair: Pair) -> None:
     """No prompt is recomputed because it was queued."""
     loaded = engine_metric(pair.b, "vllm:p2pkv_load_blocks_total", source="peer")

@@ -39,6 +39,7 @@ def test_engine_recomputes_until_killed_agent_restarts(pair: Pair) -> None:
     pulls_again(pair, later, later_tokens)
 
 
+@pytest.mark.long
 def test_hung_agent_costs_at_most_the_lookup_deadline(pair: Pair) -> None:
     prompts = [pair.prompt() for _ in range(3)]
     tokens = [pair.compute_on_a(prompt) for prompt in prompts]

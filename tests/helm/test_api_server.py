@@ -117,6 +117,7 @@ def test_keys_survive_upgrade_and_reinstall(server: ApiServer) -> None:
     release(server, "uninstall", "p2pkv")
 
 
+@pytest.mark.long
 def test_working_keepers_retain_their_image(server: ApiServer, tmp_path: Path) -> None:
     def keepers(command: str, target: str = str(CHART), **values: Any) -> tuple[str, int]:
         release(server, command, "kept", target, **values)
@@ -136,6 +137,7 @@ def test_working_keepers_retain_their_image(server: ApiServer, tmp_path: Path) -
     release(server, "uninstall", "kept")
 
 
+@pytest.mark.long
 def test_an_image_that_an_older_chart_deployed_gets_no_keeper(server: ApiServer, tmp_path: Path) -> None:
     program("kubectl")
     pinned = {"image.digest": "sha256:" + 64 * "0"}
@@ -158,6 +160,7 @@ def run_script(server: ApiServer, folder: Path, script: str) -> None:
     assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
 
 
+@pytest.mark.long
 def test_documented_key_rotation(server: ApiServer, tmp_path: Path) -> None:
     program("kubectl")
     take_key, own_secrets = [block for block in blocks(ROOT / "docs" / "kubernetes.md") if ".keys" in block.text]

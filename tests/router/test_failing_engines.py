@@ -50,11 +50,11 @@ def succeeds(url: str, body: object) -> bool:
     ("fault", "value", "cause", "behind_envoy"),
     [
         ("breaks_streams", True, "mid_response", False),
-        ("stream_events", LATE_ERROR, "mid_response", False),
+        pytest.param("stream_events", LATE_ERROR, "mid_response", False, marks=pytest.mark.long),
         ("stream_events", SPLIT_ERROR, "mid_response", False),
         ("status", 500, "status", False),
         ("stream_events", LATE_ERROR, "mid_response", True),
-        ("status", 500, "status", True),
+        pytest.param("status", 500, "status", True, marks=pytest.mark.long),
     ],
 )
 def test_a_failing_engine_is_counted_logged_and_ranked_last_until_it_recovers(

@@ -12,7 +12,7 @@ from p2pkv.connectors.weights import tensors_of
 from p2pkv.errors import ConfigError
 from p2pkv.launch.model import token_bytes
 from p2pkv.scheduler.policy.config_file import read_policy
-from tests.nesting import nested_values
+from tests.nesting import QUICK_DEPTHS, nested_values
 
 pytestmark = [pytest.mark.deep]
 
@@ -29,7 +29,15 @@ spec:
 POLICY = "apiVersion: llm-d.ai/v1\nkind: EndpointPickerConfig\nplugins: [{type: %s, parameters: {%s: @}}]"
 
 
-@pytest.fixture(params=nested_values(), ids=lambda value: f"{value[0]}{value.count(value[0])}")
+def value_parameter(value):
+    is_quick = value in nested_values(QUICK_DEPTHS)
+    return pytest.param(value, marks=() if is_quick else pytest.mark.long)
+
+
+VALUES = [value_parameter(value) for value in nested_values()]
+
+
+@pytest.fixture(params=VALUES, ids=lambda value: f"{value[0]}{value.count(value[0])}")
 def value(request):
     return request.param
 

@@ -113,6 +113,15 @@ def with_connector(scenario, connector):
 
 
 @pytest.mark.timeout(900)  # a hang and its shrinking take two minutes
+def test_first_seeds_pass_with_both_connectors(cell):
+    seeds = SEEDS[:10]
+    assert {generate(seed).settings.connector for seed in seeds} == set(CONNECTORS)
+    for seed in seeds:
+        check_seed(cell, seed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
 def test_fixed_seeds_pass_and_exercise_both_connectors(cell):
     counts = {connector: Counter() for connector in CONNECTORS}
     for seed in SEEDS:

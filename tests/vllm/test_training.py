@@ -72,6 +72,7 @@ def test_later_turns_of_an_old_rollout_keep_its_kv_but_do_not_share(cell, monkey
         run(cell, scenario)
 
 
+@pytest.mark.long
 def test_seeds_find_the_missing_rule_for_descendants(cell, monkeypatch):
     remove_rule_for_descendants(monkeypatch)
     with pytest.raises(SeedFailed, match="WrongKV"):

@@ -120,6 +120,7 @@ async def test_a_wrong_output_ends_a_point_and_releases_its_observer(engine, loa
     assert signals.started.is_set() and signals.ended.is_set()
 
 
+@pytest.mark.long
 async def test_the_command_measures_engines_and_resumes(engine, tmp_path):
     async def bench(*more):
         flags = "--scenario capacity --gpus 2 --prompt-tokens 400 --window 2 --ttft 600 --sessions 8 --resume --json"

@@ -145,6 +145,7 @@ def test_missing_trace_has_a_hint() -> None:
     assert "p2pkv record" in refused.value.hint
 
 
+@pytest.mark.long
 def test_policies_are_selected_by_name_and_plotted(trace: Path, tmp_path: Path) -> None:
     plot = tmp_path / "times.svg"
     command = ["route", "--trace", str(trace), "--speed", "1", "--json", "--plot", str(plot), "--policy"]

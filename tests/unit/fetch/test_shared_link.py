@@ -230,8 +230,8 @@ def without_and_with(traffic: Traffic) -> tuple[Outcome, Outcome]:
 @pytest.mark.parametrize(
     "traffic",
     [
-        pytest.param(Traffic(25, 8, link_load=0.7, gpu_load=0.2), id="decoding"),
-        pytest.param(Traffic(25, 8, link_load=0.7, gpu_load=0.05, weight=1), id="idle"),
+        pytest.param(Traffic(25, 8, link_load=0.7, gpu_load=0.2), id="decoding", marks=pytest.mark.long),
+        pytest.param(Traffic(25, 8, link_load=0.7, gpu_load=0.05, weight=1), id="idle", marks=pytest.mark.long),
         pytest.param(Traffic(100, 8, link_load=1.2, gpu_load=0.1), id="overloaded"),
     ],
 )

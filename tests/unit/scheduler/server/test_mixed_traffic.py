@@ -94,6 +94,7 @@ def test_limit_well_above_every_direct_wait_rejects_no_request(name):
     assert {outcome.status for outcomes in routed.outcomes.values() for outcome in outcomes} <= {0, 200}
 
 
+@pytest.mark.long
 def test_thrashing_model_serves_more_turns_and_does_not_reorder_another_model():
     sessions = Users(User.cached, 70, pause_s=4)
     new_prompts = Users(User.new, 36, pause_s=1, model="n")
