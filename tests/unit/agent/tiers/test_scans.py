@@ -174,11 +174,13 @@ async def test_an_evicted_block_shrinks_the_share_only_if_it_is_missed(start_eng
     arena = engine.blocks.store
     arena.core.retain(LAYOUT.namespace, prompt, stays_in_memory)
     await until(lambda: engine.on_disk(prompt) == len(prompt))
-    for _ in range(DISK_BLOCKS // PROMPT_BLOCKS):
+    # From memory, the first victims may be written again before the disk evicts the others.
+    left_max = len(prompt) - PROMPT_BLOCKS if stays_in_memory else 0
+    for _ in range(4 * DISK_BLOCKS // PROMPT_BLOCKS):
         await engine.batch(PROMPT_BLOCKS)
-        if not engine.on_disk(prompt):
+        if engine.on_disk(prompt) <= left_max:
             break
-    assert not engine.on_disk(prompt)
+    assert engine.on_disk(prompt) <= left_max
 
     engine.blocks.publish()
     if stays_in_memory:
