@@ -32,8 +32,8 @@ jobs:
             stages: tools setup lint types import-cost docs
           - name: test
             stages: tools setup servers nixl test optional
-          - name: helm-and-stress
-            stages: tools setup servers nixl helm stress
+          - name: helm
+            stages: tools setup servers nixl helm
           - name: connectors
             stages: tools setup nixl vllm connectors
           - name: engines

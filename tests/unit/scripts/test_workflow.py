@@ -9,8 +9,8 @@ ROOT = Path(__file__).parents[3]
 INSTALLATIONS = {"tools", "setup", "servers", "nixl", "vllm"}
 
 
-def script_stages():
-    return re.search(r"^STAGES=\((.*)\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)[1].split()
+def script_stages(name="STAGES"):
+    return re.search(rf"^{name}=\((.*)\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)[1].split()
 
 
 def jobs():
@@ -25,7 +25,8 @@ def test_workflow_runs_every_stage_on_x86_and_repeats_only_installations():
 
 
 def test_each_job_sets_up_and_keeps_the_scripts_order():
+    order = script_stages() + script_stages("LONG")
     for job in (each["stages"].split() for each in jobs()):
         assert job[:2] == ["tools", "setup"]
-        assert job == sorted(job, key=script_stages().index)
+        assert job == sorted(job, key=order.index)
         assert "optional" not in job or "test" in job  # it runs the tests that "test" skipped
