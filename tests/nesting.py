@@ -5,8 +5,8 @@ DEPTHS = (150, 300, 900, 5_000, 20_000, 50_000, 200_000)
 
 From Python 3.14 on, the limit for C code depends on the size of the stack, and is tens of thousands of levels.
 """
-QUICK_DEPTHS = (900, 20_000)
-"""A depth that each parser accepts, and one that only some do."""
+QUICK_DEPTHS = (300, 20_000, 200_000)
+"""A depth that each parser accepts, one that only those of JSON accept, and one that none does."""
 
 
 def nested_values(depths: tuple[int, ...] = DEPTHS) -> list[str]:

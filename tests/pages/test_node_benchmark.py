@@ -14,7 +14,7 @@ from p2pkv.bench.node.simulated import preload
 from p2pkv.bench.node.simulated.hardware import Channel
 from p2pkv.errors import InvalidArgument, Unavailable
 
-IN_EVERY_RUN = ("registration", "s3")
+IN_EVERY_RUN = ("registration", "peer-disk", "s3")
 """Together, these use every simulated device."""
 UNTIMED_TARGETS = ("node.registration", "node.failed", "node.from_source", "node.of_limit")
 PEER = next(case for case in CASES if case.source == "peer")

@@ -78,7 +78,6 @@ def test_evicted_blocks_are_gone_from_the_shared_storage(cluster: Cluster, tmp_p
     assert {file.name for file in kv.rglob("*") if file.is_file()} - {"changed"} == {"layout.json", "used.json"}
 
 
-@pytest.mark.long
 def test_full_storage_evicts_and_stays_within_capacity(cluster: Cluster, tmp_path: Path) -> None:
     kv = tmp_path / "kv"
     agent = start(cluster, str(kv), **{"shared.capacity": "40MiB"})

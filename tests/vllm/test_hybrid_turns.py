@@ -72,7 +72,7 @@ def step_and_await_saves(engine):
     """Run a step that outlasts its saves, as on a GPU. A running request does not wait for them."""
     engine.step()
     pool = side_of(engine).pool
-    eventually(lambda: pool.poll_saves() and not pool._expiry.has_unsent and not pool._expiry.unconfirmed)
+    eventually(lambda: pool.poll_saves() and pool._expiry.is_settled)
 
 
 def saved_windows(node, engine, keys):

@@ -114,10 +114,11 @@ def with_connector(scenario, connector):
 
 @pytest.mark.timeout(900)  # a hang and its shrinking take two minutes
 def test_first_seeds_pass_with_both_connectors(cell):
-    seeds = SEEDS[:10]
-    assert {generate(seed).settings.connector for seed in seeds} == set(CONNECTORS)
-    for seed in seeds:
-        check_seed(cell, seed)
+    peer_reads = Counter()
+    for seed in SEEDS[:13]:  # the last two have recurrent state
+        counts = check_seed(cell, seed)
+        peer_reads[generate(seed).settings.connector] += counts[PEER_READS]
+    assert all(peer_reads[connector] for connector in CONNECTORS)
 
 
 @pytest.mark.long

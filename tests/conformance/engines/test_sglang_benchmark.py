@@ -20,8 +20,9 @@ def test_hits_are_whole_and_hicaches_pool_counts_as_host_memory(monkeypatch):
 
     hits = [row for row in report.rows if isinstance(row, Hit)]
     assert [(hit.source, hit.samples) for hit in hits] == [("node", 1), ("peer", 1)] * 4
-    # The recurrent counts depend on timing: states turn this arena over within the second for which orphans stay.
     sessions = [row for row in report.rows if isinstance(row, Sessions)]
+    assert all(0 < row.kept <= row.ideal for row in sessions)
+    # The recurrent counts depend on timing: a checkpoint outlasts its anchor by a second, in which this arena fills.
     linker_sessions, hicache_sessions = [row for row in sessions if row.layout == "dense"]
     assert 0 < hicache_sessions.kept < linker_sessions.kept <= linker_sessions.ideal
     assert report.ok

@@ -36,7 +36,7 @@ PREFILL, DECODE = "--disaggregation-mode=prefill", "--disaggregation-mode=decode
 
 @pytest.fixture(scope="module")
 def cell():
-    """Use other agents than the session's, because these models fill the arenas, and other tests use their names."""
+    """Start separate agents, because these models fill the arenas, and other tests use the same model names."""
     with Cell() as started:
         yield started
 

@@ -58,7 +58,7 @@ async def curve_with(node: Node, unlimited: float) -> CapacityCurve:
 
 
 async def replayed_by(*simulating: Node) -> None:
-    """Wait until each node has replayed the first lookup. A curve leaves it out only if the next is replayed later."""
+    """Wait until each node has replayed the first lookup, which would count if it were replayed with the next."""
     await until(lambda: all(node.plane.curve._simulator._curve for node in simulating))
 
 

@@ -46,7 +46,6 @@ def patient(monkeypatch):
     monkeypatch.setattr("p2pkv.file_threads.SLOW_S", 60)
 
 
-@pytest.mark.long
 async def test_a_thousand_restarting_nodes_that_delete_constantly_stay_within_the_bounds(tmp_path, monkeypatch):
     monkeypatch.setattr(log, "STREAM_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(files, "SLACK_BYTES", 1 << 16)
