@@ -2,15 +2,13 @@
 
 `make bench` writes results/NAME.json. Benchmarks without a new file keep their published result. Quick runs are
 rejected, because they have too few samples. A benchmark that runs once per trace has files named NAME.TRACE.json.
-`p2pkv bench fleet` is published as two runs, "fleet" and "capacity", each with `--out results/NAME` for its plot.
-The runs "capacity-gpu" and "capacity-other" have other fleets or fewer seeds, and no plot. "capacity-dense" has many
-seeds of few systems, and "counts" has a file counts.NAME.json for each model and fleet.
+`p2pkv bench fleet` is published as "fleet" for the fixed loads, capacity.NAME.json for each model or scenario, and
+counts.NAME.json for each model and fleet. The runs in `FLEET_PLOTS` need `--out results/NAME` for their plots.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import re
 import shutil
 import sys
@@ -18,10 +16,11 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pkv.bench.fleet.systems import is_rival
 from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.sglang.cases import PoolLayout, System
 from p2pkv.bench.single.plans import BASELINE, RAW_TCP, Source
-from scripts.capacity_bars import SYSTEMS, capacity_bars, spread_of, without_policy
+from scripts.capacity_bars import capacity_bars, layout_of, sessions_of, without_policy
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
@@ -30,24 +29,27 @@ DOCS = ROOT / "docs"
 PAGES = ("performance.md", "../README.md")
 GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
 FLEET_SYSTEMS = {
-    "vllm": "Plain vLLM, vllm-router",
     "offload": "Offloading, vllm-router",
     "mooncake": "Mooncake, vllm-router",
-    "offload+router": "Offloading, p2pkv's router",
     "p2pkv": "p2pkv, vllm-router",
     "p2pkv-router": "p2pkv, its router",
 }
 COUNTED_SYSTEMS = {
-    "offload": "Offloading",
     "lazy-offload": "Lazy offloading",
     "mooncake": "Mooncake",
+    "p2pkv-router": "p2pkv with its router",
+}
+HEADLINE_SYSTEMS = {
+    "offload": "vLLM's CPU offloading",
+    "mooncake": "Mooncake",
+    "p2pkv": "p2pkv",
     "p2pkv-router": "p2pkv with its router",
 }
 HEADLINE_SCENARIOS = {
     "steady": "Steady traffic",
     "busy": "Busy replicas",
-    "death": "A node dies",
     "restarts": "Rolling restart",
+    "tight-memory": "Short memory",
 }
 BASELINES = {
     "raw_tcp": "raw TCP",
@@ -66,7 +68,7 @@ def figure(value: Any) -> str:
     """Format a table cell. Floats get three significant digits."""
     if not isinstance(value, float):
         return "-" if value is None else str(value)
-    rounded = float(f"{value:.3g}")
+    rounded = float(f"{value:z.3g}")
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
@@ -153,7 +155,7 @@ def pool_table(report: Report) -> str:
             for name, case in (("on", "half idle"), ("off", "half idle, pool off"))
         ),
     )  # fmt: skip
-    return f"{half_idle}\n\nWith four engines, the pool forwards {figure(forwarded)} blocks per stored block."
+    return f"{half_idle}\n\nWith four engines, the pool forwards {forwarded:.2f} blocks per stored block."
 
 
 def hit_rate_table(by_trace: dict[str, Report]) -> str:
@@ -297,25 +299,26 @@ def fleet_table(report: Report) -> str:
     return f"{table(head, rows)}\n\n{failed} of {requests:,} requests failed."
 
 
-def headline_table(reports: dict[str, Report]) -> str:
+def unshared_table(report: Report) -> str:
+    """Return the TTFTs of systems whose replicas share no KV."""
+    measured = [row for row in report["rows"] if "workload" in row]
+    rows = [[f"`{row['system']}`", row["ttft_mean_ms"] / 1e3, row["ttft_p95_ms"] / 1e3] for row in measured]
+    return table(["System", "Mean TTFT, s", "p95 TTFT, s"], rows)
+
+
+def headline_table(report: Report) -> str:
     """Return the README's TTFTs."""
-    by_scenario = _by_scenario(reports["fleet"], SYSTEMS)
+    by_scenario = _by_scenario(report, HEADLINE_SYSTEMS)
     rows = []
     for scenario, label in HEADLINE_SCENARIOS.items():
         means = [f"{row['ttft_mean_ms'] / 1e3:.2f}" if row else None for row in by_scenario[scenario]]
-        rows.append([f"{label}, mean", *means])
-    points = [row for row in reports["capacity-other"]["rows"] if row.get("point_of") == "slow-link"]
-    slowest_first = sorted(points, key=lambda row: row["ttft_p90_s"] or math.inf, reverse=True)
-    slow_link = {without_policy(row["system"]): f"{row['ttft_p90_s'] or math.inf:.2f}" for row in slowest_first}
-    rows.append(["25 Gb/s and short memory, p90", *map(slow_link.get, SYSTEMS)])
-    return table(["TTFT, s", *SYSTEMS.values()], rows)
+        rows.append([label, *means])
+    return table(["Mean TTFT, s", *HEADLINE_SYSTEMS.values()], rows)
 
 
 def sessions_plot(reports: dict[str, Report]) -> str:
     """Return the README's plot of all published capacities, or "" if there are none."""
-    # The sessions of "capacity-dense" and its repeat differ from those of the other published reports.
-    plotted = [report for name, report in reports.items() if not name.endswith("capacity-dense")]
-    capacities = [row for report in plotted for row in report["rows"] if "capacity_in" in row]
+    capacities = [row for report in reports.values() for row in report["rows"] if "capacity_in" in row]
     return capacity_bars(capacities) if capacities else ""
 
 
@@ -337,41 +340,53 @@ def ratios_table(report: Report) -> str:
     return table(["Scenario", *columns.values()], ([f"`{n}`", *map(own.get, columns)] for n, own in cells.items()))
 
 
-def capacity_tables(report: Report) -> str:
-    """Return each system's capacity in each scenario, and the scenarios that have a single point."""
-    capacities = [row for row in report["rows"] if "capacity_in" in row]
-    common = {
+def capacity_table(by_name: dict[str, Report]) -> str:
+    """Return each system's capacity for each model and scenario, and p2pkv's ratios to the best rival."""
+    columns = {
         "tokens_per_s_gpu": "Tokens/s per GPU",
         "longest_wait_s": "Longest wait, s",
         "recomputed_percent": "Recomputed, %",
+        "overload_tokens_per_s_gpu": "Tokens/s per GPU at twice the sessions",
     }
-    columns = dict(common)
-    if any(row.get("overload_tokens_per_s_gpu") for row in capacities):
-        columns["overload_tokens_per_s_gpu"] = "Tokens/s per GPU at twice the sessions"
     rows = []
-    for row in capacities:
-        bound = "" if row["relation"] == "=" else row["relation"]
-        low, high = spread_of(row)
-        spread = f" ({low:.0f}-{high:.0f})" if low < high else ""
-        sessions = f"{bound}{row['sessions']:.0f}{spread}"
-        rows.append([f"`{row['capacity_in']}`", f"`{row['system']}`", sessions, *map(row.get, columns)])
-    parts = [table(["Scenario", "System", "Sessions", *columns.values()], rows)]
-    searched = {row["capacity_in"] for row in capacities}
-    single = {"sessions": "Sessions", "ttft_p90_s": "p90 TTFT, s", **common, "failed": "Failed"}
-    points = [
-        [f"`{row['point_of']}`", f"`{row['system']}`", *map(row.get, single)]
-        for row in report["rows"]
-        if "point_of" in row and row["point_of"] not in searched
-    ]
-    if points:
-        parts.append(table(["Single point", "System", *single.values()], points))
-    for row in report["rows"]:
-        if row.get("over") and row["low"]:
-            interval = f"{row['low']:.2f}-{row['high']:.2f}"
-            parts.append(
-                f"`{row['system']}` serves {row['ratio']:.2f} ({interval}) times the sessions of `{row['over']}`."
-            )
-    return "\n\n".join(parts)
+    for report in by_name.values():
+        over_rivals = [row for row in report["rows"] if "verdict" in row and is_rival(row["over"])]
+        ratios = {(row["scenario"], row["system"]): row for row in over_rivals}
+        for row in report["rows"]:
+            if "capacity_in" not in row:
+                continue
+            case = f"`{row['capacity_in']}`, {layout_of(row)}"
+            sessions = sessions_of(row)
+            if row["high"]:
+                sessions += f" ({row['low']:.0f}-{row['high']:.0f})"
+            ratio = ratios.get((row["capacity_in"], row["system"]))
+            ratio_cell = _capacity_ratio(ratio) if ratio else ""
+            rows.append([case, f"`{row['system']}`", sessions, ratio_cell, *map(row.get, columns)])
+    rows.sort(key=lambda cells: cells[0])
+    return table(["Scenario", "System", "Sessions", "Ratio to the best rival", *columns.values()], rows)
+
+
+def _capacity_ratio(row: Report) -> str:
+    if row["ratio"] is None:
+        return "-"
+    bound = {"lower bound": "≥", "upper bound": "≤"}.get(row["verdict"], "")
+    interval = f" ({row['low']:.2f}-{row['high']:.2f})" if row["high"] else ""
+    return f"{bound}{row['ratio']:.2f}{interval}"
+
+
+def single_points_table(report: Report) -> str:
+    """Return the capacity scenarios that measure a single load instead of searching."""
+    columns = {
+        "sessions": "Sessions",
+        "ttft_p90_s": "p90 TTFT, s",
+        "tokens_per_s_gpu": "Tokens/s per GPU",
+        "longest_wait_s": "Longest wait, s",
+        "recomputed_percent": "Recomputed, %",
+        "failed": "Failed",
+    }
+    points = [row for row in report["rows"] if "point_of" in row]
+    rows = [[f"`{row['point_of']}`", f"`{row['system']}`", *map(row.get, columns)] for row in points]
+    return table(["Scenario", "System", *columns.values()], rows)
 
 
 def counts_table(by_name: dict[str, Report]) -> str:
@@ -380,17 +395,13 @@ def counts_table(by_name: dict[str, Report]) -> str:
     for name, report in by_name.items():
         counts = [row for row in report["rows"] if "counts_of" in row and row["recomputed_percent"] is not None]
         worst_first = sorted(counts, key=lambda row: row["recomputed_percent"], reverse=True)
-        best = {without_policy(row["system"]).partition("@")[0]: row["recomputed_percent"] for row in worst_first}
+        best = {without_policy(row["system"]): row["recomputed_percent"] for row in worst_first}
         label = counts[0]["fleet"] + (", short pauses" if name.endswith("-regular") else "")
         rows.append([label, *(f"{best[system]:.1f}" if system in best else None for system in COUNTED_SYSTEMS)])
     return table(["Recomputed, %", *COUNTED_SYSTEMS.values()], sorted(rows, key=lambda row: str(row[0])))
 
 
 TABLES: dict[str, Callable[[Report], str]] = {
-    "capacity": capacity_tables,
-    "capacity-dense": capacity_tables,
-    "capacity-gpu": capacity_tables,
-    "capacity-other": capacity_tables,
     "faults": faults_table,
     "fleet": fleet_table,
     "hit": hit_table,
@@ -401,28 +412,36 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "rivals": baselines_table,
     "sglang": sglang_table,
     "sim": gossip_table,
+    "unshared": unshared_table,
 }
 """The sections that show one report, by its name."""
-BY_TRACE = {"counts": counts_table, "hit-rate": hit_rate_table, "eviction": eviction_table}
-FLEET_RUNS = {"fleet": "workload", "capacity": "capacity_in"}
-"""The published runs of the fleet benchmark, and the field that marks the rows of each one's table."""
+BY_TRACE = {"capacity": capacity_table, "counts": counts_table, "hit-rate": hit_rate_table, "eviction": eviction_table}
+EXTRACTS = {
+    "headline": ("fleet", headline_table),
+    "ratios": ("fleet", ratios_table),
+    "single-points": ("capacity.points", single_points_table),
+}
+"""The sections that show more of a report, with its name."""
+FLEET_PLOTS = {"fleet": ("workload", "fleet.svg"), "capacity.dense": ("capacity_in", "capacity.svg")}
+"""The runs of the fleet benchmark whose plots are published, with the field that marks the rows of each one's table."""
 
 
 def section(name: str, reports: dict[str, Report]) -> str:
     """Return the text of a generated section, with the date, machine and settings of its run."""
     if name == "targets":
         return targets_table(reports)
-    if name == "headline":
-        return headline_table(reports)
-    if name == "ratios":
-        return ratios_table(reports["fleet"])
+    if name in EXTRACTS:
+        source, extract = EXTRACTS[name]
+        return extract(reports[source]) if source in reports else "Not measured."
     runs = {file.partition(".")[2]: report for file, report in reports.items() if file.partition(".")[0] == name}
     if not runs:
         return "Not measured."
     report = next(iter(runs.values()))
     text = BY_TRACE[name](runs) if name in BY_TRACE else TABLES[name](report)
     settings = f" Non-default: {describe_overrides(report['overrides'], '`')}." if report.get("overrides") else ""
-    return f"{text}\n\n*{report['when'][:10]}, {report['cpu']}.{settings}*"
+    dates = sorted({run["when"][:10] for run in runs.values()})
+    cpus = sorted({run["cpu"] for run in runs.values()})
+    return f"{text}\n\n*{' and '.join(dates)}, {' or '.join(cpus)}.{settings}*"
 
 
 def render(page: str, reports: dict[str, Report]) -> str:
@@ -449,21 +468,25 @@ def main() -> int:
         if any("counts_of" in row and row["recomputed_percent"] is None for row in report["rows"]):
             print(f"error: invalid runs are not published: a fleet fell behind in {name}.json", file=sys.stderr)
             return 1
-    plots = {name: RESULTS / name / f"{name}.svg" for name in FLEET_RUNS if name in new}
-    for name, plot in plots.items():
-        has_rows = any(FLEET_RUNS[name] in row for row in new[name]["rows"])
+    plots = []
+    for name, (field, file) in FLEET_PLOTS.items():
+        if name not in new:
+            continue
+        plot = RESULTS / name / file
+        plots.append(plot)
+        has_rows = any(field in row for row in new[name]["rows"])
         if not has_rows or not plot.exists():
             print(f"error: {name}.json needs the scenarios of its table, and {plot}", file=sys.stderr)
             print("hint: benchmarks/README.md has the commands.", file=sys.stderr)
             return 1
+    sessions = sessions_plot(load(PUBLISHED) | new)  # it can reject the reports, so nothing is written before it
     for name, report in new.items():
         (PUBLISHED / f"{name}.json").write_text(json.dumps(report, indent=1) + "\n")
     reports = load(PUBLISHED)
     for name in PAGES:
         (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
-    for plot in plots.values():
+    for plot in plots:
         shutil.copy(plot, DOCS)
-    sessions = sessions_plot(reports)
     if sessions:
         (DOCS / "sessions.svg").write_text(sessions)
     print(f"published {len(new)} new result(s), and regenerated {', '.join(PAGES)}")

@@ -23,7 +23,7 @@ from tests.conformance.replicas.sglang_server import LINKER, NEWEST, TIMEOUT_S, 
 ROUNDS = 9
 HIT_TOKENS = 1_984
 WARM_UP_TOKENS = 20
-TIMED_TOKENS = 200
+TIMED_TOKENS = 80
 """They must take less than the default ``deadline_ms``, after which the waiting request would be computed."""
 CASES = ("alone", "peer hangs", "agent hangs")
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv import __version__
 from p2pkv.bench.fleet import run as fleet
 from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
@@ -23,6 +24,7 @@ from p2pkv.launch.child import ProcessFailed
 from tests.unit.bench.hit_reports import hit_report
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
+UNMEASURED = {"fleet.death.p2pkv-router.ttft_mean"}
 
 
 def load_script():
@@ -66,12 +68,29 @@ def test_docs_match_published_results():
     assert script.sessions_plot(reports) == (script.DOCS / "sessions.svg").read_text()
 
 
-def test_readme_plot_shows_a_rival_with_its_best_policy(script):
-    common = {"capacity_in": "capacity-host", "runs": 1, "relation": "="}
-    measured = {"offload": 34, "offload+sticky": 38, "offload+admission": 31, "p2pkv": 48}
-    rows = [common | {"system": name, "sessions": n, "lowest": n, "highest": n} for name, n in measured.items()]
-    labels = re.findall(r">(\d+)</text>", script.sessions_plot({"capacity": {"rows": rows}}))
-    assert labels == ["38", "48"]
+def test_published_results_are_from_the_last_release_or_this_version():
+    script = load_script()
+    last_release = re.search(r"(?m)^## \[([\d.]+)\]", (script.ROOT / "CHANGELOG.md").read_text())[1]
+    versions = {report["version"] for report in script.load(script.PUBLISHED).values()}
+    assert versions in ({last_release}, {__version__})
+
+
+@pytest.mark.parametrize(
+    ("fields", "cell"),
+    [
+        ({"verdict": "better", "low": 1.04, "high": 1.4}, "1.21 (1.04-1.40)"),
+        ({"verdict": "one run"}, "1.21"),
+        ({"verdict": "lower bound"}, "≥1.21"),
+        ({"verdict": "upper bound"}, "≤1.21"),
+        ({"verdict": "unknown", "ratio": None}, "-"),
+    ],
+)
+def test_capacity_has_its_ratio_to_the_rival_and_not_to_another_version(script, fields, cell):
+    own = {"system": "p2pkv", "low": None, "high": None}
+    capacity = own | {"capacity_in": "capacity-host", "fleet": "dense, 2 replicas", "relation": "=", "sessions": 45}
+    ratio = own | {"scenario": "capacity-host", "over": "mooncake", "ratio": 1.21} | fields
+    over_version = ratio | {"over": "p2pkv@1.4.0", "ratio": 0.9}
+    assert f"| 45 | {cell} |" in script.capacity_table({"dense": {"rows": [capacity, ratio, over_version]}})
 
 
 def test_results_without_a_new_file_stay_published(script):
@@ -97,7 +116,8 @@ def test_published_targets_are_exactly_the_current_goals():
     published = {(claim["relation"], claim["goal"], claim["limit"]) for claim in claims if claim["goal"] is not None}
     single = [value for value in vars(goals).values() if isinstance(value, Goal)]
     single += [goals.NODE_HYBRID[claim["id"]] for claim in claims if claim["id"] in goals.NODE_HYBRID]
-    current = [goal.check("", 0, "") for goal in (*goals.FLEET.values(), *goals.NODE.values(), *single)]
+    measured_fleet = [goal for name, goal in goals.FLEET.items() if name not in UNMEASURED]
+    current = [goal.check("", 0, "") for goal in (*measured_fleet, *goals.NODE.values(), *single)]
     assert published == {(target.relation, target.goal, target.limit) for target in current}
 
 
@@ -157,7 +177,15 @@ def test_overrides_are_listed_until_the_run_is_replaced(script):
 def capacity_report(directory):
     out = ResultDirectory(directory, Shape(), add=False, sizing=Sizing(20_000, 288_000, 3, 2.0, 20.0, 30.0))
     request = Request(1.0, 0.5, 1.0, prompt_tokens=700, cached_tokens=320, old_tokens=640, output_tokens=90)
-    usual = {"system": "p2pkv", "run": 1, "sessions": 60, "window_s": 30.0, "cycle_s": 6.0, "fill": 2.0}
+    usual = {
+        "system": "p2pkv",
+        "run": 1,
+        "sessions": 60,
+        "window_s": 30.0,
+        "cycle_s": 6.0,
+        "fill": 2.0,
+        "cpu_busy": 0.3,
+    }
     for scenario in ("capacity-ssd", "slow-link"):
         point = Point(scenario=scenario, requests=[request], block_tokens=64, **usual)
         out.save_sweep(point.sweep, [point])
@@ -167,25 +195,26 @@ def capacity_report(directory):
 def test_counts_are_published_by_fleet_with_each_caches_best_policy(script):
     out = ResultDirectory(script.RESULTS / "out", Shape(), add=False, sizing=Sizing(20_000, 96_000, 1, 2.0, 20.0, None))
     usual = {"scenario": "counts", "run": 1, "sessions": 9, "window_s": 30.0, "cycle_s": 6.0, "fill": 1.25}
-    for system, cached_tokens in {"offload": 0, "offload+sticky": 320, "p2pkv-router@1.4.0": 576}.items():
+    for system, cached_tokens in {"mooncake": 0, "mooncake+sticky": 320, "p2pkv-router": 576}.items():
         request = Request(
             1.0, 0.5, 1.0, prompt_tokens=700, cached_tokens=cached_tokens, old_tokens=640, output_tokens=9
         )
         point = Point(system=system, requests=[request], block_tokens=64, is_scheduled=True, **usual)
         out.save_sweep(point.sweep, [point])
     page = publish(script, "counts", **{"counts.one": fleet.report(out, [], quick=False)})
-    assert "| dense, 1 replica | 50.0 | - | - | 10.0 |" in page
+    assert "| dense, 1 replica | - | 50.0 | 10.0 |" in page
 
 
 def test_capacity_is_published_apart_from_the_fixed_loads(script):
-    page = publish(script, "capacity", capacity=capacity_report(script.RESULTS / "capacity"))
-    assert "| `capacity-ssd` | `p2pkv` | >=60 | 1 | 0.5 | 50 |" in page
-    assert "| `slow-link` | `p2pkv` | 60 | 0.5 | 1 | 0.5 | 50 |" in page
-    assert list(script.load(script.PUBLISHED)) == ["capacity"]
+    report = capacity_report(script.RESULTS / "capacity.dense")
+    reports = {"capacity.dense": report, "capacity.points": report}
+    assert "| `capacity-ssd`, dense | `p2pkv` | ≥60 |  | 1 | 0.5 | 50 | - |" in publish(script, "capacity", **reports)
+    assert "| `slow-link` | `p2pkv` | 60 | 0.5 | 1 | 0.5 | 50 | 0 |" in publish(script, "single-points")
+    assert list(script.load(script.PUBLISHED)) == list(reports)
     assert (script.DOCS / "capacity.svg").exists()
 
 
-@pytest.mark.parametrize("name", ["fleet", "capacity"])
+@pytest.mark.parametrize("name", ["fleet", "capacity.dense"])
 def test_a_fleet_run_without_its_rows_or_its_plot_is_rejected(script, name):
     report = capacity_report(script.RESULTS / "fleet")
     (script.RESULTS / "fleet" / "fleet.svg").write_text("of an earlier run")
