@@ -20,7 +20,8 @@ PANELS: Final = {
 }
 """The two lines of each panel's label, by scenario and layout."""
 SYSTEMS: Final = {"offload": "vLLM's CPU offloading", "mooncake": "Mooncake", "p2pkv-router": "p2pkv with its router"}
-TITLE: Final = "Sessions that {gpus} simulated GPUs serve with a p90 TTFT of {ttft} (more is better)"
+TITLE: Final = "Sessions that {gpus} simulated GPUs serve (more is better)"
+OBJECTIVE: Final = "Nine in ten requests get their first token within {ttft}, and then at least {decode_speed}."
 NOTE: Final = "Whiskers are 90 % confidence intervals. A bar without them is a single run."
 RIVAL_COLOR: Final = "#9aa5b1"
 WIDTH: Final = 760
@@ -57,8 +58,13 @@ def capacity_bars(rows: Sequence[Row]) -> str:
         best[row["capacity_in"], layout_of(row), cache] = row
     pixels_per_session = BAR_WIDTH_MAX / max(row["high"] or row["sessions"] for row in rows)
 
-    parts = [_text(MARGIN, LINE + 4, _title(rows), 'font-weight="bold" font-size="16"')]
-    y = 2 * LINE + PANEL_GAP
+    gpus, objective = _conditions(rows)
+    ttft, _, decode_speed = objective.partition(", ")
+    parts = [
+        _text(MARGIN, LINE, TITLE.format(gpus=gpus), 'font-weight="bold" font-size="16"'),
+        _text(MARGIN, 2 * LINE, OBJECTIVE.format(ttft=ttft, decode_speed=decode_speed)),
+    ]
+    y = 3 * LINE + PANEL_GAP
     for (scenario, layout), (model, condition) in PANELS.items():
         parts.append(_text(MARGIN, y, model, 'font-weight="bold"'))
         parts.append(_text(MARGIN, y + LINE, condition))
@@ -75,15 +81,12 @@ def capacity_bars(rows: Sequence[Row]) -> str:
     )
 
 
-def _title(rows: Sequence[Row]) -> str:
-    titles = set()
-    for row in rows:
-        gpus = round(row["sessions"] / row["sessions_per_gpu"])
-        ttft = row["objective"].partition(",")[0]
-        titles.add(TITLE.format(gpus=gpus, ttft=ttft))
-    if len(titles) > 1:
+def _conditions(rows: Sequence[Row]) -> tuple[int, str]:
+    """Return the GPUs and the objective that all rows have."""
+    conditions = {(round(row["sessions"] / row["sessions_per_gpu"]), row["objective"]) for row in rows}
+    if len(conditions) > 1:
         raise ValueError("the capacities cannot share a plot, because their GPUs or objectives differ")
-    return titles.pop()
+    return conditions.pop()
 
 
 def _bar(y: float, row: Row | None, pixels_per_session: float) -> Iterator[str]:

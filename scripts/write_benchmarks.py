@@ -328,7 +328,7 @@ def ratios_table(report: Report) -> str:
         ("p2pkv-router", "ttft_mean"): "Mean TTFT",
         ("p2pkv-router", "ttft_p95"): "p95 TTFT",
         ("p2pkv-router", "requests_per_s"): "Requests/s",
-        ("p2pkv", "ttft_mean"): "Mean TTFT behind vllm-router",
+        ("p2pkv", "ttft_mean"): "Mean TTFT vs. offloading, both behind vllm-router",
     }
     cells: dict[str, dict[tuple[str, str], str]] = {}
     for row in (row for row in report["rows"] if "verdict" in row):

@@ -50,8 +50,10 @@ def test_only_a_capacity_with_an_interval_has_whiskers():
     assert capacity_bars([row("mooncake", 40, low=38, high=42), row("offload", 39)]).count("<path") == 1
 
 
-def test_the_title_names_the_measured_fleet():
-    assert "3 simulated GPUs serve with a p90 TTFT of 2 s" in capacity_bars([row("mooncake", 40, gpus=3)])
+def test_the_title_names_the_measured_fleet_and_its_whole_objective():
+    svg = capacity_bars([row("mooncake", 40, gpus=3)])
+    assert "3 simulated GPUs" in svg
+    assert "within 2 s, and then at least 20 tokens/s." in svg
 
 
 def test_fleets_of_different_sizes_are_rejected():
