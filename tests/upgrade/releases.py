@@ -18,6 +18,7 @@ RELEASED = {
     "1.2.0": "387f9c8f",
     "1.3.0": "009f2e1e",
     "1.4.0": "b0cfd414",
+    "1.5.0": "4faad22c",
 }
 OLD = {"store.prefault": None}
 """Removes the test agents' settings that 0.1.0 lacks."""
