@@ -219,7 +219,7 @@ def test_lookup_explain_and_status_show_shared_storage(cluster: Cluster, shared:
     [plan] = ask(agent, "/v1/plan", model=LAYOUT.model, hashes=[key.hex() for key in keys])[1]
     assert {each["tier"] for each in plan["runs"]} == {"shared"}
     result = command("status", agent=agent).stdout
-    assert "in 4 blocks, without a limit" in result and len(result) < 2_000
+    assert "shared     4.0 MiB in 4 blocks, without a limit" in result.splitlines()
 
 
 def test_layouts_in_redis_are_found(tmp_path: Path) -> None:
