@@ -57,7 +57,7 @@ CPU_OPTIONS: Final = ("--enforce-eager",)
 @functools.cache
 def has_gpu() -> bool:
     """Return whether this machine has an NVIDIA GPU."""
-    return gpus() > 0
+    return Path("/dev/nvidiactl").exists() or gpus() > 0  # a container may lack nvidia-smi
 
 
 def vllm_python() -> str:
