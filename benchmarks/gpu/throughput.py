@@ -56,12 +56,13 @@ def serve(engine: Engine, load: Load, prompts: Sequence[list[int]]) -> float:
 
 def measure(group: Group) -> None:
     """Measure each load. A smaller round comes first, and is not counted."""
-    for load in LOADS:
+    scaled = group.run.scaled
+    for full in LOADS:
+        load = full._replace(prompt_tokens=scaled(full.prompt_tokens), answer_tokens=scaled(full.answer_tokens))
         times_s: dict[str, list[float]] = defaultdict(list)
-        length = group.run.scaled(load.prompt_tokens)
         for number in range(group.run.rounds + 1):
             count = load.requests if number else load.clients
-            prompts = [tokens(length, (load.case, number, index)) for index in range(count)]
+            prompts = [tokens(load.prompt_tokens, (load.case, number, index)) for index in range(count)]
             for system, engine in group.working(number):
                 with group.guard(system):
                     times_s[system].append(serve(engine, load, prompts))
@@ -70,6 +71,7 @@ def measure(group: Group) -> None:
         )
         for system, _ in group.working():
             own_s = times_s[system][1:]
+            group.run.say(f"{system}, {load.case}, seconds by round: {[rounded(each) for each in own_s]}")
             pairs = zip(times_s[PLAIN][1:], own_s, strict=False)
             losses = [100 * (1 - plain / own) for plain, own in pairs] or [math.nan]
             median_s = statistics.median(own_s)
