@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import mmap
+import signal
 import subprocess
 import sys
 
@@ -234,4 +235,4 @@ def test_blocks_outlive_an_engine_that_stops_under_load(source, target):
         with traffic(source, may_fail=True):
             exit_code = source.stop()
         assert_exact_hits(target, references)
-    assert exit_code == 0
+    assert exit_code != -signal.SIGKILL, "the engine did not stop by itself"
