@@ -18,6 +18,7 @@ import enum
 import logging
 import mmap
 import os
+import weakref
 from pathlib import Path
 from typing import Final, Literal
 
@@ -81,6 +82,9 @@ class Arena:
 
     def __init__(self, fd: int, memory: _native.Mapping, backing: ArenaBacking, run: int = 0) -> None:
         self._fd = fd
+        # Like the mapping, the descriptor ends with the arena. It would otherwise keep all of the memory allocated.
+        self._close_fd = weakref.finalize(self, os.close, fd)
+        self._close_fd.atexit = False  # daemon threads may still use it
         self._run = run
         self._memory: _native.Mapping | None = memory
         self._view = memoryview(memory)
@@ -295,7 +299,7 @@ class Arena:
         """
         if self._fd < 0:
             return
-        os.close(self._fd)
+        self._close_fd()
         self._fd = -1
         self._view.release()
         self._memory = None  # unmaps the arena, unless a view still refers to it

@@ -66,6 +66,6 @@ class DirectoryFiles:
             raise
 
     def close(self) -> None:
-        """Close the agent's descriptors of the directory files. Existing mappings stay valid."""
-        for descriptor in self._files:
-            os.close(descriptor)
+        """Close the agent's descriptors of the directory files. Existing mappings stay valid. Idempotent."""
+        while self._files:
+            os.close(self._files.pop())

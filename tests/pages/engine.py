@@ -88,7 +88,11 @@ class EngineProcess:
 
     def __init__(self, socket: str, **options):
         self.process = subprocess.Popen([sys.executable, "-m", __name__], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self._call(socket, options)
+        try:
+            self._call(socket, options)
+        except BaseException:
+            self.close()
+            raise
 
     def compute(self, keys: list[bytes], pages) -> None:
         self._call(keys, list(pages))

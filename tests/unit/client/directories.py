@@ -7,6 +7,7 @@ import mmap
 import os
 import socket
 import threading
+import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -29,6 +30,7 @@ class Held:
         self.arena = Arena.create(blocks * block_bytes + mmap.PAGESIZE - 1, huge="none")  # it rounds down to pages
         self.store = SingleBlockStore(blocks * block_bytes, extent_bytes=block_bytes)
         self.files = DirectoryFiles(self.store, self.arena.capacity_bytes)
+        weakref.finalize(self, self.files.close)
         self.namespace = self.store.register(self.layout)
         self.keys = [bytes([i + 1]) * 16 for i in range(blocks)]
         for key in self.keys:

@@ -132,10 +132,7 @@ def test_malformed_requests_are_never_sent(cache: Cache, call: Callable[[Cache],
         (lambda cache: cache.load([KEY], region(cache), [0.0]), r"slots\[0\] is not an integer"),
         (lambda cache: cache.store([KEY], region(cache), ["0"]), r"slots\[0\] is not an integer"),
         (lambda cache: cache.store([KEY], 3, [0]), "region does not belong to this client"),
-        (
-            lambda cache: cache.store([KEY], region(Cache(AgentClient("x"), LAYOUT, 1)), [0]),
-            "region does not belong to this",
-        ),
+        (lambda cache: cache.store([KEY], region_of_another_client(), [0]), "region does not belong to this"),
         (lambda cache: cache.load([KEY], region(cache), [0], pace=(0.5, 1, 1)), "pace.block_us is not an integer"),
         (lambda cache: cache.submit_match([KEY], pace=None), "pace is not a prefill rate"),
         (lambda cache: cache.map_region(0, slots=1.0), "slots is not an integer"),
@@ -153,6 +150,11 @@ def test_wrong_type_error_names_the_argument(cache: Cache, call: Callable[[Cache
 
 def region(cache: Cache) -> Region:
     return Region(cache._client, [(memfd.create("test"), 4)], 0, BLOCK)
+
+
+def region_of_another_client() -> Region:
+    with AgentClient("x") as other:
+        return region(Cache(other, LAYOUT, 1))
 
 
 def test_maximum_values_are_accepted(cache: Cache) -> None:

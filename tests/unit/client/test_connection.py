@@ -74,6 +74,8 @@ def test_directory_is_used_with_any_agent_version(
     assert agent.second_sockets[0].recv(1) == b"", "an older agent's second socket is closed at once"
     connection.close()
     agent.close()
+    for descriptor in directory:
+        os.close(descriptor)
 
 
 @pytest.mark.parametrize("protocol", [4, 5])

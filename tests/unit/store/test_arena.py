@@ -192,6 +192,14 @@ def test_a_memfd_that_cannot_be_mapped_leaves_no_descriptor_behind(monkeypatch: 
     assert os.listdir("/proc/self/fd") == before
 
 
+def test_dropped_arena_closes_its_descriptor() -> None:
+    made = Arena.create(MIB, huge="none")
+    link = Path(f"/proc/self/fd/{made.fd}")
+    assert link.is_symlink()
+    del made
+    assert not link.is_symlink()
+
+
 @pytest.mark.skipif(free_huge_pages() < 4, reason="no free huge pages are reserved on this host")
 def test_huge_pages_are_used_where_they_are_reserved() -> None:
     before = free_huge_pages()

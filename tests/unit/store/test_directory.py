@@ -9,7 +9,7 @@ import os
 import random
 import threading
 import time
-from collections.abc import Iterator
+import weakref
 from typing import Any
 
 import pytest
@@ -44,6 +44,7 @@ class Scene:
         self.arena = Arena.create(slots * block_bytes + mmap.PAGESIZE - 1, huge="none")  # it rounds down to pages
         self.store = SingleBlockStore(slots * block_bytes, **({"extent_bytes": block_bytes} | options))
         self.files = DirectoryFiles(self.store, self.arena.capacity_bytes)
+        weakref.finalize(self, self.files.close)
         self.namespace = self.store.register(layout_of(block_bytes))
         table, marks = self.files.descriptors()
         try:
@@ -335,23 +336,14 @@ def wrong_reads(scene: Scene, *, until_wrong: bool, seconds: float) -> tuple[int
     return good, wrong
 
 
-@pytest.fixture
-def made() -> Iterator[list[Scene]]:
-    yield (scenes := [])
-    for scene in scenes:
-        scene.files.close()
-
-
-def test_slot_reuse_during_copy_is_detected(made: list[Scene]) -> None:
+def test_slot_reuse_during_copy_is_detected() -> None:
     """No read returns a wrong byte."""
     scene = Scene(BLOCKS, BLOCK)
-    made.append(scene)
     good, wrong = wrong_reads(scene, until_wrong=False, seconds=1.0)
     assert good > 50 and wrong == 0
 
 
-def test_unchecked_reader_returns_wrong_bytes(made: list[Scene]) -> None:
+def test_unchecked_reader_returns_wrong_bytes() -> None:
     scene = Scene(BLOCKS, BLOCK, unchecked=True)
-    made.append(scene)
     _, wrong = wrong_reads(scene, until_wrong=True, seconds=20.0)
     assert wrong > 0

@@ -7,10 +7,11 @@ import os
 import random
 import shutil
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
@@ -27,6 +28,30 @@ from tests.unit.store.disk_blocks import MIB, SIZE, content, get, put
 
 MakeLayout = Callable[..., Layout]
 Key = Callable[[int], bytes]
+
+
+@pytest.fixture(autouse=True)
+def close_abandoned_stores() -> Iterator[None]:
+    """Close the stores that a test leaves open, for example to simulate a crash."""
+    still_open: list[DiskStore] = []
+    open_store = DiskStore.open
+    close_store = DiskStore.close
+
+    def tracked_open(*arguments: Any, **options: Any) -> DiskStore:
+        disk = open_store(*arguments, **options)
+        still_open.append(disk)
+        return disk
+
+    def tracked_close(disk: DiskStore) -> None:
+        still_open.remove(disk)
+        close_store(disk)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DiskStore, "open", tracked_open)
+        patch.setattr(DiskStore, "close", tracked_close)
+        yield
+    for disk in still_open:
+        disk.close()
 
 
 def test_blocks_survive_restart(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
