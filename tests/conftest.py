@@ -1,9 +1,10 @@
-"""Shared test configuration: agents' logs in failure reports, Hypothesis settings, and the list of skipped tests."""
+"""Shared test configuration: agents' logs in failure reports, Hypothesis settings, leaks, and skipped tests."""
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import importlib.util
 import os
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -17,6 +18,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from tests.cluster.agents import Cluster
 from tests.cluster.collector import Collector
+from tests.leaks import LeakCheck
 
 with contextlib.suppress(ImportError):  # an engine's environment has no Hypothesis
     from hypothesis import HealthCheck, settings
@@ -32,7 +34,17 @@ with contextlib.suppress(ImportError):  # an engine's environment has no Hypothe
     )
     settings.load_profile("p2pkv")
 
-DESCRIPTORS_MAX = 600
+STRICT_UNITS = """
+bench cli client config demo docs fetch gossip index keeper launch native plan query scheduler scripts store
+"""
+"""Directories in ``tests/unit`` whose tests must also close the descriptors that are not garbage."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Check for leaks, except in an engine's environment, whose imports make each garbage collection slow."""
+    if importlib.util.find_spec("vllm") is None:
+        directories = tuple(f"tests/unit/{name}/" for name in STRICT_UNITS.split())
+        config.pluginmanager.register(LeakCheck(directories))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -57,12 +69,6 @@ def pytest_collection_finish() -> None:
     """Exempt the imported modules and the collected tests from garbage collections, which would each visit them all."""
     gc.collect()
     gc.freeze()
-
-
-def pytest_runtest_logfinish() -> None:
-    """Close the descriptors that only garbage holds, before they reach 1,024, where ``select`` fails."""
-    if len(os.listdir("/proc/self/fd")) > DESCRIPTORS_MAX:
-        gc.collect()
 
 
 @pytest.hookimpl(wrapper=True)
