@@ -16,6 +16,7 @@ ROWS_MAX: Final = 4_096
 NOTES_MAX: Final = 16
 MISSING_MAX: Final = 64
 NODES_MAX: Final = 65_536
+CELL_CACHES_MAX: Final = 65_536
 PROMPT_BLOCKS_MAX: Final = 1 << 18
 """Maximum number of blocks of a selected prompt, in all its caches. Their keys fill half of a frame."""
 
@@ -67,6 +68,8 @@ class Evict(msgspec.Struct, frozen=True, array_like=True):
     asked: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # in the last step: the nodes that were asked
     absent: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # and those whose absence the sender knows of
     logged: bool = False  # whether the sender adds the eviction to the deletion log; 1.2.0 does not
+    # The only namespaces that may be evicted from shared storage, or None if the selection alone decides.
+    cell_caches: Annotated[list[U64], Meta(max_length=CELL_CACHES_MAX)] | None = None
 
 
 class MissingNode(msgspec.Struct, frozen=True, array_like=True):
@@ -83,6 +86,9 @@ class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
 
     ``error`` says why copies may remain. ``storage`` identifies the node's shared storage, and is 0 without one.
     ``missing`` has nodes that the request does not account for. ``layouts`` omits those that the node advertises.
+    ``tenants`` names the tenant of each row's namespace, if it is known. After the first step, ``caches`` has the
+    namespaces in the node's memory and disks. After the last, ``spared`` describes the caches in shared storage that
+    were skipped because ``cell_caches`` lacks them.
     """
 
     done: bool
@@ -93,3 +99,6 @@ class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
     read_only: bool = False
     missing: Annotated[list[MissingNode], Meta(max_length=MISSING_MAX)] = []
     layouts: Annotated[list[Layout], Meta(max_length=ROWS_MAX)] = []
+    tenants: Annotated[list[tuple[U64, Text]], Meta(max_length=ROWS_MAX)] = []
+    caches: Annotated[list[U64], Meta(max_length=CELL_CACHES_MAX)] = []
+    spared: Annotated[list[Text], Meta(max_length=ROWS_MAX)] = []

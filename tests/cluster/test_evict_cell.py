@@ -7,6 +7,7 @@ import pytest
 
 from p2pkv.cli.ops.evict import evict
 from p2pkv.errors import ConfigError
+from p2pkv.types import DEFAULT_TENANT
 from tests.cluster.admin_api import DRAINER, LAYOUT, OPERATOR, SIZE, ask, settings  # noqa: F401
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
@@ -64,6 +65,43 @@ def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, t
     assert [each["address"] for each in json.loads(ended.stdout)["unconfirmed"]] == [holder.address]
     status, reply = ask(asked, "/v1/evict", OPERATOR, everything=True, cell=True)
     assert (status, asked.metric("p2pkv_blocks")) == (503, 0) and "did not confirm" in reply["error"]
+
+
+def test_dry_run_of_a_model_names_each_tenant(cluster, settings):  # noqa: F811
+    asked, holder = cluster.start(2, settings=settings)
+    cluster.connected()
+    wait_until_ready(asked)
+    for layout, count in (LAYOUT, 2), (BLUE, 3):
+        keys = new_keys(count)
+        assert all(holder.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+    for agent, cell in (holder, False), (asked, True):
+        _, reply = ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model, dry_run=True, cell=cell)
+        assert {row["tenant"]: row["blocks"] for row in reply["namespaces"]} == {DEFAULT_TENANT: 2, "blue": 3}
+    printed = command("evict", "--model", LAYOUT.model, "--dry-run", agent=holder, P2PKV_TOKEN=OPERATOR).stdout
+    assert "(tenant blue): 3 blocks" in printed
+
+
+def test_everything_spares_the_shared_caches_of_another_cell(cluster, settings, tmp_path):  # noqa: F811
+    shared = settings | {"shared.url": tmp_path / "kv", "shared.write": "through"}
+    asked, holder = cluster.start(2, settings=shared)
+    cluster.connected()
+    wait_until_ready(asked)
+    stranger = cluster.launch(seeds=[], settings=shared).ready()
+    keys = new_keys(4)
+    # The holder advertises only the later of its layouts, so the coordinator must ask it for the other.
+    for agent, layout in (holder, LAYOUT.replace(block_tokens=32)), (holder, LAYOUT), (stranger, BLUE):
+        with agent.client() as client:
+            assert all(client.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+    holder.wait_for_counter("p2pkv_shared_written_blocks_total", 8)
+    stranger.wait_for_counter("p2pkv_shared_written_blocks_total", 4)
+    spared = f"{BLUE.namespace:016x} ({BLUE.model}, tenant blue)"
+    _, reply = ask(asked, "/v1/evict", OPERATOR, everything=True, cell=True, dry_run=True)
+    assert reply["spared"] == [spared]
+    ended = command("evict", "--everything", "--cell", agent=asked, P2PKV_TOKEN=OPERATOR)
+    assert (ended.returncode, objects(tmp_path / "kv")) == (2, 4)
+    assert spared in ended.stdout and "this cell does not use" in ended.stderr
+    assert ask(asked, "/v1/evict", OPERATOR, namespace=f"{BLUE.namespace:016x}", cell=True)[0] == 200
+    assert objects(tmp_path / "kv") == 0
 
 
 def test_paused_node_is_purged_and_evicts_when_it_resumes(cluster, settings):  # noqa: F811

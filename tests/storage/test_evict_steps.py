@@ -115,7 +115,8 @@ async def test_shared_blocks_without_a_layout_are_reported_or_evicted(cell, agen
     await cell.write(agent.plane.tiers.lower.shared, range(3))
     [node] = (await evict(agent, tenant="blue")).unconfirmed
     assert f"by namespace: {SPACE:016x}" in node.reason
-    assert ((await evict(agent)).blocks, objects(Path(cell.url))) == (3, 0)
+    assert (await evict(agent)).spared == [f"{SPACE:016x} (unknown model)"]
+    assert ((await evict(agent, namespace=SPACE)).blocks, objects(Path(cell.url))) == (3, 0)
 
 
 @pytest.mark.parametrize("logged", [True, False])

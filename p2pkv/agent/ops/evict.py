@@ -27,7 +27,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.findings import abbreviate
 from p2pkv.ranges import Ranges
 from p2pkv.store.shared.blocks import DELETE_BATCH_OBJECTS
-from p2pkv.types import Layout, Tier
+from p2pkv.types import DEFAULT_TENANT, Layout, Tier
 from p2pkv.wire.eviction import Selection
 from p2pkv.wire.pages import PAGES_MAX, UpdatePages
 
@@ -92,14 +92,14 @@ class OperatorEviction:
     def _own_layouts(self) -> list[Layout]:
         return [layout for store in self._blocks.stores for layout in store.layouts()]
 
-    async def spare_unused(self) -> None:
+    async def spare_unused(self, used_by_peers: Iterable[int] = ()) -> None:
         """Exclude the caches that only shared storage has, which may be another cell's. The result names them."""
-        own = {layout.namespace for layout in self._own_layouts()}
+        own = {layout.namespace for layout in self._own_layouts()}.union(used_by_peers)
         for namespace in set(self.namespaces(Selection())) - own:
             if await self._keys_in(self._lower.remote, namespace, limit=1):
                 self._spared.add(namespace)
         self.layouts = [each for each in self.layouts if each.namespace in own or each.namespace in self._spared]
-        self._undescribed = set()
+        self._undescribed &= own
 
     async def spare_prompt(self, prompt: Iterable[tuple[Layout, bytes]]) -> None:
         """Name in the result those of these caches that have blocks of a prompt in a lower tier."""
@@ -243,10 +243,14 @@ class OperatorEviction:
             await self._evict_from_shared(namespace, await asyncio.to_thread(take_wanted, namespace, in_shared, wanted))
 
     def rows(self) -> list[EvictedNamespace]:
-        """Return the evicted blocks by namespace. A namespace without a known layout has no model and no size."""
-        known = {layout.namespace: (layout.model, layout.block_bytes) for layout in self.layouts}
-        counts = ((namespace, blocks, *known.get(namespace, ("", 0))) for namespace, blocks in self._counts.items())
-        return [EvictedNamespace(f"{each:016x}", model, n, n * size) for each, n, model, size in counts if n]
+        """Return the evicted blocks by namespace. One without a known layout has no model, tenant or size."""
+        known = {layout.namespace: layout for layout in self.layouts}
+        return [_row(namespace, known.get(namespace), blocks) for namespace, blocks in self._counts.items() if blocks]
+
+    def spared(self) -> list[str]:
+        """Describe the caches that have selected blocks, but were excluded."""
+        owners = {each.namespace: f"{each.model}, tenant {each.tenant or DEFAULT_TENANT}" for each in self.layouts}
+        return [f"{each:016x} ({owners.get(each, 'unknown model')})" for each in sorted(self._spared)]
 
     def result(self) -> Evicted:
         """Return a summary of the evicted KV blocks, by namespace.
@@ -255,14 +259,14 @@ class OperatorEviction:
             Busy: a disk or the shared storage failed during the eviction, so copies may remain in that tier.
         """
         self.raise_if_failed()
-        rows, models = self.rows(), {layout.namespace: layout.model for layout in self.layouts}
+        rows = self.rows()
         return Evicted(
             blocks=sum(row.blocks for row in rows),
             size=sum(row.bytes for row in rows),
             dry_run=self._dry_run,
             namespaces=rows,
             confirmed=1,
-            spared=[f"{each:016x} ({models.get(each, 'unknown model')})" for each in sorted(self._spared)],
+            spared=self.spared(),
             remains=[] if self._dry_run else ["other nodes keep their copies, unless you evict with --cell", *REMAINS],
         )
 
@@ -372,6 +376,13 @@ def _unfinished_write() -> Busy:
 def _caches(layouts: Iterable[Layout]) -> list[Layout]:
     """Deduplicate KV-cache layouts, and drop the metadata-only entries under which no blocks are stored."""
     return [layout for layout in dict.fromkeys(layouts) if not is_recipe(layout)]
+
+
+def _row(namespace: int, layout: Layout | None, blocks: int) -> EvictedNamespace:
+    name = f"{namespace:016x}"
+    if layout is None:
+        return EvictedNamespace(name, "", blocks, 0)
+    return EvictedNamespace(name, layout.model, blocks, blocks * layout.block_bytes, layout.tenant or DEFAULT_TENANT)
 
 
 def _errors(tier: TierBelow) -> int:

@@ -24,7 +24,7 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.types import Layout
 from p2pkv.wire.deletions import FEATURE as LOG
 from p2pkv.wire.deletions import EvictCaches
-from p2pkv.wire.eviction import FEATURE, NOTES_MAX, Evict, EvictProgress, MissingNode, Selection, Step
+from p2pkv.wire.eviction import CELL_CACHES_MAX, FEATURE, NOTES_MAX, Evict, EvictProgress, MissingNode, Selection, Step
 
 log = logging.getLogger(__name__)
 
@@ -120,6 +120,9 @@ class _Coordinator:
         await self._run_step(Step.LOCAL, agents)
         if not self._request.dry_run:
             await self._add_to_log()
+        selects_everything = self._request.selection == Selection()
+        if selects_everything:  # other cells may use the same shared storage
+            self._request = msgspec.structs.replace(self._request, cell_caches=self._cell_caches())
         ranked = sorted(self._progress.items(), key=lambda each: (not each[1].read_only, each[0] == self._plane.node))
         for node in {progress.storage: node for node, progress in ranked if progress.storage}.values():
             await self._run_step(Step.SHARED, [node])  # in turn, because two URLs may name the same storage
@@ -127,7 +130,7 @@ class _Coordinator:
             users = (each.node for each in self._agents() if SHARED in each.features)
             self._failures = dict.fromkeys(users, "no responding node uses its shared storage") | self._failures
         absent = [each.node for each in self._agents() if each.absent_since is not None]
-        self._request = msgspec.structs.replace(self._request, asked=agents, absent=absent)
+        self._request = msgspec.structs.replace(self._request, asked=agents, absent=absent, cell_caches=None)
         await self._run_step(Step.FINISH, list(self._progress))
         self.result = result = self._summary()
         if not result.dry_run:
@@ -145,6 +148,12 @@ class _Coordinator:
         except (Busy, InvalidArgument) as error:
             log.warning("cannot add the cell-wide eviction %s to the deletion log: %s", self.result.job, error.message)
             self._request = msgspec.structs.replace(self._request, logged=False)
+
+    def _cell_caches(self) -> list[int]:
+        """Return the namespaces that the nodes have reported or advertise. Those beyond the limit are spared."""
+        reported = {namespace for each in self._progress.values() for namespace in each.caches}
+        advertised = {layout.namespace for peer in self._plane.network.peers() for layout in peer.card.layouts}
+        return list(reported | advertised)[:CELL_CACHES_MAX]
 
     def _agents(self) -> list[KnownAgent]:
         card = self._plane.network.card
@@ -203,9 +212,11 @@ class _Coordinator:
 
     def _summary(self) -> Evicted:
         rows: dict[int, EvictedNamespace] = {}
+        tenants = {namespace: tenant for each in self._progress.values() for namespace, tenant in each.tenants}
         for progress in self._progress.values():
             for namespace, model, blocks, size in progress.rows:
-                row = rows.setdefault(namespace, EvictedNamespace(f"{namespace:016x}", model, 0, 0))
+                empty_row = EvictedNamespace(f"{namespace:016x}", model, 0, 0, tenants.get(namespace))
+                row = rows.setdefault(namespace, empty_row)
                 row.blocks, row.bytes = row.blocks + blocks, row.bytes + size
         missing = self.unconfirmed()
         unconfirmed = [UnconfirmedNode(f"{each.node:016x}", each.name, each.address, each.reason) for each in missing]
@@ -222,5 +233,6 @@ class _Coordinator:
             state="incomplete" if unconfirmed else "complete",
             confirmed=len(self._progress.keys() - {each.node for each in missing}),
             unconfirmed=unconfirmed,
+            spared=sorted({cache for each in self._progress.values() for cache in each.spared}),
             remains=[] if self._request.dry_run else [*notes[:NOTES_MAX], *REMAINS],
         )

@@ -21,7 +21,7 @@ from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.store.shared.urls import without_password
-from p2pkv.wire.eviction import FEATURE, MISSING_MAX, NOTES_MAX, ROWS_MAX, Evict, EvictProgress, Step
+from p2pkv.wire.eviction import CELL_CACHES_MAX, FEATURE, MISSING_MAX, NOTES_MAX, ROWS_MAX, Evict, EvictProgress, Step
 from p2pkv.wire.limits import TEXT_CHARS_MAX
 
 log = logging.getLogger(__name__)
@@ -78,9 +78,12 @@ class EvictionSteps:
         if job.step is not Step.FINISH:
             url, write = self._plane.config.shared.url, self._plane.config.shared.write
             storage = xxhash.xxh3_64_intdigest(without_password(url).encode()) if url else 0
-            return EvictProgress(True, storage=storage, read_only=write == "none")
+            caches = [layout.namespace for layout in job.eviction.layouts] if job.step is Step.LOCAL else []
+            return EvictProgress(True, storage=storage, read_only=write == "none", caches=caches[:CELL_CACHES_MAX])
         self._end(request.job)
-        rows = [(int(row.namespace, 16), row.model, row.blocks, row.bytes) for row in job.eviction.rows()]
+        evicted = job.eviction.rows()[:ROWS_MAX]
+        rows = [(int(row.namespace, 16), row.model, row.blocks, row.bytes) for row in evicted]
+        tenants = [(int(row.namespace, 16), row.tenant[:TEXT_CHARS_MAX]) for row in evicted if row.tenant]
         layouts = []
         if request.selection.prompt == []:
             unadvertised = set(job.eviction.layouts).difference(self._plane.network.card.layouts)
@@ -90,10 +93,12 @@ class EvictionSteps:
         return EvictProgress(
             True,
             job.error[:TEXT_CHARS_MAX],
-            rows[:ROWS_MAX],
+            rows,
             job.eviction.notes[:NOTES_MAX],
             missing=missing_nodes(self._plane.network, self._roster, request)[:MISSING_MAX],
             layouts=layouts[:ROWS_MAX],
+            tenants=tenants,
+            spared=[cache[:TEXT_CHARS_MAX] for cache in job.eviction.spared()[:ROWS_MAX]],
         )
 
     async def stop(self) -> None:
@@ -134,6 +139,8 @@ class EvictionSteps:
             if not request.dry_run and request.selection.prompt is None:
                 await job.eviction.withdraw_pages(request.selection)
             await job.eviction.find_layouts(with_shared=request.step is Step.SHARED)
+            if request.step is Step.SHARED and request.cell_caches is not None:
+                await job.eviction.spare_unused(request.cell_caches)
             await job.eviction.evict(request.selection)
             await job.eviction.raise_if_unattributed(request.selection)
             job.eviction.raise_if_failed()

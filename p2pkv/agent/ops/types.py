@@ -74,6 +74,7 @@ class EvictedNamespace(msgspec.Struct):
     model: str
     blocks: int
     bytes: int
+    tenant: Annotated[str | None, Meta(description="The cache's tenant, or null if it is unknown.")] = None
 
 
 class UnconfirmedNode(msgspec.Struct):
@@ -97,7 +98,7 @@ class Evicted(msgspec.Struct, kw_only=True):
     confirmed: Annotated[int, Meta(description="The number of nodes that have finished without an error.")] = 0
     unconfirmed: list[UnconfirmedNode] = []
     remains: Annotated[list[str], Meta(description="What the eviction has not removed.")] = []
-    spared: Annotated[list[str], Meta(description="Caches with selected blocks that are evicted only with cell.")] = []
+    spared: Annotated[list[str], Meta(description="Unused caches whose selected blocks were not evicted.")] = []
 
 
 class RetainRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):

@@ -46,6 +46,12 @@ def evict(
     Select a tenant, a model, a prompt (--model with --tokens or --hashes), a namespace, or everything. Exits with 1 if
     no block matches. Reports an error if a tier fails, or if a node does not confirm, and then lists those nodes.
 
+    Without --tenant, --model selects the caches of all tenants, but a prompt only those of the default tenant. The
+    output names each cache's tenant.
+
+    In shared storage, --everything skips the caches that the node or cell does not use, which may be another cell's.
+    It then lists them, and reports an error.
+
     Without --cell, peers keep their copies, which engines can fetch again.
     """
     if "" in (model, namespace) or (not model and "" in (tenant, lora, salt)):
@@ -75,16 +81,19 @@ def evict(
             hint="Their engines may still read the blocks. Repeat the command when they are back, repaired or purged.",
         )
     if (spared := evicted.get("spared")) and not dry_run:
+        scope = "this cell" if cell else "this node"
+        alternative = "" if cell else ", or add --cell"
         raise Busy(
-            f"matching blocks remain in {len(spared)} cache(s) that this node does not use",
-            hint="Evict them by --model or --namespace, or add --cell. Other cells may use those in shared storage.",
+            f"matching blocks remain in {len(spared)} cache(s) that {scope} does not use",
+            hint=f"Evict them by --model or --namespace{alternative}. Other cells may use those in shared storage.",
         )
     raise typer.Exit(0 if found else 1)
 
 
 def _print_result(evicted: Any, *, cell: bool, found: bool) -> None:
     for row in evicted["namespaces"]:
-        print(f"{row['namespace']}  {plain(row['model']) or '?'}: {row['blocks']} blocks, {size(row['bytes'])}")
+        cache = f"{plain(row['model']) or '?'} (tenant {plain(row.get('tenant') or '?')})"
+        print(f"{row['namespace']}  {cache}: {row['blocks']} blocks, {size(row['bytes'])}")
     for text in evicted.get("remains", ()):
         print(f"Not removed: {plain(text)}.")
     for cache in evicted.get("spared", ()):
