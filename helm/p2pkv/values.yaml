@@ -112,7 +112,6 @@ hostNetwork: false
 
 keys:
   # An existing Secret with the cell's key file under "keys" (docs/security.md). If empty, the chart generates one on first install.
-  # Set this if you render manifests without cluster access (Argo CD, helm template), or each run generates a new key.
   secret: ""
 # Tokens that authorize administrative commands, such as `p2pkv drain` and `p2pkv evict` (docs/security.md). Generated like
 # the key, unless `secret` names an existing Secret with the token file under "tokens".
@@ -137,10 +136,10 @@ nodeSelector: {}
 tolerations:
   - {key: nvidia.com/gpu, operator: Exists}
   - {key: amd.com/gpu, operator: Exists}
-# An existing PriorityClass for agents and keepers. If empty, the chart creates one that outranks other workloads. Without a
-# high priority, a pending pod could take an agent's memory during a rollout, and leave the node without an agent.
+# An existing PriorityClass for agents and keepers. If empty, the chart creates one that is scheduled before other workloads,
+# but never preempts a pod. A class that preempts can evict engines from a node without enough room.
 priorityClassName: ""
-# Set this to false if you may not create cluster-scoped objects, or if p2pkv must never preempt a pod.
+# Set this to false if you may not create cluster-scoped objects.
 createPriorityClass: true
 
 # How many agents are updated at the same time.

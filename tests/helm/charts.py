@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -80,7 +81,7 @@ def render_error(values: Object, *, files: list[str] = PRESETS["defaults"]) -> s
 
 
 def one(objects: list[Object], kind: str, name: str = "") -> Object:
-    """Return the only object of the given kind and, optionally, name. The keeper's objects must be named."""
+    """Return the only object of the given kind and, optionally, name. Those of keepers and hooks must be named."""
     named = [(each["metadata"]["name"], each) for each in objects if each["kind"] == kind]
-    (found,) = [each for own, each in named if (own == name if name else not own.endswith("-keeper"))]
+    (found,) = [each for own, each in named if (own == name if name else not re.search("-keeper$|-secrets", own))]
     return found

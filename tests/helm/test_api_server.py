@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import runpy
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -10,13 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
+from p2pkv.agent.http.auth import Tokens
+from p2pkv.gossip.auth import keyfile
 from tests.helm.api_server import ApiServer
 from tests.helm.charts import CHART, PATH, PRESETS, PRODUCTION_ROUTER, ROOT, ROUTER, flags, helm, one, program, render
 from tests.unit.docs.fences import blocks
 from tests.upgrade.releases import extract
-
-SECRETS = "/api/v1/namespaces/llm/secrets/p2pkv-"
 
 
 @pytest.fixture(scope="module")
@@ -95,14 +98,60 @@ def test_notes_warn_about_non_headless_service(server: ApiServer, tmp_path: Path
     release(server, "uninstall", "warned")
 
 
-def secrets(server: ApiServer) -> list[dict[str, str]]:
-    return [server.get(SECRETS + name)["data"] for name in ("keys", "tokens")]
+def secrets(server: ApiServer, namespace: str = "llm") -> list[dict[str, str]]:
+    return [server.get(f"/api/v1/namespaces/{namespace}/secrets/p2pkv-{name}")["data"] for name in ("keys", "tokens")]
 
 
-def test_keys_survive_upgrade_and_reinstall(server: ApiServer) -> None:
+def assert_valid(made: list[dict[str, str]], folder: Path) -> None:
+    """Assert that an agent accepts the contents of the two Secrets."""
+    keys, tokens = made
+    (folder / "keys").write_bytes(base64.b64decode(keys["keys"]))
+    assert len(keyfile.read(folder / "keys")) == 1
+    (folder / "tokens").write_bytes(base64.b64decode(tokens["tokens"]))
+    Tokens(str(folder / "tokens"))
+    assert (folder / "tokens").read_text().startswith("operator kubectl ")
+
+
+def test_repeated_syncs_keep_the_keys(server: ApiServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program("kubectl")
+    run_script(server, tmp_path, "kubectl create namespace synced")
+    made = []
+    for tag in "a", "b":
+        objects = render({"image.tag": tag})
+        hooks = [each for each in objects if "helm.sh/hook" in each["metadata"].get("annotations", {})]
+        (tmp_path / "hooks.yaml").write_text(yaml.safe_dump_all(hooks))
+        run_script(server, tmp_path, "kubectl -n synced apply -f hooks.yaml")
+        # The server runs no pods, so the test runs the Job's program with its service account.
+        [pod] = [each["spec"]["template"]["spec"] for each in hooks if each["kind"] == "Job"]
+        run_script(server, tmp_path, f"kubectl -n synced create token {pod['serviceAccountName']} > token")
+        (tmp_path / "namespace").write_text("synced")
+        shutil.copy(server.directory / "certificates" / "apiserver.crt", tmp_path / "ca.crt")
+        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+        monkeypatch.setenv("KUBERNETES_SERVICE_PORT", server.url.rpartition(":")[2])
+        create_secrets = runpy.run_path(str(CHART / "files" / "create_secrets.py"))["main"]
+        arguments = pod["containers"][0]["args"]
+        create_secrets(arguments, tmp_path)
+        made.append(secrets(server, "synced"))
+    assert made[0] == made[1]
+    assert_valid(made[0], tmp_path)
+    (tmp_path / "namespace").write_text("default")
+    with pytest.raises(SystemExit, match="HTTP 403"):
+        create_secrets(arguments, tmp_path)
+
+
+def test_upgrade_replaces_a_priority_class_that_preempts(server: ApiServer) -> None:
+    release(server, "install", "modest", str(extract("1.3.0") / "helm" / "p2pkv"), "--create-namespace")
+    release(server, "upgrade", "modest", str(CHART), "--reset-then-reuse-values")
+    pod = server.get("/apis/apps/v1/namespaces/llm/daemonsets/modest-p2pkv")["spec"]["template"]["spec"]
+    priority_class = server.get(f"/apis/scheduling.k8s.io/v1/priorityclasses/{pod['priorityClassName']}")
+    release(server, "uninstall", "modest")
+    assert priority_class["preemptionPolicy"] == "Never"
+
+
+def test_keys_survive_upgrade_and_reinstall(server: ApiServer, tmp_path: Path) -> None:
     release(server, "install", "p2pkv", str(CHART), "--create-namespace")
     made = secrets(server)
-    assert made[0]["keys"] and made[1]["tokens"]
+    assert_valid(made, tmp_path)
     daemons = "/apis/apps/v1/namespaces/llm/daemonsets/p2pkv"
     release(server, "upgrade", "p2pkv", str(CHART), **{"metrics.dashboards.enabled": True})
     assert secrets(server) == made

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import shutil
 import subprocess
@@ -20,7 +19,6 @@ from p2pkv.agent.tiers import write_budget_file
 from p2pkv.config import Config, Peer, load, parse_size
 from p2pkv.fetch import estimates_file
 from p2pkv.gossip import identity, roster
-from p2pkv.gossip.auth import keyfile
 from p2pkv.transport.nixl.supervisor import REGISTER_BYTES_PER_S
 from tests.helm.charts import (
     CHART,
@@ -302,11 +300,12 @@ def test_only_memlock_runs_as_root() -> None:
     assert not any("hostIPC" in spec or "hostPID" in spec for spec in (usual, locking))
 
 
-def test_generated_key_is_valid(tmp_path: Path) -> None:
-    (tmp_path / "keys").write_bytes(base64.b64decode(one(render(), "Secret", "p2pkv-keys")["data"]["keys"]))
-    assert len(keyfile.read(tmp_path / "keys")) == 1
+def test_rendering_without_cluster_access_generates_no_secret() -> None:
+    objects = render()
+    assert objects == render()
+    assert not [each for each in objects if each["kind"] == "Secret"]
     brought = render({"keys.secret": "mine", "tokens.secret": "mine"})
-    assert not [each for each in brought if each["kind"] == "Secret"]
+    assert not [each for each in brought if each["kind"] in ("Secret", "Job", "Role")]
 
 
 def test_rules_and_dashboards_match_chart_files() -> None:

@@ -105,7 +105,7 @@ def test_reused_values_without_the_new_fields_give_the_defaults(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("values", "used", "created"),
     [
-        ({}, "p2pkv.llm", ["p2pkv.llm"]),
+        ({}, "p2pkv.llm.non-preempting", ["p2pkv.llm.non-preempting"]),
         ({"priorityClassName": "a"}, "a", []),
         ({"createPriorityClass": False}, None, []),
     ],
@@ -114,6 +114,7 @@ def test_priority_class(values: Object, used: str | None, created: list[str]) ->
     objects = render(values)
     assert [pod["spec"].get("priorityClassName") for pod in pods(objects)] == [used, used]
     assert [each["metadata"]["name"] for each in objects if each["kind"] == "PriorityClass"] == created
+    assert all(each["preemptionPolicy"] == "Never" for each in objects if each["kind"] == "PriorityClass")
 
 
 @pytest.mark.parametrize(

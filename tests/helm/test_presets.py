@@ -11,7 +11,7 @@ from tests.helm.charts import PRESETS, Object, one, render
 from tests.upgrade.releases import extract
 
 GIB = 1 << 30
-OWN_SECRETS = {"keys.secret": "keys", "tokens.secret": "tokens"}  # generated ones differ between runs
+OWN_SECRETS = {"keys.secret": "keys", "tokens.secret": "tokens"}
 
 
 def requested_bytes(objects: list[Object]) -> int:
@@ -86,7 +86,7 @@ def test_the_gke_arm_preset_adds_one_toleration_to_every_pod() -> None:
     values = {"router.replicas": 1, "router.engines": "vllm:8000"}
     plain = pod_specs(render(values, tests=True))
     on_arm = pod_specs(render(values, files=PRESETS["gke-arm"], tests=True))
-    assert len(on_arm) == 5
+    assert len(on_arm) == 6
     assert [pod["tolerations"] for pod in on_arm] == [[*pod.get("tolerations", []), arm] for pod in plain]
 
 
@@ -94,7 +94,7 @@ def test_the_chart_pins_no_architecture_and_its_test_follows_the_agents() -> Non
     assert "kubernetes.io/arch" not in str(render(tests=True))
     selector = {"kubernetes.io/arch": "amd64"}
     pods = pod_specs(render({"nodeSelector": selector}, tests=True))
-    assert [pod.get("nodeSelector") for pod in pods] == [selector] * 4
+    assert [pod.get("nodeSelector") for pod in pods] == [selector] * 5
 
 
 def pod_specs(objects: list[Object]) -> list[Object]:

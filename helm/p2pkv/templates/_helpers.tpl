@@ -141,12 +141,13 @@ nodeAffinity:
 {{- if and $hasTrialBudget $onEveryNode }}true{{ end -}}
 {{- end }}
 
-{{- /* The PriorityClass of agents and keepers, or empty. The chart's own is cluster-scoped, so its name includes the namespace. */}}
+{{- /* The PriorityClass of agents and keepers, or empty. The chart's own is cluster-scoped, so its name includes the namespace.
+A class's preemption policy is immutable, so the name includes that too. */}}
 {{- define "p2pkv.priorityClass" -}}
 {{- if .Values.priorityClassName -}}
 {{ .Values.priorityClassName }}
 {{- else if ne (toString .Values.createPriorityClass) "false" -}}
-{{ include "p2pkv.fullname" . }}.{{ .Release.Namespace }}
+{{ include "p2pkv.fullname" . }}.{{ .Release.Namespace }}.non-preempting
 {{- end -}}
 {{- end }}
 

@@ -7,5 +7,6 @@ metadata:
   labels:
     {{- include "p2pkv.labels" . | nindent 4 }}
 value: 1000000000 # the highest below the system's classes
-description: Lets a replaced p2pkv pod reclaim its memory from a pod that was scheduled in the meantime.
+preemptionPolicy: Never # a cache must not displace the engines that it serves
+description: Schedules p2pkv's pods before other pending pods, without preempting running ones.
 {{- end }}
