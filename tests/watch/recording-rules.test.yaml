@@ -43,3 +43,18 @@ tests:
       - expr: model_name:p2pkv_requests_waiting:sum
         exp_samples:
           - { labels: 'model_name:p2pkv_requests_waiting:sum{model_name="m"}', value: 177 }
+
+  - name: running requests add all engines, and each SGLang scheduler once
+    input_series:
+      - { series: 'vllm:num_requests_running{instance="a", engine="0", model_name="alpha"}', values: "1" }
+      - { series: 'vllm:num_requests_running{instance="a", engine="1", model_name="alpha"}', values: "2" }
+      - { series: 'vllm_num_requests_running{instance="b", engine="0", model_name="alpha"}', values: "4" }
+      - { series: 'sglang:num_running_reqs{instance="c", dp_rank="0", tp_rank="0", priority="", model_name="m"}', values: "10" }
+      - { series: 'sglang:num_running_reqs{instance="c", dp_rank="0", tp_rank="0", priority="1", model_name="m"}', values: "6" }
+      - { series: 'sglang:num_running_reqs{instance="c", dp_rank="0", tp_rank="1", priority="", model_name="m"}', values: "10" }
+      - { series: 'sglang:num_running_reqs{instance="c", dp_rank="1", tp_rank="2", priority="", model_name="m"}', values: "20" }
+    promql_expr_test:
+      - expr: model_name:p2pkv_requests_running:sum
+        exp_samples:
+          - { labels: 'model_name:p2pkv_requests_running:sum{model_name="alpha"}', value: 7 }
+          - { labels: 'model_name:p2pkv_requests_running:sum{model_name="m"}', value: 30 }

@@ -1,4 +1,4 @@
-"""The recording rule for autoscalers, and the Kubernetes guide's example that uses it."""
+"""The recording rules for autoscalers, and the Kubernetes guide's example that uses them."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,7 @@ def test_recording_rule_adds_the_routers_backlog_to_the_engines():
     promtool("test", "rules", Path(__file__).with_name("recording-rules.test.yaml"))
 
 
-def test_guides_query_returns_the_backlog_of_the_example_deployment(tmp_path):
+def test_guides_queries_return_the_load_of_the_example_deployment(tmp_path):
     [example] = [block for block in blocks(ROOT / "docs/guide/kubernetes.md") if "ScaledObject" in block.text]
     scaled_object = yaml.safe_load(example.text)["spec"]
     deployment = next(yaml.safe_load_all((ROOT / "examples/kubernetes/vllm.yaml").read_text()))
@@ -27,8 +27,14 @@ def test_guides_query_returns_the_backlog_of_the_example_deployment(tmp_path):
         {"series": f'vllm:num_requests_waiting{{model_name="{model}"}}', "values": "1"},
         {"series": f'p2pkv_router_num_requests_waiting{{model_name="{model}"}}', "values": "16"},
         {"series": 'p2pkv_router_num_requests_waiting{model_name="another"}', "values": "100"},
+        {"series": f'vllm:num_requests_running{{model_name="{model}"}}', "values": "40"},
     ]
-    query = {"expr": scaled_object["triggers"][0]["metadata"]["query"], "exp_samples": [{"labels": "{}", "value": 17}]}
-    test = {"rule_files": [str(RECORDING_RULES)], "tests": [{"input_series": series, "promql_expr_test": [query]}]}
+    triggers = [trigger["metadata"] for trigger in scaled_object["triggers"]]
+    assert all(trigger["ignoreNullValues"] == "false" for trigger in triggers)
+    queries = [
+        {"expr": trigger["query"], "exp_samples": [{"labels": "{}", "value": expected}]}
+        for trigger, expected in zip(triggers, (17, 40), strict=True)
+    ]
+    test = {"rule_files": [str(RECORDING_RULES)], "tests": [{"input_series": series, "promql_expr_test": queries}]}
     (tmp_path / "test.json").write_text(json.dumps(test))
     promtool("test", "rules", tmp_path / "test.json")

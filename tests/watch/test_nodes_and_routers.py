@@ -107,7 +107,7 @@ def test_legend_survives_older_and_restarted_agents(tmp_path: Path) -> None:
 
 def test_backlog_panel_shows_what_autoscalers_see(tmp_path: Path) -> None:
     expression = expression_of("router", "Backlog by model")
-    [rule] = yaml.safe_load((FILES / "recording-rules.yaml").read_text())["groups"][0]["rules"]
+    rule = yaml.safe_load((FILES / "recording-rules.yaml").read_text())["groups"][0]["rules"][0]
     assert "".join(expression.split()) == "".join(rule["expr"].split())
     series = {
         'vllm:num_requests_waiting{model_name="a"}': 1,

@@ -16,3 +16,10 @@ groups:
                 )
               )
           )
+      # The requests that a model's engines are running. A fleet that keeps up has no backlog, so only this shows its load.
+      - record: model_name:p2pkv_requests_running:sum
+        expr: |
+          sum by (model_name) (
+            {__name__=~"vllm[:_]num_requests_running"}
+              or max without (tp_rank, pp_rank, moe_ep_rank, priority) ({__name__=~"sglang[:_]num_running_reqs"})
+          )
