@@ -150,7 +150,10 @@ class Engine:
                 engine.asked.append(body)
                 engine.headers = self.headers
                 if (rank := self.headers["x-data-parallel-rank"]) in engine.lacks_ranks:
-                    self.answer_guarded({"error": {"message": f"data_parallel_rank {rank} is out of range"}}, 400)
+                    self.answer_guarded({"error": {"message": engine.rank_error.format(rank)}}, 400)
+                    return
+                if engine.refused_field in body:
+                    self.answer_guarded({"error": {"message": "unknown field"}}, 400)
                     return
                 if len(engine.asked) <= engine.drops:
                     self.close_connection = True
@@ -289,6 +292,8 @@ class Engine:
         """Further fields of an unstreamed response's usage."""
         self.stored: list[str] = []
         self.lacks_ranks: set[str] = set()
+        self.rank_error = "data_parallel_rank {} is out of range"
+        self.refused_field: str | None = None
         self.offers = self.loads = True
         """Whether the engine offers blocks as a NIXL prefiller, and whether it loads them as a decoder."""
         self.needs_room_of: Engine | None = None

@@ -59,6 +59,16 @@ def test_decoder_computes_what_the_prefiller_does_not_deliver(vllm, fault, resul
     assert decoder.asked == [LONG] and results(router) == {result: 1}
 
 
+def test_decoder_that_refuses_the_offer_gets_the_clients_request(capfd):
+    with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
+        prefiller.metrics = decoder.metrics = NIXL
+        decoder.refused_field = "kv_transfer_params"
+        with RouterProcess([decoder.address], f"router.prefill_endpoints={prefiller.address}") as router:
+            assert by(complete(router)) == "decoder"
+    assert decoder.asked[1:] == [LONG]
+    assert "refuses handoffs with status 400" in capfd.readouterr().err
+
+
 def test_hung_prefiller_is_abandoned(vllm):
     router, prefiller, _ = vllm
     prefiller.holds = True

@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2pkv.launch.metrics import scrape, total
 from p2pkv.scheduler.engines.load import read_load
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
@@ -96,6 +97,33 @@ def test_server_with_other_rank_numbers_gets_requests_without_the_header(engine)
     ):
         assert [ask(f"{envoy.url}/v1/completions", SHORT)[0] for _ in range(3)] == [400, 200, 200]
         assert engine.headers[HEADER] is None
+
+
+def test_rust_front_end_gets_global_rank_numbers(engine):
+    engine.kind, engine.metrics = "vllm-frontend-rs", metrics(9, 0, first=2)
+    with RouterProcess([engine.address]) as router:
+        assert ranks_reached(router.url, engine, count=1) == {"3"}
+
+
+def test_unknown_error_blames_the_rank_only_if_the_request_succeeds_without_it(engine):
+    def rejections():
+        return total(scrape(router.url), "p2pkv_router_rank_rejections_total")
+
+    engine.metrics, engine.refused_field = metrics(0, 9), "invalid"
+    with RouterProcess([engine.address]) as router:
+        assert ask(f"{router.url}/v1/completions", SHORT | {"invalid": 1})[0] == 400
+        assert (len(engine.asked), rejections()) == (2, 0)
+        engine.lacks_ranks, engine.rank_error = {"0", "1"}, "unexpected header"
+        assert ranks_reached(router.url, engine, count=2) == {"7"}, "the client's own header"
+        assert (len(engine.asked), rejections()) == (5, 1)
+
+
+def test_invalid_request_is_not_repeated_for_a_rank_that_works(engine):
+    engine.metrics, engine.refused_field = metrics(0, 90), "invalid"
+    with RouterProcess([engine.address]) as router:
+        assert ranks_reached(router.url, engine, count=1) == {"0"}
+        assert ask(f"{router.url}/v1/completions", SHORT | {"invalid": 1})[0] == 400
+    assert len(engine.asked) == 2
 
 
 def test_ranks_of_a_failing_engine_do_not_use_up_the_retries(engine):

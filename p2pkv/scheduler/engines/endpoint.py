@@ -56,6 +56,8 @@ REJECTED_RANK_S: Final = 600.0
 PUBLISH_S: Final = 0.3
 """Assumed time until gossip announces a new block: the sum of the default ``peer.hold_ms`` and ``peer.flush_ms``."""
 RANK_HEADER: Final = "x-data-parallel-rank"
+RUST_FRONT_END: Final = "vllm-frontend-rs"
+"""The :attr:`Endpoint.kind` of vLLM with its Rust front end."""
 _PORTS: Final = {"http": 80, "https": 443}
 
 
@@ -97,6 +99,8 @@ class Endpoint:
         self.ranks: list[Rank] = []
         """The engine's data-parallel ranks, which requests are routed to instead. Empty unless there are several."""
         self._rankless_until = -math.inf
+        self.has_served = False
+        """Whether a request that the router proxied to this endpoint has succeeded."""
         self.node = node
         self.shard_nodes: tuple[int, ...] = ()
         """The node id of each shard's agent, or 0 for a shard without one. Empty unless the engine reports shards."""
@@ -398,6 +402,21 @@ class Endpoint:
             rank.take(load, now)
             if rank.layout is None:
                 rank.layout = self.layout
+
+    @property
+    def accepted_ranks(self) -> range:
+        """The numbers that the server accepts in ``RANK_HEADER``. vLLM's Rust front end expects the numbers of the
+        whole deployment, whereas other servers count their own ranks from 0.
+        """
+        engine = self.engine
+        numbers = engine.load.rank_numbers
+        first = numbers[0] if numbers and engine.kind == RUST_FRONT_END else 0
+        return range(first, first + max(1, len(engine.ranks)))
+
+    @property
+    def requested_rank(self) -> int | None:
+        """The number in ``RANK_HEADER`` that selects this rank, or None if the server chooses."""
+        return None if self.rank is None else self.accepted_ranks.start + self.rank
 
     def reject_rank(self, rank: Endpoint, now: float) -> None:
         """Avoid a rank that the engine has rejected. If that is its first rank, the engine numbers its ranks in another

@@ -296,7 +296,7 @@ class _Stream:
         added += routed.start_attempt()
         # Envoy retries with the same headers, so a fallback must have the rank that they name.
         first, *others = (each.endpoint for each in routed.order)
-        others = [each for each in others if not routed.rank or routed.rank < len(each.engine.ranks)]
+        others = [each for each in others if routed.rank is None or routed.rank in each.accepted_ranks]
         others = [each for each in others if not each.is_prefiller]
         if not first.engine.generation_paused:  # a retry there could wait for hours
             others = [other for other in others if not other.engine.generation_paused]

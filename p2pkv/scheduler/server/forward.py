@@ -7,6 +7,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import aiohttp
@@ -26,6 +28,7 @@ from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.retry import (
     ATTEMPTS_MAX,
     BROKEN,
+    INVALID,
     NOT_SENT,
     Retries,
     error_in_stream,
@@ -90,6 +93,14 @@ class _Reply:
         """Whether the engine has rejected the data-parallel rank that the router chose."""
         return self.candidate.endpoint.rank is not None and self.outcome == 400 and is_rank_error(self.first_chunk)
 
+    @property
+    def may_lack_rank(self) -> bool:
+        """Whether the chosen rank may be the cause of an error whose wording the router does not know."""
+        endpoint = self.candidate.endpoint
+        if endpoint.rank is None or self.outcome not in INVALID:
+            return False
+        return not endpoint.has_served or b"rank" in self.first_chunk.lower()
+
 
 class Exchange:
     """Proxies one request between a client and the engines. ``routed`` provides the body and the ranked engines."""
@@ -139,6 +150,7 @@ class Exchange:
         kept = None
         dropped = False
         relisted = False
+        suspect: Callable[[], None] | None = None  # reports the addition that the current attempt omits
         handshake = await self._prefill_first()
         while True:
             reply = None
@@ -162,14 +174,29 @@ class Exchange:
             routed.spans.on_outcome(outcome, is_stream=reply is not None and reply.is_stream)
             # A prefiller's offer is valid for one read. Its blocks may hold another prompt's KV afterwards.
             load_failed = handshake is not None and outcome == 500
+            offer_refused = handshake is not None and outcome in INVALID
             handshake = None
+            if outcome == 200:
+                candidate.endpoint.has_served = True
+                if suspect is not None:
+                    suspect()
+            suspect = None
             if load_failed and routed.prefill is not None:
                 routed.prefill.record(
                     HandoffResult.LOAD_FAILED, f"offered blocks that {candidate.endpoint.url} did not load"
                 )
             routed.end_prefill()
-            if reply is not None and (load_failed or reply.lacks_rank) and self._can_retry:
-                candidate = candidate if load_failed else routed.without_rank()
+            may_blame_addition = load_failed or offer_refused or (reply is not None and reply.may_lack_rank)
+            if reply is not None and may_blame_addition and self._can_retry:
+                # The request itself may be invalid, so only a successful retry shows that the router's addition was.
+                if reply.lacks_rank:
+                    candidate = routed.without_rank()
+                elif offer_refused:
+                    problem = f"decoder {candidate.endpoint.url} refuses handoffs with status {outcome}"
+                    suspect = partial(self._traffic.report, "handoff", problem)
+                elif not load_failed:
+                    suspect = partial(self._traffic.on_rank_rejected, candidate.endpoint)
+                    candidate = candidate._replace(endpoint=candidate.endpoint.engine)
                 routed.abandon()
                 routed.go_to(candidate)
                 continue
@@ -272,7 +299,7 @@ class Exchange:
         response = await self._traffic.client.send(url, body, headers, scope["method"])
         resources.callback(response.close)
         reply = _Reply(candidate, response)
-        if response.status == 400 and candidate.endpoint.rank is not None:
+        if response.status in INVALID and candidate.endpoint.rank is not None:
             reply.first_chunk = await read_chunk(response)
         if response.status != 200:
             return reply

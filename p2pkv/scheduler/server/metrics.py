@@ -101,6 +101,8 @@ class _RouterCollector(Collector):
         text = "Requests answered by each data-parallel rank."
         answered = {(each.url, str(rank.rank)): rank.answered for each in engines for rank in each.ranks}
         yield counter("p2pkv_router_rank_requests", text, answered, by=(by, "rank"))
+        text = "Requests whose data-parallel rank an engine has rejected."
+        yield counter("p2pkv_router_rank_rejections", text, self._traffic.rank_rejections)
         text = "Data-parallel ranks that are known to exist, but that are none of the router's engines."
         yield gauge("p2pkv_router_ranks_missing", text, sum(gap.ranks for gap in fleet.missing_ranks.gaps.values()))
         text = "Requests that each engine failed, by cause."

@@ -142,7 +142,7 @@ class RemotePrefill:
             (name, value) for name, value in headers if name not in _OMITTED_HEADERS and name not in self._trace_headers
         ]
         sent += self._trace_headers.items()
-        sent += [] if endpoint.rank is None else [(RANK_HEADER, str(endpoint.rank))]
+        sent += [] if endpoint.rank is None else [(RANK_HEADER, str(endpoint.requested_rank))]
         is_optional = self.handoff.transfer is not Transfer.BOOTSTRAP
         posting = asyncio.ensure_future(self._post(endpoint.url + path, body, sent))
         try:

@@ -438,7 +438,7 @@ class RoutedRequest:
         """
         if self._last_prefill is not None and self._last_prefill.delegated:
             return None
-        return (self._current or self.order[0]).endpoint.rank
+        return (self._current or self.order[0]).endpoint.requested_rank
 
     @property
     def _prefill_usage(self) -> CacheUsage | None:

@@ -19,6 +19,8 @@ BROKEN: Final = 0
 """Pseudo status codes for attempts that got no usable HTTP response. ``NOT_SENT`` means that no connection was
 established. ``BROKEN`` means that the connection ended before any of the response body arrived.
 """
+INVALID: Final = frozenset({400, 422})
+"""Statuses with which an engine may refuse a header or a field that the router has added."""
 OVERLOADED: Final = frozenset({429, 502, 503, 504})
 EVENT_BYTES_MAX: Final = 8 << 10
 """Size up to which an event that arrives in parts is reassembled for inspection."""
@@ -37,7 +39,10 @@ _ROLE_EVENT: Final = re.compile(
     rb'|data:[^\n]*"role": ?"assistant", ?"content": ?""(?:, ?"\w+": ?null)*\}'
 )
 _KEEP_ALIVES: Final = re.compile(rb"(?::[^\n]*\n|\r?\n|event: ?ping\r?\ndata:[^\n]*\n\r?\n)++")
-_RANK_ERROR: Final = re.compile(rb'"message": ?"(?:data_parallel_rank [0-9]+ is|routed_dp_rank=[0-9]+) out of range')
+_RANK_ERROR: Final = re.compile(
+    rb'"message": ?"(?:data_parallel_rank [0-9]+ is|routed_dp_rank=[0-9]+) out of range'
+    rb'|"message": ?"engine-core error: data parallel rank [0-9]+ is not connected'  # vLLM's Rust front end
+)
 
 
 def is_rank_error(chunk: bytes) -> bool:

@@ -104,6 +104,7 @@ class Traffic:
         self.body_bytes = 0
         self.unread_bytes = 0
         self.retries = 0
+        self.rank_rejections = 0
         self.held_for_memory = 0
         self.refused: Counter[int] = Counter()
         self.released: Counter[ReleaseReason] = Counter()
@@ -149,9 +150,10 @@ class Traffic:
 
     def on_rank_rejected(self, rank: Endpoint) -> None:
         """Record that an engine does not have a data-parallel rank, and avoid that rank for a while."""
+        number = rank.requested_rank
         rank.engine.reject_rank(rank, time.monotonic())
-        text = f"engine {rank.url} reports data-parallel rank {rank.rank} in its metrics, but rejects requests for it"
-        self.log.emit("rank", rank.url, text, logging.WARNING)
+        self.rank_rejections += 1
+        self.report("rank", f"engine {rank.url} rejects requests for data-parallel rank {number}, which it reports")
 
     def report(self, kind: str, message: str, cause: str = "") -> None:
         """Show a problem in ``p2pkv status`` for a while, and log it unless one of its kind and cause is shown."""
