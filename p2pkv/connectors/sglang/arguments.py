@@ -27,7 +27,7 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 from p2pkv.index.key_recipe import SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
 
-TESTED: Final = ("0.5.23", "1.0.1")
+TESTED: Final = ("0.5.23", "1.0.1", "1.0.2")
 SUPPORTED: Final = " or ".join(TESTED)
 
 Arguments = Mapping[str, Any]

@@ -32,7 +32,8 @@ _BY_REASON: Final = {
         enable_tp_lm_head_all_to_all lm_head_vp_size enable_attn_tp_input_scattered enable_shared_experts_attn_tp
         shared_experts_tp_size shared_experts_dwdp_size enable_dense_mlp_attn_tp dense_dwdp_size enable_layernorm_sp
         layernorm_sp_min_tokens enable_megamoe_for_layernorm_sp disable_attn_tp_gather enable_p2p_check ep_size
-        moe_dense_tp_size ep_join_rank_offset elastic_ep_initial_size max_ep_size""",
+        moe_dense_tp_size ep_join_rank_offset elastic_ep_initial_size max_ep_size gc_freeze_after_batches
+        gc_freeze_every_batches pp_transport_backend""",
     "affect only how the model's output is processed": """
         random_seed mlx_enable_sampling enable_fp32_lm_head enable_custom_logit_processor enable_watermark
         watermark_algorithm watermark_config watermark_key watermark_key_b watermark_context_window
@@ -53,7 +54,8 @@ _BY_REASON: Final = {
         disaggregation_decode_polling_interval enable_pd_role_switch optimistic_prefill_attempts
         encoder_transfer_backend encoder_urls encoder_bootstrap_port encoder_register_urls
         enable_adaptive_dispatch_to_encoder disaggregation_decode_host_receive_threshold enable_pdmux
-        pdmux_config_path sm_group_num""",
+        pdmux_config_path sm_group_num disaggregation_decode_admission_cap
+        disaggregation_decode_admission_max_wait_ms""",
     "kernels, graphs and collectives, which affect only speed and rounding": """
         enable_tf32_matmul enable_lean_attention enable_nvidia_megakernel enable_amd_monokernel
         fp8_gemm_runner_backend fp4_gemm_runner_backend bf16_gemm_backend enable_flashmla_prefill_token_packing
@@ -93,12 +95,15 @@ _BY_REASON: Final = {
         enable_prefill_delayer prefill_delayer_max_delay_passes prefill_delayer_token_usage_low_watermark
         prefill_delayer_forward_passes_buckets prefill_delayer_wait_seconds_buckets prefill_delayer_queue_min_ratio
         prefill_delayer_max_delay_ms prefill_delayer_mode prefill_delayer_fill_ratio prefill_delayer_stall_ticks
-        prefill_delayer_ttft_ticks prefill_delayer_kv_high_watermark min_free_slots_delay""",
+        prefill_delayer_ttft_ticks prefill_delayer_kv_high_watermark min_free_slots_delay
+        max_mm_patch_tokens_per_request max_prefill_mm_patch_tokens prefill_chunk_share_min_tokens
+        shortest_prefill_small_bypass_tokens shortest_prefill_age_cap_s shortest_prefill_hard_age_cap_s
+        hicache_mamba_size""",
     "kernels for recurrent state, and the positions of its checkpoints": """
         mamba_backend mamba_max_states_per_path hybrid_cache_checkpoints_level mamba_cache_philox_rounds
         mamba_radix_cache_strategy uses_mamba_radix_cache decode_state_free_radix_default mamba_track_interval
         int8_mamba_ckpt_size linear_attn_backend linear_attn_decode_backend linear_attn_prefill_backend
-        linear_attn_verify_backend""",
+        linear_attn_verify_backend hybrid_cache_checkpoint_policy""",
     "kernels and placement of experts": """
         enable_fused_moe_sum_all_reduce moe_a2a_backend deepep_v2_mode moe_runner_backend
         _moe_runner_backend_explicitly_set deepep_mode fuseep_mode flashinfer_a2a_dispatch_type
@@ -108,7 +113,7 @@ _BY_REASON: Final = {
         enable_elastic_expert_backup mooncake_ib_device enable_waterfill elastic_ep_scale_timeout
         elastic_ep_retiree_lifecycle elastic_ep_reuse_cuda_graph disable_flashinfer_cutlass_moe_fp4_allgather
         disable_shared_experts_fusion enable_paged_experts paged_experts_num_resident paged_experts_host_memory_gb
-        kt_cpuinfer kt_threadpool_count""",
+        kt_cpuinfer kt_threadpool_count mscclpp_mode mscclpp_ep_layout disable_flash_rebalance""",
     "limits and kernels of adapters, whose content keys cover": """
         enable_lora enable_lora_overlap_loading max_lora_rank lora_target_modules max_host_loras max_device_loras
         device_lora_eviction_policy lora_backend max_lora_chunk_size lora_use_virtual_experts lora_strict_loading
@@ -133,7 +138,8 @@ _BY_REASON: Final = {
         constrained_json_max_whitespace_cnt enable_dynamic_batch_tokenizer dynamic_batch_tokenizer_batch_size
         dynamic_batch_tokenizer_batch_timeout enable_tokenizer_batch_encode disable_tokenizer_batch_decode
         smg_grpc_mode
-        uocr_max_page_tokens""",
+        uocr_max_page_tokens mm_decode_slots mm_preprocess_cache_admission mm_feature_shm_budget_mb ssl_port
+        ssl_client_auth ssl_allowed_client_identities plaintext_listener_routes""",
     "logs, metrics and checks that only read": """
         log_level log_level_http log_requests log_requests_level log_requests_format log_requests_target
         log_schedule_decisions uvicorn_access_log_exclude_prefixes crash_dump_folder enable_metrics
@@ -145,7 +151,7 @@ _BY_REASON: Final = {
         forward_pass_metrics_ipc_name enable_trace trace_modules otlp_traces_endpoint otlp_service_name
         export_metrics_to_file export_metrics_to_file_dir stat_loggers kv_canary kv_canary_real_data
         kv_canary_sweep_interval debug_tensor_dump_output_folder debug_tensor_dump_layers
-        debug_tensor_dump_input_file msprobe_dump_config show_time_cost smg_http_sidecar_port""",
+        debug_tensor_dump_input_file msprobe_dump_config show_time_cost smg_http_sidecar_port metrics_server_port""",
     "affect which tokens are proposed, but not the draft model's KV for a given text": """
         speculative_boundary_reduction speculative_num_steps speculative_eagle_topk speculative_num_draft_tokens
         speculative_dflash_block_size speculative_domino_candidate_pool_size speculative_dfly_block_size
@@ -159,7 +165,9 @@ _BY_REASON: Final = {
         spec_trace_dir speculative_ngram_min_bfs_breadth speculative_ngram_max_bfs_breadth
         speculative_ngram_match_type speculative_ngram_max_trie_depth speculative_ngram_capacity
         speculative_ngram_external_corpus_path speculative_ngram_external_sam_budget
-        speculative_ngram_external_corpus_max_tokens""",
+        speculative_ngram_external_corpus_max_tokens speculative_clover_accept_rule speculative_clover_accept_ratio
+        speculative_clover_accept_delta speculative_token_map_record speculative_token_map_record_path
+        speculative_token_map_size""",
 }
 HARMLESS_ARGUMENTS: Final = frozenset(name for names in _BY_REASON.values() for name in names.split())
 

@@ -5,6 +5,7 @@ p2pkv. HiCache's host memory tier is not used.
 from __future__ import annotations
 
 import weakref
+from abc import ABCMeta
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -18,15 +19,20 @@ from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.direct_copies import direct_copies
 from p2pkv.connectors.sglang.fetches import Query
+from p2pkv.connectors.sglang.idle_linker import INTERFACE_ERRORS, idle_linker_class
 from p2pkv.connectors.sglang.loads import Loads
 from p2pkv.connectors.sglang.lookups import Lookups
 from p2pkv.connectors.sglang.offloads import Node, Offloads
 from p2pkv.connectors.sglang.pool_groups import pool_group
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_linker
+from p2pkv.connectors.sglang.probe import probe_arguments
 from p2pkv.connectors.sglang.ranks import AttentionGroup
 from p2pkv.connectors.sglang.scheduler_hooks import pass_scheduler_events
+from p2pkv.connectors.sglang.startup_checks import check_sglang
 from p2pkv.connectors.sglang.windows import linker_windows
+from p2pkv.connectors.store import log
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 
 PREFIXES_MAX: Final = 256
@@ -60,7 +66,30 @@ class _UnannouncedRequest:
         self.rid = rid
 
 
-class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
+class _IdleIfUnsupported(ABCMeta):
+    """Gives SGLang an idle linker in place of one that cannot work with it. SGLang accepts a class, but no factory."""
+
+    def __call__(cls, *arguments: Any, **named: Any) -> Any:
+        linker = object.__new__(cls)  # type: ignore[var-annotated,arg-type]
+        try:
+            check_sglang(cls)
+            pass_scheduler_events(cls)
+            linker.__init__(*arguments, **named)
+        except CheckFailed as failure:
+            problem = failure.detail
+        except INTERFACE_ERRORS as error:
+            log.warning("p2pkv: cannot start the linker", exc_info=True)
+            problem = f"{type(error).__name__}: {error}"
+        else:
+            return linker
+        for name in ("_copies", "_cell"):
+            opened = getattr(linker, name, None)
+            if opened is not None:
+                opened.close()
+        return idle_linker_class(problem)(*arguments, **named)
+
+
+class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ignore[misc]
     """The p2pkv implementation of SGLang's ``UnifiedCacheLinker``, the interface that connects SGLang's GPU KV pools to
     an external KV cache.
 
@@ -129,7 +158,6 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """SGLang's side of this linker, once it has announced a request."""
         self._probed: list[Query] | None = None
         self._unannounced: _UnannouncedRequest | None = None
-        pass_scheduler_events(P2PKVLinker)
         pass_prefixes_to_linker(P2PKVLinker)
 
     def set_prefix(self, page: str, prefix: list[str]) -> None:
@@ -160,7 +188,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._probed = queries
         wrapper.metrics = None  # or SGLang would count a miss
         try:
-            request.init_next_round_input(wrapper.cache, cow_mamba=False)
+            request.init_next_round_input(wrapper.cache, **probe_arguments())
         finally:
             self._probed = None
             wrapper.metrics = metrics

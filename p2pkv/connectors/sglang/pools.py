@@ -33,6 +33,7 @@ from p2pkv.connectors.sglang.arguments import (
     require_no_hooks,
     slot_record_flags,
 )
+from p2pkv.connectors.sglang.known_faults import guard_known_faults
 from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
 from p2pkv.connectors.sglang.prompt_reports import report_prompts
 from p2pkv.connectors.sglang.ranks import ParallelRank
@@ -226,6 +227,7 @@ def _identify(arguments: Arguments, revision: str | None) -> _Identity:
     """
     watch_weights(_on_weights_changed)
     require_no_hooks(arguments)
+    guard_known_faults()
     record = launch_record()
     files = model_files(arguments, is_recorded=record is not None)
     if record is None:

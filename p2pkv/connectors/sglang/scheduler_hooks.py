@@ -7,6 +7,7 @@ misses whenever the GPU is full, and it cannot overlap a load with the forward p
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable
 from typing import Any, Final
@@ -14,7 +15,8 @@ from typing import Any, Final
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
-from p2pkv.connectors.store import log
+from p2pkv.connectors.sglang.idle_linker import CHECK
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 
 Hook = Callable[..., Any]
 ADDER_MODULES: Final = ("scheduler_components.prefill_admission", "schedule_policy")
@@ -24,7 +26,11 @@ WEIGHT_UPDATER_MODULE: Final = "sglang.srt.managers.scheduler_components.weight_
 
 @functools.cache
 def pass_scheduler_events(linker_class: type[Any]) -> None:
-    """Hook SGLang for the linkers of this class. If a method is missing, lookups wait on the scheduler's thread."""
+    """Hook SGLang for the linkers of this class.
+
+    Raises:
+        CheckFailed: a method is missing or has other arguments. Nothing is hooked then.
+    """
 
     def linker_of(wrapper: Any) -> Any:
         linker = getattr(wrapper, "cache_linker", None)
@@ -107,12 +113,20 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
         hooks.append((scheduler_class, "_get_new_batch_prefill_raw", on_old_batch))
         manager_class = sys.modules[WEIGHT_UPDATER_MODULE].SchedulerWeightUpdaterManager
         hooks.append((manager_class, "release_memory_occupation", on_old_release))
-    missing = [f"{owner.__name__}.{name}" for owner, name, _ in hooks if not hasattr(owner, name)]
-    if missing:
-        log.warning("p2pkv: this SGLang lacks %s, so its scheduler waits for each fetch", ", ".join(missing))
-        return
+    for owner, name, hook in hooks:
+        _check(owner, name, hook)
     for owner, name, hook in hooks:
         _wrap(owner, name, hook)
+
+
+def _check(owner: type, name: str, hook: Hook) -> None:
+    if not hasattr(owner, name):
+        raise CheckFailed(CHECK, f"SGLang has no {owner.__name__}.{name}")
+    parameters = inspect.signature(getattr(owner, name)).parameters
+    try:
+        inspect.signature(hook).bind("original", *parameters)
+    except TypeError as error:
+        raise CheckFailed(CHECK, f"SGLang has changed the arguments of {owner.__name__}.{name}") from error
 
 
 def _wrap(owner: type, name: str, hook: Hook) -> None:

@@ -78,7 +78,7 @@ def test_files_that_changed_during_the_start_are_not_shared(start, computed, cap
 
 
 @both
-@pytest.mark.parametrize("version", [None, "1.0.2"])
+@pytest.mark.parametrize("version", [None, "1.99.0"])
 def test_untested_version_logs_a_warning(start, monkeypatch, caplog, kind, version):
     if version:
         monkeypatch.setattr(pools, "__version__", version)

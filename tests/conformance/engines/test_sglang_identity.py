@@ -48,7 +48,11 @@ REVIEWED_AND_COUNTED = """
     prefill_only_disable_kv_cache speculative_draft_window_size speculative_dflash_draft_kv_ring
     speculative_draft_sink_size speculative_enable_w4a4_mxfp4_megamoe enable_multi_layer_eagle
     enable_kv_cache_sharding cp_kv_layout hicache_storage_key_scheme decoupled_spec_role
-    uocr_doc_split uocr_doc_page_window
+    uocr_doc_split uocr_doc_page_window kv_cache_dtype_skip_layers mm_preprocessing_device _allow_legacy_dspine
+    model_forward_backend enable_megakernel enable_xpu_monokernel enable_npu_megakernel enable_bf16_indexer
+    rocm_quick_reduce_quantization elastic_ep_live_scale activation_monitors activation_monitor_publish_endpoint
+    activation_monitor_publish_probes activation_monitor_publish_queue_bytes activation_monitor_publish_input_scores
+    hicache_mamba_dtype dsv41_lora_can_fuse_wqa_wkv cp_decode_attn_mode
 """
 ORDINARY = {
     "port": 1234, "random_seed": 7, "mem_fraction_static": 0.5, "max_total_tokens": 4096, "hicache_ratio": 3.0,

@@ -37,6 +37,7 @@ from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from p2pkv.connectors.sglang.pools import keys_of
+from p2pkv.connectors.sglang.probe import probe_arguments
 
 if BEFORE_1_0:
     from sglang.srt.managers.schedule_batch import Req
@@ -220,7 +221,7 @@ class Rank:
         tree, self.tokens = self.tree, tokens
         self.request = request = Req("request", "", array("q", tokens), SamplingParams())
         if not self.linked:
-            request.init_next_round_input(tree, cow_mamba=False)
+            request.init_next_round_input(tree, **probe_arguments())
             tree.prefetch_from_storage(request.cache_request_handle, request.last_host_node, array("q", tokens[:-1]))
         else:
             tree.linker.cache_linker.enqueue(tree.linker, request)
