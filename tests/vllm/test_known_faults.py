@@ -1,6 +1,7 @@
 """The faults of older vLLM versions neither spread wrong KV nor crash an engine because of its hits."""
 
 import contextlib
+import inspect
 import warnings
 from collections import Counter
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ with warnings.catch_warnings():
     from vllm import SamplingParams
     from vllm.v1 import kv_cache_interface as specs
     from vllm.v1.request import Request, RequestStatus
+    from vllm.v1.worker import utils as worker_utils
 
     from p2pkv.connectors.vllm.common import admission, known_faults, versions
     from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS
@@ -89,6 +91,32 @@ def test_tier_that_cannot_find_the_executor_ends_sharing(cell, monkeypatch):
     monkeypatch.setattr(Replica, "_find_transfers", lambda self: Transfers())
     monkeypatch.setattr("p2pkv.connectors.vllm.tier.manager.find_executor", lambda: None)
     expect_failed_check(cell, Settings("offloading"), "engine_core")
+
+
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_a_hit_inside_a_block_copies_the_whole_page(cell, monkeypatch, name):
+    pages = torch.arange(5 * 8, dtype=torch.float32).view(5, 8)[:4]  # a part of its storage, like one layer's pages
+    state = pages[:, :2]
+    original = inspect.unwrap(worker_utils.copy_kv_cache_blocks_inplace)
+    monkeypatch.setattr(worker_utils, "copy_kv_cache_blocks_inplace", original)
+    monkeypatch.setattr(worker_utils, "async_tensor_h2d", lambda values, device: torch.as_tensor(values))
+    known_faults._replace_page_copy.cache_clear()
+    settings = Settings(name, kinds=("state", "full"))
+    with contextlib.closing(Replica(0, settings, cell.model, [cell.agents[0].socket], cell.new_tenant(), Counter())):
+        worker_utils.copy_kv_cache_blocks_inplace([state, pages], 4, [(1, 3)])
+    assert pages[3].tolist() == pages[1].tolist()
+
+
+@pytest.mark.parametrize(
+    ("unit", "is_hybrid", "is_affected"), [(4, True, True), (None, True, False), (4, False, False)]
+)
+def test_blocks_of_engines_with_partial_page_copies_are_kept_apart(unit, is_hybrid, is_affected):
+    config = SimpleNamespace(
+        cache_config=SimpleNamespace(prefix_match_unit=unit),
+        parallel_config=SimpleNamespace(decode_context_parallel_size=1),
+        model_config=SimpleNamespace(is_hybrid=is_hybrid),
+    )
+    assert bool(known_faults.correction_items(config)) == (is_affected and versions.RELEASE < (0, 34))
 
 
 def guard(*, mode="align", stages=1, state_tokens=BLOCK_TOKENS, replay=False):

@@ -1,7 +1,11 @@
-"""Keeps the faults that vLLM 0.32 has fixed from spreading wrong KV through a cell of vLLM 0.31."""
+"""Keeps the faults that vLLM has fixed from spreading wrong KV through a cell of an older version."""
 
 from __future__ import annotations
 
+import functools
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from vllm.v1.kv_cache_interface import MambaSpec
@@ -10,6 +14,8 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.versions import RELEASE
 
 HAS_KNOWN_FAULTS: Final = RELEASE < (0, 32)
+COPIES_PARTS_OF_PAGES: Final = RELEASE < (0, 34)
+"""Whether vLLM, after a hit inside a block, copies only the first of several layers that start at the same address."""
 
 
 def guard_known_faults(scheduler: Any, config: Any, cache: Any) -> None:
@@ -26,6 +32,59 @@ def guard_known_faults(scheduler: Any, config: Any, cache: Any) -> None:
             if fault:
                 raise CheckFailed("known_faults", f"{fault}. Run vLLM 0.32 or later.")
         _rehash_streamed_input(scheduler)
+
+
+def correct_page_copies(cache: Any, call: Callable[..., list[Any]]) -> None:
+    """Make the workers copy whole pages after a hit inside a block. ``call`` runs a function in each of them.
+
+    A recurrent state spans only the start of a page that an attention layer spans in full. vLLM would compute from
+    stale attention KV, and the result would be shared.
+
+    Raises:
+        CheckFailed: a worker could not be corrected.
+    """
+    with checking("known_faults"):
+        if COPIES_PARTS_OF_PAGES and cache.has_mamba_layers:
+            for failure in filter(None, call(copy_whole_pages)):
+                raise failure
+
+
+def correction_items(config: Any) -> dict[str, str]:
+    """Return identity items that keep out the blocks of engines without :func:`correct_page_copies`."""
+    if not COPIES_PARTS_OF_PAGES:
+        return {}
+    splits_blocks = config.cache_config.prefix_match_unit or config.parallel_config.decode_context_parallel_size > 1
+    return {"page_copies": "whole"} if splits_blocks and config.model_config.is_hybrid else {}
+
+
+def copy_whole_pages(worker: Any) -> CheckFailed | None:
+    """Correct the page copies of a worker's process. Return a failure, because an exception would end the engine."""
+    try:
+        with checking("known_faults"):
+            _replace_page_copy()
+    except CheckFailed as failure:
+        return failure
+    return None
+
+
+@functools.cache
+def _replace_page_copy() -> None:
+    from vllm.v1.worker.utils import copy_kv_cache_blocks_inplace as copy_pages
+
+    @functools.wraps(copy_pages)
+    def copy_each_geometry(kv_caches: Iterable[Any], *arguments: Any, **named: Any) -> None:
+        by_geometry = defaultdict(list)
+        for layer in kv_caches:
+            by_geometry[layer.shape, layer.stride(), layer.element_size()].append(layer)
+        for layers in by_geometry.values():
+            copy_pages(layers, *arguments, **named)
+
+    # The model runners have imported the function by name.
+    name = copy_pages.__name__
+    for module in list(sys.modules.values()):
+        names = getattr(module, "__dict__", {})
+        if names.get(name) is copy_pages:
+            names[name] = copy_each_geometry
 
 
 def _fault_of(spec: Any, config: Any, cache: Any) -> str:

@@ -29,6 +29,7 @@ from p2pkv.connectors.format_items import format_items
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.client_inputs import warn_if_clients_are_trusted
 from p2pkv.connectors.vllm.common.engine_identity import engine_identity
+from p2pkv.connectors.vllm.common.known_faults import correction_items
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
 from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
@@ -138,7 +139,7 @@ def common_fields(
     if has_dummy_weights:
         # The operator's revision may name the real weights. State that no update replaces also comes from the loader.
         items["load_format"] = "dummy"
-    items = token_record_items(vllm_config) | items
+    items = token_record_items(vllm_config) | correction_items(vllm_config) | items
     logger.info("p2pkv: replicas share with this engine if they also have %s and %s", weights, items)
     warn_if_path_remains(vllm_config)
     warn_if_clients_are_trusted(vllm_config)

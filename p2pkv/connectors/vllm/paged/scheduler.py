@@ -22,7 +22,7 @@ from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmissi
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
-from p2pkv.connectors.vllm.common.known_faults import guard_known_faults
+from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -148,6 +148,7 @@ class SchedulerSide:
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
         self._eager_saves = EagerSavesNotice(options.socket, f"vllm {config.kv_transfer_config.engine_id}")
         try:
+            correct_page_copies(cache, self._workers.call)
             self._start_sharing(config, cache, options)
         except BaseException:
             self._eager_saves.close()

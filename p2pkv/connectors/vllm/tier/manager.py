@@ -56,7 +56,7 @@ from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config, is_called_by_engine
-from p2pkv.connectors.vllm.common.known_faults import guard_known_faults
+from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
@@ -230,6 +230,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             on_failure.callback(self._identity.close)
             if installed is None and engine is not None:
                 guard_known_faults(engine, config, kv_cache)
+                if workers is not None:
+                    correct_page_copies(kv_cache, workers.call)
                 self._guard_stores(engine, scheduler, workers)
             self._session.start(self._layouts)
             on_failure.pop_all()
