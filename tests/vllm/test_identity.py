@@ -11,6 +11,7 @@ import subprocess
 import warnings
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 with warnings.catch_warnings():
@@ -302,6 +303,17 @@ def test_copies_of_a_model_give_an_image_the_same_hash(image_hash, tmp_path):
     renamed = image_hash(make_model(tmp_path, "renamed"), tier={"model": "model"})
     assert one() == other() == renamed()
     assert one() not in (other("blue"), other(size=2))
+
+
+def test_the_options_with_which_frames_are_decoded_change_a_videos_hash(image_hash, tmp_path):
+    image_hash(model := make_model(tmp_path))
+
+    def hash_of(background):
+        videos = MultiModalDataParser().parse_mm_data({"video": np.zeros((2, 4, 4, 3), np.uint8)})
+        inputs = ProcessorInputs([1], videos, media_io_kwargs={"image": {"rgba_background_color": background}})
+        return inputs.get_mm_hashes(str(model), "sha256")["video"]
+
+    assert hash_of([0, 0, 0]) == hash_of([0, 0, 0]) != hash_of([255, 255, 255])
 
 
 @pytest.mark.parametrize("arguments", [{}, {"size": 2}])

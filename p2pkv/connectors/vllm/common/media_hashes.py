@@ -28,6 +28,7 @@ from p2pkv.connectors.files.source import Location, Part
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.vllm.common.config_fields import has_media, uses_rust_front_end
 from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
+from p2pkv.connectors.vllm.common.versions import RELEASE
 
 logger = logging.getLogger("vllm.p2pkv")
 
@@ -37,6 +38,8 @@ KINDS_MAX: Final = 32
 """The number of kinds of requests whose processor is assumed to be loaded. vLLM keeps 128 processors."""
 UUIDS_MAX: Final = 1 << 16
 """The number of verified uuids that a front end remembers. vLLM's processor cache holds far fewer items."""
+IGNORES_FRAME_OPTIONS: Final = RELEASE < (0, 36)
+"""Whether a video's hash omits the image options, although vLLM decodes a list of JPEG frames with them."""
 _REPLACED: Final = "p2pkv_media_hashes"
 
 
@@ -68,6 +71,9 @@ class _MediaName:
             if len(loaded) >= KINDS_MAX:
                 loaded.clear()
             loaded.add(kind)
+        frame_options = inputs.media_io_kwargs.get("image") if "video" in inputs.mm_data_items else None
+        if IGNORES_FRAME_OPTIONS and frame_options:
+            return f"{self._name}/{digest(sorted(frame_options.items()))}"
         return self._name
 
     def _check_files(self) -> None:
