@@ -135,7 +135,7 @@ endef
 # for as long as possible, so that they share their module's agents.
 PARALLEL := -n $(TEST_JOBS) --dist worksteal
 ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore=tests/sanitize --ignore=tests/helm --ignore=tests/rdma \
-  --ignore=tests/cuda --ignore=tests/models --ignore=tests/kubernetes --ignore=tests/dynamo --ignore=tests/arm
+  --ignore=tests/cuda --ignore=tests/gpu --ignore=tests/models --ignore=tests/kubernetes --ignore=tests/dynamo --ignore=tests/arm
 
 .PHONY: test
 test: export TEST_SHORT ?= 1
@@ -254,9 +254,11 @@ $(VENV_CUDA)/.stamp: requirements/cuda.txt | environments
 	@$(PIP) --python $(VLLM_PYTHON) install --no-deps --no-compile --only-binary :all: --target $(VENV_CUDA) -r $<
 	@touch $@
 
+GPU_ENVIRONMENT := $(if $(filter file,$(origin VLLM_PYTHON)),environments)
+
 .PHONY: test-gpu
-test-gpu: environments ## `p2pkv doctor --gpu` in vLLM's environment
-	@$(VLLM_PYTHON) -m p2pkv.cli doctor --gpu
+test-gpu: $(GPU_ENVIRONMENT) ## real engines on one GPU; VLLM_PYTHON=FILE selects an environment that has vLLM and p2pkv
+	@$(VLLM_PYTHON) -m pytest $(PYTEST_ARGS) tests/gpu
 
 .PHONY: helm-test
 helm-test: setup $(VENV_HELM)/.stamp ## the Helm chart: every preset, also in a real API server
@@ -463,6 +465,10 @@ bench-sglang: environments $(addsuffix /.stamp,$(ENGINES) $(VENV_SGLANG) $(VENV_
 .PHONY: bench-setup
 bench-setup: ## install what the benchmarks on paced engines need: the newest vLLM, and other caches and routers
 	@$(MAKE) --no-print-directory --jobs=$(JOBS) vllm-newest $(addsuffix /.stamp,$(ENGINES) $(VENV_MOONCAKE) $(VENV_ROUTERS)) >&2
+
+.PHONY: bench-gpu
+bench-gpu: $(GPU_ENVIRONMENT) ## hits, throughput and sessions on one large GPU, beside vLLM's offloading; BENCH_ARGS="--parts hits"
+	@$(VLLM_PYTHON) -m benchmarks.gpu $(BENCH_ARGS)
 
 .PHONY: bench-fleet
 bench-fleet: bench-setup ## a fleet's capacity, TTFT and throughput beside other caches (needs root); BENCH_ARGS="--json"

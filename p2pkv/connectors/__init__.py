@@ -16,6 +16,6 @@ The remaining modules are shared between connectors:
 * ``adapter_files`` identifies a LoRA adapter, and ``adapter_publisher`` tells routers the result.
 * ``agent_metric`` tells routers which agent an engine uses.
 * ``pages`` shares GPU KV pages directly with peers.
-* ``cuda_runtime`` makes CUDA calls from background threads. ``registration_cost`` and ``registration_budget`` limit
-  the memory that it registers. ``cuda_driver`` calls the driver's batched copy.
+* ``cuda_runtime`` makes CUDA calls from background threads. ``registration_budget`` limits the memory that it
+  registers. ``cuda_driver`` calls the driver's batched copy.
 """

@@ -21,28 +21,26 @@ import numpy.typing as npt
 import torch
 
 from p2pkv.connectors.registration_budget import RegistrationBudget
-from p2pkv.connectors.registration_cost import gpu_bytes
+from p2pkv.gpu_costs import gpu_bytes
 
 log = logging.getLogger("vllm.p2pkv")
 
 CHUNK_BYTES: Final = 16 << 20
-"""The smallest number of bytes that are pinned in one call. The CUDA driver holds its lock for about 0.1 s per GB, so a
-call of this size blocks other threads for about 2 ms.
-"""
+"""The smallest number of bytes that are pinned in one call. Such a call blocks other threads for about 1 ms."""
 CHUNKS: Final = 4096
 """Number of chunks in which a large arena is registered. Each takes one of the driver's 524,288 handles, which all
 processes of a node share, and without which no GPU memory can be allocated.
 """
 CHUNK_BYTES_MAX: Final = 384 << 20
-"""The largest chunk, which holds the driver's lock for about 40 ms. An arena above 1.5 TiB has more chunks instead."""
-BURST_S: Final = 0.04
-"""The time after a burst's first call in which further calls may start."""
-PAUSE_FACTOR: Final = 2.0
+"""The largest chunk, which holds the driver's lock for about 16 ms. An arena above 1.5 TiB has more chunks instead."""
+BURST_S: Final = 0.028
+"""The time after a burst's first call in which further calls may start. With the last call, it stays below 50 ms."""
+PAUSE_FACTOR: Final = 2 / 3
 """The shortest pause after a burst of calls, as a multiple of the burst's duration. The pause lets the engine acquire
 the CUDA driver's lock.
 """
-PERIOD_S: Final = 0.18
-"""The shortest period at which bursts begin. It fits a burst of 60 ms and its pause."""
+PERIOD_S: Final = 0.065
+"""The shortest period at which bursts begin. It fits a burst of 39 ms and its pause."""
 PERIOD_MAX_S: Final = 32 * PERIOD_S
 """The longest period. It fits the largest chunks of over 40 workers that wait for each other."""
 RECENT_BURSTS: Final = 4

@@ -10,7 +10,7 @@ from typing import Final
 
 import torch
 
-from p2pkv.connectors.registration_cost import ALLOWANCE_BYTES, gpu_bytes
+from p2pkv.gpu_costs import ALLOWANCE_BYTES, gpu_bytes
 from p2pkv.store.memory import available_memory, host_memory
 
 FREE_BYTES_MIN: Final = 512 << 20

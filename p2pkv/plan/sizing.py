@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from p2pkv.errors import InvalidArgument
+from p2pkv.gpu_costs import HOST_SHARE
 from p2pkv.plan.fleet import Engine, Fleet, Load, Node
 from p2pkv.plan.kv_sizes import KvSizes
 from p2pkv.plan.quantities import GIB, format_size
@@ -25,8 +26,6 @@ AGENT_BYTES: Final = 2 * GIB
 INDEX_BYTES: Final = 4 * GIB
 BOOKKEEPING_SHARE: Final = 2 / 256
 """Page tables and block metadata, as in the chart's memory limit."""
-DRIVER_SHARE_PER_GPU: Final = 1 / 128
-"""The host memory that NVIDIA's driver takes for each GPU that registers the arena."""
 REFERENCE_TOKENS_PER_S: Final = 10_000
 """Without a measured prefill rate, the break-even speed is stated for this one."""
 
@@ -86,7 +85,7 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
 
     prefill_rate = load.prefill_tokens_per_s or REFERENCE_TOKENS_PER_S
     engine_speed = session_bytes * prefill_rate / load.tokens
-    overhead = AGENT_BYTES + _round_up(arena * fleet.node.gpus * DRIVER_SHARE_PER_GPU)
+    overhead = AGENT_BYTES + _round_up(arena * fleet.node.gpus * HOST_SHARE)
     return Plan(
         bytes_per_token=sizes.token.total(fleet.latent_copies),
         bytes_per_checkpoint=sizes.checkpoint.total(fleet.latent_copies),
@@ -111,7 +110,7 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
 
 def _largest_arena(node: Node) -> int:
     fixed_bytes = AGENT_BYTES + INDEX_BYTES + GIB  # the overhead is rounded up by less than 1 GiB
-    cost_per_byte = 1 + BOOKKEEPING_SHARE + node.gpus * DRIVER_SHARE_PER_GPU
+    cost_per_byte = 1 + BOOKKEEPING_SHARE + node.gpus * HOST_SHARE
     arena = _round_down((node.memory_bytes - fixed_bytes) / cost_per_byte)
     if arena < GIB:
         hint = f"Raise --memory, or lower --reserve. A plan leaves {format_size(fixed_bytes)} to the agent."

@@ -47,7 +47,7 @@ POLL_S: Final = 0.02
 REGISTER_S: Final = 120.0
 REGISTER_S_PER_GB: Final = 1.0
 """Additional timeout for registering the agent's shared-memory arena with the GPUs, in seconds per GB of arena and per
-rank. The value is ten times the time that the driver takes on an H200, and pauses multiply that time by up to six. The
+rank. The value is 25 times the time that the driver takes on an H200, and pauses multiply that time by up to four. The
 timeout scales with the rank count because the driver may serialize the ranks' calls.
 """
 PAIR_EXTRA_BYTES: Final = 128 << 20

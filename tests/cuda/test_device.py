@@ -102,19 +102,19 @@ def test_a_run_arrives_across_chunks_that_are_larger_than_a_staging_buffer(host,
     assert np.array_equal(host, expected)
 
 
-def test_registering_and_unregistering_leave_the_lock_free_two_thirds_of_the_time(monkeypatch):
+def test_registering_and_unregistering_leave_the_lock_free_two_fifths_of_the_time(monkeypatch):
     pauses, registered = [], lambda: standin.counters().registered_bytes // CHUNK_BYTES
     eventually(lambda: not registered(), 60)
     ticks = iter(range(100))  # every burst takes one, so it ends before its first call too
     clock = types.SimpleNamespace(
-        monotonic=lambda: next(ticks), time=lambda: -2, sleep=lambda s: pauses.append((registered(), s))
+        monotonic=lambda: next(ticks), time=lambda: -2 / 3, sleep=lambda s: pauses.append((registered(), s))
     )
     monkeypatch.setattr(cuda_runtime, "time", clock)
     registration = HostRegistration(3, UNMAPPED, 3 * CHUNK_BYTES)
     assert registration.wait(60)
     registration.release()
     eventually(lambda: len(pauses) == 6)
-    assert pauses == [(0, 2), (1, 2), (2, 2), (3, 2), (2, 2), (1, 2)]
+    assert pauses == [(chunks, 2 / 3) for chunks in (0, 1, 2, 3, 2, 1)]
 
 
 @pytest.mark.parametrize("limit", [None, CHUNK_BYTES, 0], ids=["registered", "in part", "not registered"])

@@ -17,7 +17,7 @@ def pin(self, address, length, owner, right=Cuda.pin):
     Cuda.pin = right
     def on_a_new_thread():  # on GPU 0, and with one call that holds the driver's lock for 0.8 s
         time.sleep(0.2)
-        standin.configure(time_scale=120)
+        standin.configure(time_scale=300)
         torch.cuda.cudart().cudaHostRegister(address + length // 2, length // 2, 0)
         standin.configure()
     (thread := threading.Thread(target=on_a_new_thread)).start()

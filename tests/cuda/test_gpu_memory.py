@@ -15,9 +15,9 @@ from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 from p2pkv.connectors import plugin, registration_budget
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
-from p2pkv.connectors.registration_cost import ALLOWANCE_BYTES
 from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
+from p2pkv.gpu_costs import ALLOWANCE_BYTES
 from p2pkv.store.memory import AvailableMemory
 from tests.cluster.agents import eventually
 from tests.cuda import standin

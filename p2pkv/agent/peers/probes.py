@@ -20,6 +20,7 @@ from p2pkv.fetch.estimates import DEFAULT_SPREAD, NodeLocation, default_peer_est
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import ON_DISK, SHARED_NODE, Estimate, Source
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gpu_costs import LINK_BYTES_PER_S
 from p2pkv.ranges import Ranges
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.types import Tier
@@ -31,8 +32,8 @@ POLL_INTERVAL_S: Final = 0.1
 PROBE_S: Final = 0.5
 DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=6e9, spread=DEFAULT_SPREAD)
 """Default latency and throughput estimate for each of this node's disks, based on a PCIe 4 NVMe drive."""
-PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=20e9, spread=DEFAULT_SPREAD)
-"""Default latency and throughput estimate for reading local GPU pages, based on one GPU's PCIe 4 link. Diagnostic
+PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=LINK_BYTES_PER_S, spread=DEFAULT_SPREAD)
+"""Default latency and throughput estimate for reading local GPU pages, based on one GPU's PCIe link. Diagnostic
 output also shows these values for KV blocks that are already in the local arena.
 """
 SHARED_ESTIMATE: Final = Estimate(first_byte_s=0.02, bytes_per_s=5e8, spread=DEFAULT_SPREAD)

@@ -20,6 +20,7 @@ from p2pkv.fetch.fetcher import Fetcher, wait_for_fetch
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import IN_PAGES, Estimate, Source
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gpu_costs import LINK_BYTES_PER_S
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import PullRequest, PullResult, RunPull, Transport, is_timeout
@@ -51,7 +52,7 @@ in flight.
 """
 STAGED_HOLD_S: Final = 0.1
 """Time in seconds that a peer has to lease the blocks that were staged for it. It needs one round trip."""
-PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=50e9, spread=0.0)
+PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=LINK_BYTES_PER_S, spread=0.0)
 """Fixed throughput estimate for copying KV blocks from local GPU pages into the arena.
 
 These blocks have only one source, so the estimate affects only the batch size. Measured rates are not used because they

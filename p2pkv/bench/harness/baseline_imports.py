@@ -1,4 +1,4 @@
-"""Makes a process import p2pkv from another installation, and only ``p2pkv.bench`` from this one.
+"""Makes a process import p2pkv from another installation, and only the benchmark and its GPU from this one.
 
 It runs as ``sitecustomize``, and must not import p2pkv. ``PYTHONPATH`` alone would lose to an editable installation.
 """
@@ -18,7 +18,7 @@ DIRECTORY_VARIABLE: Final = "BENCH_BASELINE_DIRECTORY"
 class _Finder:
     def __init__(self, directory: str) -> None:
         own_package = Path(__file__).resolve().parents[2]
-        self._paths = {"p2pkv": [directory], "p2pkv.bench": [str(own_package)]}
+        self._paths = {"p2pkv": [directory], "p2pkv.bench": [str(own_package)], "p2pkv.gpu_costs": [str(own_package)]}
 
     def find_spec(self, name: str, path: Sequence[str] | None, _target: object = None) -> ModuleSpec | None:
         if name.partition(".")[0] != "p2pkv":

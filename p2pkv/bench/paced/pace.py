@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from p2pkv.gpu_costs import LINK_BYTES_PER_S
+
 GPU: Final = "Qwen3-32B on one H200"
 TOKEN_BYTES: Final = 256 << 10
 LINK_GBIT_S: Final = 400.0
-HOST_COPY_BYTES_PER_S: Final = 50e9
+HOST_COPY_BYTES_PER_S: Final = LINK_BYTES_PER_S
 """Speed of the GPU's PCIe link, in each direction."""
 HOST_COPY_VARIABLE: Final = "BENCH_HOST_COPY_BYTES_PER_S"
 """Gives an engine that speed, to scale. Without it, copies are as fast as this machine's memory."""

@@ -17,10 +17,15 @@ calls.
 
 The limit corresponds to several decode steps. The engine connector is designed to stay below half of this limit.
 """
-SCATTER_SHARE_MIN: Final = 0.25
-"""Minimum acceptable throughput for copying KV data into scattered GPU pages, as a fraction of the throughput of one
-contiguous copy. For comparison, a separate DMA transfer per 8 KiB page reaches a fraction of only 0.1.
+LINK_SHARE_MIN: Final = 1 / 3
+"""Minimum acceptable throughput between a GPU's pages and host memory, as a fraction of that of one contiguous copy.
+It is far from 1, because a test of the default size takes only 5 ms, to which requests and checksums add.
 """
+SLOW_HINTS: Final = {
+    "scatter": "Loads are slow for this GPU. Try a larger --size here, or --block-size in vLLM.",
+    "load": "Loads through the agent are slow. Try a larger --size, and check that the agent's CPUs are not busy.",
+    "save": "Saves are slow. Try a larger --size, and give the agent more CPUs or store.copy_threads for checksums.",
+}
 
 
 def findings(results: Results, *, rdma: bool) -> list[Check]:
@@ -42,7 +47,8 @@ def _named(check: Check, name: str, group: Group) -> Check:
 def _setup(results: Results) -> Iterator[tuple[str, Check]]:
     environment = results.environment
     if environment and environment.torch:
-        yield "environment", ok(f"PyTorch {environment.torch}, CUDA {environment.cuda}, vLLM {environment.vllm}")
+        vllm = f", vLLM {environment.vllm}" if environment.vllm else ""
+        yield "environment", ok(f"PyTorch {environment.torch}, CUDA {environment.cuda}{vllm}")
     if agent := results.agent:
         which = "none is running, so a temporary one was started" if agent.temporary else f"node {agent.node}"
         yield "agent", ok(f"{which}; arena of {size(agent.arena_bytes)}, {'with' if agent.nixl else 'without'} NIXL")
@@ -109,8 +115,8 @@ def _transfer(transfer: Transfer, results: Results, rdma: bool) -> Check:
         f"{transfer.page_bytes >> 10} KiB pages: {transfer.gb_per_s:.2f} GB/s, "
         f"{share:.2f} of the plain copy's {transfer.copy_gb_per_s:.1f} GB/s"
     )
-    if transfer.route == "scatter" and results.gpus and share < SCATTER_SHARE_MIN:
-        return warn(value, "Loads are slow for this GPU. Try a larger --size here, or --block-size in vLLM.")
+    if transfer.route in SLOW_HINTS and results.gpus and share < LINK_SHARE_MIN:
+        return warn(value, SLOW_HINTS[transfer.route])
     if not transfer.transport:
         return ok(value)
     direct = transfer.transport == "direct"

@@ -10,10 +10,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from p2pkv import memfd
+from p2pkv import gpu_costs, memfd
 from p2pkv.cli.checks.base import Check, fail, ok, size, warn
 from p2pkv.config import Store, parse_size
-from p2pkv.connectors import registration_cost
 from p2pkv.store.arena import shared_memory_collapses
 from p2pkv.store.memory import (
     HUGE_PAGE_BYTES,
@@ -146,7 +145,7 @@ def check_gpu_driver(arena: int, *, allocated: bool, gpus: int = 0, root: Path =
     """
     if not (gpus := max(gpus, len(list(root.glob("proc/driver/nvidia/gpus/*"))))):
         return ok("no NVIDIA GPU")
-    gpu, host = registration_cost.gpu_bytes(arena), gpus * registration_cost.host_bytes(arena)
+    gpu, host = gpu_costs.gpu_bytes(arena), gpus * gpu_costs.host_bytes(arena)
     value = f"registering the arena takes {size(host)} of host memory, and {size(gpu)} on each of {gpus} GPUs"
     left = max(0, host_memory(root).bytes - (0 if allocated else arena))
     if host > left:

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from p2pkv.fetch.plan import Prefill, ranges_to_fetch
+from p2pkv.gpu_costs import LINK_BYTES_PER_S
 from p2pkv.query.coverage import NOT_HELD, Held
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.memory import SEGMENT_TOKENS, Footprint
@@ -17,8 +18,8 @@ from p2pkv.scheduler.engines.read_rates import SourceSpeed
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.types import Tier
 
-HOST_TO_GPU: Final = SourceSpeed(25e9)
-"""The assumed rate at which a rank loads blocks from its node's memory: that of PCIe 4.0 x16."""
+HOST_TO_GPU: Final = SourceSpeed(LINK_BYTES_PER_S)
+"""The assumed rate at which a rank loads blocks from its node's memory."""
 COPY_SHARE: Final = 0.1
 """Cost of copying cached tokens to another node, or into GPU pages, as a share of their prefill time. A copy takes CPU
 time and displaces other prompts.

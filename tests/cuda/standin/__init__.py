@@ -7,7 +7,7 @@ which order. It says nothing about speed. Its rules:
 * The CPU cannot access device memory: that is a segmentation fault.
 * Streams are lazy: work runs only when a thread waits for it, or queries an event for the second time. So a missing
   wait always gives wrong bytes.
-* Pinning or unpinning host memory holds the driver's lock for 0.1 s per GB. One registration is below 512 GiB.
+* Pinning or unpinning host memory holds the driver's lock for as long as on a GPU. One registration is below 512 GiB.
 * A device has 128 GiB. Registered host memory takes 1/512 of its size from that.
 * Each registration and allocation takes a handle. A process has 65,536, which is an eighth of a node's.
 * A DMA copy must not cross the boundary of a registration. A kernel may access only pinned memory and its own device.

@@ -22,10 +22,9 @@ namespace {
 constexpr int kDevices = 8;
 constexpr size_t kDeviceBytes = size_t{128} << 30;
 constexpr size_t kAddressBytes = 16 * kDeviceBytes;  // of each device; addresses are never reused
-constexpr size_t kRegisteredPerTableByte = 512;
+constexpr size_t kRegisteredPerTableByte = 1 / GPU_SHARE;
 constexpr size_t kRegistrationBytesMax = (size_t{512} << 30) - 1;
 constexpr size_t kHandles = (size_t{1} << 19) / kDevices;  // one worker's share of the node's
-constexpr double kRegistrationSecondsPerByte = 0.1 / 1e9;
 constexpr char kGatherKernel[] = "_gather_runs";
 
 using Clock = std::chrono::steady_clock;
@@ -216,7 +215,7 @@ uintptr_t take_addresses(size_t length) {
 }
 
 void hold_lock_to_pin(size_t length) {
-    const double seconds = static_cast<double>(length) * kRegistrationSecondsPerByte;
+    const double seconds = static_cast<double>(length) * REGISTRATION_S_PER_BYTE;
     uint64_t& longest = driver().counters.longest_lock_hold_us;
     longest = std::max(longest, static_cast<uint64_t>(seconds * 1e6));
     std::this_thread::sleep_for(std::chrono::duration<double>(seconds * driver().time_scale));

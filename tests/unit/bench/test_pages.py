@@ -143,7 +143,7 @@ def test_node_section_survives_a_failed_case(script, monkeypatch):
     assert "| 1 | 10 | 8 | 5 | 48 (network) |" in page
     assert "| Eight local drives | 1 | **failed** |" in page
     assert "| 1 | 10 | 8 | 5 | 11.5 (network) |" in page
-    assert "| Local memory | 98.3 | 157 | 15.7 |" in page
+    assert "| Local memory | 98.3 | 157 | 14.3 |" in page
     claims = script.load(script.PUBLISHED)["node"]["claims"]
     assert [each["value"] for each in claims if each["id"] == "node.failed_cases"] == [1]
 

@@ -7,10 +7,11 @@ import threading
 from types import SimpleNamespace
 from typing import NamedTuple
 
-CALL_S_PER_BYTE = 0.1e-9
-CALLS_S = 6.0
+from p2pkv.gpu_costs import REGISTRATION_S_PER_BYTE
+
+CALLS_S = 2.4
 """The time that all calls of one rank take, if none waits."""
-START_SPREAD_S = 1.0
+START_SPREAD_S = 0.4
 CLOCK_SKEW_S = 0.003
 SLOW_CALL = 10
 TIMEOUT_S = 60
@@ -72,7 +73,7 @@ class Ranks:
     def __init__(self, runtime, driver, count, chunk_bytes, *, hosts=1, serial_share=0.0, slow_s=0.0):
         self._runtime = runtime
         self._count = count
-        self._call_s = chunk_bytes * CALL_S_PER_BYTE
+        self._call_s = chunk_bytes * REGISTRATION_S_PER_BYTE
         self._chunks = round(CALLS_S / self._call_s)
         self._serial_share = serial_share
         self._slow_s = slow_s

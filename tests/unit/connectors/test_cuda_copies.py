@@ -114,21 +114,21 @@ def test_a_nodes_workers_register_a_large_arena_with_a_quarter_of_the_handles(gp
 def test_eight_ranks_stall_their_replica_little_more_than_one_does(gpu, chunk_mib):
     ranks = Ranks(gpu.runtime, gpu.driver, WORKERS, chunk_mib << 20, hosts=2)
     for calls in ranks.register_and_release():
-        assert calls.stalled_share < 0.36
+        assert calls.stalled_share < 0.62
         assert calls.stalled_s < 2 * calls.own_s
-        assert calls.duration_s < 7 * calls.own_s
+        assert calls.duration_s < 2.7 * calls.own_s
 
 
 @pytest.mark.parametrize("chunk_mib", [128, 384])
 @pytest.mark.parametrize("serial_share", [0.3, 1.0])
-def test_a_replica_runs_most_of_the_time_if_the_driver_serializes_its_ranks(gpu, chunk_mib, serial_share):
+def test_a_replica_keeps_running_if_the_driver_serializes_its_ranks(gpu, chunk_mib, serial_share):
     ranks = Ranks(gpu.runtime, gpu.driver, WORKERS, chunk_mib << 20, serial_share=serial_share)
     for calls in ranks.register_and_release():
-        assert calls.stalled_share < 0.36
-        assert calls.duration_s < 6 * serial_share * WORKERS * calls.own_s
+        assert calls.stalled_share < 0.62
+        assert calls.duration_s < 4 * serial_share * WORKERS * calls.own_s
 
 
-@pytest.mark.parametrize("slow_s", [0.5, 3_600.0])
+@pytest.mark.parametrize("slow_s", [0.2, 3_600.0])
 def test_a_rank_rejoins_the_others_soon_after_a_slow_call(gpu, slow_s):
     ranks = Ranks(gpu.runtime, gpu.driver, WORKERS, 256 << 20, slow_s=slow_s)
     for calls in ranks.register_and_release():

@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from p2pkv.gpu_costs import LINK_BYTES_PER_S
+
 VARIABLE: Final = "BENCH_NODE_HARDWARE"
 CORE_VARIABLE: Final = "BENCH_NODE_CORE"
 UNLIMITED: Final = 1e18
@@ -25,7 +27,7 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
         slow_get: the number of the GET of a block that is delayed by ``slow_get_s``, counted from 1, or 0 for none.
     """
 
-    gpu_rate: float = 50e9
+    gpu_rate: float = LINK_BYTES_PER_S
     checksum_rate: float = 400e9
     network_rate: float = 300e9
     reports_speed: bool = True

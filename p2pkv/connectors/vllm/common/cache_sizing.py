@@ -17,10 +17,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.registration_cost import gpu_bytes
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_in_callers
 from p2pkv.connectors.vllm.common.options import paged_connector_options
 from p2pkv.errors import P2PKVError
+from p2pkv.gpu_costs import gpu_bytes
 from p2pkv.paths import find_socket
 
 logger = logging.getLogger("vllm.p2pkv")

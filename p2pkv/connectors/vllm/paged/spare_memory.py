@@ -8,8 +8,8 @@ import torch
 
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.registration_budget import RegistrationBudget, estimate_spare_bytes
-from p2pkv.connectors.registration_cost import gpu_bytes
 from p2pkv.connectors.vllm.common.cache_sizing import withheld_by
+from p2pkv.gpu_costs import gpu_bytes
 
 SHARE: Final = 0.5
 """The share of the unneeded memory that registration may use. The operator may have left it free for other purposes."""
