@@ -145,7 +145,8 @@ def check_gpu_driver(arena: int, *, allocated: bool, gpus: int = 0, root: Path =
     """
     if not (gpus := max(gpus, len(list(root.glob("proc/driver/nvidia/gpus/*"))))):
         return ok("no NVIDIA GPU")
-    gpu, host = gpu_costs.gpu_bytes(arena), gpus * gpu_costs.host_bytes(arena)
+    gpu = gpu_costs.gpu_bytes(arena)
+    host = gpus * gpu_costs.host_bytes(arena)
     value = f"registering the arena takes {size(host)} of host memory, and {size(gpu)} on each of {gpus} GPUs"
     left = max(0, host_memory(root).bytes - (0 if allocated else arena))
     if host > left:
