@@ -13,7 +13,7 @@ import inspect
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor
+from concurrent.futures import Executor, Future
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -33,13 +33,13 @@ from p2pkv.client import Hold
 from p2pkv.connectors.aibrix_checks import install_worker_checks
 from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
 from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.identity import model_fields_from_engine
+from p2pkv.connectors.identity import ModelIdentity, identity_from_engine
 from p2pkv.connectors.notice import SlowCopiesNotice
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.registration_budget import RegistrationBudget
-from p2pkv.connectors.store import Segments, Store, count_leading, gather, key_of, scatter
+from p2pkv.connectors.store import Completion, Segments, Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument
 from p2pkv.types import Layout, Status
 
@@ -104,10 +104,18 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
 
     name = NAME
 
-    def __init__(self, layout: Layout, executor: Executor, options: Options, *, zero_copy: bool) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        executor: Executor,
+        options: Options,
+        *,
+        zero_copy: bool,
+        completion: Future[Completion] | None = None,
+    ) -> None:
         self._layout = layout
         self._executor = executor
-        self._store = Store(options, "aibrix")
+        self._store = Store(options, "aibrix", completion=completion)
         self._zero_copy = zero_copy
         self._allocated: weakref.WeakSet[_Block] = weakref.WeakSet()
         self._unreleased: list[Hold] = []  # after a timeout, AIBrix drops acquired blocks without releasing them
@@ -122,7 +130,9 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
     def from_envs(cls, conn_id: str, executor: Executor, **kwargs: Any) -> P2PKVConnector:
         """Create a connector from environment variables. Requires ``block_spec``, which describes the KV blocks."""
         options = from_environment(Options, VARIABLES)
-        return cls(_layout(options, conn_id, kwargs["block_spec"]), executor, options, zero_copy=options.zero_copy)
+        identity = identity_from_engine(options, "AIBrix")
+        layout = _layout(identity, conn_id, kwargs["block_spec"])
+        return cls(layout, executor, options, zero_copy=options.zero_copy, completion=identity.completion)
 
     @property
     def feature(self) -> ConnectorFeature:
@@ -336,7 +346,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         return await asyncio.get_running_loop().run_in_executor(self._executor, call, self._layout, *arguments)
 
 
-def _layout(options: Options, conn_id: str, spec: Any) -> Layout:
+def _layout(identity: ModelIdentity, conn_id: str, spec: Any) -> Layout:
     if not MemoryRegion.use_compact_layout():
         raise ConfigError(
             "p2pkv does not support AIBRIX_KV_CACHE_OL_TOKEN_VALIDATION_ENABLED, which makes blocks vary in size",
@@ -348,7 +358,7 @@ def _layout(options: Options, conn_id: str, spec: Any) -> Layout:
         block_tokens=spec.block_ntokens,
         block_bytes=spec.block_nbytes,
         order=f"{spec.block_layout.name}/{digest(spec.tensor_spec)}",
-        **model_fields_from_engine(options, "AIBrix"),
+        **identity.fields,
     )
 
 
@@ -367,7 +377,10 @@ def _install() -> None:
             return create(config, **member)
         if hasattr(config, "p2pkv_layout"):
             # A member of a placement. Every member is the local agent, and AIBrix forwards no zero-copy calls to it.
-            return P2PKVConnector(config.p2pkv_layout, config.executor, config.p2pkv_options, zero_copy=False)
+            completion = config.p2pkv_identity.completion
+            return P2PKVConnector(
+                config.p2pkv_layout, config.executor, config.p2pkv_options, zero_copy=False, completion=completion
+            )
         if (spec := block_spec_var.get(None)) is None:
             raise ConfigError(
                 "cannot create the p2pkv backend: AIBrix's ConnectorConfig lacks the type and size of the blocks",
@@ -391,7 +404,8 @@ def _install() -> None:
         elif isinstance(backend, Placement) and (config := backend.conn_config).backend_name == NAME:
             install_worker_checks()
             config.p2pkv_options = from_environment(Options, VARIABLES)
-            config.p2pkv_layout = _layout(config.p2pkv_options, conn_id(config), cache.block_spec)
+            config.p2pkv_identity = identity_from_engine(config.p2pkv_options, "AIBrix")
+            config.p2pkv_layout = _layout(config.p2pkv_identity, conn_id(config), cache.block_spec)
 
     Connector.create, L2Cache.__init__ = staticmethod(patched_create), patched_init
 

@@ -8,36 +8,51 @@ from __future__ import annotations
 import functools
 import sys
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from typing import Any, NamedTuple
 
+from p2pkv.connectors.files.background import start_identifying, then
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import ModelFiles, identify
 from p2pkv.connectors.files.record import Record
 from p2pkv.connectors.format_items import format_items
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.store import Completion
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.errors import ConfigError
+from p2pkv.types import PRIVATE_PREFIX
 
 
 class ModelIdentity(NamedTuple):
-    """The ``model``, ``revision`` and ``tenant`` fields of a KV cache layout, and items for its ``engine_format``."""
+    """The fields of a KV cache layout that identify the model, and the ``completion`` of the layout's ``Store``.
+
+    The completion is None unless the weights are still being hashed.
+    """
 
     fields: dict[str, Any]
-    items: dict[str, str]
+    completion: Future[Completion] | None = None
 
 
-def identity_from_files(options: StoreOptions, engine: str, files: ModelFiles) -> ModelIdentity:
+def identity_from_files(
+    options: StoreOptions, engine: str, files: ModelFiles, format_of: Callable[[Mapping[str, str]], str]
+) -> ModelIdentity:
     """Identify the model of an engine that has read ``files`` since its process started. If they identify nothing,
     report that under the name ``engine``, and return an identity that no other engine has.
+
+    ``format_of`` returns the layout's ``engine_format``, given the items for the files.
     """
     record = Record.at_process_start()
-    return _identity(options, engine, files.model.model_name, lambda: identify(files, record, options.revision))
+
+    def start() -> Future[Any]:
+        return start_identifying(files, options.revision, lambda: identify(files, record, options.revision))
+
+    return _identity(options, engine, files.model.model_name, start, format_of)
 
 
-def model_fields_from_engine(options: StoreOptions, library: str, model: str = "") -> dict[str, Any]:
-    """Return the fields of a KV cache layout that identify the model, for a cache library such as LMCache or AIBrix.
+def identity_from_engine(options: StoreOptions, library: str, model: str = "") -> ModelIdentity:
+    """Identify the model for a cache library such as LMCache or AIBrix.
 
     If the library runs inside a vLLM worker, the fields describe that worker. Otherwise they come from the connector
     options. A model that cannot be identified gets fields that no other engine has.
@@ -46,7 +61,7 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
         ConfigError: the engine uses a feature that the library does not account for, such as LoRA adapters.
     """
     if "vllm.config" in sys.modules:
-        from p2pkv.connectors.vllm.common.engine_identity import engine_identity
+        from p2pkv.connectors.vllm.common.engine_identity import Identification
         from p2pkv.connectors.vllm.common.introspection import find_vllm_config
         from p2pkv.connectors.vllm.common.loaded_files import source_of
         from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
@@ -56,25 +71,30 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
             _check_keys(config, library)
             record_items = _token_record_items(config, library)
             name = source_of(config.model_config, None).model_name
-            fields, items = _identity(options, library, name, lambda: engine_identity(config, None, options.revision))
             version = ".".join(sys.modules["vllm"].__version__.split(".")[:2])
-            return fields | {"engine_format": format_items(f"in-vllm-{version}", items | record_items)}
+            return _identity(
+                options,
+                library,
+                name,
+                lambda: Identification(config, None, options.revision).result,
+                lambda items: format_items(f"in-vllm-{version}", {**items, **record_items}),
+            )
     if not options.revision or not (options.model or model):
         failure = UnknownFiles(
             "weights_unknown",
             f"{library} does not report which weights the KV cache belongs to. "
             'Set the p2pkv options "model" and "revision". Use equal values only for replicas with equal KV.',
         )
-        return _private_identity(options, library, model or "unknown", failure).fields
+        return _private_identity(options, library, model or "unknown", failure)
     if "sglang.srt.managers.scheduler" in sys.modules:
-        return _fields_in_sglang(options, library, model, options.revision)
-    return {"model": options.model or model, "revision": options.revision, "tenant": options.tenant}
+        return _identity_in_sglang(options, library, model, options.revision)
+    return ModelIdentity({"model": options.model or model, "revision": options.revision, "tenant": options.tenant})
 
 
-def _fields_in_sglang(options: StoreOptions, library: str, model: str, revision: str) -> dict[str, Any]:
-    """Return the fields for a library inside an SGLang scheduler. The operator's ``revision`` stands for all files."""
+def _identity_in_sglang(options: StoreOptions, library: str, model: str, revision: str) -> ModelIdentity:
+    """Identify the model for a library inside an SGLang scheduler. The operator's ``revision`` stands for all files."""
 
-    def read() -> tuple[str, dict[str, str]]:
+    def read() -> Future[Any]:
         # The library may support an SGLang in which this import fails.
         from p2pkv.connectors.sglang.arguments import (
             current_arguments,
@@ -88,10 +108,11 @@ def _fields_in_sglang(options: StoreOptions, library: str, model: str, revision:
         if record_flags:
             raise _records_error(library, record_flags[0])
         require_no_hooks(arguments)
-        return revision, engine_items()
+        identity: Future[Any] = Future()
+        identity.set_result((revision, engine_items()))
+        return identity
 
-    fields, items = _identity(options, library, model, read)
-    return fields | {"engine_format": format_items("in-sglang", items)}
+    return _identity(options, library, model, read, lambda items: format_items("in-sglang", items))
 
 
 def _token_record_items(config: Any, library: str) -> dict[str, str]:
@@ -120,14 +141,29 @@ _notice = functools.cache(SharingNotice)  # the loaded model stays unknown for a
 
 
 def _identity(
-    options: StoreOptions, engine: str, name: str, read: Callable[[], tuple[str, dict[str, str]]]
+    options: StoreOptions,
+    engine: str,
+    name: str,
+    start: Callable[[], Future[Any]],
+    format_of: Callable[[Mapping[str, str]], str],
 ) -> ModelIdentity:
+    """Build an identity from the weights' identifier and the format's items, which ``start`` begins to determine."""
+    names = {"model": options.model or name, "tenant": options.tenant}
+
+    def fields_of(identity: tuple[str, dict[str, str]]) -> dict[str, Any]:
+        weights, items = identity
+        return names | {"revision": weights, "engine_format": format_of(items)}
+
     try:
         with checking("files_unknown"):
-            weights, items = read()
+            fields = then(start(), fields_of)
+            if fields.done():
+                return ModelIdentity(fields.result())
     except (UnknownFiles, CheckFailed) as failure:
         return _private_identity(options, engine, name, failure)
-    return ModelIdentity({"model": options.model or name, "revision": weights, "tenant": options.tenant}, items)
+    _notice(options.socket, engine).postpone_until(fields)
+    completion: Future[Completion] = then(fields, lambda final: lambda layout: layout.replace(**final))
+    return ModelIdentity(names | {"revision": PRIVATE_PREFIX}, completion)
 
 
 def _private_identity(
@@ -135,8 +171,8 @@ def _private_identity(
 ) -> ModelIdentity:
     """Report why an engine does not share, and return an identity that no other engine has."""
     _notice(options.socket, engine).disable(failure.check, failure.detail)
-    revision = f"own-{uuid.uuid4().hex}"
-    return ModelIdentity({"model": options.model or name, "revision": revision, "tenant": options.tenant}, {})
+    revision = PRIVATE_PREFIX + uuid.uuid4().hex
+    return ModelIdentity({"model": options.model or name, "revision": revision, "tenant": options.tenant})
 
 
 def _check_keys(config: Any, library: str) -> None:

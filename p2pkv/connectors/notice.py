@@ -11,6 +11,8 @@ import logging
 import os
 import socket
 import threading
+from concurrent.futures import Future
+from typing import Any, Final
 
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
 from p2pkv.paths import find_socket
@@ -19,6 +21,9 @@ from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 
 log = logging.getLogger("vllm.p2pkv")  # vLLM formats only its own loggers; elsewhere this reaches the root logger
+
+WEIGHTS_UNREAD: Final = "weights_unread"
+"""The name under which an engine reports that it is still hashing its weights."""
 
 
 class _Notice:
@@ -110,9 +115,32 @@ class SharingNotice(_Notice):
 
     def disable(self, check: str, detail: str) -> None:
         """Report that ``check`` failed, in place of any other check. Repeating the current check has no effect."""
+        if self._report(check, detail):
+            message = "p2pkv: the check %s failed, so this engine serves without sharing its KV cache: %s"
+            log.error(message, check, detail)
+
+    def postpone_until(self, identity: Future[Any]) -> None:
+        """Report that the engine shares only once ``identity`` is known, and then report its failure, if any."""
+        detail = "the engine is hashing its model's files, and starts to share by itself when it has finished"
+        if not identity.done() and not self.check and self._report(WEIGHTS_UNREAD, detail):
+            log.info("p2pkv: %s", detail)
+        identity.add_done_callback(self._on_identified)
+
+    def _on_identified(self, identity: Future[Any]) -> None:
+        error = identity.exception()
+        if error is not None:
+            self.disable(getattr(error, "check", "files_unknown"), getattr(error, "detail", repr(error)))
+            return
+        with self._lock:
+            if self.check == WEIGHTS_UNREAD:
+                self.check, self._attach = "", None
+                log.info("p2pkv: the model's files are hashed")
+
+    def _report(self, check: str, detail: str) -> bool:
+        """Send a check to the agent, and return whether it is new."""
         with self._lock:
             if self._reconnect.closed.is_set() or check == self.check:
-                return
+                return False
             self.check = check
             failed = FailedCheck(
                 _fit(self._engine, NAME_CHARS_MAX), _fit(check, NAME_CHARS_MAX), _fit(detail, TEXT_CHARS_MAX)
@@ -120,7 +148,7 @@ class SharingNotice(_Notice):
             name = _fit(f"{self._engine} (not sharing: {check})", NAME_CHARS_MAX)
             self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), failed)
             self._reconnect.wake()
-        log.error("p2pkv: the check %s failed, so this engine serves without sharing its KV cache: %s", check, detail)
+        return True
 
     def clear(self) -> None:
         """Withdraw the notice, because the engine shares again."""

@@ -6,8 +6,10 @@ import ctypes
 import hashlib
 import itertools
 import logging
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from p2pkv import _native
@@ -27,6 +29,8 @@ HOLD_BYTES: Final = 128 << 20
 
 Segments = Sequence[tuple[int, int]]
 """The location of a block in host memory: the address and length of each of its segments."""
+Completion = Callable[[Layout], Layout]
+"""Adds the model's identity to a layout that was built before the weights were hashed."""
 T = TypeVar("T")
 
 
@@ -80,19 +84,45 @@ class Store:
 
     Errors are reported as per-block statuses: ``LOST`` if the agent is unreachable, and ``INVALID`` if the agent
     rejects the block layout.
+
+    Args:
+        completion: is applied to all layouts. Until it is known, and if it fails, every block is a miss, and stored
+            blocks are dropped.
     """
 
-    def __init__(self, options: StoreOptions, name: str, metric: AgentMetric | None = None) -> None:
+    def __init__(
+        self,
+        options: StoreOptions,
+        name: str,
+        metric: AgentMetric | None = None,
+        completion: Future[Completion] | None = None,
+    ) -> None:
         self.client = AgentClient(options.socket, name=name)
         self.client.watch(options.deadline_ms / 1000)
-        self.close = self.client.close
         self._deadline_ms = options.deadline_ms
         self._caches: dict[Layout, Cache] = {}
         self._opened: list[Layout] = []  # at startup
-        self._recipes: dict[Layout, bool] = {}  # each recipe, encoded as a layout -> whether it has been sent
+        self._recipes: dict[Layout, KeyRecipe] = {}
+        self._sent_recipes: dict[Layout, Cache | None] = {}
         self._metric = metric
         self._reports: SavedReports | None = None
         self._healthy = True
+        self._is_withdrawn = False
+        self._completion = completion
+        self._report_lock = threading.Lock()
+        if completion is not None:
+            completion.add_done_callback(lambda _: self._open_completed())
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether the model's identity is known, so that blocks can be shared."""
+        completion = self._completion
+        return completion is None or (completion.done() and completion.exception() is None)
+
+    def close(self) -> None:
+        """Disconnect from the agent."""
+        self._opened = []
+        self.client.close()
 
     def open(self, layout: Layout) -> Layout:
         """Register a block layout with the agent at engine startup, and return the layout. An unreachable agent is not
@@ -102,8 +132,9 @@ class Store:
             InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
         """
         self._opened.append(layout)
-        if self._metric is not None:
-            self._metric.publish_layouts(self._opened)
+        self._report_layouts()
+        if not self.is_identified:
+            return layout
         try:
             self._cache(layout)
         except InvalidArgument:
@@ -113,6 +144,26 @@ class Store:
             self._on_failure(error)
         return layout
 
+    def _open_completed(self) -> None:
+        """Register the layouts that have waited for the model's identity, so that routers find an idle engine."""
+        if not self.is_identified:
+            return
+        self._report_layouts()
+        try:
+            for layout in list(self._opened):
+                self._cache(layout)
+        except P2PKVError as error:
+            self._on_failure(error)
+
+    def _completed(self, layout: Layout) -> Layout:
+        return layout if self._completion is None else self._completion.result()(layout)
+
+    def _report_layouts(self) -> None:
+        with self._report_lock:
+            loads = self.is_identified and not self._is_withdrawn
+            if self._metric is not None:
+                self._metric.publish_layouts([self._completed(layout) for layout in self._opened if loads])
+
     def start_reports(self) -> SavedReports:
         """Tell the agent from now on that the engine reports its prompts, and return the reports to fill in."""
         self._reports = SavedReports(self.client)
@@ -120,18 +171,17 @@ class Store:
 
     def withdraw(self) -> None:
         """Tell routers that the engine no longer loads blocks."""
-        if self._metric is not None:
-            self._metric.publish_layouts(())
+        self._is_withdrawn = True
+        self._report_layouts()
 
     def describe(self, layout: Layout, recipe: KeyRecipe) -> None:
         """Record how the engine hashes tokens into cache keys for a layout, so that routers can compute the keys.
 
         The description is sent to the agent along with the next request.
         """
-        encoded = recipe.as_layout(layout)
-        if recipe.problem and encoded not in self._recipes:
+        if recipe.problem and layout not in self._recipes:
             log.warning("p2pkv: routers cannot look up this engine's blocks: %s", recipe.problem)
-        self._recipes.setdefault(encoded, False)
+        self._recipes[layout] = recipe
 
     def present(
         self,
@@ -202,6 +252,8 @@ class Store:
             )
             return [Status.OK if status is Status.EXISTS else status for status in statuses]
 
+        if not self.is_identified:
+            return [Status.OK] * len(keys)  # engines log each store that fails
         return self._in_batches(layout, keys, _batch_size(layout), put, lambda status: status)
 
     def get(self, layout: Layout, keys: Sequence[bytes], read: Callable[[int, memoryview], object]) -> list[Status]:
@@ -225,6 +277,8 @@ class Store:
     def hold(self, layout: Layout, keys: Sequence[bytes]) -> Hold:
         """Fetch KV blocks into the arena and pin them. Return a :class:`Hold`, which unpins the blocks when
         released."""
+        if not self.is_identified:
+            return Hold(len(keys), Status.MISS)
         try:
             return self._cache(layout).hold(keys, deadline_ms=self._deadline_ms)
         except P2PKVError as error:
@@ -251,6 +305,8 @@ class Store:
 
     def prefetch(self, layout: Layout, keys: Sequence[bytes]) -> None:
         """Ask the agent to fetch blocks in the background."""
+        if not self.is_identified:
+            return
         try:
             self.client.poll()
             self._cache(layout).submit_prefetch(keys[:KEYS_MAX])
@@ -263,17 +319,21 @@ class Store:
         if self.client.silent_s() > self._deadline_ms / 1000 / 2:
             raise DeadlineExceeded("the agent is not responding, and is skipped until it does")
         if (cache := self._caches.get(layout)) is None:
-            cache = self._caches[layout] = self.client.open(layout, deadline_ms=self._deadline_ms)
-        for recipe in [recipe for recipe, sent in self._recipes.copy().items() if not sent]:
-            try:
-                # The client reopens a layout after a reconnection only while its cache is referenced.
-                self._caches[recipe] = self.client.open(recipe, deadline_ms=self._deadline_ms)
-            except (LayoutMismatch, InvalidArgument) as error:
-                log.warning("p2pkv: routers cannot look up this engine's blocks: %s", error)
-            self._recipes[recipe] = True
+            cache = self._caches[layout] = self.client.open(self._completed(layout), deadline_ms=self._deadline_ms)
+        for described in self._recipes.copy().keys() - self._sent_recipes.copy().keys():
+            self._send_recipe(described)
         if self._metric is not None:
             self._metric.publish(self.client.node)
         return cache
+
+    def _send_recipe(self, layout: Layout) -> None:
+        encoded = self._recipes[layout].as_layout(self._completed(layout))
+        try:
+            # The client reopens a layout after a reconnection only while its cache is referenced.
+            self._sent_recipes[layout] = self.client.open(encoded, deadline_ms=self._deadline_ms)
+        except (LayoutMismatch, InvalidArgument) as error:
+            log.warning("p2pkv: routers cannot look up this engine's blocks: %s", error)
+            self._sent_recipes[layout] = None
 
     def _in_batches(
         self,
@@ -283,6 +343,8 @@ class Store:
         call: Callable[[Cache, Sequence[bytes], int], list[T]],
         on_error: Callable[[Status], T],
     ) -> list[T]:
+        if not self.is_identified:
+            return [on_error(Status.MISS)] * len(keys)
         results: list[T] = []
         try:
             for first in range(0, len(keys), batch_size):

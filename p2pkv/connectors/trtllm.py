@@ -130,7 +130,6 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
             raise ConfigError(f"p2pkv's TensorRT-LLM connector does not support {what}")
         self._options = from_environment(StoreOptions, "TRTLLM_P2PKV_")
         self._rank = mpi_rank()
-        self.store = Store(self._options, f"tensorrt-llm rank {self._rank}")
         self.layouts: list[Layout] = []
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-save")
         self._saving: dict[Future[None], int] = {}
@@ -146,19 +145,25 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
         self._pages = kv_cache_tensor.view(torch.uint8)
         if self._pages.is_cuda:
             self._thread.submit(enter_device, self._pages.device.index).result()
-        fields, items = identity_from_files(self._options, f"tensorrt-llm rank {self._rank}", _model_files(info))
         values = [getattr(info, name, None) for name in ("dtype", "max_seq_len", "model_kwargs", "attn_backend")]
         values.append(str(getattr(info, "quant_config", None)))
-        items = {"gpu": gpu_architecture(), "arguments": digest(values)} | items
+        settings = {"gpu": gpu_architecture(), "arguments": digest(values)}
+        name = f"tensorrt-llm rank {self._rank}"
+        identity = identity_from_files(
+            self._options,
+            name,
+            _model_files(info),
+            lambda items: format_items(tensorrt_llm.__version__, {**settings, **items}),
+        )
+        self.store = Store(self._options, name, completion=identity.completion)
         layout = Layout(
             engine="tensorrt-llm",
-            engine_format=format_items(tensorrt_llm.__version__, items),
             kv_dtype=str(page.dtype).removeprefix("torch."),
             block_tokens=info.kv_cache_config.tokens_per_block,
             block_bytes=page.nbytes,
             order=str(tuple(page.shape)),
             world=info.tensor_parallel_size,
-            **fields,
+            **identity.fields,
         )
         self.layouts = [layout.replace(rank=rank) for rank in range(layout.world)]
         self.store.open(self.layouts[self._rank])

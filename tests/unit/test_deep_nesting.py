@@ -83,7 +83,7 @@ def test_model_configuration_is_rejected(tmp_path, value):
 def test_safetensors_header_makes_the_file_opaque(tmp_path, value):
     path = tmp_path / "model.safetensors"
     path.write_bytes(struct.pack("<Q", len(value)) + value.encode())
-    assert all(part.name.startswith(path.name) for part in tensors_of(path, path.name))
+    assert tensors_of(path, path.name) == []
 
 
 def test_hub_tree_lists_no_files(tmp_path, value):

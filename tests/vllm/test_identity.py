@@ -28,7 +28,7 @@ with warnings.catch_warnings():
     from vllm.multimodal.processing.inputs import ProcessorInputs
 
     from p2pkv.connectors.vllm.common import engine_identity, loaded_files, media_hashes
-    from p2pkv.connectors.vllm.common.layout import common_fields
+    from p2pkv.connectors.vllm.common.layout import CommonFields
     from tests.vllm.adapter_engine import ARCHITECTURE, Paged, Tier
     from tests.vllm.engine import make_config, make_model
 
@@ -37,6 +37,7 @@ from p2pkv.connectors.files import content
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from tests.cluster.agents import Cluster, eventually
+from tests.unit.connectors.weight_files import unfinished_hashing
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 ALL = 160
@@ -61,13 +62,15 @@ def fleet(request, agent, tmp_path):
         engines.append(request.param(mount, agent.socket))
         return engines[-1].hit(prompt)
 
-    def stored():
-        _, body = agent.http("/query", body=json.dumps({"model": str(mount), "token_ids": prompt}).encode())
+    def is_stored(tokens):
+        _, body = agent.http("/query", body=json.dumps({"model": str(mount), "token_ids": tokens}).encode())
         return ALL in [each["longest_matched"] for nodes in json.loads(body).values() for each in nodes.values()]
 
     assert hit(original) == 0
-    eventually(stored, 30)
-    yield SimpleNamespace(copy=shutil.copytree(original, tmp_path / "copy"), hit=hit)
+    eventually(lambda: is_stored(prompt), 30)
+    yield SimpleNamespace(
+        copy=shutil.copytree(original, tmp_path / "copy"), hit=hit, is_stored=is_stored, engines=engines
+    )
     for engine in engines:
         engine.close()
 
@@ -76,6 +79,49 @@ def test_a_copy_shares_until_its_processor_differs(fleet):
     assert fleet.hit(fleet.copy) == ALL
     (fleet.copy / "processor_config.json").write_text('{"image_mean": 0.5}')
     assert fleet.hit(fleet.copy) == 0
+
+
+def reported_checks(agent):
+    return [check for check in ("weights_unread", "files_changed") if check.encode() in agent.http("/v1/status")[1]]
+
+
+def test_an_engine_serves_while_it_hashes_its_weights_and_shares_afterwards(fleet, agent):
+    earlier_prompt = random.Random(1).choices(range(2, 128), k=ALL + 5)
+    original = fleet.engines[0]
+    original.hit(later_prompt := random.Random(2).choices(range(2, 128), k=ALL + 5))
+    with unfinished_hashing():
+        assert fleet.hit(fleet.copy) == 0
+        engine = fleet.engines[-1]
+        engine.hit(earlier_prompt)
+        eventually(lambda: reported_checks(agent) == ["weights_unread"], 30)
+    eventually(lambda: not reported_checks(agent), 30)  # although the engine is idle
+    engine.hit([1])
+    eventually(lambda: "own-" not in repr(open_layouts(engine) or "own-"), 30)
+    eventually(lambda: fleet.is_stored(later_prompt), 30)
+    assert engine.hit(later_prompt) == ALL
+    if isinstance(engine, Paged):
+        engine.hit(earlier_prompt)
+        eventually(lambda: fleet.is_stored(earlier_prompt), 30)
+        assert original.hit(earlier_prompt) == ALL
+
+
+def open_layouts(engine):
+    if isinstance(engine, Tier):
+        return engine.tier.layouts
+    pool = engine.scheduler.connector._scheduler.pool
+    return pool.connection and pool.layouts
+
+
+def test_weights_that_change_while_they_are_hashed_are_not_shared(fleet, agent, tmp_path):
+    incoming = (fleet.copy / "model.safetensors").rename(tmp_path / "incoming")
+    shutil.copy(make_model(tmp_path, seed=1) / "model.safetensors", fleet.copy)
+    fleet.engines[0].hit(later_prompt := random.Random(2).choices(range(2, 128), k=ALL + 5))
+    with unfinished_hashing():
+        assert fleet.hit(fleet.copy) == 0
+        incoming.rename(fleet.copy / "model.safetensors")
+    eventually(lambda: reported_checks(agent) == ["files_changed"], 30)
+    assert fleet.engines[-1].hit(later_prompt) == 0
+    assert reported_checks(agent) == ["files_changed"]
 
 
 def test_weights_that_are_replaced_during_the_start_are_not_shared(fleet, monkeypatch, tmp_path):
@@ -149,7 +195,7 @@ def test_a_request_for_prompt_logprobs_loads_nothing(fleet, monkeypatch):
 def items(config, *workers):
     """Return the items of an engine's format. ``workers`` are functions that make an RPC in one worker each."""
     call = SimpleNamespace(call=lambda *arguments: [each(*arguments) for each in workers]) if workers else None
-    fields = common_fields(config, call, None, None, "")
+    fields = CommonFields(config, call, None, None, "").fields
     return dict(each.split("=", 1) for each in fields["engine_format"].split("/")[1:])
 
 
@@ -267,6 +313,27 @@ def test_a_worker_on_another_host_reports_its_own_files(tmp_path, monkeypatch):
     (there / "model/config.json").write_text("{}")
     with pytest.raises(CheckFailed, match="files_changed"):
         items(config, remote)
+
+
+def test_the_identity_waits_for_the_hashes_of_other_hosts(tmp_path, monkeypatch):
+    config = make_config(make_model(tmp_path))
+    process = SimpleNamespace(vllm_config=config)
+    calls = []
+
+    def call(function, *arguments):
+        calls.append(function)
+        with monkeypatch.context() as host:
+            host.setattr(engine_identity, "file_view", lambda: "another host")
+            return [function(process, *arguments)]
+
+    monkeypatch.setattr(engine_identity, "POLL_INTERVAL_S", 0)
+    with unfinished_hashing():
+        common = CommonFields(config, SimpleNamespace(call=call), None, None, "")
+        assert not common.update(may_call_workers=True)
+        assert common.fields["revision"].startswith("own-")
+    assert calls.count(engine_identity.identify_files) == 1, "the workers are asked before this host has finished"
+    eventually(lambda: common.update(may_call_workers=True), 30)
+    assert common.fields == CommonFields(config, None, None, None, "").fields
 
 
 def test_without_the_plugin_files_must_be_older_than_the_process(tmp_path):

@@ -49,7 +49,8 @@ def layouts(config: VllmConfig, *windows: int | None, workers: Any = None, **opt
     cache = make_kv_cache(windows or (None,))
     offloading = build_offloading_config(config, cache)
     spec: Any = SimpleNamespace(config=offloading, replicated_layout=offloading.replicated_layout)
-    return list(build_layouts(spec, config, cache, workers, block_bytes=4096, **options).values())
+    by_group, _ = build_layouts(spec, config, cache, workers, block_bytes=4096, **options)
+    return list(by_group.values())
 
 
 def share(one: VllmConfig, other: VllmConfig) -> bool:

@@ -7,6 +7,9 @@
 * ``changes`` tells changes of files from those of their metadata.
 * ``watch`` observes the writes and renames on this host.
 * ``mounts`` determines the type of a file system.
+* ``samples`` hashes parts of large files, to detect changes.
+* ``known_digests`` keeps the digests of large files.
 * ``content`` hashes the files of one source.
 * ``model`` combines all sources of an engine into its identity.
+* ``background`` lets the engine start while that is in progress.
 """

@@ -1,8 +1,9 @@
-"""Hashes the files of one source, with a bounded amount of reading."""
+"""Hashes the files of one source."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 import re
@@ -12,19 +13,13 @@ from typing import Final, NamedTuple
 
 from p2pkv.connectors.files import hub
 from p2pkv.connectors.files.folder import Listing, UnknownFiles
+from p2pkv.connectors.files.known_digests import known_or_computed
+from p2pkv.connectors.files.samples import READERS, sampled_digest, sampled_ranges, share_bytes, tensors_digest
 from p2pkv.connectors.files.source import INDEX_SUFFIX, Location
-from p2pkv.connectors.weights import (
-    READERS,
-    WEIGHT_SUFFIXES,
-    sampled_digest,
-    share_bytes,
-    tensors_digest,
-    tensors_of,
-    weights_fingerprint,
-)
+from p2pkv.connectors.weights import WEIGHT_SUFFIXES, file_digests, weights_fingerprint
 
 WHOLE_BYTES_MAX: Final = 128 << 20
-"""Maximum total size of the files, other than the weights, that are read in full. The smallest files come first."""
+"""Maximum total size of the files, other than the weights, that are probed in full. The smallest files come first."""
 WHOLE_FILE_BYTES_MAX: Final = 64 << 20
 SAMPLED_FILE_BYTES_MIN: Final = 1 << 20
 """Minimum size of a file that may be sampled. A smaller one may be a configuration, in which each byte matters."""
@@ -52,7 +47,7 @@ class Content(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """A way to hash one file: by ``tensor_bytes`` of each tensor, by a number of ``samples``, or else in full."""
+    """A way to detect changes of one file: by ``tensor_bytes`` of each tensor, by some ``samples``, or in full."""
 
     name: str
     size: int
@@ -74,20 +69,24 @@ class Probe(NamedTuple):
 
 
 def probes_of(listing: Listing) -> dict[str, Probe]:
-    """Return a probe for each file by name, which reads at least the bytes that :func:`content_of` depends on."""
+    """Return a probe for each file by name. Together, they read a bounded number of bytes."""
     weights, _ = _weight_files(listing)
     probes = {name: Probe(name, size) for name, size in listing.sizes.items()}
     probes |= _other_probes(listing, _other_files(listing, weights))
     if sum(listing.sizes[name] for name in weights) > WHOLE_FILE_BYTES_MAX:
         with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
-            tensor_count = sum(readers.map(lambda name: len(tensors_of(listing.files[name], name)), weights))
+            tensor_count = sum(readers.map(lambda name: len(sampled_ranges(listing.files[name], name)), weights))
         for name in weights:
             probes[name] = Probe(name, listing.sizes[name], tensor_bytes=share_bytes(tensor_count))
     return probes
 
 
-def content_of(location: Location) -> Content:
+def content_of(location: Location, since_ns: int | None = None, *, is_sampled: bool = False) -> Content:
     """Hash the files of a location. Equal files give an equal result in any folder, and in any sharding of the weights.
+
+    Args:
+        since_ns: a time since which the caller will confirm that the files have not changed.
+        is_sampled: whether samples suffice for the large files other than the weights.
 
     Raises:
         UnknownFiles: there are too many small files.
@@ -96,14 +95,18 @@ def content_of(location: Location) -> Content:
     listing = location.listing
     weights, unlisted = _weight_files(listing)
     others = _other_files(listing, weights)
-    files = _digests(listing, others)
+    probes = _other_probes(listing, others)
+    large = {name: listing.files[name] for name, probe in probes.items() if probe.is_sampled and not is_sampled}
+    files = _digests(listing, [probe for name, probe in probes.items() if name not in large])
+    lookup = functools.partial(known_or_computed, since_ns=since_ns)
+    files |= file_digests(large, lookup)
     if location.commit:
         files |= _not_downloaded(location)
     if (generation := listing.files.get("generation_config.json")) is None or _only_samples(generation):
         files.pop("generation_config.json", None)
     texts = (_small_text(listing.files[name]) for name in others if re.fullmatch(r"[^/]*config\.json", name))
     return Content(
-        weights_fingerprint({name: listing.files[name] for name in weights}, unlisted) if weights else "",
+        weights_fingerprint({name: listing.files[name] for name in weights}, unlisted, lookup) if weights else "",
         dict(sorted(files.items())),
         {name for text in texts for name in code_repositories(text)},
     )
@@ -147,11 +150,10 @@ def _other_probes(listing: Listing, names: list[str]) -> dict[str, Probe]:
     return {name: Probe(name, listing.sizes[name], samples=0 if name in whole else samples) for name in names}
 
 
-def _digests(listing: Listing, names: list[str]) -> dict[str, str]:
-    probes = _other_probes(listing, names)
+def _digests(listing: Listing, probes: list[Probe]) -> dict[str, str]:
     with ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-files") as readers:
-        digests = readers.map(lambda name: probes[name].digest(listing.files[name]), names)
-        return dict(zip(names, digests, strict=True))
+        digests = readers.map(lambda probe: probe.digest(listing.files[probe.name]), probes)
+        return {probe.name: digest for probe, digest in zip(probes, digests, strict=True)}
 
 
 def _object_id(file: Path, size: int) -> str:

@@ -9,15 +9,18 @@ from typing import Final, NamedTuple
 from p2pkv.connectors.files import hub
 from p2pkv.connectors.files.content import Content, content_of
 from p2pkv.connectors.files.folder import UnknownFiles
+from p2pkv.connectors.files.known_digests import HASH_BYTES_PER_S_MIN
 from p2pkv.connectors.files.record import Record, bounded
 from p2pkv.connectors.files.source import SAFETENSORS_FORMATS, Location, Part, Source
 from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.weights import WEIGHT_SUFFIXES
 
 FILE_FORMATS: Final = (
     *SAFETENSORS_FORMATS, "mistral", "pt", "npcache", "gguf", "bitsandbytes", "sharded_state", "runai_streamer_sharded",
 )  # fmt: skip
 """The load formats that are known to take the weights from the model's files."""
 READ_TIMEOUT_S: Final = 300.0
+"""Maximum time in seconds for reading one source, in addition to the time that its size justifies."""
 SET_REVISION: Final = 'Set the p2pkv option "revision" if all replicas are known to have the same weights.'
 
 
@@ -51,12 +54,13 @@ class FilesIdentity(NamedTuple):
     items: dict[str, str]
 
 
-def identify(files: ModelFiles, record: Record, revision: str | None) -> FilesIdentity:
-    """Identify the files that an engine has finished loading.
+def identify(files: ModelFiles, record: Record, revision: str | None, *, is_sampled: bool = False) -> FilesIdentity:
+    """Identify the files that an engine has finished loading. This reads all of their bytes, which may take minutes.
 
     Args:
         record: the state of the files before the engine read them.
         revision: the operator's name for the weights. If given, the model's weight files are neither read nor checked.
+        is_sampled: whether samples suffice for the model's large files other than the weights.
 
     Raises:
         UnknownFiles: the files have changed or cannot be read, or the weights came from elsewhere.
@@ -64,7 +68,7 @@ def identify(files: ModelFiles, record: Record, revision: str | None) -> FilesId
     model = files.model._replace(part=Part.NO_WEIGHTS) if revision else files.model
     if not revision:
         _require_from_files(model)
-    content = _read(model, record, beside=True)
+    content = _read(model, record, beside=True, is_sampled=is_sampled)
     weights = revision or content.weights or _commit_for_weights(model)
     items = _items(content.files)
     if not revision and model.load_format not in SAFETENSORS_FORMATS:
@@ -83,23 +87,31 @@ def identify(files: ModelFiles, record: Record, revision: str | None) -> FilesId
     return FilesIdentity(weights, items)
 
 
-def current_weights(model: Source) -> str:
-    """Return the fingerprint of the weights that a source has now, or "" if they cannot be read."""
+def weight_stamps(model: Source) -> dict[str, tuple[object, ...]] | None:
+    """Return a value that changes whenever a source's weights do, or None if they cannot be listed. Reads no file."""
     try:
-        return bounded(READ_TIMEOUT_S, model, lambda it: content_of(Location(it, beside=True))).weights
+        listing = bounded(READ_TIMEOUT_S, model, lambda it: Location(it, beside=True)).listing
     except UnknownFiles:
-        return ""
+        return None
+    stamps = {name: listing.stamps[str(file)] for name, file in listing.files.items() if name.endswith(WEIGHT_SUFFIXES)}
+    return {name: (it.inode, it.detail, it.modified_ns, it.changed_ns) for name, it in stamps.items()}
 
 
-def _read(source: Source, record: Record, *, beside: bool = False) -> Content:
-    def read(source: Source) -> Content:
-        record.check(location := Location(source, beside=beside))
+def _read(source: Source, record: Record, *, beside: bool = False, is_sampled: bool = False) -> Content:
+    def locate(_: Source) -> Location:
+        location = Location(source, beside=beside)
+        record.check(location)
+        return location
+
+    location = bounded(READ_TIMEOUT_S, source, locate)
+
+    def read(_: Source) -> Content:
         try:
-            return content_of(location)
+            return content_of(location, record.since_ns, is_sampled=is_sampled)
         finally:  # a change during the read is also the likely cause of an error
-            record.check(Location(source, beside=beside))
+            locate(source)
 
-    return bounded(READ_TIMEOUT_S, source, read)
+    return bounded(READ_TIMEOUT_S + sum(location.listing.sizes.values()) / HASH_BYTES_PER_S_MIN, source, read)
 
 
 def _read_other(role: str, source: Source, record: Record, *, vouched: bool) -> Content:

@@ -16,6 +16,12 @@ LOCAL: Final = {
     0x794C7630: "overlay",
 }
 """The file systems that only this host's kernel writes, by their number in ``statfs(2)``."""
+TRACK_WRITES: Final = {number: name for number, name in LOCAL.items() if name != "tmpfs"} | {
+    0x6969: "nfs",
+    0x00C36400: "ceph",
+    0x47504653: "gpfs",
+}
+"""The file systems on which each write changes the ctime. tmpfs misses writes through mappings."""
 
 _libc = ctypes.CDLL(None)
 

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple, TypeVar
 from p2pkv.connectors.files.changes import Changes
 from p2pkv.connectors.files.content import Probe, probes_of
 from p2pkv.connectors.files.folder import TICK_NS, Listing, Stamp, UnknownFiles
+from p2pkv.connectors.files.samples import READERS
 from p2pkv.connectors.files.source import Location, Source
 from p2pkv.connectors.files.watch import Watch
-from p2pkv.connectors.weights import READERS
 
 RECORD_TIMEOUT_S: Final = 10.0
 HASH_TIMEOUT_S: Final = 30.0
@@ -142,22 +142,33 @@ def _locate(source: Source) -> Location:
     return Location(source, beside=True)
 
 
+def in_background(function: Callable[[], T]) -> Future[T]:
+    """Call a function on a new thread, which does not keep the process from exiting."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            value = function()
+        except BaseException as error:  # raised again in the caller
+            result.set_exception(error)
+        else:
+            result.set_result(value)
+
+    try:
+        threading.Thread(target=run, name="p2pkv-files", daemon=True).start()
+    except RuntimeError as error:  # the process may start no more threads
+        result.set_exception(error)
+    return result
+
+
 def bounded(timeout_s: float, source: Source, read: Callable[[Source], T]) -> T:
     """Return ``read(source)``, which runs on another thread, because a link may lead to a mount that hangs.
 
     Raises:
         UnknownFiles: the call timed out or failed.
     """
-    result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(read(source))
-        except BaseException as error:  # raised again in the caller
-            result.set_exception(error)
-
+    result = in_background(lambda: read(source))
     try:
-        threading.Thread(target=run, name="p2pkv-files", daemon=True).start()
         return result.result(timeout_s)
     except UnknownFiles:
         raise

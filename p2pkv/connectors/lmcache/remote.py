@@ -15,7 +15,7 @@ from lmcache.inprocess.v1.storage_backend.storage_manager import StorageManager
 
 from p2pkv.connectors.agent_metric import AgentMetric
 from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.identity import model_fields_from_engine
+from p2pkv.connectors.identity import identity_from_engine
 from p2pkv.connectors.lmcache.recipes import engine_recipe
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.store import Store, count_leading, gather, key_of, scatter
@@ -71,16 +71,17 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
             raise ConfigError("p2pkv supports only whole, uncompressed LMCache chunks", hint=hint)
         options = parse_options(StoreOptions, (config.extra_config or {}).get("p2pkv") or {}, "plugin")
         self._memory = memory
+        identity = identity_from_engine(options, "LMCache", metadata.model_name)
         layout = Layout(
             engine=f"lmcache/{digest([self.meta_shapes, self.meta_fmt])}",  # the rank is part of each key
             kv_dtype=",".join(sorted({str(dtype).removeprefix("torch.") for dtype in self.meta_dtypes})),
             block_tokens=metadata.chunk_size,
             block_bytes=self.full_chunk_size_bytes,
-            **model_fields_from_engine(options, "LMCache", metadata.model_name),
+            **identity.fields,
         )
         self._first_rank = first_rank = metadata.worker_id == 0
         metric = AgentMetric("lmcache", layout.model, layout.tenant) if first_rank else None
-        self._store = Store(options, f"lmcache rank {metadata.worker_id}", metric)
+        self._store = Store(options, f"lmcache rank {metadata.worker_id}", metric, identity.completion)
         if first_rank:
             self._store.describe(layout, engine_recipe(config, metadata))
         self._layout = self._store.open(layout)

@@ -4,10 +4,12 @@ restored from the cached pages of each pool.
 
 from __future__ import annotations
 
+import functools
 import traceback
 import uuid
 import weakref
 from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import Final, NamedTuple
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
@@ -16,6 +18,7 @@ from sglang.version import __version__
 
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
 from p2pkv.connectors.agent_metric import AgentMetric
+from p2pkv.connectors.files.background import start_identifying, then
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import identify
 from p2pkv.connectors.files.record import Record
@@ -38,10 +41,10 @@ from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
 from p2pkv.connectors.sglang.prompt_reports import report_prompts
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.sglang.weights_watch import watch_weights
-from p2pkv.connectors.store import LazyKeys, Store, count_leading, key_of
+from p2pkv.connectors.store import Completion, LazyKeys, Store, count_leading, key_of
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.errors import ConfigError
-from p2pkv.types import Layout
+from p2pkv.types import PRIVATE_PREFIX, Layout
 
 ATTACH_METHOD: Final = "attach_hicache_storage_wrapped"
 """Name of the SGLang scheduler method that attaches a storage backend to a running engine. A backend that is attached
@@ -58,13 +61,18 @@ _instances: weakref.WeakSet[RankPools] = weakref.WeakSet()
 class _Identity(NamedTuple):
     revision: str
     items: dict[str, str]
-    adapters: list[tuple[str, str, str]]
+
+    def completed(self, layout: Layout) -> Layout:
+        """Add the identity to a layout whose ``engine_format`` has no items yet."""
+        described = format_items(layout.engine_format, self.items)
+        # Routers group pools by the last item.
+        return layout.replace(revision=self.revision, engine_format=f"{described}/all={digest(self.items)}")
 
 
 class RankPools:
     """Connects the KV pools of one SGLang rank to the p2pkv agent. Each pool is registered with its own block layout.
 
-    If the engine cannot be identified, it serves without sharing.
+    If the engine cannot be identified, it serves without sharing. So it does until its weights are hashed.
 
     Raises:
         ConfigError: p2pkv does not support this engine's arguments, or is attached to it too late.
@@ -89,16 +97,27 @@ class RankPools:
         metric = AgentMetric("sglang", self._model, options.tenant) if self._first_rank else None
         if metric is not None and not arguments.get("elastic_ep_backend"):  # which changes the number at run time
             metric.publish_rank_count(get_parallel().num_dp_ranks or 1)
-        self.store = Store(options, name, metric)
-        report_prompts(self.store, is_first_rank=self._first_rank)
         self.notice = SharingNotice(options.socket, name)
         self.loads = True
         self.stores = True
+        self._adapters: list[tuple[str, str, str]] = []
+        self._identity: _Identity | None = None  # if it is known at startup
+        completion: Future[Completion] | None = None
+        failure: CheckFailed | UnknownFiles | None = None
         try:
             with checking("engine_unknown"):
-                self._identity = _identify(arguments, options.revision)
-        except (CheckFailed, UnknownFiles) as failure:
-            self._identity = _Identity(f"own-{uuid.uuid4().hex}", {}, [])
+                identity, self._adapters = _identify(arguments, options.revision)
+                if identity.done():
+                    self._identity = identity.result()
+                else:
+                    completion = then(identity, lambda known: known.completed)
+        except (CheckFailed, UnknownFiles) as error:
+            self._identity = _Identity(PRIVATE_PREFIX + uuid.uuid4().hex, {})
+            failure = error
+        # The ranks finish hashing at different times, but must agree on ``loads``. So the store reports the misses.
+        self.store = Store(options, name, metric, completion)
+        report_prompts(self.store, is_first_rank=self._first_rank)
+        if failure is not None:
             self.stop_sharing(failure.check, failure.detail)
         record_flags = slot_record_flags(arguments)
         if record_flags and self.loads:
@@ -109,6 +128,8 @@ class RankPools:
                 f"with {record_flags[0]}, SGLang returns per-token records that loaded blocks lack. "
                 "The engine loads no blocks, but still stores them for other replicas.",
             )
+        if completion is not None:
+            self.notice.postpone_until(completion)
         _instances.add(self)
 
     def stop_sharing(self, check: str, detail: str) -> None:
@@ -139,10 +160,9 @@ class RankPools:
             InvalidArgument: the agent rejects the layout.
         """
         at = self._place.shard(replicated=replicated)
-        described = format_items(f"sglang-{__version__}/{at.sizes}", self._identity.items)
         layout = Layout(
             engine="sglang",
-            engine_format=f"{described}/all={digest(self._identity.items)}",  # routers group pools by the last item
+            engine_format=f"sglang-{__version__}/{at.sizes}",
             rank=(at.pp_rank * at.cp_size + at.cp_rank) * at.tp_size + at.tp_rank,
             world=at.pp_size * at.cp_size * at.tp_size,
             kv_dtype=str(dtype).removeprefix("torch."),
@@ -151,10 +171,12 @@ class RankPools:
             order=order,
             group=_group(name),
             model=self._model,
-            revision=self._identity.revision,
+            revision=PRIVATE_PREFIX,
             tenant=self._options.tenant,
             window_tokens=window_tokens,
         )
+        if self._identity is not None:
+            layout = self._identity.completed(layout)
         # DeepSeek-V4 has no KV pool. Routers look for the recipe in all pools of an engine.
         if layout.rank == 0 and (name == PoolName.KV or not self.layouts):
             self.store.describe(layout, key_recipe(page_tokens))
@@ -163,7 +185,7 @@ class RankPools:
             self.store.withdraw()
         if layout.rank == 0 and self._publisher is None:
             self._publisher = AdapterPublisher(self._options.socket, layout)
-            for adapter in self._identity.adapters:
+            for adapter in self._adapters:
                 self._publisher.publish(*adapter)
 
     def close(self) -> None:
@@ -219,8 +241,8 @@ def restorable(transfer: PoolTransfer, present: Sequence[bool]) -> set[int]:
     return lengths
 
 
-def _identify(arguments: Arguments, revision: str | None) -> _Identity:
-    """Identify the weights, settings and adapters of an engine that has loaded them.
+def _identify(arguments: Arguments, revision: str | None) -> tuple[Future[_Identity], list[tuple[str, str, str]]]:
+    """Start to identify the weights and settings of an engine that has loaded them, and identify its adapters.
 
     Raises:
         CheckFailed, UnknownFiles: they cannot be identified.
@@ -232,9 +254,11 @@ def _identify(arguments: Arguments, revision: str | None) -> _Identity:
     files = model_files(arguments, is_recorded=record is not None)
     if record is None:
         record = Record.at_process_start()
-    weights, file_items = identify(files, record, revision)
-    adapters = identify_adapters(arguments, record)
-    return _Identity(f"{weights}@{arguments['weight_version']}", engine_items() | file_items, adapters)
+    settings = engine_items()
+    version = arguments["weight_version"]
+    identified = start_identifying(files, revision, functools.partial(identify, files, record, revision))
+    identity = then(identified, lambda found: _Identity(f"{found.weights}@{version}", settings | found.items))
+    return identity, identify_adapters(arguments, record)
 
 
 def _on_weights_changed(cause: str) -> None:

@@ -27,7 +27,7 @@ from sglang.srt.server_args import ServerArgs
 from p2pkv.connectors import sglang_plugin
 from p2pkv.connectors.files.model import identify
 from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.identity import model_fields_from_engine
+from p2pkv.connectors.identity import identity_from_engine
 from p2pkv.connectors.options import StoreOptions
 from p2pkv.connectors.sglang import adapters, arguments, pools
 from p2pkv.connectors.sglang.harmless_arguments import HARMLESS_ARGUMENTS
@@ -309,7 +309,7 @@ def test_the_weights_checker_ends_sharing_only_if_it_writes(start, computed, act
 def test_a_cache_library_inside_sglang_follows_its_arguments(cell, monkeypatch):
     def fields(**given):
         with get_context().override_server_args(device="cpu", **given):
-            return model_fields_from_engine(StoreOptions(socket=cell.a.socket, model="m", revision="1"), "AIBrix")
+            return identity_from_engine(StoreOptions(socket=cell.a.socket, model="m", revision="1"), "AIBrix").fields
 
     monkeypatch.setitem(sys.modules, "sglang.srt.managers.scheduler", SimpleNamespace())
     assert fields(**ORDINARY) == fields() != fields(quantization="fp8")

@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from p2pkv.connectors.identity import model_fields_from_engine
+from p2pkv.connectors.identity import identity_from_engine
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
 
@@ -19,5 +19,5 @@ def test_an_unsupported_sglang_serves_without_sharing(tmp_path: Path, monkeypatc
     monkeypatch.setitem(sys.modules, "sglang.srt.managers.scheduler", ModuleType("scheduler"))
     monkeypatch.setitem(sys.modules, "p2pkv.connectors.sglang.arguments", None)  # makes its import fail
     options = StoreOptions(socket=str(tmp_path / "agent.sock"), model="m", revision="1")
-    assert model_fields_from_engine(options, "LMCache")["revision"].startswith("own-")
+    assert identity_from_engine(options, "LMCache").fields["revision"].startswith("own-")
     assert "ModuleNotFoundError" in details[0]

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 from huggingface_hub import constants
 
-from p2pkv.connectors import adapter_files, weights
+from p2pkv.connectors import adapter_files
 from p2pkv.connectors.files import content, folder, model, mounts, record, watch
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
@@ -37,6 +37,7 @@ FIRST, SECOND = "1" * 40, "2" * 40
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
     return tmp_path / "hub"
 
 
@@ -483,16 +484,45 @@ def test_a_descriptor_leads_to_a_hub_snapshot(tmp_path: Path, cache: Path) -> No
         os.close(descriptor)
 
 
-def test_the_identity_equals_that_of_earlier_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(weights, "TABLE_READ_BYTES", 7000)
-    header = b'{"embed.weight": {"dtype": "U8", "shape": [1000, 300], "data_offsets": [0, 300000]}}'
-    table = random.Random(0).randbytes(300_000)
-    (make(tmp_path) / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + table)
-    os.truncate(write(tmp_path / "large.dat"), 1 << 30)
+def test_the_identity_stays_the_same_in_later_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(content, "WHOLE_FILE_BYTES_MAX", 1 << 20)
+    make(tmp_path, random.Random(0).randbytes(300_000))
+    os.truncate(write(tmp_path / "large.dat"), 2 << 20)
     assert identity(tmp_path) == (
-        "weights-8253feeae174dcf6ed4023817f8d2587",
-        {"config.json": "797aba37c82e", "preprocessor_config.json": "f4882b8d2ec9", "large.dat": "9982ebacc04b"},
+        "weights-9f826ff399522addab22018fd6d8d927",
+        {"config.json": "797aba37c82e", "preprocessor_config.json": "f4882b8d2ec9", "large.dat": "c028ac8d9305"},
     )
+
+
+@pytest.mark.parametrize(
+    "name", ["model/model.safetensors", "model/audio/model.safetensors", "model/mmproj.gguf", "draft/model.safetensors"]
+)
+def test_one_byte_of_any_large_file_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(content, "WHOLE_FILE_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(content, "SAMPLES_MAX", 4)
+    others = {"draft_model": Source(str(make(tmp_path / "draft")))}
+    make(tmp_path / "model")
+    tensor = bytearray(2 << 20)
+    safetensors(write(tmp_path / name), {"projection": tensor})
+    original = identity(tmp_path / "model", others=others)
+    tensor[123_456] = 1
+    safetensors(tmp_path / name, {"projection": tensor})
+    assert identity(tmp_path / "model", others=others) != original
+
+
+def test_a_blob_that_was_edited_in_the_hub_cache_counts_by_its_content(tmp_path: Path, cache: Path) -> None:
+    snapshot = push(cache, FIRST, make(tmp_path / "original", b"a"))
+    safetensors(snapshot / "model.safetensors", {"norm": b"b"})
+    assert identity("org/model") == identity(make(tmp_path / "edited", b"b")) != identity(tmp_path / "original")
+
+
+def test_new_weights_change_their_stamps(tmp_path: Path) -> None:
+    source = Source(str(make(tmp_path / "v1/model")))
+    before = model.weight_stamps(source)
+    start(tmp_path / "v1/model")
+    assert model.weight_stamps(source) == before
+    overwrite(tmp_path)
+    assert model.weight_stamps(source) != before
 
 
 def test_a_harmless_change_does_not_hide_a_removal(tmp_path: Path) -> None:
@@ -519,13 +549,13 @@ def test_a_record_without_stamps_dates_from_the_start_of_the_process() -> None:
     assert launched_ns < since_ns < running_ns + folder.TICK_NS
 
 
-def test_huge_stray_files_are_sampled_within_a_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_stray_files_are_recorded_within_a_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(content, "SAMPLES_MAX", 1024)
     for number in range(100):
         os.truncate(write(make(tmp_path) / f"stray/{number}.bin"), 1 << 36)
     read, pread = [], os.pread
     monkeypatch.setattr(os, "pread", lambda fd, size, at: read.append(size) or pread(fd, size, at))
-    assert "stray." in identity(tmp_path).items
+    assert len(Record.take([Source(str(tmp_path))]).digests) == 103
     assert sum(read) <= 1025 * 4096
 
 
@@ -541,7 +571,7 @@ def test_too_many_files_identify_nothing(
 def test_a_mount_that_hangs_identifies_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ended = threading.Event()
     monkeypatch.setattr(model, "READ_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(model, "content_of", lambda _: ended.wait())
+    monkeypatch.setattr(model, "content_of", lambda *_, **__: ended.wait())
     with pytest.raises(UnknownFiles, match="no response"):
         identity(make(tmp_path))
     ended.set()

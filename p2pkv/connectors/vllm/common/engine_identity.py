@@ -9,12 +9,15 @@ from __future__ import annotations
 import logging
 import os
 import re
+import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from concurrent.futures import Future
+from typing import Any, Final, NamedTuple
 
 from vllm import __version__ as vllm_version
 from vllm.platforms import current_platform
 
+from p2pkv.connectors.files.background import start_identifying, then
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
 from p2pkv.connectors.format_items import digest
@@ -28,6 +31,8 @@ logger = logging.getLogger("vllm.p2pkv")
 
 Call = Callable[..., list[Any]]
 """Runs a function with some arguments in every worker, and returns the results by rank."""
+POLL_INTERVAL_S: Final = 2.0
+"""Minimum time in seconds between the calls that ask other hosts for their hashes. Each waits for the current step."""
 
 
 class EngineIdentity(NamedTuple):
@@ -48,31 +53,66 @@ class WorkerFacts(NamedTuple):
     secondary: list[tuple[str, str | None]]
 
 
-def engine_identity(config: Any, call: Call | None, revision: str | None) -> EngineIdentity:
-    """Identify an engine that has loaded its model.
+class Identification:
+    """The identification of an engine that has loaded its model. With a large model, it ends while the engine serves.
 
     Args:
         call: reaches the workers. If None, this process is taken for the only worker.
         revision: the operator's name for the weights.
 
+    Attributes:
+        result: the identity, or a ``CheckFailed`` if the files do not identify what the engine loaded.
+
     Raises:
-        CheckFailed: the files do not identify what the engine loaded, or a worker cannot describe itself.
+        CheckFailed: a worker cannot describe itself.
     """
-    with checking("worker_facts"):
-        workers: list[WorkerFacts] = _results(call(describe_worker)) if call else [_facts(config, None)]
-    files = model_files(config, dict.fromkeys(each for worker in workers for each in worker.secondary))
-    own = _identify(config, files, revision)
-    items = _worker_items(workers) | _patch_release() | kv_affecting_settings(config)
-    if readers := {each.view: each.pid for each in workers if each.view != file_view()}:
-        assert call is not None
+
+    def __init__(self, config: Any, call: Call | None, revision: str | None) -> None:
         with checking("worker_facts"):
-            found = _results(call(identify_files, files, revision, readers))
-        by_view = {each.view: it for each, it in zip(workers, found, strict=True) if it is not None}
-        by_rank = [by_view.get(each.view, own) for each in workers]
-        if ranks := [rank for rank, each in enumerate(by_rank) if each != own]:
+            workers: list[WorkerFacts] = _results(call(describe_worker)) if call else [_facts(config, None)]
+        self._call = call
+        self._revision = revision
+        self._views = [each.view for each in workers]
+        self._files = model_files(config, dict.fromkeys(each for worker in workers for each in worker.secondary))
+        self._items = _worker_items(workers) | _patch_release() | kv_affecting_settings(config)
+        self._readers = {each.view: each.pid for each in workers if each.view != file_view()}
+        self._by_view: dict[str, FilesIdentity] = {}
+        self._next_poll_at = 0.0
+        self._own = _start(config, self._files, revision)
+        self.result: Future[EngineIdentity] = Future() if self._readers else then(self._own, self._combined)
+        self.poll()
+
+    def poll(self) -> None:
+        """Collect the hashes of other hosts, if they are due. Call this only on the engine's thread."""
+        if not self._readers or self.result.done() or time.monotonic() < self._next_poll_at:
+            return
+        has_started = self._next_poll_at > 0
+        if has_started and not self._own.done():
+            return
+        try:
+            self._ask_readers()
+            if self._own.done() and self._by_view.keys() == self._readers.keys():
+                self.result.set_result(self._combined(self._own.result()))
+        except CheckFailed as failure:
+            self.result.set_exception(failure)
+        self._next_poll_at = time.monotonic() + POLL_INTERVAL_S
+
+    def _ask_readers(self) -> None:
+        assert self._call is not None
+        with checking("worker_facts"):
+            found = _results(self._call(identify_files, self._files, self._revision, self._readers))
+        for view, identity in zip(self._views, found, strict=True):
+            if identity is not None:
+                self._by_view[view] = identity
+
+    def _combined(self, own: FilesIdentity) -> EngineIdentity:
+        items = dict(self._items)
+        by_rank = [self._by_view.get(view, own) for view in self._views]
+        ranks = [rank for rank, each in enumerate(by_rank) if each != own]
+        if ranks:
             logger.warning("p2pkv: the model's files on the hosts of ranks %s differ from those on this host", ranks)
             items["worker_files"] = digest(by_rank)
-    return EngineIdentity(own.weights, items | own.items)
+        return EngineIdentity(own.weights, items | own.items)
 
 
 def describe_worker(worker: Any) -> WorkerFacts | CheckFailed:
@@ -90,12 +130,17 @@ def describe_worker(worker: Any) -> WorkerFacts | CheckFailed:
 def identify_files(
     worker: Any, files: ModelFiles, revision: str | None, readers: dict[str, int]
 ) -> FilesIdentity | CheckFailed | None:
-    """Identify the files on a worker's host. Return None unless ``readers`` names this process for its view."""
+    """Start or continue to identify the files on a worker's host. Return None if that is still in progress, or if
+    ``readers`` names another process for its view.
+    """
     if readers.get(file_view()) != os.getpid():
         return None
     try:
         with checking("worker_facts"):
-            return _identify(worker.vllm_config, files, revision)
+            if not hasattr(worker, "p2pkv_files"):
+                worker.p2pkv_files = _start(worker.vllm_config, files, revision)
+            identity: Future[FilesIdentity] = worker.p2pkv_files
+            return identity.result() if identity.done() else None
     except CheckFailed as failure:
         return CheckFailed(failure.check, f"on {os.uname().nodename}: {failure.detail}")
 
@@ -150,11 +195,17 @@ def _patch_release() -> dict[str, str]:
     return {} if patch in ("", "0") else {"patch": patch}
 
 
-def _identify(config: Any, files: ModelFiles, revision: str | None) -> FilesIdentity:
-    try:
-        return identify(files, record_of(config), revision)
-    except UnknownFiles as error:
-        raise CheckFailed(error.check, error.detail) from error
+def _start(config: Any, files: ModelFiles, revision: str | None) -> Future[FilesIdentity]:
+    record = record_of(config)
+
+    def identify_checked() -> FilesIdentity:
+        with checking("files_unknown"):
+            try:
+                return identify(files, record, revision)
+            except UnknownFiles as error:
+                raise CheckFailed(error.check, error.detail) from error
+
+    return start_identifying(files, revision, identify_checked)
 
 
 def _results(results: list[Any]) -> list[Any]:

@@ -15,6 +15,7 @@ import json
 import logging
 import os
 import platform
+import uuid
 from typing import Any, Final
 
 import torch
@@ -25,10 +26,11 @@ from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadingSpec
 
+from p2pkv.connectors.files.background import then
 from p2pkv.connectors.format_items import format_items
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.client_inputs import warn_if_clients_are_trusted
-from p2pkv.connectors.vllm.common.engine_identity import engine_identity
+from p2pkv.connectors.vllm.common.engine_identity import EngineIdentity, Identification
 from p2pkv.connectors.vllm.common.known_faults import correction_items
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
@@ -39,7 +41,7 @@ from p2pkv.connectors.vllm.common.unsupported import random_block_hashes
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.errors import ConfigError
 from p2pkv.index.vllm_hashes import VllmHasher
-from p2pkv.types import Layout
+from p2pkv.types import PRIVATE_PREFIX, Layout
 
 try:
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import get_sliding_window_size_in_chunks
@@ -65,8 +67,8 @@ def build_layouts(
     model: str | None = None,
     revision: str | None = None,
     tenant: str = "",
-) -> dict[int, Layout]:
-    """Return the p2pkv block layout of each KV cache group, keyed by vLLM's group ID.
+) -> tuple[dict[int, Layout], CommonFields]:
+    """Return the p2pkv block layout of each KV cache group, keyed by vLLM's group ID, and the source of its identity.
 
     Args:
         spec: the vLLM ``OffloadingSpec`` for which the offloading tier was created.
@@ -93,8 +95,8 @@ def build_layouts(
     require_chunk_fits(block_bytes_of(config), config.cache.blocks_per_chunk)
     require_one_node(vllm_config)
     require_one_host(vllm_config, workers)
-    common = common_fields(vllm_config, workers, model, revision, tenant)
-    return {
+    common = CommonFields(vllm_config, workers, model, revision, tenant)
+    layouts = {
         group.group_id: checked(
             Layout(
                 engine="vllm",
@@ -106,11 +108,12 @@ def build_layouts(
                 hash_block_tokens=config.cache.tokens_per_hash,
                 window_tokens=window_tokens(kv_cache_config, group.group_id) if kv_cache_config else 0,
                 group=group.group_id,
-                **common,
+                **common.fields,
             )
         )
         for group in config.groups
     }
+    return layouts, common
 
 
 def block_bytes_of(config: Any) -> int:
@@ -118,44 +121,75 @@ def block_bytes_of(config: Any) -> int:
     return int(config.worker_kv_bytes_per_block * (1 if config.replicated_layout else config.parallel.world_size))
 
 
-def common_fields(
-    vllm_config: VllmConfig, workers: EngineWorkers | None, model: str | None, revision: str | None, tenant: str
-) -> dict[str, Any]:
-    """Return the KV cache layout fields that identify an engine's KV values and block hashes. The ordering of data
-    within a block is not included.
+class CommonFields:
+    """The KV cache layout fields that identify an engine's KV values and block hashes. The ordering of data within a
+    block is not included.
+
+    Attributes:
+        fields: their present values. No other engine has those, until :meth:`update` has found the weights hashed.
+        is_final: whether that has happened.
+        result: their final values, or the ``CheckFailed`` that keeps the engine from sharing.
 
     Raises:
         ConfigError: the engine's settings do not permit sharing.
         CheckFailed: the engine cannot be identified, or cannot use the blocks of other engines.
     """
-    name = _required(
-        vllm_config.model_config.model and source_of(vllm_config.model_config, None).model_name, "the model"
-    )
-    algorithm, seed = hash_identity(vllm_config)
-    has_dummy_weights = source_of(vllm_config.model_config, vllm_config.load_config).load_format == "dummy"
-    if has_dummy_weights and not revision and workers is not None:
-        revision = workers.weights.loaded_name  # their checksum
-    weights, items = engine_identity(vllm_config, workers.call if workers else None, revision)
-    if has_dummy_weights:
-        # The operator's revision may name the real weights. State that no update replaces also comes from the loader.
-        items["load_format"] = "dummy"
-    items = token_record_items(vllm_config) | correction_items(vllm_config) | items
-    logger.info("p2pkv: replicas share with this engine if they also have %s and %s", weights, items)
-    warn_if_path_remains(vllm_config)
-    warn_if_clients_are_trusted(vllm_config)
-    # Replicas beside one agent may differ in max_model_len. Where that affects KV values, they get separate caches.
-    positions = items.pop("max_model_len", "")
-    version = ".".join(_required(vllm_version, "vLLM's version").split(".")[:2])
-    return {
-        "model": model or name,
-        "revision": weights + (positions and f"@{positions}"),
-        "hash_algo": algorithm,
-        "hash_seed": seed,
-        "engine_format": format_items(f"vllm-{version}", items),
-        "tenant": tenant,
-        # vLLM 0.32 has no lookahead: each hash ends with its own block.
-        "hash_lookahead_tokens": getattr(vllm_config, "num_hash_lookahead_tokens", 0),
-    }
+
+    def __init__(
+        self, config: VllmConfig, workers: EngineWorkers | None, model: str | None, revision: str | None, tenant: str
+    ) -> None:
+        name = _required(config.model_config.model and source_of(config.model_config, None).model_name, "the model")
+        algorithm, seed = hash_identity(config)
+        self._has_dummy_weights = source_of(config.model_config, config.load_config).load_format == "dummy"
+        if self._has_dummy_weights and not revision and workers is not None:
+            revision = workers.weights.loaded_name  # their checksum
+        self._identification = Identification(config, workers.call if workers else None, revision)
+        self._items = token_record_items(config) | correction_items(config)
+        warn_if_path_remains(config)
+        warn_if_clients_are_trusted(config)
+        version = ".".join(_required(vllm_version, "vLLM's version").split(".")[:2])
+        self._engine = f"vllm-{version}"
+        self._constant: dict[str, Any] = {
+            "model": model or name,
+            "hash_algo": algorithm,
+            "hash_seed": seed,
+            "tenant": tenant,
+            # vLLM 0.32 has no lookahead: each hash ends with its own block.
+            "hash_lookahead_tokens": getattr(config, "num_hash_lookahead_tokens", 0),
+        }
+        # A weight update replaces the revision, so the format must be private too.
+        private = PRIVATE_PREFIX + uuid.uuid4().hex
+        private_format = f"{self._engine}/files={private}"
+        self.fields: dict[str, Any] = self._constant | {"revision": private, "engine_format": private_format}
+        self.is_final = False
+        self.result = then(self._identification.result, self._fields_of)
+        self.update(may_call_workers=False)
+
+    def update(self, *, may_call_workers: bool) -> bool:
+        """Adopt the final values if they have become known, and return whether this call has done so.
+
+        Raises:
+            CheckFailed: the engine cannot be identified.
+        """
+        if self.is_final:
+            return False
+        if may_call_workers:
+            self._identification.poll()
+        if self.result.done():
+            self.fields = self.result.result()
+            self.is_final = True
+        return self.is_final
+
+    def _fields_of(self, identity: EngineIdentity) -> dict[str, Any]:
+        items = self._items | identity.items
+        if self._has_dummy_weights:
+            # The operator's revision may name the real weights. State that no update replaces comes from the loader.
+            items["load_format"] = "dummy"
+        logger.info("p2pkv: replicas share with this engine if they also have %s and %s", identity.weights, items)
+        # Replicas beside one agent may differ in max_model_len. Where that affects KV values, they get separate caches.
+        positions = items.pop("max_model_len", "")
+        revision = identity.weights + (positions and f"@{positions}")
+        return self._constant | {"revision": revision, "engine_format": format_items(self._engine, items)}
 
 
 def checked(layout: Layout) -> Layout:

@@ -24,7 +24,7 @@ from p2pkv.connectors.files.content import Content, content_of
 from p2pkv.connectors.files.folder import UnknownFiles
 from p2pkv.connectors.files.model import identify
 from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded
-from p2pkv.connectors.files.source import Location, Part
+from p2pkv.connectors.files.source import Location, Part, Source
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.vllm.common.config_fields import has_media, uses_rust_front_end
 from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
@@ -56,7 +56,8 @@ class _MediaName:
         serves_others = not (parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb)
         if serves_others and parallel.data_parallel_size_local < parallel.data_parallel_size:
             try:  # the layout of an engine on another host does not cover this host's files
-                self._name += "@" + digest(identify(files._replace(others={}), self._record, "unread").items)
+                identity = identify(files._replace(others={}), self._record, "unread", is_sampled=True)
+                self._name += "@" + digest(identity.items)
             except UnknownFiles as error:
                 self._make_private(error)
 
@@ -90,7 +91,10 @@ class _MediaName:
                 raise
 
     def _read_content(self) -> Content:
-        return bounded(RECORD_TIMEOUT_S, self._source, lambda source: content_of(Location(source, beside=True)))
+        def read(source: Source) -> Content:
+            return content_of(Location(source, beside=True), is_sampled=True)  # no processor reads a large file
+
+        return bounded(RECORD_TIMEOUT_S, self._source, read)
 
     def _make_private(self, error: UnknownFiles) -> None:
         self._name, self._loaded = uuid.uuid4().hex, None

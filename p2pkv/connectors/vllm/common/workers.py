@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import cloudpickle
 
-from p2pkv.connectors.files.model import current_weights
+from p2pkv.connectors.files.model import weight_stamps
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.model_state import (
@@ -134,7 +134,7 @@ class EngineWorkers:
         with checking("executor_hooks"):
             reports = self._query_workers()
             self.hosts = [host for host, _ in reports]
-            self._files = "" if weights_change else self._weight_files()
+            self._files = None if weights_change else self._weight_files()
             with checking("weight_version"):
                 version = self._version_reader(engine)
             external = external_sources(getattr(executor, "vllm_config", None))
@@ -318,13 +318,13 @@ class EngineWorkers:
     def _is_update(self, method: Any, has_arguments: bool) -> bool:
         """Return whether a call evidently gives the workers other weights than those that they started with."""
         if method == "reload_weights" and not has_arguments:
-            return self._weight_files() != self._files
+            return self._files is None or self._weight_files() != self._files
         name = method if isinstance(method, str) else getattr(method, "__name__", "")
         return "weight" in name and any(verb in name for verb in ("update", "load"))
 
-    def _weight_files(self) -> str:
+    def _weight_files(self) -> object:
         config = getattr(self._executor(), "vllm_config", None)
-        return "" if config is None else current_weights(source_of(config.model_config, config.load_config))
+        return {} if config is None else weight_stamps(source_of(config.model_config, config.load_config))
 
     def _on_step(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> None:
         self.weights.engine_thread, self._stepped = threading.get_ident(), True

@@ -23,7 +23,7 @@ from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
-from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
+from p2pkv.connectors.vllm.common.layout import CommonFields, checked, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
@@ -170,11 +170,12 @@ class SchedulerSide:
         coordinator, pool = self._manager.coordinator, self._manager.block_pool
         groups = coordinator.single_type_managers
         unneeded = [group.get_num_skipped_tokens for group in groups]
-        common = common_fields(config, self._workers, options.model, options.revision, options.tenant)
+        self._common = CommonFields(config, self._workers, options.model, options.revision, options.tenant)
+        common = self._common.fields
         self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
         shards, shapes = _attach_workers(config, self._workers)
         dtype = config.cache_config.cache_dtype
-        layouts = [
+        self._group_layouts = [
             checked(
                 Layout(
                     engine="vllm-pages",
@@ -193,7 +194,7 @@ class SchedulerSide:
             for shard in shards
             for number, shape in shapes[shard.number].items()
         ]
-        self._layouts = as_one_cache(layouts)
+        self._layouts = as_one_cache(self._group_layouts)
         rules = {layout.group: _group_rules(config, layout) for layout in self._layouts}
         self._identity = BlockIdentity(config, self._workers, self._layouts[0], options.socket)
         self._doubt = Doubt(self._core.scheduler, self._workers, self._identity.make_private)
@@ -249,6 +250,7 @@ class SchedulerSide:
         self._workers.observe(after_call=self._after_call, before_step=self._before_step)
         if config.model_config.enable_sleep_mode:
             self._workers.expect_foreign_sleep(lambda: self._core.is_paused, self._release_pages)
+        self._notice.postpone_until(self._common.result)
 
     def _start_events(self, config: VllmConfig, socket: str | None, pages: int) -> NodeEvents | None:
         """Add the node's blocks to vLLM's KV events, if those are enabled. Sharing continues if that fails."""
@@ -273,13 +275,18 @@ class SchedulerSide:
         return relaying or self.watch.has_unwritten_pages or self.requests.loading
 
     def sync_weights(self) -> bool:
-        """Switch to a new cache namespace if the model weights have changed. Return False if the current weights have
-        not been verified yet.
+        """Switch to a new cache namespace if the model weights have changed, or their files have been hashed. Return
+        False if the current weights have not been verified yet.
         """
         name = self._workers.weights.use()
         if name is None or self.watch.stopped:
             return name is not None
-        if name != self._weights_name:
+        try:
+            is_newly_identified = self._adopt_identity()
+        except CheckFailed as failure:
+            self._stop_sharing(failure)
+            return True
+        if is_newly_identified or name != self._weights_name:
             self._weights_name = name
             if self.pool.connection is not None:
                 self._reconnect_deadline = time.monotonic() + self._reconnect_s
@@ -287,8 +294,16 @@ class SchedulerSide:
         problem = self._workers.weights.problem or self._stale.problem
         if problem is not None:
             self._notice.disable(problem.check, problem.detail)
-        elif self._notice.check:
+        elif self._notice.check and self._common.is_final:
             self._notice.clear()
+        return True
+
+    def _adopt_identity(self) -> bool:
+        """Replace the private layouts with which the engine has started, if it can. Return whether it just has."""
+        if not self._common.update(may_call_workers=True):
+            return False
+        self._layouts = as_one_cache([layout.replace(**self._common.fields) for layout in self._group_layouts])
+        self.watch.withhold_all()  # or a system prompt that stays on the GPU would never be shared
         return True
 
     def close(self) -> None:

@@ -26,6 +26,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -57,7 +58,7 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config, is_called_by_engine
 from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
-from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable, with_weights
+from p2pkv.connectors.vllm.common.layout import CommonFields, build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -166,6 +167,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._client = client or AgentClient(self._options.socket, name=f"vllm {self._spec.config.engine_id}")
         self._saved = SavedReports(self._client)
         self._planner: LoadPlanner | None = None
+        self._common: CommonFields | None = None
         self._disabled, cache = False, ""
         try:
             self._start(given, layouts)
@@ -208,16 +210,18 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                 EngineWorkers(executor, weights_change=weights_change) if executor is not None else None
             )
             self._weights = workers.weights if workers else WeightsWatch(lambda: None, notified=not weights_change)
-            self._layouts = layouts or build_layouts(
-                self._spec,
-                config,
-                kv_cache,
-                workers,
-                block_bytes=self.block_size_bytes,
-                model=self._options.model,
-                revision=self._options.revision,
-                tenant=self._options.tenant,
-            )
+            if not layouts:
+                layouts, self._common = build_layouts(
+                    self._spec,
+                    config,
+                    kv_cache,
+                    workers,
+                    block_bytes=self.block_size_bytes,
+                    model=self._options.model,
+                    revision=self._options.revision,
+                    tenant=self._options.tenant,
+                )
+            self._layouts = layouts
         # The prefill rate is measured in this group's chunks. Windowed groups have other sizes and store few chunks.
         self._rate_group = min(self._layouts, key=lambda group: bool(self._layouts[group].window_tokens))
         with checking("shared_pool"), region_files(view) as files:
@@ -238,6 +242,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         if scheduler is not None and installed is None:
             internals.install_identity(scheduler, self._identity)
             self._planner = LoadPlanner(scheduler, len(view))
+        if self._common is not None:
+            self._notice.postpone_until(self._common.result)
 
     def _guard_stores(self, engine: Any, scheduler: Any, workers: EngineWorkers | None) -> None:
         """Keep wrong KV out of the CPU pool, whose chunks the tier shares."""
@@ -631,22 +637,36 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
 
     def _current_session(self) -> TierSession | None:
         """Return the agent session for the current model weights, or None if the session is not ready. If the weights
-        have changed, a new session is opened in the background.
+        have changed, or their files have been hashed, a new session is opened in the background.
         """
         name = None if self._disabled else self._weights.use()
         if name is None:
             return None
-        if name != self._weights_name:
+        is_newly_identified = self._adopt_identity()
+        if is_newly_identified or name != self._weights_name:
             self._weights_name = name
-            if (problem := self._weights.problem) is not None:
+            is_identified = self._common is None or self._common.is_final
+            problem = self._weights.problem
+            if problem is not None:
                 self._notice.disable(problem.check, problem.detail)
-            else:
+            elif is_identified:
                 self._notice.clear()
             self._session.restart(
                 {group: with_weights(layout, name) if name else layout for group, layout in self._layouts.items()},
-                shared=not name.startswith(PRIVATE_PREFIX),
+                shared=is_identified and not name.startswith(PRIVATE_PREFIX),
             )
         return self._session.current
+
+    def _adopt_identity(self) -> bool:
+        """Replace the private layouts with which the engine has started, if it can. Return whether it just has."""
+        common = self._common
+        if common is None or common.is_final or (common.result.done() and common.result.exception()):
+            return False  # the notice reports a failure, and the layouts stay private
+        is_engine_thread = threading.get_ident() == self._weights.engine_thread
+        with contextlib.suppress(CheckFailed):
+            if common.update(may_call_workers=is_engine_thread):
+                self._layouts = {group: layout.replace(**common.fields) for group, layout in self._layouts.items()}
+        return common.is_final
 
     def shutdown(self) -> None:
         """Wait briefly for in-flight KV transfers to finish, then disconnect from the agent. The agent drops any

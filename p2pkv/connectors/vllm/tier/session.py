@@ -15,12 +15,12 @@ from p2pkv.client import AgentClient, Cache, Region
 from p2pkv.client.link import CONNECT_MS
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
 from p2pkv.errors import AgentUnavailable
-from p2pkv.types import Layout
+from p2pkv.types import PRIVATE_PREFIX, Layout
 
 logger = logging.getLogger("vllm.p2pkv")
 
 SHARED_MESSAGE: Final = "p2pkv: agent found, the KV cache is shared"
-PRIVATE_MESSAGE: Final = "p2pkv: agent found, but the KV cache is private to this engine because its weights changed"
+PRIVATE_MESSAGE: Final = "p2pkv: agent found, but the KV cache is private"
 
 
 class TierSession:
@@ -69,6 +69,8 @@ class SessionOpener:
             InvalidArgument: the agent rejected the engine's configuration, so retrying would not help.
         """
         self._wanted = layouts
+        if any(layout.revision.startswith(PRIVATE_PREFIX) for layout in layouts.values()):
+            self._success_message = PRIVATE_MESSAGE
         self._reconnect.start()
 
     def restart(self, layouts: Mapping[int, Layout], *, shared: bool = True) -> None:
