@@ -113,8 +113,9 @@ hostNetwork: false
 keys:
   # An existing Secret with the cell's key file under "keys" (docs/security.md). If empty, the chart generates one on first install.
   secret: ""
-# Tokens that authorize administrative commands, such as `p2pkv drain` and `p2pkv evict` (docs/security.md). Generated like
-# the key, unless `secret` names an existing Secret with the token file under "tokens".
+# Tokens that authorize administrative commands, such as `p2pkv evict`, and prompt lookups from other pods (docs/security.md).
+# The chart's routers need none, because they have the key. Generated like the key,
+# unless `secret` names an existing Secret with the token file under "tokens".
 tokens:
   secret: ""
 
@@ -229,7 +230,7 @@ router:
 networkPolicy:
   # Restrict agent traffic to other agents, routers, DNS and the rules below. Deny all keeper traffic.
   enabled: true
-  # Additional clients of the HTTP port (metrics, cache queries), as NetworkPolicyPeers.
+  # Additional clients of the HTTP port (metrics, and lookups with a token), as NetworkPolicyPeers.
   httpFrom:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
   # Allowed subscribers to KV events (docs/kv-events.md), as NetworkPolicyPeers.

@@ -22,6 +22,7 @@ import typer
 
 from p2pkv.agent.http import auth
 from p2pkv.config import Config, Http, SettingValue, load
+from p2pkv.config.values import is_loopback
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, InvalidArgument
 
 SYSTEM_FILE: Final = Path("/etc/p2pkv/p2pkv.yaml")
@@ -135,14 +136,14 @@ class Endpoint:
         """
         return self.ask(path, body, right).body
 
-    def ask(self, path: str, body: dict[str, Any], right: str = "") -> AgentResponse:
+    def ask(self, path: str, body: dict[str, Any], right: str) -> AgentResponse:
         """Send a POST request, and return the JSON response together with its ``p2pkv-note`` header. ``right`` is the
-        token permission that the request needs, and is empty for read-only queries.
+        token permission that the request needs.
         """
         request = urllib.request.Request(
             self.url + path, json.dumps(body).encode(), {"Content-Type": "application/json"}
         )
-        return self._send(self._with_token(request, right) if right else request)
+        return self._send(self._with_token(request, right))
 
     def _with_token(self, request: urllib.request.Request, right: str) -> urllib.request.Request:
         if token := self._token(right):
@@ -196,7 +197,8 @@ class Endpoint:
         if token := os.environ.get(TOKEN, "").strip().lstrip("\ufeff"):  # $(cat FILE) keeps a byte-order mark
             return token
         path = self.settings.http.tokens
-        if not path or not self._own:
+        is_local_lookup = right == auth.LOOKUP and is_loopback(urlsplit(self.url).hostname or "")
+        if not path or not self._own or is_local_lookup:  # users who cannot read the file may look up too
             return ""
         try:
             return next((each.secret for each in auth.read(path) if right in auth.ROLES[each.role]), "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 
 import pytest
@@ -10,13 +11,32 @@ from p2pkv.launch.metrics import scrape, total
 from p2pkv.scheduler.engines.read_rates import UNKNOWN
 from tests.cluster.agents import Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.forked import run_command
+from tests.router.cells import LAYOUT
 from tests.router.engines import Engine
-from tests.router.process import RouterProcess, ask
+from tests.router.process import RouterProcess, ask, fallbacks
 
 pytestmark = [pytest.mark.cluster]
 
 BLOCK = 1 << 20
 TOKEN = 40 * "t"
+
+
+def test_router_whose_key_the_agents_refuse_serves_and_says_so(
+    cluster: Cluster, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("cell", "other"):
+        assert run_command(["keys", "generate", "--file", cluster.directory / name], {}).returncode == 0
+    [agent] = cluster.start(settings={"peer.keys": cluster.directory / "cell"})
+    agent.open(LAYOUT)
+    settings = f"peer.seeds={agent.address}", f"peer.keys={cluster.directory / 'other'}"
+    prompt = {"model": "m", "messages": [{"role": "user", "content": 800 * "word "}]}
+    with Engine("a") as a, Engine("b") as b, contextlib.ExitStack() as stack:
+        router = RouterProcess([a.address, b.address], *settings, program=["-m", "p2pkv.cli"])
+        stack.push(router).start()  # it reports ready only after the timeout of its initial sync
+        assert ask(f"{router.url}/v1/chat/completions", prompt)[0] == 200
+        eventually(lambda: fallbacks(router.url, "hashes_unknown") == 1)
+        eventually(lambda: "rejected this node's cell key" in capfd.readouterr().err, 30.0)
 
 
 def test_router_learns_an_agents_pull_rate_and_drain_state(cluster: Cluster) -> None:

@@ -13,6 +13,7 @@ import pytest
 from p2pkv.wire.engine import Matched, MatchKeys
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.queries import outer_host
 from tests.watch.chromium import Browser
 from tests.watch.simulated import served, simulated_cell
 
@@ -70,6 +71,27 @@ def test_dashboard_shows_nodes_and_looks_up_a_prompt(browser: Browser, cluster: 
     browser.until("document.getElementById('status').textContent.startsWith('Agent unreachable for')")
     browser.open("about:blank")
     browser.complaints.clear()
+
+
+@pytest.mark.cluster
+def test_dashboard_on_another_host_asks_for_a_token(browser: Browser, cluster: Cluster) -> None:
+    token, tokens = 30 * "t", cluster.directory / "tokens"
+    tokens.write_text(f"reader browser {token}\n")
+    first, second = cluster.start(2, settings={"http.host": "0.0.0.0", "http.tokens": tokens})
+    cluster.connected()
+    keys = pulled(first, second, 4)
+    browser.open(f"http://{outer_host()}:{first.http_port}/")
+    browser.until("document.getElementById('prefixes').textContent.startsWith('Enter a token')")
+    assert browser.ask("document.getElementById('token').clientHeight") > 0
+    browser.ask(f"document.getElementById('token').value = '{token}'")
+    browser.until("document.getElementById('prefixes').textContent.includes('64')")
+    hashes = json.dumps(" ".join(key.hex() for key in keys))
+    browser.until("document.getElementById('model').value")
+    browser.ask(f"document.getElementById('tenant').value = '{TENANT}'")
+    browser.ask(f"document.getElementById('prompt').value = {hashes}; document.querySelector('#ask button').click()")
+    browser.until("document.getElementById('answer').textContent.includes('4 of 4 blocks')")
+    browser.open("about:blank")
+    assert browser.complaints == []
 
 
 @pytest.mark.cluster

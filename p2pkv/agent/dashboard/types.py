@@ -113,3 +113,4 @@ class CellResponse(msgspec.Struct):
     misses: MissSummary
     curve: Annotated[CapacityCurve | None, Meta(description="Null without recent lookups.")]
     curve_advice: list[str]
+    prefixes_need_token: Annotated[bool, Meta(description="If true, prefixes is empty for this client.")] = False

@@ -66,18 +66,22 @@ class CellView:
         self._diagnostics = diagnostics
         self._prefixes = prefixes
         self._response = b""
+        self._without_prefixes = b""
         self._expires_at = -math.inf
         self._lock = asyncio.Lock()
 
-    async def json(self) -> bytes:
-        """Return the encoded ``/v1/cell`` response, rebuilding it if it has expired."""
+    async def json(self, *, with_prefixes: bool) -> bytes:
+        """Return the encoded ``/v1/cell`` response, rebuilding it if it has expired. The prefixes identify prompts."""
         await self._diagnostics.cluster_stats.refreshed()  # or the first response would cover only this node
         async with self._lock:
             if (began := time.monotonic()) >= self._expires_at:
-                self._response = msgspec.json.encode(await cell(self._plane, self._diagnostics, self._prefixes))
+                response = await cell(self._plane, self._diagnostics, self._prefixes)
+                self._response = msgspec.json.encode(response)
+                restricted = msgspec.structs.replace(response, prefixes=[], prefixes_need_token=True)
+                self._without_prefixes = msgspec.json.encode(restricted)
                 now = time.monotonic()
                 self._expires_at = now + min(max(FRESH_S, (now - began) / BUILD_TIME_FRACTION), STALE_S)
-            return self._response
+            return self._response if with_prefixes else self._without_prefixes
 
 
 class CellSnapshot(NamedTuple):

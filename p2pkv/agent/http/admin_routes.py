@@ -7,7 +7,6 @@ import math
 import secrets
 import time
 from collections.abc import Iterable, Sequence
-from logging import WARNING
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -15,7 +14,8 @@ from fastapi import FastAPI, Query, Request
 from fastapi.responses import Response
 
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.http.auth import DRAIN, EVICT, RECORD, RETAIN, SUPPORT, NotAllowed, Tokens
+from p2pkv.agent.http.access import Access
+from p2pkv.agent.http.auth import DRAIN, EVICT, RECORD, RETAIN, SUPPORT
 from p2pkv.agent.http.errors import HttpError
 from p2pkv.agent.http.openapi import route_schema
 from p2pkv.agent.http.query_routes import QueryReader
@@ -38,7 +38,6 @@ from p2pkv.agent.ops.types import (
     SupportResponse,
 )
 from p2pkv.errors import Busy, InvalidArgument
-from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.monitor.findings import abbreviate
 from p2pkv.store.shared.urls import without_password
@@ -53,26 +52,8 @@ EVICT_WAIT_S: Final = 60.0
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryReader) -> None:
-    """Register the operator routes.
-
-    Raises:
-        ConfigError: the token file is unreadable or invalid.
-    """
-    tokens, denial_log = Tokens(plane.config.http.tokens), LimitedLog()
-    if tokens.known is not None:
-        plane.network.files.add(tokens.known)
-
-    async def admit(request: Request, right: str) -> str:
-        """Authorize a request before its body is read, and return the name of its token."""
-        try:
-            return await tokens.admit(request.headers.get("authorization", ""), right)
-        except NotAllowed as error:
-            host = request.client.host if request.client else "?"
-            denial_log.emit(
-                "refused", host, f"denied {request.method} {request.url.path} from {host}: {error.message}", WARNING
-            )
-            raise HttpError(403 if error.known else 401, error.message, hint=error.hint) from None
+def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryReader, access: Access) -> None:
+    """Register the operator routes."""
 
     @app.get("/v1/drain", summary="Get the progress of this node's drain.", **route_schema(DrainState))
     async def drained() -> Response:
@@ -81,7 +62,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     @app.post("/v1/drain", summary="Drain this node before it is stopped, or undo a drain.",
               **protected_route(DrainState, DrainRequest))  # fmt: skip
     async def drain(request: Request) -> Response:
-        user = await admit(request, DRAIN)
+        user = await access.admit(request, DRAIN)
         body = await _read_strict(queries, request, DrainRequest)
         log.info("%s requested %s", user, "to undo the drain" if body.undo else "a drain")
         return as_json(ops.drain.apply(body))
@@ -92,7 +73,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         **protected_route(Evicted, EvictRequest),
     )
     async def evict(request: Request) -> Response:
-        user = await admit(request, EVICT)
+        user = await access.admit(request, EVICT)
         body = await _read_strict(queries, request, EvictRequest)
         selection, notes, unsearched = _selection(body), list[str](), list[MissingNode]()
         if body.tenant_id and not body.model and "model" in _FIELDS.decode(await request.body()):
@@ -116,7 +97,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
             return as_json(
                 await _evict_from_cell(ops, selection, body, user, unsearched=unsearched, until=until), notes=notes
             )
-        await eviction.evict(selection)
+        await eviction.evict_with_engines(selection)
         evicted = eviction.result()
         if evicted.spared:  # older commands show only notes
             notes.append(f"caches that this node does not use were skipped: {abbreviate(evicted.spared)}")
@@ -127,13 +108,13 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     @app.get("/v1/evict", summary="Wait up to a minute for a cell-wide eviction.",
              **protected_route(Evicted, None, 400))  # fmt: skip
     async def eviction_result(request: Request, job: Annotated[str, Query(max_length=16)] = "") -> Response:
-        await admit(request, EVICT)
+        await access.admit(request, EVICT)
         return as_json(await ops.evictions.result(job, EVICT_WAIT_S))
 
     @app.post("/v1/retain", summary="Keep a prompt in the cell for a time.",
               **protected_route(RetainResponse, RetainRequest))  # fmt: skip
     async def retain(request: Request) -> Response:
-        await admit(request, RETAIN)
+        await access.admit(request, RETAIN)
         await _read_strict(queries, request, RetainRequest)
         body, _, prompts, notes = await queries.resolve(request, RetainRequest)
         if not prompts:
@@ -144,7 +125,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     @app.post("/v1/release", summary="End a retention lease on all nodes.",
               **protected_route(ReleaseResponse, ReleaseRequest))  # fmt: skip
     async def release(request: Request) -> Response:
-        await admit(request, RETAIN)
+        await access.admit(request, RETAIN)
         body = await _read_strict(queries, request, ReleaseRequest)
         tenant = "" if body.tenant_id in (None, DEFAULT_TENANT) else body.tenant_id
         ended = await plane.retention.release(tenant, body.lease_id)
@@ -152,14 +133,14 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
 
     @app.get("/v1/retention", summary="List the retention leases of this node.", **protected_route(HeldLeases))
     async def retention(request: Request) -> Response:
-        await admit(request, RETAIN)
+        await access.admit(request, RETAIN)
         return as_json(held_leases(plane))
 
     @app.post(
         "/v1/record", summary="Record engines' lookups as block hashes.", **protected_route(Recorded, RecordRequest)
     )
     async def record(request: Request) -> Response:
-        user = await admit(request, RECORD)
+        user = await access.admit(request, RECORD)
         body = await _read_strict(queries, request, RecordRequest)
         if not body.recording:
             log.info("%s started a trace recording", user)
@@ -167,7 +148,7 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
 
     @app.get("/v1/support", summary="Get this agent's settings and recent log.", **protected_route(SupportResponse))
     async def support(request: Request) -> Response:
-        await admit(request, SUPPORT)
+        await access.admit(request, SUPPORT)
         settings = msgspec.to_builtins(plane.config)
         settings["shared"]["url"] = without_password(plane.config.shared.url)
         return as_json(SupportResponse(settings, ops.recent_log.lines()))

@@ -1,8 +1,8 @@
 """The agent's HTTP server, which serves health checks, metrics, cluster membership and prefix queries. It is a FastAPI
 application that uvicorn runs on the agent's event loop.
 
-Only the routes in :mod:`.admin_routes` change state, and they require a bearer token. By default, the server listens on
-the loopback interface.
+Only the routes in :mod:`.admin_routes` change state, and they require a bearer token. So do lookups from other hosts
+(:mod:`.access`). By default, the server listens on the loopback interface.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ from p2pkv.agent.dashboard.types import CellResponse
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.http import views
+from p2pkv.agent.http.access import Access
 from p2pkv.agent.http.admin_routes import add_admin
 from p2pkv.agent.http.errors import add_error_handlers
 from p2pkv.agent.http.limits import REQUEST_S, RequestLimits, RequireClientCertificate
-from p2pkv.agent.http.openapi import add_schemas, route_schema
+from p2pkv.agent.http.openapi import add_schemas, lookup_route, route_schema
 from p2pkv.agent.http.query_routes import ParsedQuery, QueryReader
 from p2pkv.agent.http.status_routes import add_status, as_json
 from p2pkv.agent.metrics import collector
@@ -88,7 +89,11 @@ class _Route(APIRoute):
 def build_app(
     plane: DataPlane, diagnostics: Diagnostics, ops: Operations, prefixes: PrefixCounter, tokenizers: Tokenizers
 ) -> FastAPI:
-    """Build the FastAPI application of one agent."""
+    """Build the FastAPI application of one agent.
+
+    Raises:
+        ConfigError: the token file is unreadable or invalid.
+    """
     app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, openapi_url=None, docs_url=None, redoc_url=None)
     app.router.route_class = _Route
     # FastAPI adds the schema's route, which must be a _Route too.
@@ -97,6 +102,7 @@ def build_app(
     app.state.network = plane.network  # it watches the server's certificate files
     add_error_handlers(app)
     add_schemas(app)
+    access = Access(plane)
     cell_view = view.CellView(plane, diagnostics, prefixes)
     queries = QueryReader(plane, tokenizers, plane.config.http.adapters)
 
@@ -107,11 +113,12 @@ def build_app(
 
         def add(handler: Callable[[ParsedQuery[_Query]], Any]) -> None:
             async def endpoint(request: Request) -> Response:
+                await access.admit_lookup(request)
                 query = await queries.resolve(request, kind)
                 return as_json(handler(query), notes=query.notes)
 
             app.post(
-                path, name=handler.__name__, summary=summary, **route_schema(response_type, kind, *error_statuses)
+                path, name=handler.__name__, summary=summary, **lookup_route(response_type, kind, *error_statuses)
             )(endpoint)
 
         return add
@@ -147,22 +154,27 @@ def build_app(
         return as_json(views.nodes(plane, diagnostics.layouts.by_peer))
 
     @app.get("/v1/cell", summary="Get the dashboard's data for all nodes.", **route_schema(CellResponse))
-    async def cell() -> Response:
-        return Response(await cell_view.json(), media_type="application/json")
+    async def cell(request: Request) -> Response:
+        with_prefixes = await access.may_look_up(request)
+        return Response(await cell_view.json(with_prefixes=with_prefixes), media_type="application/json")
 
-    @app.get("/v1/blocks", summary="List this node's blocks by namespace.", **route_schema(Blocks, None, 422))
+    @app.get("/v1/blocks", summary="List this node's blocks by namespace.", **lookup_route(Blocks, None, 422))
     async def blocks(
+        request: Request,
         namespace: Annotated[str | None, Query(pattern="^[0-9a-f]{16}$")] = None,
         limit: Annotated[int, Query(ge=0, le=BLOCKS_LIMIT_MAX)] = 100,
     ) -> Response:
+        if limit:
+            await access.admit_lookup(request)
         return as_json(views.blocks(plane, None if namespace is None else int(namespace, 16), limit))
 
     @app.post(
         "/v1/lookup",
         summary="Get each node's matched blocks of a chain.",
-        **route_schema(LookupResponse, LookupRequest),
+        **lookup_route(LookupResponse, LookupRequest),
     )
     async def lookup(request: Request) -> Response:
+        await access.admit_lookup(request)
         body, _, notes = await queries.read(request, LookupRequest)
         namespace = int(body.namespace, 16)
         return as_json(scoring.lookup(plane, namespace, salted(parse_hashes(body.hashes), namespace)), notes=notes)
@@ -185,7 +197,7 @@ def build_app(
         return scoring.weighted_scores(plane, query.prompts)
 
     add_status(app, plane, diagnostics)
-    add_admin(app, plane, ops, queries)
+    add_admin(app, plane, ops, queries, access)
     add_pages(app)
     return app
 

@@ -1,4 +1,4 @@
-"""Bearer tokens and roles for the operator routes. The token file is reloaded when it changes.
+"""Bearer tokens and roles for operator routes and lookups. The token file is reloaded when it changes.
 
 The file has one ``ROLE NAME TOKEN`` per line. The name identifies the user in the agent's log. While the file is
 invalid, every token is rejected. While its file system hangs, the last tokens stay valid.
@@ -26,10 +26,12 @@ EVICT: Final = "evict"
 SUPPORT: Final = "support"
 RECORD: Final = "record"
 RETAIN: Final = "retain"
+LOOKUP: Final = "lookup"
 ROLES: Final = {
-    "operator": frozenset({DRAIN, EVICT, SUPPORT, RECORD, RETAIN}),
+    "operator": frozenset({DRAIN, EVICT, SUPPORT, RECORD, RETAIN, LOOKUP}),
     "drainer": frozenset({DRAIN}),
-    "retainer": frozenset({RETAIN}),
+    "retainer": frozenset({RETAIN, LOOKUP}),  # taking a lease reveals what is cached
+    "reader": frozenset({LOOKUP}),
 }
 """The actions that each role is allowed to perform."""
 TOKENS_MAX: Final = 256
@@ -119,7 +121,7 @@ class Tokens:
     """Authorizes HTTP requests against the agent's token file.
 
     Args:
-        path: the token file. If empty, all operator requests are denied.
+        path: the token file. If empty, all requests that need a token are denied.
 
     Raises:
         ConfigError: the file is unreadable or invalid.
@@ -141,7 +143,8 @@ class Tokens:
         """
         if self.known is None:
             hint = "Set http.tokens to a token file and restart the agent. " + HINT
-            raise NotAllowed("operator requests are disabled: this agent has no API tokens", hint=hint, known=True)
+            disabled = "lookups from other hosts" if right == LOOKUP else "operator requests"
+            raise NotAllowed(f"{disabled} are disabled: this agent has no API tokens", hint=hint, known=True)
         await self.known.refresh()
         presented = authorization[len(SCHEME) :].strip() if authorization[: len(SCHEME)].lower() == SCHEME else ""
         digest, found = _digest(presented), None

@@ -13,7 +13,7 @@ from p2pkv.query.types import PlanRequest, ScoreRequest
 from p2pkv.web.problem import Problem
 
 TOKENS: Final = {"token": {"type": "http", "scheme": "bearer", "description": "One of the agent's http.tokens."}}
-"""The OpenAPI security scheme of the operator routes."""
+"""The OpenAPI security scheme of operator routes and lookups."""
 STRICT: Final = frozenset(
     kind.__name__ for kind in (DrainRequest, EvictRequest, RecordRequest, ReleaseRequest, RetainRequest)
 )
@@ -40,6 +40,13 @@ def route_schema(response: Any, body: Any = None, *error_statuses: int, refusal:
         error_statuses = (400, 408, 413, 422, 503, *error_statuses)
     for status in error_statuses:
         route["responses"][status] = {"description": REASONS[status], "content": content(refusal)}
+    return route
+
+
+def lookup_route(response: Any, body: Any = None, *error_statuses: int) -> dict[str, Any]:
+    """Return :func:`route_schema` for a route that needs a token only from other hosts."""
+    route = route_schema(response, body, 401, 403, *error_statuses)
+    route.setdefault("openapi_extra", {})["security"] = [{}, {"token": []}]
     return route
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
+from p2pkv.agent.http.auth import LOOKUP
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, plain
 from p2pkv.cli.ops.lookup import (
@@ -51,7 +52,7 @@ def explain(
     body = {"model": model, "tenant_id": tenant, "lora_name": lora, "lora_path": lora_path, "cache_salt": salt}
     body |= prompt_fields(tokens, hashes, hashes_as="hashes")
     endpoint = Endpoint(agent, config)
-    plans, note = endpoint.ask("/v1/plan", body | {"prefill_ms": prefill_ms})
+    plans, note = endpoint.ask("/v1/plan", body | {"prefill_ms": prefill_ms}, LOOKUP)
     if json_ or plans:
         print_note(note)
     if json_:

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from p2pkv.agent.http.auth import LOOKUP
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, node_text, plain
 from p2pkv.config.files import decode
 from p2pkv.errors import ConfigError, InvalidArgument
@@ -54,7 +55,7 @@ def lookup(
     body = {"model": model, "tenant_id": tenant, "lora_name": lora, "lora_path": lora_path, "cache_salt": salt}
     body |= prompt_fields(tokens, hashes, hashes_as="seq_hashes")
     endpoint = Endpoint(agent, config)
-    answer, note = endpoint.ask("/query" if tokens is not None else "/query_by_hash", body)
+    answer, note = endpoint.ask("/query" if tokens is not None else "/query_by_hash", body, LOOKUP)
     if json_ or answer:
         print_note(note)
     if json_:
@@ -88,7 +89,8 @@ def _in_shared_storage(endpoint: Endpoint, body: dict[str, Any]) -> int:
     """Return the number of prompt tokens whose KV blocks are in shared storage. This takes a separate request to the
     agent, because the ``/query`` response does not cover shared storage.
     """
-    plans = endpoint.ask("/v1/plan", {name.removeprefix("seq_"): value for name, value in body.items()}).body
+    plan_request = {name.removeprefix("seq_"): value for name, value in body.items()}
+    plans = endpoint.post("/v1/plan", plan_request, LOOKUP)
     tokens = (
         each["blocks"] * plan["block_tokens"] for plan in plans for each in plan["sources"] if each["tier"] == "shared"
     )

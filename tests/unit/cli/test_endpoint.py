@@ -109,7 +109,7 @@ def test_local_agent_tls_needs_no_hostname_or_client_certificate(tmp_path: Path)
 def test_json_of_another_type_is_rejected(agent: Scripted, path: str, body: bytes) -> None:
     agent.answer = b"HTTP/1.1 200 OK\r\n\r\n" + body
     with pytest.raises(AgentUnavailable, match="wrong JSON type"):
-        Endpoint("").ask(path, {})
+        Endpoint("").ask(path, {}, "lookup")
 
 
 def test_frozen_agent_is_reported_after_the_short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

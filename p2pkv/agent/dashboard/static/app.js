@@ -1,6 +1,6 @@
 // Dashboard entry point. Polls the agent every two seconds while the page is visible, and renders the response.
 
-import { initLookupForm, setModelOptions } from "./lookup.js";
+import { authorization, initLookupForm, setModelOptions } from "./lookup.js";
 import { byId, bytes, count, html, nodeLabel, percent, rate, setNodeLabels, table, time } from "./dom.js";
 import { drawHistory } from "./history.js";
 import { nodeHitRate, showCurve, showMisses } from "./hit_rate.js";
@@ -98,7 +98,7 @@ function showTables() {
     ["Lookups", (prefix) => count(prefix.asked), "number"],
     ["Holders", (prefix) => count(prefix.holders), "number"],
     ["Last block", (prefix) => mono(`${prefix.hash.slice(0, 12)}…`), "extra"],
-  ], cell.prefixes, "No repeated prefixes recently."));
+  ], cell.prefixes, cell.prefixes_need_token ? "Enter a token under Prompt lookup to see them." : "No repeated prefixes recently."));
   if (byId("all").closest("details").open) showAll();
 }
 
@@ -139,11 +139,12 @@ function show() {
   drawHistory(byId("history"), cell.history);
   showTables();
   setModelOptions(cell.models);
+  if (cell.prefixes_need_token) byId("token-field").hidden = false;
 }
 
 async function poll() {
   try {
-    const answer = await fetch("v1/cell", { signal: AbortSignal.timeout(10_000) });
+    const answer = await fetch("v1/cell", { headers: authorization(), signal: AbortSignal.timeout(10_000) });
     if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
     cell = await answer.json();
     for (const node of cell.nodes) if (node.vitals?.said_ms > STALE_MS) node.vitals = null;

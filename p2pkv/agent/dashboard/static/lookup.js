@@ -14,8 +14,14 @@ export function parsePrompt(pasted) {
   return ["prompt", JSON.stringify(pasted)];
 }
 
+// Returns the header for the token in the form. A header cannot hold other characters, and no token has them.
+export function authorization() {
+  const token = byId("token").value.replace(/[^!-~]/g, "");
+  return token ? { authorization: `Bearer ${token}` } : {};
+}
+
 async function post(path, body) {
-  const answer = await fetch(path, { method: "POST", headers: { "content-type": "application/json" }, body });
+  const answer = await fetch(path, { method: "POST", headers: { "content-type": "application/json", ...authorization() }, body });
   const result = await answer.json();
   if (!answer.ok) throw new Error([result.error, result.hint].filter(Boolean).join(". "));
   return [result, answer.headers.get("p2pkv-note")];
