@@ -150,7 +150,15 @@ class Engine:
                 engine.asked.append(body)
                 engine.headers = self.headers
                 if (rank := self.headers["x-data-parallel-rank"]) in engine.lacks_ranks:
-                    self.answer_guarded({"error": {"message": engine.rank_error.format(rank)}}, 400)
+                    error = {"error": {"message": engine.rank_error.format(rank), "code": 400}}
+                    if body.get("stream") and engine.refuses_in_stream:
+                        self.send_response(200)
+                        self.send_header("content-type", "text/event-stream")
+                        self.end_headers()
+                        self.wfile.write(f"data: {json.dumps(error)}\n\ndata: [DONE]\n\n".encode())
+                        self.close_connection = True
+                    else:
+                        self.answer_guarded(error, 400)
                     return
                 if engine.refused_field in body:
                     self.answer_guarded({"error": {"message": "unknown field"}}, 400)
@@ -293,6 +301,7 @@ class Engine:
         self.stored: list[str] = []
         self.lacks_ranks: set[str] = set()
         self.rank_error = "data_parallel_rank {} is out of range"
+        self.refuses_in_stream = False
         self.refused_field: str | None = None
         self.offers = self.loads = True
         """Whether the engine offers blocks as a NIXL prefiller, and whether it loads them as a decoder."""

@@ -6,7 +6,7 @@ from p2pkv.launch.metrics import scrape, total
 from p2pkv.scheduler.engines.load import read_load
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
-from tests.router.envoy import EnvoyProcess
+from tests.router.envoy import BODY_MODES, EnvoyProcess
 from tests.router.process import RouterProcess, ask, by
 from tests.router.rank_metrics import HEADER, metrics
 
@@ -95,8 +95,31 @@ def test_server_with_other_rank_numbers_gets_requests_without_the_header(engine)
         RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
         EnvoyProcess([router.ext_proc], [engine.address]) as envoy,
     ):
-        assert [ask(f"{envoy.url}/v1/completions", SHORT)[0] for _ in range(3)] == [400, 200, 200]
+        assert [ask(f"{envoy.url}/v1/completions", SHORT)[0] for _ in range(3)] == [200, 200, 200]
         assert engine.headers[HEADER] is None
+
+
+@pytest.mark.parametrize("mode", BODY_MODES)
+@pytest.mark.parametrize("form", ["whole", "stream", "error event"])
+def test_rank_that_an_engine_refuses_fails_no_request_behind_envoy(engine, mode, form):
+    engine.metrics, engine.rank_error = metrics(5, 5, 0), "unexpected header"
+    engine.refused_field, engine.refuses_in_stream = "invalid", form == "error event"
+    body = SHORT | {"stream": form != "whole"}
+    with (
+        RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [engine.address], mode) as envoy,
+    ):
+        url = f"{envoy.url}/v1/completions"
+        _, expected, expected_headers = ask(f"{envoy.plain}/v1/completions", body)
+        assert ask(url, body | {"invalid": 1})[0] == 400
+        assert total(scrape(router.url), "p2pkv_router_rank_rejections_total") == 0
+        engine.lacks_ranks = {"2"}
+        status, answer, headers = ask(url, body, {"authorization": "Bearer client"})
+        assert (status, answer) == (200, expected)
+        assert headers.get_content_type() == expected_headers.get_content_type()
+        assert (engine.headers[HEADER], engine.headers["authorization"]) == (None, "Bearer client")
+        assert total(scrape(router.url), "p2pkv_router_rank_rejections_total") == 1
+        assert ranks_reached(envoy.url, engine) <= {"0", "1"}
 
 
 def test_rust_front_end_gets_global_rank_numbers(engine):

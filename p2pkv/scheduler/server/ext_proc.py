@@ -35,7 +35,9 @@ from p2pkv.scheduler.server.certificate import self_signed
 from p2pkv.scheduler.server.envoy_messages import BodySendMode
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
+from p2pkv.scheduler.server.rank_retry import RankRetry
 from p2pkv.scheduler.server.request import RoutedRequest
+from p2pkv.scheduler.server.retry import INVALID, error_in_stream
 from p2pkv.scheduler.server.stream_sample import StreamSample
 from p2pkv.scheduler.server.traffic import SHUTTING_DOWN, Refused, Traffic
 
@@ -141,9 +143,7 @@ class EndpointPicker:
                     message = response = None  # they may hold a request's body, for as long as the response lasts
             except Refused as refused:
                 routed.spans.on_error(refused.status)
-                immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
-                immediate.status.code = refused.status
-                await context.write(ext.ProcessingResponse(immediate_response=immediate))
+                await context.write(_immediate(refused.status, refused.headers.items(), refused.body))
 
 
 class _Stream:
@@ -155,6 +155,8 @@ class _Stream:
         self._sample = sample
         self._connection = connection
         self._in_sample = contextlib.ExitStack()
+        self._rank_retry = RankRetry(traffic, routed)
+        self._is_replaced = False  # the client has got the stream of a repeated request instead
         self._streams = self._bypassed = self._is_stored = False
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
@@ -168,6 +170,7 @@ class _Stream:
     def close(self) -> None:
         """Record that the response has ended."""
         self._in_sample.close()
+        self._rank_retry.close()
         if self._streams:
             unread = self._bypassed or self._response_mode == BodySendMode.NONE
             self._traffic.picker_streams["bypassed" if unread else "read"] += 1
@@ -189,10 +192,9 @@ class _Stream:
                 )
                 return itertools.chain(body, [ext.ProcessingResponse(request_trailers=ext.TrailersResponse())])
             case "response_headers":
-                headers = self._response_headers(message)
-                return [ext.ProcessingResponse(response_headers=headers, mode_override=self._response_override())]
+                return [await self._response_headers(message)]
             case "response_body":
-                return self._response_body(message.response_body)
+                return await self._response_body(message.response_body)
             case "response_trailers":
                 self._routed.on_end()
                 rest = self._correction.flush() if self._correction and self._response_mode == DUPLEX else b""
@@ -200,21 +202,35 @@ class _Stream:
                 return [*body, ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
         return []
 
-    def _response_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
+    async def _response_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
         if self._bypassed:
             self._bypassed = False
             self._sample.on_override_ignored(self._connection)
-        body = received = part.body
+        body = await self._body_for_client(part)
+        if self._response_mode == DUPLEX:
+            return _chunks("response_body", body, part.end_of_stream)
+        changed = None if body == part.body else ext.CommonResponse(body_mutation=ext.BodyMutation(body=body))
+        return [ext.ProcessingResponse(response_body=ext.BodyResponse(response=changed))]
+
+    async def _body_for_client(self, part: ext.HttpBody) -> bytes:
+        """Inspect a part of the engine's response, and return what the client gets in its place."""
+        if self._is_replaced:
+            return b""
+        received: bytes = part.body
+        if self._rank_retry.is_possible and received:
+            is_refusal = error_in_stream(received, first_event_only=True) in INVALID  # vLLM has sent status 200 by then
+            replacement = await self._rank_retry.run(self._headers) if is_refusal else None
+            self._rank_retry.close()
+            if replacement is not None:
+                self._is_replaced = True
+                return replacement.body
         self._routed.on_chunk(received)
         if part.end_of_stream:
             self._routed.on_end()
-        if self._correction is not None:
-            last = part.end_of_stream or self._response_mode not in (DUPLEX, BodySendMode.STREAMED)
-            body = self._correction.feed(received) + (self._correction.flush() if last else b"")
-        if self._response_mode == DUPLEX:
-            return _chunks("response_body", body, part.end_of_stream)
-        changed = None if body == received else ext.CommonResponse(body_mutation=ext.BodyMutation(body=body))
-        return [ext.ProcessingResponse(response_body=ext.BodyResponse(response=changed))]
+        if self._correction is None:
+            return received
+        last = part.end_of_stream or self._response_mode not in (DUPLEX, BodySendMode.STREAMED)
+        return self._correction.feed(received) + (self._correction.flush() if last else b"")
 
     async def _request_headers(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
         if message.HasField("protocol_config"):
@@ -253,7 +269,7 @@ class _Stream:
         if self._request_mode == DUPLEX:
             return await self._pass_body(ends=True) if part.end_of_stream else []
         decided = await self._decide("request_body")
-        self._routed.drop_body()
+        self._rank_retry.on_forwarded()
         return [decided]
 
     async def _pass_body(self, *, ends: bool) -> Iterable[ext.ProcessingResponse]:
@@ -265,7 +281,7 @@ class _Stream:
         def responses() -> Iterator[ext.ProcessingResponse]:
             yield decided
             yield from _chunks("request_body", self._routed.body, ends)
-            self._routed.drop_body()
+            self._rank_retry.on_forwarded()
 
         return responses()
 
@@ -316,7 +332,7 @@ class _Stream:
         response.dynamic_metadata.update({LB: {DESTINATION: names}})
         return response
 
-    def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
+    async def _response_headers(self, message: ext.ProcessingRequest) -> ext.ProcessingResponse:
         routed = self._routed
         served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
         headers = _headers(message.response_headers)
@@ -332,12 +348,21 @@ class _Stream:
                 routed.on_failure(Failure.GATEWAY_RETRY, "the gateway retried it on another engine")
                 routed.abandon()
                 routed.go_to(fallback)
-        added = routed.on_response(int(status) if status.isdecimal() else 0)
+        code = int(status) if status.isdecimal() else 0
+        # Envoy dates its own replies later. A request that one of its filters has refused must not be repeated.
+        is_refused_by_engine = code in INVALID and "date" in headers
+        if is_refused_by_engine and self._rank_retry.is_possible:
+            replacement = await self._rank_retry.run(self._headers)
+            if replacement is not None:
+                return _immediate(200, replacement.headers, replacement.body)
+        added = routed.on_response(code)
         mutation = _set(added)
         content_type = headers.get("content-type", "").lower()
         self._streams = status == "200" and content_type.startswith("text/event-stream")
         if self._streams:
             routed.spans.on_stream()
+        else:
+            self._rank_retry.close()
         if message.response_headers.end_of_stream or self._response_mode == BodySendMode.NONE:
             routed.on_end()
         self._correction = routed.usage_correction(content_type)
@@ -345,7 +370,8 @@ class _Stream:
             routed.on_usage_uncorrected("Envoy's response_body_mode is NONE; set it to STREAMED")
         elif self._correction is not None:
             mutation.remove_headers.append("content-length")
-        return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=mutation))
+        response = ext.HeadersResponse(response=ext.CommonResponse(header_mutation=mutation))
+        return ext.ProcessingResponse(response_headers=response, mode_override=self._response_override())
 
     @property
     def _may_override(self) -> bool:
@@ -357,10 +383,13 @@ class _Stream:
         if not (self._streams and at and self._may_override and self._response_mode == BodySendMode.STREAMED):
             return None
         needed = self._correction is not None or self._is_stored  # a stored response's id is in its first event
-        if needed or self._sample.includes(at.endpoint, at.prefill_s, self._connection, time.monotonic()):
+        may_be_refused = self._rank_retry.is_possible and not at.endpoint.has_served
+        is_sampled = self._sample.includes(at.endpoint, at.prefill_s, self._connection, time.monotonic())
+        if needed or may_be_refused or is_sampled:
             self._in_sample.enter_context(self._sample.reading(at.endpoint))
             return None
         self._bypassed = True
+        self._rank_retry.close()
         self._routed.on_body_bypassed()
         return BYPASS
 
@@ -375,6 +404,13 @@ class _Stream:
             problem = f"the gateway chose decoder {served}, which is not known to have the weights of {prefiller.url}"
             self._traffic.report("retry", problem)
             raise self._traffic.refuse(503, "the gateway chose a decoder whose weights may differ from the prefiller's")
+
+
+def _immediate(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> ext.ProcessingResponse:
+    """Return the message with which Envoy sends this response instead of an engine's."""
+    immediate = ext.ImmediateResponse(body=body, headers=_set(headers))
+    immediate.status.code = status
+    return ext.ProcessingResponse(immediate_response=immediate)
 
 
 def _headers(of: ext.HttpHeaders) -> dict[str, str]:

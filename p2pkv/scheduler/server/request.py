@@ -578,11 +578,13 @@ class RoutedRequest:
             self._partial_line = chunk[-_OVERLAP_BYTES:]
         elif self._partial_line:  # an error's status code may be yet to come
             lines = chunk[: -len(self._partial_line)]
+        status = error_in_stream(lines) if self._succeeded else None
+        has_failed = not self._succeeded or status is not None
+        if has_failed and at.endpoint.rank is not None and is_rank_error(chunk):  # too late for this request
+            self.without_rank()
         if not self._succeeded:
-            if at.endpoint.rank is not None and is_rank_error(chunk):  # behind Envoy, it is too late for this request
-                self.without_rank()
             return
-        if status := error_in_stream(lines):
+        if status:
             self._succeeded = False
             if is_failure(status):
                 self.on_failure(Failure.MID_RESPONSE, f"its stream reported error {status}")
@@ -594,6 +596,7 @@ class RoutedRequest:
         if self._path == RESPONSES and self._queue_number is not None and not self._has_response_id:
             self._has_response_id = self._traffic.responses.created(chunk, at.endpoint)
         if is_first_token:
+            at.endpoint.has_served = True
             now = time.monotonic()
             if self._streams:
                 self._traffic.first_token_s["predicted"] += (chosen.handoff or at).ttft_s
