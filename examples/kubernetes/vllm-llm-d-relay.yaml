@@ -39,7 +39,6 @@ spec:
           command: [sh, -c, 'umask 007 && exec "$@"', sh, vllm, serve, Qwen/Qwen3-8B]
           securityContext: {runAsUser: 0, runAsGroup: 7841}
           args:
-            - --enable-prompt-tokens-details
             - --shutdown-timeout=25 # time to finish requests, and to save the blocks that only the GPU holds
             - --kv-transfer-config
             - |

@@ -31,7 +31,6 @@ spec:
             image: vllm/vllm-openai:v0.36.0
             command: [vllm, serve, Qwen/Qwen3-235B-A22B]
             args:
-              - --enable-prompt-tokens-details
               - --shutdown-timeout=25 # time to finish requests
               - --tensor-parallel-size=8
               - --pipeline-parallel-size=$(LWS_GROUP_SIZE)

@@ -33,7 +33,6 @@ spec:
           image: vllm/vllm-openai:v0.36.0
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
-            - --enable-prompt-tokens-details
             - --shutdown-timeout=25 # time to finish requests, and to save the blocks that only the GPU holds
             - --kv-transfer-config
             - |

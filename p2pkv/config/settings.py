@@ -353,8 +353,8 @@ class Http(Section, frozen=True):
     enabled: bool = True
     """Serve the HTTP endpoint."""
     host: Annotated[str, own_host("an address of this host or 0.0.0.0")] = "127.0.0.1"
-    """Address on which the HTTP endpoint listens. Responses reveal the cluster's nodes and cached blocks, so expose the
-    endpoint only to trusted clients.
+    """Address on which the HTTP endpoint listens. Any client that reaches it can read the cluster's nodes, models and
+    metrics. Prompt lookups need a [token](security.md#tokens), except on loopback.
     """
     port: Port = 7840
     """HTTP port. 0: any free port."""
@@ -365,8 +365,8 @@ class Http(Section, frozen=True):
     routers that identify an adapter only by name.
     """
     tokens: Annotated[str, PATH] = ""
-    """Path of a file of [bearer tokens](security.md#tokens) that authorize administrative requests: draining, evicting,
-    recording and collecting support bundles. The file is reloaded when it changes. If empty, the HTTP API is read-only.
+    """Path of a file of [bearer tokens](security.md#tokens) that authorize administrative requests, and prompt lookups
+    from other hosts. The file is reloaded when it changes. If empty, the HTTP API is read-only.
     """
     tls_certificate: Annotated[str, PATH] = ""
     """PEM file with the HTTP server's certificate. Setting it together with `tls_key` enables HTTPS. The TLS files are
@@ -461,9 +461,9 @@ class Router(Section, frozen=True):
     """Address on which the router serves a plaintext gRPC health service, for gateways that send health checks to a
     separate port. GKE uses port 9003. If empty, the service is disabled.
     """
-    why_header: bool = True
-    """Add the `x-p2pkv-why` header to successful responses. The header reveals to the client how much of its prompt was
-    cached. See the [security implications](security.md#the-router).
+    why_header: bool = False
+    """Add the headers `x-p2pkv-why` and `x-p2pkv-endpoint` to responses. They let any client
+    [test whether a guessed prompt was sent](security.md#the-router), so enable them only for trusted clients.
     """
     allow_paths: Annotated[tuple[str, ...], text("a path")] = ()
     """Additional URL paths that the router forwards to engines, such as `/v1/load_lora_adapter`. Paths that change or

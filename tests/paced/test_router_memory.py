@@ -43,7 +43,7 @@ def nodes(tmp_path):
     ):
         started.start()
         command = systems.parse("p2pkv-router").router_command(started, range(REPLICAS), ROUTER_PORT)
-        started.run("router", started.front, command, {})
+        started.run("router", started.front, [*command, "--set", "router.why_header=true"], {})
         started.wait_until(lambda: responds_ok(f"{ROUTER}/readyz"), "the router's start")
         yield started
 

@@ -25,10 +25,15 @@ class RouterProcess:
     Args:
         endpoints: engines' URLs.
         settings: ``SECTION.FIELD=VALUE``.
+        explains: whether to turn on the response headers that show the router's choice.
         program: Python's arguments for a fresh interpreter. By default, the router is forked.
     """
 
-    def __init__(self, endpoints: Iterable[str], *settings: str, program: Iterable[str] = ()) -> None:
+    def __init__(
+        self, endpoints: Iterable[str], *settings: str, program: Iterable[str] = (), explains: bool = True
+    ) -> None:
+        if explains:
+            settings = ("router.why_header=true", *settings)
         self._program = list(program)
         self._arguments = [argument for url in endpoints for argument in ("--endpoint", url)]
         self._arguments += [argument for each in settings for argument in ("--set", each)]

@@ -65,12 +65,18 @@ def test_administrative_routes_are_not_forwarded(router: Running, path: str) -> 
     assert not any(engine.asked for engine in router.engines)
 
 
-def test_the_operator_can_allow_a_route_and_hide_the_headers(router: Running) -> None:
-    settings = "router.allow_paths=v1/load_lora_adapter/", "router.why_header=false"
-    with RouterProcess([router.engines[0].address], *settings) as own:
-        status, _, headers = ask(f"{own.url}/v1/load_lora_adapter", {})
-        assert status == 200 and not [name for name in headers if name.startswith("x-p2pkv")]
+def test_the_operator_can_allow_a_route(router: Running) -> None:
+    with RouterProcess([router.engines[0].address], "router.allow_paths=v1/load_lora_adapter/") as own:
+        assert ask(f"{own.url}/v1/load_lora_adapter", {})[0] == 200
         assert ask(f"{own.url}/pause", {})[0] == 404
+
+
+def test_responses_do_not_show_the_routers_choice_by_default(router: Running) -> None:
+    engine = router.engines[0]
+    with RouterProcess([engine.address], explains=False) as own:
+        for engine.status, stream in ((200, False), (200, True), (500, False)):
+            status, _, headers = ask(f"{own.url}/v1/completions", {"model": "m", "prompt": "x", "stream": stream})
+            assert status == engine.status and not [name for name in headers if name.startswith("x-p2pkv")]
 
 
 def test_an_adapter_that_an_engine_loads_on_demand_is_served(router: Running) -> None:

@@ -14,7 +14,6 @@ from p2pkv.cli.manifests import images, sglang, transfer_configs
 from p2pkv.cli.manifests.config_maps import ConfigMaps
 from p2pkv.cli.manifests.documents import Object, entries, find
 from p2pkv.cli.manifests.engines import (
-    DETAILS_OPTION,
     DYNAMO_VLLM,
     SHUTDOWN_OPTION,
     TRANSFER_OPTION,
@@ -391,8 +390,6 @@ def _missing_options(launch: _Launch, warn: Callable[[str], None]) -> list[str]:
     given = set(launch.given)
     if engine is DYNAMO_VLLM and TRANSFER_OPTION not in given and _DECODE.search(launch.settings):
         warn(f"this decode worker has no NixlConnector in {TRANSFER_OPTION}, so it prefills each prompt again")
-    if "--headless" in given:  # it has no HTTP server
-        given.add(DETAILS_OPTION)
     if "--config" in given:
         if TRANSFER_OPTION not in given:
             warn("the added options override any connector in its --config file")

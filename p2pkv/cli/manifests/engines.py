@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 TRANSFER_OPTION: Final = "--kv-transfer-config"
 SHUTDOWN_OPTION: Final = "--shutdown-timeout"
-DETAILS_OPTION: Final = "--enable-prompt-tokens-details"
 
 
 class Exclusion(NamedTuple):
@@ -91,7 +90,6 @@ VLLM: Final = Engine(
     ("vllm.entrypoints.openai.api_server", "vllm.entrypoints.launchers.api_server.entry", "vllm.entrypoints.cli.main"),
     (TRANSFER_OPTION, "--kv-offloading-size"),
     (
-        (DETAILS_OPTION,),
         # Without it, a stop loses the blocks that only the GPU holds. A pod's default grace period is 30 s.
         (SHUTDOWN_OPTION, "25"),
         (TRANSFER_OPTION, '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'),
@@ -104,7 +102,7 @@ SGLANG: Final = Engine(
     ("--hicache-storage-backend", "--hicache-storage-backend-extra-config", "--enable-unified-cache-external-linker",
      "--unified-cache-external-linker-backend", "--unified-cache-external-linker-config", "--enable-lmcache",
      "--enable-flexkv", "--radix-cache-backend", "--disable-radix-cache"),
-    (("--enable-metrics",), ("--enable-cache-report",)),
+    (("--enable-metrics",),),
     exclusions=(_ENCODER, _SGLANG_DECODE, _SGLANG_PARTIAL_PAGES, _SGLANG_ONLY_GPU, _SGLANG_DIFFUSION,
                 _SGLANG_SEPARATE_SCALES),
 )  # fmt: skip

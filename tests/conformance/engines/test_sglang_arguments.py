@@ -19,7 +19,6 @@ DECODE_CACHE = "--disaggregation-decode-enable-radix-cache"
 INTENDED = {
     "page_size": "A page is one block. SGLang's default of one token would make each token a block.",
     "enable_metrics": "The router reads the engine's load and its agent from the metrics.",
-    "enable_cache_report": "p2pkv verify and the router read the cached tokens from responses.",
 }
 """The arguments that may differ besides those that select the connector, each with its reason."""
 
@@ -97,7 +96,7 @@ def test_only_the_intended_arguments_change(tmp_path, kind, monkeypatch):
     unintended = {}
     for options in ("--page-size", "64", *HICACHE), ("--page-size", "64", *LINKER), added_by_connect(*flags):
         given = {option[2:].partition("=")[0].replace("-", "_") for option in options if option.startswith("--")}
-        selectors = {name for name in given if "cache" in name and name != "enable_cache_report"}
+        selectors = {name for name in given if "cache" in name}
         connected = resolve(tmp_path, *flags, *options)
         for name in (plain.keys() | connected.keys()) - selectors - INTENDED.keys():
             if plain.get(name) != connected.get(name):

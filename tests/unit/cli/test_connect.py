@@ -16,7 +16,6 @@ from p2pkv.scheduler.engines.fleet import DNS_INTERVAL_S
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "kubernetes"
 OPTIONS = [
-    "--enable-prompt-tokens-details",
     "--shutdown-timeout",
     "25",
     "--kv-transfer-config",

@@ -71,7 +71,7 @@ def connect(objects):
         ([kserve_resource(template=kserve_pod(**ENV_FROM))], "ConfigMap engine, which the manifest lacks"),
         ([config_map(PYTHONPATH="/a"), script("vllm serve m", ENV_FROM)], "PYTHONPATH comes from envFrom"),
         ([config_map(VLLM_PLUGINS="a"), script("vllm serve m", ENV_FROM)], "VLLM_PLUGINS comes from envFrom"),
-        ([script('eval "$A | tee log"', A=f"vllm serve m {WITH_OURS}")], "Add --enable-prompt-tokens-details"),
+        ([script('eval "$A | tee log"', A=f"vllm serve m {WITH_OURS}")], "Add --shutdown-timeout"),
         ([command("env", "PYTHONPATH=/a", "vllm", "serve")], "replaces PYTHONPATH"),
         ([command("/usr/bin/env", "VLLM_PLUGINS=a", "sh", "-c", "vllm serve")], "replaces VLLM_PLUGINS"),
         ([script("unset PYTHONPATH; vllm serve")], "unsets PYTHONPATH"),

@@ -98,7 +98,6 @@ def test_nixl_is_combined_through_any_quoting(container, tmp_path):
     after = received(engine_of(connected), tmp_path)
     assert connectors(after) == [NIXL, OURS]
     others = [word for word in after if "{" not in word]
-    others.remove("--enable-prompt-tokens-details")
     if "--shutdown-timeout" not in before:
         at = others.index("--shutdown-timeout")
         del others[at : at + 2]
@@ -160,7 +159,7 @@ def test_a_refusal_says_what_to_change(manifest, cause):
 def test_the_offloading_connector_needs_no_prefix_cache():
     line = json.dumps(OURS | {"kv_connector": "P2PKVOffloadingConnector"})
     [connected] = connect(production_stack("--no-enable-prefix-caching", OPTION, line))
-    assert engine_of(connected)["args"] == ["--enable-prompt-tokens-details", "--shutdown-timeout", "25"]
+    assert engine_of(connected)["args"] == ["--shutdown-timeout", "25"]
 
 
 @pytest.mark.parametrize(("options", "count"), [("", 1), ("--enable-cumem-allocator", 0)])

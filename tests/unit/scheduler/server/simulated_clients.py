@@ -93,7 +93,7 @@ class SimulatedCell:
                 self.engines[node] = SimulatedEngine(self.cache, node, *sizes)
                 self.start(self.engines[node].run())
         self._observer = self._new_observer()
-        self.routers = [self._new_router(Router(**settings)) for _ in range(routers)]
+        self.routers = [self._new_router(Router(why_header=True, **settings)) for _ in range(routers)]
 
     def start(self, coroutine):
         task = asyncio.create_task(coroutine)

@@ -55,7 +55,7 @@ class Fleet:
         self.cell = Cell()
         self.engines = self.cell.fleet.all
         self.engines[:] = [Endpoint(f"http://engine:{node}", node) for node in range(2, 2 + engines)]
-        self.traffic = Traffic(self.cell.router, self.cell, self.cell.observer, Router(**settings))
+        self.traffic = Traffic(self.cell.router, self.cell, self.cell.observer, Router(why_header=True, **settings))
         self.cell.observer.protect = self._protect
         self.cell.observer.age_s = lambda node: 0.0
         self.requests = []

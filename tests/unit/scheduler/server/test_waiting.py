@@ -27,7 +27,7 @@ TEXT = 2_000 * "a"
 class Cell(conversations.Cell):
     def __init__(self, engines=1):
         super().__init__()
-        self.shared = Traffic(self.router, self, self.observer, Router(why_header=False))
+        self.shared = Traffic(self.router, self, self.observer, Router())
         self.protections, self.protected, self.observer.protect = self.shared.protections, set(), self.protect
         self.only = [each.address for each in self.fleet.all[:engines]]
         for each in self.fleet.all:
