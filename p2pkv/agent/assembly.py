@@ -190,6 +190,7 @@ class Assembly:
             listeners=PromptListeners(self._on_lookup, self._on_store, self._count_prompt, self._count_own_hit),
             hbm=hbm,
             deletes=Deletes(blocks, late_pages, tiers.holders, deletions, network, absent_keys),
+            engine_deletions=deletions.engines,
             misses=misses,
             unreported=unreported,
             prefetcher=prefetcher,

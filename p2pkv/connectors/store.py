@@ -119,6 +119,11 @@ class Store:
         completion = self._completion
         return completion is None or (completion.done() and completion.exception() is None)
 
+    @property
+    def layouts(self) -> list[Layout]:
+        """The layouts that were opened at startup, with the model's identity once that is known."""
+        return [self._completed(layout) if self.is_identified else layout for layout in self._opened]
+
     def close(self) -> None:
         """Disconnect from the agent."""
         self._opened = []

@@ -64,11 +64,14 @@ class DeleteBlocks(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
     With ``checked``, the origin announces that it will store further PrisKV keys without an entry, if the listed
     agents do not have them: live ones by instance, and absent ones by node ID. For any other agent, this is a gap.
+
+    With ``late_uploads``, no node reads the blocks from shared storage until :class:`UploadsSwept` covers the entry.
     """
 
     namespace: U64
     keys: Hashes
     checked: Annotated[list[U64], Meta(max_length=NODES_MAX)] | None = None
+    late_uploads: bool = False
 
 
 class EvictCaches(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -77,6 +80,7 @@ class EvictCaches(msgspec.Struct, frozen=True, array_like=True, tag=1):
     job: U64
     selection: Selection
     older_agents: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # those without the log that have evicted
+    late_uploads: bool = False  # as in DeleteBlocks
 
     def covers(self, layout: Layout) -> bool:
         """Return whether a cache may have evicted blocks.
@@ -115,7 +119,16 @@ class RetireOrigins(msgspec.Struct, frozen=True, array_like=True, tag=3):
     last: Position
 
 
-Deletion = DeleteBlocks | EvictCaches | ReleaseLease
+class UploadsSwept(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The record that the objects of all entries with ``late_uploads`` up to a position were deleted again.
+
+    It has no scopes, so it removes nothing from an agent that cannot read it.
+    """
+
+    until: Position
+
+
+Deletion = DeleteBlocks | EvictCaches | ReleaseLease | UploadsSwept
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -180,12 +193,14 @@ class Appended(msgspec.Struct, frozen=True, array_like=True):
 
     With ``behind``, the receiver has not applied the entry, because it lacks earlier ones.
     ``shared_succeeded`` says whether it has deleted the blocks from shared storage, and is nil if it has none.
+    ``late_uploads`` says that the receiver knows of an upload that may land after the deletion.
     """
 
     keys: Hashes = []
     released_blocks: U64 = 0
     behind: bool = False
     shared_succeeded: bool | None = None
+    late_uploads: bool = False
 
 
 class SyncLog(msgspec.Struct, frozen=True, array_like=True):

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import Layout
-from p2pkv.wire import catalog, pages, retention
+from p2pkv.wire import catalog, engine_deletions, pages, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
@@ -504,5 +504,7 @@ CODEC: Final = Codec(
         EngineType.PAGES_RELEASED: pages.PagesReleased,
         EngineType.SYNC_CATALOG: catalog.SyncCatalog,
         EngineType.CATALOG_CHANGES: catalog.CatalogChanges,
+        EngineType.WATCH_DELETIONS: engine_deletions.WatchDeletions,
+        EngineType.DELETIONS_DUE: engine_deletions.DeletionsDue,
     }
 )

@@ -60,6 +60,8 @@ class EngineType(enum.IntEnum):
     SYNC_CATALOG = 113
     CATALOG_CHANGES = 114
     FINISH_SAVES = 115
+    WATCH_DELETIONS = 116
+    DELETIONS_DUE = 117
 
 
 ENGINE_PROTOCOL_MIN: Final = 3

@@ -63,6 +63,16 @@ class AgeGossip:
         if len(self._older_caches) <= CACHES_MAX:
             self._older_caches.update(caches)
 
+    def on_engine(self, caches: Iterable[Layout], started_at: float) -> None:
+        """Record that an engine may save blocks that it has kept since its start, which may precede this node's."""
+        if started_at >= self._age.started_at:
+            return
+        self.add_older_caches(caches)
+        before = self._age.oldest
+        self._age.add_engine(started_at)
+        if self._age.oldest != before:
+            self.publish()
+
     def receive_from(self, node: int, cache: Layout | None = None) -> None:
         """Record that this node is about to receive a peer's blocks or leases, which may be older than its own."""
         if cache is not None:

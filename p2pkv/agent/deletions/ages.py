@@ -26,6 +26,7 @@ class BlockAge:
 
     def __init__(self, rng: random.Random, clock: Callable[[], float]) -> None:
         self._clock = clock
+        self._rng = rng
         self.started_at = clock()
         own = rng.randrange(1, 1 << 32)
         self.oldest = frozenset({own})
@@ -54,6 +55,14 @@ class BlockAge:
         for start in starts:
             self._narrow(Start(start, -math.inf, self._clock()))
         self._keep_oldest(self.oldest.union(starts))
+
+    def add_engine(self, started_at: float) -> None:
+        """Record that this node may receive blocks that an engine has kept since its start."""
+        if UNKNOWN in self.oldest or self.stored_since(self.oldest) <= started_at:
+            return
+        start = Start(self._rng.randrange(1, 1 << 32), started_at, started_at)
+        self._narrow(start)
+        self._keep_oldest(self.oldest | {start.id})
 
     def restore(self, starts: Collection[Start], *, same_boot: bool) -> None:
         """Inherit the starts that an earlier run has recorded. After a reboot, only peers know their times."""

@@ -18,6 +18,7 @@ from p2pkv.wire.deletions import (
     RetireOrigins,
     Scope,
     Stream,
+    UploadsSwept,
     name_digest,
 )
 from p2pkv.wire.eviction import Selection
@@ -56,6 +57,8 @@ def decode(entry: Entry) -> Deletion | RetireOrigins | None:
 
 def scopes_of(deletion: Deletion, layout: Layout | None = None) -> set[Scope]:
     """Return the scopes of a deletion. ``layout`` is that of a client's deletion, if it is known."""
+    if isinstance(deletion, UploadsSwept):
+        return set()
     if isinstance(deletion, ReleaseLease):
         return {Scope(Stream.LEASES, name_digest(deletion.owner))}
     if isinstance(deletion, DeleteBlocks):

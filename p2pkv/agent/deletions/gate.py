@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from p2pkv.agent.deletions.changes import Change, Eviction, Gap, evictions_in, stream_of
+from p2pkv.agent.deletions.late_uploads import LateUploads
 from p2pkv.agent.deletions.log import cost_bytes
 from p2pkv.errors import P2PKVError
 from p2pkv.fetch.plan import SHARED_NODE
@@ -51,6 +52,7 @@ class PullGate:
         layout: returns a namespace's layout, if it is registered.
         sync: syncs the log with a peer, and reports the result to :meth:`on_synced`. Raises P2PKVError.
         on_pull: callback invoked with the peer and the cache before each pull from a peer.
+        late_uploads: the deletions whose blocks must not be read from shared storage.
     """
 
     def __init__(
@@ -59,7 +61,9 @@ class PullGate:
         sync: Callable[[int], Coroutine[object, None, object]],
         on_pull: Callable[[int, Layout | None], None] = lambda node, layout: None,
         peers_holding: PeersHolding = lambda keys: (),
+        late_uploads: LateUploads | None = None,
     ) -> None:
+        self._late_uploads = late_uploads
         self._peers_holding = peers_holding
         self._layout = layout
         self._sync = sync
@@ -153,6 +157,8 @@ class PullGate:
                 return PullResult(bytes([refusal[0]]) * len(request.hashes), 0, refusal[1])
             waited_s = time.monotonic() - began
             request = request._replace(deadline_s=max(0.001, request.deadline_s - waited_s))
+        if self._may_read_late_upload(request):
+            return PullResult(bytes([Status.MISS]) * len(request.hashes), 0, "an upload may have followed a deletion")
         if request.node > SHARED_NODE:
             self._on_pull(request.node, self._layout(request.namespace))
         ended = asyncio.get_running_loop().create_future()
@@ -163,6 +169,12 @@ class PullGate:
         finally:
             del self._pulls[ended]
             ended.set_result(None)
+
+    def _may_read_late_upload(self, request: PullRequest) -> bool:
+        if request.node != SHARED_NODE or not self._late_uploads:
+            return False
+        layout = self._layout(request.namespace)
+        return layout is not None and self._late_uploads.includes_any(layout, request.hashes)
 
     async def _wait(self, request: PullRequest) -> tuple[Status, str] | None:
         """Wait until a pull may start, or return the status of its blocks and the reason."""

@@ -27,6 +27,7 @@ class Cause(enum.Enum):
     CLIENT = "clients' deletions, overwrites or releases"
     EVICTION = "a cell-wide eviction"
     UNKNOWN_CACHE = "the eviction of a prompt, whose keys in this cache the evicting node did not know"
+    LATE_UPLOAD = "uploads that may have landed after their deletion"
     GAP = "deletions that the log does not have, or that this version cannot read"
 
     @classmethod
@@ -85,7 +86,8 @@ class Removals:
             owners = abbreviate([owner for owner, _ in by_owner.most_common()])
             noun = stream.name.lower().removesuffix("s" if by_owner.total() == 1 else "")
             removed = f"{by_owner.total()} {noun} of {owners}"
-            text = f"the agent deleted {removed} from {place}, because it had missed {cause.value}"
+            reason = "because of" if cause is Cause.LATE_UPLOAD else "because it had missed"
+            text = f"the agent deleted {removed} from {place}, {reason} {cause.value}"
             log.log(logging.INFO if cause is Cause.CLIENT else logging.WARNING, "%s", text)
             self.totals[stream] += by_owner.total()
             if cause is Cause.GAP:

@@ -19,12 +19,16 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Final, Protocol
 
+import msgspec
+
 from p2pkv.agent.deletions.age_gossip import AgeGossip
 from p2pkv.agent.deletions.ages import CLOCK_DRIFT, BlockAge
 from p2pkv.agent.deletions.changes import Change, ends_leases
 from p2pkv.agent.deletions.contact import Contact
+from p2pkv.agent.deletions.engines import EngineDeletions
 from p2pkv.agent.deletions.files import FORMAT, LogFile, Mark, Record
 from p2pkv.agent.deletions.gate import PeersHolding, PullGate
+from p2pkv.agent.deletions.late_uploads import TURN_S, LateUploads, LostWriters, Sweep, writes_to_shared
 from p2pkv.agent.deletions.legacy import LegacyPeers
 from p2pkv.agent.deletions.log import Dated, DeletionLog, changes_since
 from p2pkv.agent.deletions.removals import Removals
@@ -44,9 +48,11 @@ from p2pkv.wire.deletions import (
     DeleteBlocks,
     Deletion,
     Entry,
+    EvictCaches,
     LogSynced,
     Position,
     SyncLog,
+    UploadsSwept,
 )
 
 log = logging.getLogger(__name__)
@@ -55,6 +61,8 @@ APPEND_S: Final = 1.0
 """Time in seconds that a deletion waits for a peer."""
 APPLY_S: Final = 0.25
 """Maximum time in seconds that the response to a sync waits for blocks to be deleted."""
+ENGINES_S: Final = 0.25
+"""Maximum time in seconds that applying an entry waits for this node's engines."""
 SYNC_S: Final = 3.0
 SAVE_S: Final = 2.5
 """Additional time in seconds to wait for a write that no peer can make up for."""
@@ -102,6 +110,12 @@ class Target(Protocol):
     def not_stored(self, deletion: DeleteBlocks) -> DeleteBlocks:
         """Return a deletion without the blocks that this node has."""
 
+    def has_lost_uploads(self) -> bool:
+        """Return whether an upload that this run has given up may still land."""
+
+    def sweep(self, changes: Sequence[Change]) -> Awaitable[bool]:
+        """Delete all objects that these changes name, whichever node wrote them. Return whether that has succeeded."""
+
     def problems(self) -> list[str]:
         """Describe the positions that cannot be recorded."""
 
@@ -134,7 +148,9 @@ class Deletions:
         self.shared_writes = SharedWrites(directory, network.cell.name, clock)
         self._age = BlockAge(rng, clock)
         self.age_gossip = AgeGossip(self._age, network, clock, self._record, self._sync_later)
-        self.gate = PullGate(layout, self.sync, self.age_gossip.receive_from, peers_holding)
+        self.engines = EngineDeletions(self.log, rng, self.age_gossip.on_engine)
+        self.late_uploads = LateUploads(clock)
+        self.gate = PullGate(layout, self.sync, self.age_gossip.receive_from, peers_holding, self.late_uploads)
         self.removals = Removals()
         self.contact = Contact(network, roster, clock)
         self.unconfirmed = False
@@ -153,6 +169,9 @@ class Deletions:
         self._legacy = LegacyPeers(network, roster, self.log, self.file)
         self._target: Target | None = None  # set once this node has caught up
         self._tasks = Tasks()
+        self._lost_writers = LostWriters(roster, clock)
+        self._sweeping = Tasks()
+        self._sweep_at = -math.inf
         self._syncs: dict[int, asyncio.Task[bool]] = {}
         self._applying: dict[asyncio.Task[Appended], Position] = {}  # each with the position before its entries
         self._results = OrderedDict[tuple[int, int], asyncio.Task[Appended]]()  # for an APPEND that a sync overtakes
@@ -165,6 +184,9 @@ class Deletions:
         """Read the files in the state directory. Blocks."""
         self.file.load()
         self.shared_writes.load()
+        self.late_uploads.on_logged(self.log.snapshot().entries)
+        if self.shared_writes:
+            self._lost_writers.on_crash()
 
     def restore(self, restored: Sequence[Restored]) -> None:
         """Take over the age of what earlier runs have left, and advertise it."""
@@ -256,6 +278,24 @@ class Deletions:
             Busy: this node is starting, too many deletions are in flight, or absent nodes may never get the entry.
             InvalidArgument: the deletion exceeds the limits of an entry.
         """
+        if not isinstance(deletion, DeleteBlocks | EvictCaches):
+            return await self._publish(deletion, extra_s)
+        with_late_uploads = msgspec.structs.replace(deletion, late_uploads=True)
+        if self._knows_of_late_uploads():
+            return await self._publish(with_late_uploads, extra_s)
+        writers = {int(peer.node) for peer in self._live_writers()}
+        results = await self._publish(deletion, extra_s)
+        if _has_silent_writer(results, writers) or _reports_late_uploads(results):
+            await self._publish(with_late_uploads, {})
+        return results
+
+    def _knows_of_late_uploads(self) -> bool:
+        return self._lost_writers.exist() or (self._target is not None and self._target.has_lost_uploads())
+
+    def _live_writers(self) -> list[PeerView]:
+        return [peer for peer in self._network.live_with(FEATURE) if writes_to_shared(peer.card.features)]
+
+    async def _publish(self, deletion: Deletion, extra_s: Mapping[int, float]) -> dict[int, Appended | None]:
         if self._target is None:
             raise Busy("cannot delete while the agent is starting", hint="Retry when it is ready.")
         layout = self._layout(deletion.namespace) if isinstance(deletion, DeleteBlocks) else None
@@ -298,7 +338,7 @@ class Deletions:
         applying = self._results.get((entry.origin, entry.number))
         if applying is not None:
             return asyncio.shield(applying)
-        return Appended(behind=entry.number > self.log.last(entry.origin))
+        return Appended(behind=entry.number > self.log.last(entry.origin), late_uploads=self._knows_of_late_uploads())
 
     # --- syncs
 
@@ -374,6 +414,7 @@ class Deletions:
         self.gate.forget(node)
         self.age_gossip.on_peer_change(peer)
         self.contact.on_peer_change(peer)
+        self._lost_writers.on_peer_change(peer)
         if not self._marked_peers:
             self._record()
         if peer.alive and self._wants_syncs and not self._tasks and self._rng.random() * len(self._roster.agents) < 3:
@@ -385,12 +426,32 @@ class Deletions:
         self.shared_writes.writer.tick()
         self.age_gossip.tick()
         self.contact.tick()
+        self.engines.tick()
+        self._start_due_sweep()
         if self._clock() - self._ages_saved_at > SAVE_AGES_S:
             self._save_ages()
         if self._wants_syncs and (peers := self._network.live_with(FEATURE)):
             self._sync_later(int(self._rng.choice(peers).node))
         for node in self._legacy.behind():
             self._sync_later(node)
+
+    def _start_due_sweep(self) -> None:
+        card = self._network.card
+        may_sweep = self._target is not None and writes_to_shared(card.features)
+        if not may_sweep or not self.late_uploads or self._sweeping or self._clock() < self._sweep_at:
+            return
+        turn = sum(peer.node < card.node for peer in self._live_writers())
+        sweep = self.late_uploads.due_sweep(turn)
+        if sweep is not None:
+            self._sweeping.start(self._sweep(sweep), "p2pkv-sweep-uploads")
+
+    async def _sweep(self, sweep: Sweep) -> None:
+        """Delete the objects that late uploads may have created, and let the cell read those blocks again."""
+        assert self._target is not None
+        with contextlib.suppress(Busy):
+            if await self._target.sweep(sweep.changes):
+                await self.publish(UploadsSwept(sweep.until))
+        self._sweep_at = self._clock() + TURN_S
 
     @property
     def _wants_syncs(self) -> bool:
@@ -422,6 +483,8 @@ class Deletions:
             return
         self.file.append(Record(new))
         self._grown_at = self._clock()
+        self.late_uploads.on_logged(new.entries)
+        self.engines.on_logged(dated)
         if self._target is None:
             return
         self.gate.on_learned(new.entries, changes)
@@ -465,12 +528,13 @@ class Deletions:
                 second_pass = asyncio.create_task(apply_again(again), name="p2pkv-apply-deletions")
                 self.gate.hold_own_pulls(again, until=second_pass)
                 await second_pass
+            await self.engines.wait_for_confirmations(ENGINES_S, skip_overdue=True)
             self.removals.report()
             del self._applying[task]
             if self._recording is None:
                 delay_s = RECORD_DELAY_S * (len(self.log) + self._mark_rows + len(self._applying))
                 self._recording = asyncio.get_running_loop().call_later(delay_s, self._record)
-            return result
+            return msgspec.structs.replace(result, late_uploads=self._knows_of_late_uploads())
 
         task = asyncio.create_task(finish(), name="p2pkv-apply-deletions")
         self._applying[task] = before
@@ -512,9 +576,18 @@ class Deletions:
     async def stop(self) -> None:
         """Cancel the work in flight, and save the log. The next start applies what this run has not."""
         await self._tasks.stop()
+        await self._sweeping.stop()
         for task in (running := [*self._syncs.values(), *self._applying]):
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
         self._record()
         self._save_ages()
         await self.file.writer.flush(SAVE_S)
+
+
+def _has_silent_writer(results: Mapping[int, Appended | None], writers: Collection[int]) -> bool:
+    return any(result is None and node in writers for node, result in results.items())
+
+
+def _reports_late_uploads(results: Mapping[int, Appended | None]) -> bool:
+    return any(result is not None and result.late_uploads for result in results.values())

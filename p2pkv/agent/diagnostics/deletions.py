@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from p2pkv.agent.deletions.removals import SHARED_STORAGE, Cause, Report
+from p2pkv.agent.deletions.removals import Cause, Report
 from p2pkv.agent.deletions.replica import Deletions
 from p2pkv.agent.diagnostics.kept import RECENT_S
 from p2pkv.monitor.findings import NOTE, WARNING, Finding
@@ -26,12 +26,12 @@ def deletion_findings(deletions: Deletions) -> Iterator[Finding]:
 
 def catch_up_findings(deletions: Deletions) -> Iterator[Finding]:
     """Yield notes on what this node has removed for entries that reached it late."""
-    for cause in Cause.EVICTION, Cause.UNKNOWN_CACHE, Cause.CLIENT:
+    for cause in Cause.EVICTION, Cause.UNKNOWN_CACHE, Cause.CLIENT, Cause.LATE_UPLOAD:
         for report in _recent_reports(deletions, cause):
-            todo = "No action is needed if the deletion was intended."
-            if report.place == SHARED_STORAGE:
-                todo = "Other nodes may have read those objects. Repeat the deletion to remove their copies."
-            yield Finding("deletions-applied", NOTE, report.text, todo)
+            yield Finding("deletions-applied", NOTE, report.text, "No action is needed if the deletion was intended.")
+    if deletions.late_uploads:
+        text = "recently deleted blocks are not read from shared storage, because a failed upload may still land there"
+        yield Finding("deletions-late-uploads", NOTE, text, "No action is needed. This ends after about 16 minutes.")
 
 
 def _recent_reports(deletions: Deletions, cause: Cause) -> list[Report]:

@@ -59,6 +59,8 @@ from p2pkv.wire.engine import (
     ReleaseLease,
     UnmapRegion,
 )
+from p2pkv.wire.engine_deletions import FEATURE as ENGINE_DELETIONS
+from p2pkv.wire.engine_deletions import WatchDeletions
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
@@ -71,7 +73,7 @@ from p2pkv.wire.trace import FEATURE as TRACING
 
 log = logging.getLogger(__name__)
 
-AnyRequest = MatchKeys | Pin | Get | Keep | Load | RequestWithFds | Request
+AnyRequest = MatchKeys | Pin | Get | Keep | Load | WatchDeletions | RequestWithFds | Request
 REQUEST_TYPES: Final = frozenset(get_args(AnyRequest))
 Send = Callable[[bytes], None]
 UNMAP_POLL_S: Final = 0.25
@@ -297,6 +299,7 @@ class EngineConnection:
                 LATE_SAVES,
                 STOP_SAVES,
                 CATALOG,
+                ENGINE_DELETIONS,
             ],
         )
         if service.spans.tracer.enabled:
@@ -326,6 +329,8 @@ class EngineConnection:
             self._on_pin(message, request_id, self._wire.send)
         elif isinstance(message, MatchKeys):
             self._session.match(message, lambda found: self._send(found, request_id))
+        elif isinstance(message, WatchDeletions):
+            self._session.watch_deletions(message, lambda due: self._send(due, request_id))
         elif isinstance(message, Load):
             self._session.load(message, partial(self._on_loaded, request_id))
         elif isinstance(message, RequestWithFds):

@@ -18,6 +18,7 @@ from p2pkv.agent.cache.pins import PinRequest, SharedGet
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import store_blocks
+from p2pkv.agent.deletions.engines import EngineDeletions, Respond
 from p2pkv.agent.engine.census import engine_of
 from p2pkv.agent.engine.open_errors import OpenErrors
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners, is_use
@@ -58,6 +59,7 @@ from p2pkv.wire.engine import (
     UnmapRegion,
     Warm,
 )
+from p2pkv.wire.engine_deletions import WatchDeletions
 from p2pkv.wire.fields import Delete, unpack_hashes
 from p2pkv.wire.pages import AttachPool, AttachWorker, PagesChanged, UpdatePages
 from p2pkv.wire.retention import EndRetention, Retain
@@ -96,6 +98,7 @@ class EngineContext:
     unreported: UnreportedLookups
     hbm: HbmTier
     deletes: Deletes
+    engine_deletions: EngineDeletions
     prefetcher: Prefetcher
     warmup: WarmUp
     retention: Retention
@@ -228,6 +231,12 @@ class EngineSession:
         if message.tail is not None:
             self._on_tail(layout, message.namespace, message.tail)
 
+    def watch_deletions(self, message: WatchDeletions, respond: Respond) -> None:
+        """Report the deletions in an engine's caches, now or once there are any."""
+        for layout in message.layouts:
+            self._context.tenants.check(self._user, layout)
+        self._context.engine_deletions.watch(self._holder, message, respond)
+
     def _on_tail(self, layout: Layout, namespace: int, tail: Tail) -> None:
         if tail.anchor is None or tail.anchor[0] in self._layouts:  # an engine may affect only its own caches
             self._context.hbm.on_tail(namespace, tail, is_windowed=bool(layout.window_tokens))
@@ -330,6 +339,7 @@ class EngineSession:
     def close_caches(self) -> None:
         """Cancel a disconnected engine's LOAD requests, and close the KV-cache layouts that it had opened."""
         self._prompts.finish_lookup()
+        self._context.engine_deletions.forget(self._holder)
         self._service.blocks.announcer.catalog.disconnect(self._holder)
         for load in self.loads:
             load.cancel()

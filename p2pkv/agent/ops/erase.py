@@ -29,6 +29,7 @@ from p2pkv.agent.deletions.changes import (
 )
 from p2pkv.agent.deletions.contact import REMOVED_S
 from p2pkv.agent.deletions.files import FORMAT, Mark, frame, read_mark
+from p2pkv.agent.deletions.late_uploads import UPLOAD_S
 from p2pkv.agent.deletions.removals import SHARED_STORAGE, Cause
 from p2pkv.agent.deletions.replica import SAVE_S, Arrival, Restored
 from p2pkv.agent.ops.erase_shared import SharedEraser
@@ -202,7 +203,8 @@ class Eraser:
         changes = [change for change in changes if not self._has_completed(change)]
         changes = with_unlogged_stores(changes, self._plane.network.card)
         if self._shared is not None:  # at once, before the sync that brought the changes confirms any write
-            self._shared.select(evictions_in(changes) if arrival is Arrival.DIRECT else changes)
+            selected = evictions_in(changes) if arrival is Arrival.DIRECT else changes
+            self._shared.select(selected, were_missed=arrival is Arrival.MISSED)
         return self._apply_to_blocks(changes, arrival, self._release(changes, arrival))
 
     def _has_completed(self, change: Change) -> bool:
@@ -212,6 +214,15 @@ class Eraser:
         """Return a deletion without the blocks that this node has."""
         stored = self._blocks.present(deletion.namespace, deletion.keys)
         return DeleteBlocks(deletion.namespace, list(compress(deletion.keys, map(not_, stored))))
+
+    def has_lost_uploads(self) -> bool:
+        """Return whether an upload that this run has given up may still land."""
+        shared = self._lower.shared
+        return shared is not None and time.monotonic() - shared.store.upload_failed_at < UPLOAD_S
+
+    async def sweep(self, changes: Sequence[Change]) -> bool:
+        """Delete all objects that these changes name, and return whether that has succeeded."""
+        return self._shared is not None and await self._shared.sweep(changes)
 
     def _release(self, changes: Sequence[Change], arrival: Arrival) -> int:
         """End the leases that these changes release, and return their number of blocks."""
@@ -255,6 +266,8 @@ class Eraser:
             keys = [key for key, is_announced in zip(keys, announced, strict=True) if is_announced or key in on_node]
         in_shared = await self._delete_shared(namespace, keys)
         if arrival is Arrival.MISSED:
+            if self._shared is not None:
+                self._shared.delete_copies_later(namespace, in_shared)
             layout = self._blocks.store.layout(namespace)
             self._removals.add_blocks(len(on_node), layout, NODE, Cause.CLIENT)
             self._removals.add_blocks(len(in_shared), layout, SHARED_STORAGE, Cause.CLIENT)

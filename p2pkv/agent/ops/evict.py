@@ -21,7 +21,7 @@ from p2pkv.agent.tiers.demotion import POLL_S
 from p2pkv.agent.tiers.shared import WRITE_WAIT_S
 from p2pkv.agent.tiers.tier_below import TierBelow
 from p2pkv.errors import Busy, InvalidArgument
-from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
+from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.findings import abbreviate
@@ -38,9 +38,10 @@ SCANS_MAX: Final = 3
 scan, because the block moves in the LRU order.
 """
 RETRY_HINT: Final = "Check the storage (p2pkv status), then evict again."
-RESET_HINT: Final = "vLLM empties them with POST /reset_prefix_cache"
+ENGINES_S: Final = 10.0
+"""Maximum time in seconds that an eviction waits for this node's engines."""
+OLD_ENGINE: Final = "an engine of p2pkv 1.5.0 or earlier keeps the blocks in its own cache: restart it"
 REMAINS: Final = (
-    f"engines keep their own prefix caches, and may store those blocks again: {RESET_HINT}",
     "the bytes stay in memory and in disk files until they are overwritten, and in the shared storage's snapshots",
 )
 
@@ -128,6 +129,24 @@ class OperatorEviction:
             for disk in self._lower.local:
                 await disk.rewrite_journals()
 
+    async def evict_with_engines(self, selection: Selection) -> None:
+        """Call :meth:`evict` for an eviction that is not logged, and remove the blocks from this node's engines too.
+
+        Raises:
+            Busy: as for :meth:`evict` and :meth:`wait_for_engines`.
+        """
+        await self.evict(selection)  # first, so that the blocks that only the engines have are counted
+        if self._dry_run or not self._plane.deletions.engines.evict(selection):
+            return
+        await self.wait_for_engines()
+        await self.evict(selection)  # what the engines have saved meanwhile
+
+    async def wait_for_engines(self) -> None:
+        """Wait until this node's engines have applied all deletions. Raises Busy after a timeout."""
+        if not await self._plane.deletions.engines.wait_for_confirmations(ENGINES_S):
+            reason = f"an engine has not removed the blocks from its own cache within {ENGINES_S:g} s"
+            raise Busy(reason, hint="Check whether it hangs, then evict again.")
+
     async def withdraw_pages(self, selection: Selection) -> None:
         """Call :func:`withdraw_pages`, and count the blocks that were to be saved late."""
         for layout in list(filter(selection.matches, self._blocks.layouts.in_use)):
@@ -161,7 +180,7 @@ class OperatorEviction:
                 await self._evict(namespace, await self._keys_in(self._lower.local, namespace))
                 await self._evict_from_shared(namespace, await self._keys_in(self._lower.remote, namespace))
             if any(namespace in pool.groups and pool.blocks for pool in self._plane.hbm.pools.all):
-                self._note(f"engines keep their blocks in HBM, where peers can read them: {RESET_HINT}")
+                self._note_if_unwatched(namespace)
 
     async def _withhold_pages(self, namespace: int, wanted: set[int] | None = None) -> list[bytes]:
         """Keep a cache's pages, or those with the ``wanted`` index keys, from being saved.
@@ -226,10 +245,8 @@ class OperatorEviction:
         by_namespace: dict[int, set[int]] = {}  # so that each is listed once
         for layout, keys in prompt:
             by_namespace.setdefault(layout.namespace, set()).update(unpack_keys(keys))
-            in_no_page = self._blocks.announcer.pages.without(keys)
-            in_pages = (len(keys) - len(in_no_page)) // KEY_BYTES
-            if in_pages:
-                self._note(f"engines keep {in_pages} of these blocks in HBM, where peers can read them: {RESET_HINT}")
+            if len(self._blocks.announcer.pages.without(keys)) < len(keys):
+                self._note_if_unwatched(layout.namespace)
         for namespace, wanted in by_namespace.items():
             self._count(namespace, await self._withhold_pages(namespace, wanted))
             if not self._dry_run and self._blocks.store.is_fenced(namespace):
@@ -282,9 +299,9 @@ class OperatorEviction:
                     hint=RETRY_HINT,
                 )
 
-    def _note(self, note: str) -> None:
-        if note not in self.notes:
-            self.notes.append(note)
+    def _note_if_unwatched(self, namespace: int) -> None:
+        if OLD_ENGINE not in self.notes and not self._plane.deletions.engines.is_watched(namespace):
+            self.notes.append(OLD_ENGINE)
 
     def _tiers(self) -> list[TierBelow]:
         """Return the disk and shared storage tiers to evict from. Shared storage is omitted once it has failed, because

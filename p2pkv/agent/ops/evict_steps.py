@@ -133,8 +133,19 @@ class EvictionSteps:
                 if pending is not None:
                     pending.cancel()
 
+    async def _wait_for_engines(self, job: _Job, request: Evict) -> None:
+        """Keep the caches fenced until the engines, which learn of the eviction from the log, have applied it."""
+        if not self._plane.deletions.engines.has_passed_on(request.job):  # its entry is late, or was not logged
+            self._plane.deletions.engines.evict(request.selection)
+        try:
+            await job.eviction.wait_for_engines()
+        except Busy as error:
+            job.error = job.error or error.message
+
     async def _run(self, job: _Job, request: Evict) -> None:
         """Run a step. The last one repeats the first, for pages that engines have loaded from each other meanwhile."""
+        if request.step is Step.FINISH and not request.dry_run:
+            await self._wait_for_engines(job, request)
         try:
             if not request.dry_run and request.selection.prompt is None:
                 await job.eviction.withdraw_pages(request.selection)

@@ -13,12 +13,13 @@ import math
 import operator
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Final
 
 import msgspec
 
 from p2pkv.client.connection import Connection
+from p2pkv.connectors.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.expiry import ExpiryReports, Report
 from p2pkv.connectors.pages.generations import Generations
@@ -141,8 +142,15 @@ class PoolPublisher:
         """The connection to the agent. None until the client has connected and registered the current KV cache layouts
         (:attr:`layouts`) with the agent.
         """
+        self._deletions: PendingDeletions | None = None
+        self._deletion_watch = DeletionWatch(socket, name, lambda: self.layouts, self._on_deleted)
+        self._deletion_watch.start()
         self._reconnect = keep_attached(socket, name, self._serve)
-        self._reconnect.start()
+        try:
+            self._reconnect.start()
+        except BaseException:
+            self._deletion_watch.close()
+            raise
 
     def publish(self, pages: Iterable[tuple[int, int, int, bytes]]) -> None:
         """Record that GPU pages now hold KV blocks, given as (page ID, generation, KV cache group, block hash).
@@ -158,6 +166,8 @@ class PoolPublisher:
             }
             self._filled.update(new)
             self._unpublished.update(new)
+            if self._deletions is not None and self._deletions.blocks:
+                self._withdraw(new, self._deletions.blocks)
             if self._expiry.is_stopping:
                 self._expiry.update(reversed(new), ())
             self._changed.notify()
@@ -171,6 +181,24 @@ class PoolPublisher:
                     unpublished[page] = None
             if self._expiry.is_reporting:
                 self._expiry.forget(pages)
+
+    def follow_deletions(self) -> PendingDeletions:
+        """Return the queue of all further deletions. Until the caller takes one, its blocks are not published."""
+        self._deletions = PendingDeletions()
+        return self._deletions
+
+    def _on_deleted(self, deleted: DeletedBlocks) -> None:
+        """Stop sharing deleted blocks at once, because an idle engine applies a deletion only with its next request."""
+        with self._changed:
+            if self._deletions is not None:
+                self._deletions.add(deleted)
+            self._withdraw(self._filled, deleted)
+            self._changed.notify()
+
+    def _withdraw(self, filled: Mapping[int, FilledPage], deleted: DeletedBlocks) -> None:
+        pages = list(itertools.compress(filled, deleted.among([each.key for each in filled.values()])))
+        self._generations.invalidate(pages)
+        PoolPublisher.empty(self, *pages)  # only the engine's thread may call the overrides
 
     def clear(self) -> None:
         """Empty all GPU pages, so that their KV blocks are no longer shared with the agent and peers."""
@@ -320,6 +348,7 @@ class PoolPublisher:
         with self._changed:
             self.clear()
             self._unpublished.clear()  # the disconnect says the same, and the agent must not count them as reused
+        self._deletion_watch.close()
         self._reconnect.close(CLOSE_S)
 
     def _has_reported_all(self) -> bool:
@@ -332,6 +361,7 @@ class PoolPublisher:
         namespaces = [
             connection.request(Open(layout), Opened, deadline=request_deadline()).namespace for layout in layouts
         ]
+        self._deletion_watch.catch_up(connection)
         page_bytes = max(layout.block_bytes for layout in layouts[:groups])
         pool = AttachPool(namespaces[:groups], self._workers, len(self._generations.by_page), page_bytes, self._save)
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))

@@ -14,6 +14,7 @@
 * ``prompt_reports`` counts prompts for the hit rate.
 * ``arguments``, ``environment`` and ``loaded_files`` determine what affects the KV cache.
 * ``known_faults`` guards against the faults of older SGLang versions.
+* ``deletions`` removes the blocks that were deleted from the cell from SGLang's own caches.
 * ``weights_watch`` detects changes of the weights.
 """
 

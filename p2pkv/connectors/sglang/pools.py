@@ -36,6 +36,7 @@ from p2pkv.connectors.sglang.arguments import (
     require_no_hooks,
     slot_record_flags,
 )
+from p2pkv.connectors.sglang.deletions import TreeDeletions
 from p2pkv.connectors.sglang.known_faults import guard_known_faults
 from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
 from p2pkv.connectors.sglang.prompt_reports import report_prompts
@@ -119,6 +120,12 @@ class RankPools:
         report_prompts(self.store, is_first_rank=self._first_rank)
         if failure is not None:
             self.stop_sharing(failure.check, failure.detail)
+        self.deletions = TreeDeletions(options.socket, name, lambda: self.store.layouts)
+        try:
+            with checking("engine_unknown"):
+                self.deletions.install()
+        except CheckFailed as error:
+            self.stop_sharing(error.check, error.detail)
         record_flags = slot_record_flags(arguments)
         if record_flags and self.loads:
             # This applies to all requests: SGLang's own prefix cache would pass a loaded page on to any later one.
@@ -192,6 +199,7 @@ class RankPools:
         """Disconnect from the agent."""
         if self._publisher is not None:
             self._publisher.close()
+        self.deletions.close()
         self.notice.close()
         self.store.close()
 

@@ -7,6 +7,7 @@ version, so agents of different versions can share one storage. Readers verify t
 from __future__ import annotations
 
 import logging
+import math
 import re
 import struct
 import threading
@@ -210,6 +211,8 @@ class SharedStore:
 
         Set when this node modifies the storage or uses up its write quota.
         """
+        self.upload_failed_at = -math.inf
+        """The monotonic time at which an upload last failed. The storage may still complete it."""
         self._refusal: RejectedWrite | None = None
         self._read_only = read_only
         self._announced = present
@@ -508,7 +511,7 @@ class SharedStore:
         name = object_name(block.namespace, block.key)
         self._on_writing(block.namespace, block.key)
         if self._allowance is None:
-            return self.objects.write(name, head, body, still_good)
+            return self._upload(name, head, body, still_good)
         size, stored = len(head) + len(body), False
         if not self._allowance.take(size):
             self._refusal = RejectedWrite(block.namespace, block.key, self._allowance.note)
@@ -517,10 +520,17 @@ class SharedStore:
             self.changed = True
             return False
         try:
-            stored = self.objects.write(name, head, body, still_good)
+            stored = self._upload(name, head, body, still_good)
         finally:
             self._allowance.written(size, stored)
         return stored
+
+    def _upload(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
+        try:
+            return self.objects.write(name, head, body, still_good)
+        except OSError:
+            self.upload_failed_at = time.monotonic()
+            raise
 
     def discard_corrupt(self, namespace: int, key: bytes, cause: str = "its checksum is wrong") -> None:
         self.counters.bad_blocks += 1

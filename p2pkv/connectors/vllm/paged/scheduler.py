@@ -21,6 +21,7 @@ from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import CommonFields, checked, device_format, window_tokens, with_weights
@@ -231,6 +232,8 @@ class SchedulerSide:
             on_failure=self._stop_sharing,
         )
         hook_block_pool(pool, self.watch)
+        self._deletions = self.pool.follow_deletions()
+        self._deleted_pages = DeletedPages(self._core.scheduler, self._identity.make_private, self._apply_deletions)
         self.late_saves = LateSaves(self._manager, config, self.pool, self.watch, options.load_deadline_ms)
         windowed = {layout.group for layout in self._layouts if layout.window_tokens > 1}
         step_tokens = config.scheduler_config.max_num_batched_tokens
@@ -385,6 +388,10 @@ class SchedulerSide:
         connection = self.pool.connection
         node = "" if connection is None else f"{connection.ready.node:016x}"
         return self._verify_reports.finished(request, self.pool.layouts, node, self._notice.check)
+
+    def _apply_deletions(self) -> None:
+        if self._deletions.blocks:
+            self._deleted_pages.remove(self._deletions.take())
 
     def _limits(self, request: Any) -> Limits:
         if self.watch.stopped or (request.block_hashes and not self._identity.shares(request.block_hashes[0])):

@@ -228,6 +228,16 @@ def suspend_loads_after_resets(engine: Any, scheduler: Any) -> None:
     scheduler.has_pending_push_work = lambda: bool(pending) or has_work()
 
 
+def defer_lookups_while(scheduler: Any, is_deferred: Callable[[], bool]) -> None:
+    """Make the offloading scheduler postpone all requests to a later step while ``is_deferred`` returns True."""
+    match = scheduler.get_num_new_matched_tokens
+
+    def hooked(*arguments: Any, **named: Any) -> Any:
+        return (None, False) if is_deferred() else match(*arguments, **named)
+
+    scheduler.get_num_new_matched_tokens = hooked
+
+
 def installed_identity(scheduler: Any) -> Any | None:
     """Return the ``BlockIdentity`` that another p2pkv tier of this offloading scheduler has installed, if any."""
     return getattr(scheduler, "p2pkv_identity", None)

@@ -67,6 +67,7 @@ from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, Retenti
 from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.tier import internals
+from p2pkv.connectors.vllm.tier.deletions import TierDeletions
 from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
 from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
 from p2pkv.connectors.vllm.tier.region import region_files
@@ -167,6 +168,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._client = client or AgentClient(self._options.socket, name=f"vllm {self._spec.config.engine_id}")
         self._saved = SavedReports(self._client)
         self._planner: LoadPlanner | None = None
+        self._deletions: TierDeletions | None = None
         self._common: CommonFields | None = None
         self._disabled, cache = False, ""
         try:
@@ -238,6 +240,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                     correct_page_copies(kv_cache, workers.call)
                 self._guard_stores(engine, scheduler, workers)
             self._session.start(self._layouts)
+            if self._deletions is not None:
+                self._deletions.watch.start()
             on_failure.pop_all()
         if scheduler is not None and installed is None:
             internals.install_identity(scheduler, self._identity)
@@ -255,7 +259,18 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             internals.skip_reallocated_states(engine, scheduler)
             internals.forget_freed_pages_on_reset(engine, scheduler)
             internals.skip_incomplete_chunks(scheduler)
-            internals.install_doubt(scheduler, Doubt(engine, workers, self._identity.make_private))
+            doubt = Doubt(engine, workers, self._identity.make_private)
+            internals.install_doubt(scheduler, doubt)
+            self._deletions = TierDeletions(
+                engine,
+                scheduler,
+                doubt,
+                self._identity.make_private,
+                socket=self._options.socket,
+                name=f"vllm {self._spec.config.engine_id}",
+                layouts=lambda: self._session.wanted_layouts,
+                has_transfers=lambda: bool(self._transfers),
+            )
 
     @property
     def layouts(self) -> list[Layout]:
@@ -264,7 +279,9 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         return [] if session is None else [cache.layout for cache in session.caches.values()]
 
     def _shares(self, key: OffloadKey) -> bool:
-        return not self._disabled and self._identity.shares(get_offload_block_hash(key))
+        if self._disabled or (self._deletions is not None and self._deletions.pool_is_outdated):
+            return False
+        return self._identity.shares(get_offload_block_hash(key))
 
     # --- requests ---
 
@@ -633,7 +650,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._drain(until=None)
         if self._planner is not None:
             self._planner.reset()
-        self._weights.reset(emptied=internals.accelerator_was_reset())
+        if self._deletions is None or not self._deletions.is_resetting:
+            self._weights.reset(emptied=internals.accelerator_was_reset())
 
     def _current_session(self) -> TierSession | None:
         """Return the agent session for the current model weights, or None if the session is not ready. If the weights
@@ -674,6 +692,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         """
         self._drain(until=time.monotonic() + SHUTDOWN_DRAIN_S)
         self._notice.close()
+        if self._deletions is not None:
+            self._deletions.watch.close()
         if not self._disabled:
             self._identity.close()
             self._session.close()

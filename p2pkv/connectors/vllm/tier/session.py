@@ -61,6 +61,11 @@ class SessionOpener:
         self._reconnect = ReconnectThread("the engine continues without an agent", self._serve)
         self.current: TierSession | None = None
 
+    @property
+    def wanted_layouts(self) -> list[Layout]:
+        """The layouts of the session, even while it is not open."""
+        return list(self._wanted.values())
+
     def start(self, layouts: Mapping[int, Layout]) -> None:
         """Open the session with the agent, blocking for at most the client's timeout. If the agent is unavailable, keep
         retrying in a background thread.

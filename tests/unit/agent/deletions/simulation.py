@@ -1,4 +1,4 @@
-"""A cell under virtual time. The replica, its gate and file and the roster are real, but not tiers or links."""
+"""A cell under virtual time. The replica, its gate and file and the roster are real, but nothing else."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,7 @@ import random
 import selectors
 from collections import Counter
 from dataclasses import dataclass, field
-from itertools import product
+from itertools import compress, product
 from types import SimpleNamespace
 
 import msgspec
@@ -16,11 +16,14 @@ from p2pkv.agent.deletions.ages import CLOCK_DRIFT
 from p2pkv.agent.deletions.changes import Eviction, Gap
 from p2pkv.agent.deletions.files import FILE, Mark
 from p2pkv.agent.deletions.replica import Deletions, Restored
+from p2pkv.connectors.deletions import DeletedBlocks
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.index.hashing import unpack_keys
 from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.wire.deletions import FEATURE, Appended, DeleteBlocks, EvictCaches, ReleaseLease
+from p2pkv.wire.engine_deletions import WatchDeletions
 from p2pkv.wire.eviction import Selection
 from p2pkv.wire.peer import Address, NodeMetadata
 from tests.unit.agent.nodes import BLUE, RED
@@ -32,6 +35,7 @@ CACHE_OF = {bytes([n]) * 16: cache for n, cache in enumerate(CACHES)}
 KEYS = list(CACHE_OF)
 DELETED_KEYS = KEYS[:-2]
 FAULTS = ["pause", "partition", "heal", "clock", "keeper", "no keeper", "disk", "address", "state", "reboot", "empty"]
+FAULTS += ["engine disconnects", "engine restarts"]
 LAYOUTS = {cache.namespace: cache for cache in CACHES}
 
 
@@ -87,8 +91,61 @@ def keys_of(change):
     return [key for key in KEYS if isinstance(change, Eviction) and change.covers(CACHE_OF[key])]
 
 
+class Engine:
+    """An engine for one cache, whose pages outlast its agents."""
+
+    def __init__(self, node):
+        self.node = node
+        self.layout = node.rng.choice(CACHES)
+        self.started_at = node.clock()
+        self.position = {}
+        self.pages = Medium()
+        self.is_current = False
+
+    def compute(self, key):
+        """Compute a block, or hit it. A save follows unless a deletion is under way, which marks the page."""
+        if CACHE_OF[key] == self.layout:
+            self.pages.blocks.setdefault(key, len(self.node.world.issued))
+            self._save()
+
+    def _save(self):
+        if self.is_current:
+            self.node.memory.blocks = self.pages.blocks | self.node.memory.blocks
+
+    async def follow(self, agent):
+        """Hold one connection. Like a real engine, save all pages again once it has caught up."""
+        connection = self.node.rng.getrandbits(32)
+        responses = asyncio.Queue()
+
+        def respond(due):
+            self.is_current = False
+            responses.put_nowait(due)
+
+        try:
+            while True:
+                self.is_current = True
+                age_s = self.node.clock() - self.started_at
+                agent.engines.watch(connection, WatchDeletions([self.layout], self.position, age_s, True), respond)
+                self._save()
+                due = await responses.get()
+                await self.node.delay()
+                self._apply(due)
+        finally:
+            self.is_current = False
+            agent.engines.forget(connection)
+
+    def _apply(self, due):
+        keys = {namespace: frozenset(unpack_keys(packed)) for namespace, packed in due.keys.items()}
+        held = list(self.pages.blocks)
+        for key in compress(held, DeletedBlocks(due.everything, keys).among(held)):
+            del self.pages.blocks[key]
+            self.pages.removed.add(CACHE_OF[key])
+            self.node.world.counts["removed from engines"] += 1
+        self.position = due.position
+
+
 class Node:
-    """A host with its tiers. It is the target and the network of its current agent."""
+    """A host with its tiers and its engine. It is the target and the network of its current agent."""
 
     def __init__(self, world, number, directory):
         self.world, self.rng, self.number, self.directory = world, world.rng, number, directory
@@ -96,6 +153,7 @@ class Node:
         self.cell, self.port, self.side = SimpleNamespace(name="cell"), number, 0
         self.agent, self.serving, self.paused_until, self.tasks, self.handlers = None, False, 0.0, [], {}
         self.card = NodeMetadata(number, 1, Address("", 0), "", "", [], ["tcp"], features=[FEATURE])
+        self.following = None
         self.boot()
         directory.mkdir()
 
@@ -105,6 +163,7 @@ class Node:
         rate = 1 + self.rng.uniform(-0.49, 0.49) * CLOCK_DRIFT
         self.boot_id = str(offset)
         self.clock = lambda: offset + rate * self.world.now()
+        self.engine = Engine(self)
 
     def spawn(self, work):
         self.tasks.append(task := asyncio.ensure_future(work))
@@ -131,6 +190,8 @@ class Node:
         if known and faults == self.world.faults:  # it must have learned what all of its peers knew
             self.check(set.intersection(*known))
         while True:
+            if self.following is None or self.following.done():
+                self.following = self.spawn(self.engine.follow(agent))
             await asyncio.sleep(1)
             await self.delay()
             roster.update(self.peers())
@@ -153,7 +214,7 @@ class Node:
         return {n for n, (entry, _) in enumerate(self.world.issued) if position.get(entry.origin, 0) >= entry.number}
 
     def check(self, deletions):
-        for medium in self.memory, self.disk:
+        for medium in self.memory, self.disk, *[self.engine.pages] * self.engine.is_current:
             assert medium.must_keep <= medium.blocks.keys(), "a block that was stored again is lost"
             if unnamed := medium.removed - self.world.named:
                 raise RemovedUnnamed(f"node {self.number} has removed blocks of {unnamed}")
@@ -162,31 +223,39 @@ class Node:
                     raise Resurrected(f"node {self.number} has block {key[0]}")
 
     async def fetch(self, source, key):
-        async def pull(request):
+        async def read():
             await source.delay()
-            born = (source.disk.blocks | source.memory.blocks).get(key) if source.serving else None
+            return (source.disk.blocks | source.memory.blocks).get(key) if source.serving else None
+
+        await self.pull(source.number, key, read)
+
+    async def pull(self, node, key, read):
+        async def pull(request):
+            born = await read()
             await asyncio.sleep(self.rng.expovariate(5))
             if born is not None:
                 self.memory.blocks.setdefault(key, born)
                 self.world.counts["fetched"] += 1
             return PullResult(b"\0", 0)
 
-        request = PullRequest(source.number, CACHE_OF[key].namespace, [key], None, 10.0, None, CancelToken())
+        request = PullRequest(node, CACHE_OF[key].namespace, [key], None, 10.0, None, CancelToken())
         await self.agent.gate.pull(SimpleNamespace(pull=pull), request)
 
     async def delete(self, deletion):
         log, next_entry = self.agent.log, type(self.agent.log).next_entry
 
         def record(content, layout):
+            self.world.last_entries[asyncio.current_task()] = len(self.world.issued)
             self.world.issued.append((entry := next_entry(log, content, layout), keys_of(content)))
+            for node in self.world.nodes.values():
+                for medium in node.memory, node.disk, node.spare_disk:
+                    medium.must_keep -= set(keys_of(content))
             return entry
 
         log.next_entry = record
         self.world.named.update(CACHE_OF[key] for key in keys_of(deletion))
-        for node in self.world.nodes.values():
-            for medium in node.memory, node.disk, node.spare_disk:
-                medium.must_keep -= set(keys_of(deletion))
         await self.agent.publish(deletion)
+        self.world.returned.add(self.world.last_entries[asyncio.current_task()])
 
     # --- as the target
 
@@ -199,6 +268,9 @@ class Node:
 
     def record(self, mark):
         self.memory.mark = self.disk.mark = mark
+
+    def has_lost_uploads(self):
+        return False
 
     # --- as the network
 
@@ -258,12 +330,18 @@ class Node:
 class World:
     """One run. ``step_clock`` moves the wall clock."""
 
+    node_class = Node
+    kinds_of_faults = FAULTS
+    quiet_s = 30
+
     def __init__(self, seed, directory, step_clock):
         self.rng, self.issued, self.counts, self.faults = random.Random(seed), [], Counter(), 0
         self.step_clock = step_clock
         self.named = set()
+        self.last_entries = {}  # by the task of each deletion
+        self.returned = set()  # the last entries of the deletions whose calls have returned
         self.evicts_everything = seed % 2  # which names every cache
-        self.nodes = {n: Node(self, n, directory / f"{seed}.{n}") for n in range(10, 10 + NODES)}
+        self.nodes = {n: self.node_class(self, n, directory / f"{seed}.{n}") for n in range(10, 10 + NODES)}
 
     def now(self):
         return asyncio.get_running_loop().time()
@@ -293,17 +371,24 @@ class World:
             for node in nodes:
                 node.side, self.faults = 0, self.faults + 1
                 node.tasks or node.spawn(node.run())
-            await asyncio.sleep(30)
+            await asyncio.sleep(self.quiet_s)
             for node in nodes:
                 node.check(set(range(len(self.issued))) - lost)
+            self.check_at_end()
         finally:
             for node in nodes:
                 await node.kill()
         return self.counts
 
+    def check_at_end(self):
+        """Check what is not on the nodes."""
+
     def use(self, node):
         rng, key, action = self.rng, self.rng.choice(KEYS), self.rng.random()
-        if action < 0.3:
+        if action < 0.1:
+            for key in KEYS:
+                node.engine.compute(key)
+        elif action < 0.3:
             node.memory.blocks.setdefault(key, len(self.issued))
             if len(node.applied()) == len(self.issued):
                 node.memory.must_keep.add(key)
@@ -328,7 +413,7 @@ class World:
     async def inject_fault(self, node):
         """Return the deletions whose only copy the fault may have destroyed."""
         rng, self.faults = self.rng, self.faults + 1
-        fault = rng.choice(FAULTS)
+        fault = rng.choice(self.kinds_of_faults)
         self.counts[fault] += 1
         if fault == "pause":
             node.paused_until = self.now() + rng.uniform(0, 8)
@@ -336,6 +421,12 @@ class World:
             node.side = rng.randrange(1, 4) * (fault == "partition")
         elif fault == "clock":
             self.step_clock(rng.uniform(-1e6, 1e6))
+        elif fault.startswith("engine"):
+            if node.following is not None:
+                node.following.cancel()
+            node.engine.is_current = False
+            if fault == "engine restarts":
+                node.engine = Engine(node)
         else:
             await node.kill()
         if fault == "no keeper":
@@ -360,11 +451,15 @@ class World:
         return set()
 
 
-def simulate(seed, directory, step_clock):
+def simulate(seed, directory, step_clock, world_class=World):
     """Run a seed, and return its statistics."""
+
+    async def run():
+        return await world_class(seed, directory, step_clock).run()
+
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         try:
-            return runner.run(World(seed, directory, step_clock).run())
+            return runner.run(run())
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise
