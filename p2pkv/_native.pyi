@@ -704,8 +704,11 @@ class Store:
     def is_retired(self, namespace: int) -> bool: ...
     def unneeded_bytes(self) -> int: ...
     def evicted_needed_bytes(self) -> int: ...
-    def choose(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued."""
+    def choose(self, namespace: int, keys: Sequence[bytes], *, waive: bool = False) -> bytes:
+        """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued.
+
+        With ``waive``, protected blocks lose their protection while they are queued.
+        """
 
     def choose_ahead(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue blocks to be evicted before those that are queued already, from the last one, unless spared later."""

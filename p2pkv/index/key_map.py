@@ -27,6 +27,15 @@ class KeyMap(Generic[T]):
     def __len__(self) -> int:
         return len(self._tags)
 
+    @property
+    def value_count(self) -> int:
+        """The number of distinct values."""
+        return len(self._values)
+
+    def has_value(self, value: T) -> bool:
+        """Return whether any key has this value."""
+        return id(value) in self._values
+
     def assign(self, keys: Buffer, value: T) -> None:
         """Set the value of the keys."""
         if replaced := self._tags.assign(keys, tag := id(value)):

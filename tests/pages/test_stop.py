@@ -17,6 +17,7 @@ from tests.pages.late_engine import LateEngine
 pytestmark = pytest.mark.cluster
 PROMPT_BLOCKS = 8
 ARENA_BLOCKS = (4 << 20) // LAYOUT.block_bytes
+ARENA_PROMPTS = ARENA_BLOCKS // PROMPT_BLOCKS
 
 
 @pytest.fixture
@@ -35,13 +36,22 @@ def agent(cluster, limit):
 
 
 @pytest.fixture
-def engine(agent, start, monkeypatch):
+def start_late(agent, start, monkeypatch):
     monkeypatch.setattr(save_wait, "HUNG_S", PATIENCE_S)
-    started = start(agent, LateEngine, pages=256, ranks=2, direct=False, can_save_late=True)
-    eventually(lambda: started.pool.poll_saves() and started.pool.is_memory_short)
-    started.pool.start_reporting()
-    eventually(lambda: started.pool._has_reported_all())
-    return started
+
+    def start_engine():
+        started = start(agent, LateEngine, pages=256, ranks=2, direct=False, can_save_late=True)
+        eventually(lambda: started.pool.poll_saves() and started.pool.is_memory_short)
+        started.pool.start_reporting()
+        eventually(lambda: started.pool._has_reported_all())
+        return started
+
+    return start_engine
+
+
+@pytest.fixture
+def engine(start_late):
+    return start_late()
 
 
 def fill(engine, count):
@@ -195,3 +205,59 @@ def test_stop_that_is_cut_short_counts_its_losses(agent, engine):
     engine.pool.close()
     eventually(lambda: dropped(agent, "engine_gone") == PROMPT_BLOCKS, PATIENCE_S)
     assert dropped(agent, "page_reused") == 0
+
+
+def hits(agent, prompts):
+    """Return the number of blocks that the prompts would hit."""
+    with agent.client() as client:
+        cache = client.open(LAYOUT)
+        return sum([*in_arena(cache, keys), False].index(False) for keys in prompts)
+
+
+@pytest.mark.parametrize("limit", ["arena", "quota"])
+def test_pages_that_are_filled_or_hit_during_the_stop_displace_the_oldest_prompts(agent, engine):
+    *prompts, oldest = fill(engine, 2 * ARENA_PROMPTS)
+    engine.pool.begin_stop()
+    eventually(engine.pool._has_reported_all, PATIENCE_S)
+    assert stored(agent, oldest) == 0
+    engine.look_up([], own_hit=oldest)
+    answers = [engine.prefill(range(page, page + PROMPT_BLOCKS)) for page in range(200, 232, PROMPT_BLOCKS)]
+    engine.pool.finish_saves()
+    newest = [*answers, oldest, *prompts[:3]]
+    assert hits(agent, newest) == len(newest) * PROMPT_BLOCKS
+
+
+def test_request_that_is_admitted_during_the_stop_keeps_its_old_prefix(agent, engine):
+    oldest = fill(engine, 2 * ARENA_PROMPTS)[-1]
+    turn = new_keys(4)
+    engine.look_up(turn, own_hit=oldest)
+    engine.pool.begin_stop()
+    eventually(engine.pool._has_reported_all, PATIENCE_S)
+    engine.prefill(range(200, 204), turn)
+    engine.pool.finish_saves()
+    assert hits(agent, [oldest + turn]) == PROMPT_BLOCKS + 4
+
+
+@pytest.mark.parametrize(("limit", "first_to_stop"), [("arena", "idle"), ("arena", "busy"), ("quota", "idle")])
+def test_newer_prompts_of_one_stopping_engine_go_before_older_ones_of_another(agent, start_late, first_to_stop):
+    idle, busy = start_late(), start_late()
+    old = fill(idle, ARENA_PROMPTS)
+    new = fill(busy, ARENA_PROMPTS * 3 // 4)
+    for engine in (idle, busy) if first_to_stop == "idle" else (busy, idle):
+        engine.pool.finish_saves()
+    assert hits(agent, new) == len(new) * PROMPT_BLOCKS
+    assert hits(agent, old[:1]) == PROMPT_BLOCKS
+
+
+@pytest.mark.parametrize("limit", ["arena", "quota"])
+@pytest.mark.parametrize("saved", ["before the stop", "after the stop"])
+def test_stop_does_not_displace_newer_prompts_of_a_running_engine(agent, start_late, saved):
+    stopping, running = start_late(), start_late()
+    old = fill(stopping, ARENA_PROMPTS)
+    new = fill(running, ARENA_PROMPTS // 2)
+    if saved == "after the stop":
+        stopping.pool.finish_saves()
+    running.report(reversed(range(len(new) * PROMPT_BLOCKS)))
+    stopping.pool.finish_saves()
+    assert hits(agent, new) == len(new) * PROMPT_BLOCKS
+    assert hits(agent, old[:3]) == 3 * PROMPT_BLOCKS

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from array import array
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -19,6 +19,7 @@ from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.late_saves import Lost
+from p2pkv.agent.placement.stop_order import PROTECTION_S, PageAges
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import DeadlineExceeded, InvalidArgument
@@ -26,7 +27,6 @@ from p2pkv.fetch.plan import IN_PAGES, ON_DISK
 from p2pkv.gossip.tasks import log_failure
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
-from p2pkv.store.base import slot_bytes_for
 from p2pkv.wire.pages import UPDATE_PAGES_MAX, AttachPool, ExpirePages, PagesExpired, UpdatePages
 
 SAVE_WAIT_S: Final = 2.0
@@ -37,8 +37,6 @@ STOP_STALL_S: Final = 5.0
 """Time in seconds without progress after which a stopping engine no longer waits for its saves. The first report may
 take 1.5 s to arrive, and one batch 1 s if the arena is not registered with the GPU.
 """
-STOP_PROTECTION_S: Final = 60.0
-"""Time in seconds for which a stop's saves do not evict each other. The engine waits no longer for them."""
 STOP_CHECK_INTERVAL_S: Final = 0.01
 RECHECK_S: Final = 60.0
 """Interval in seconds at which a node looks for resident blocks whose written copy is gone. Peers do not tell it."""
@@ -52,7 +50,7 @@ class _Engine:
     queue: SaveQueue
     has_saved_late: bool = False
     is_stopping: bool = False
-    stop_pages: int = 0  # reported for the stop so far
+    ages: PageAges | None = None  # from its first report for the stop
     reviews: int = 0  # in progress
     recheck_at: float = 0.0
     rechecking: asyncio.Task[None] | None = None
@@ -66,11 +64,6 @@ def _unpack(packed: bytes, pool: Pool) -> list[int]:
     if max(pages, default=0) >= pool.spec.pages:
         raise InvalidArgument("the pool has no such page")
     return pages.tolist()
-
-
-def _are_shards(pool: Pool, other: Pool) -> bool:
-    """Return whether two pools are different shards of one replica."""
-    return pool.engine == other.engine and pool.spec.namespaces != other.spec.namespaces
 
 
 class LateSaves:
@@ -98,6 +91,8 @@ class LateSaves:
         self._service = service
         self._store = service.store
         self._eviction = placement.eviction
+        self._stop_order = placement.stop_order
+        self._heads = placement.heads
         self._claims = claims
         self._dropped = dropped
         self._engines: dict[Pool, _Engine] = {}
@@ -152,38 +147,44 @@ class LateSaves:
         return PagesExpired(self._wants_reports(), engine.is_stopping, pages.tobytes(), generations.tobytes())
 
     def _save_for_stop(self, engine: _Engine, pages: Sequence[int]) -> None:
-        """Save a stopping engine's next pages, except those that would evict its more recently used ones."""
+        """Save a stopping engine's next pages, except those that would evict more recently used blocks."""
+        pool = engine.pool
         engine.is_stopping = True
-        discarded = self._late_pages.discarded_pages(engine.pool.number)
+        discarded = self._late_pages.discarded_pages(pool.number)
+        if engine.ages is None:
+            engine.ages = self._stop_order.ages_of(pool.holding, max(0, pool.blocks - len(discarded)))
         self._save(engine, [page for page in pages if page in discarded])  # skips all that no request has used again
-        pages = [page for page in pages if page not in discarded]
-        fitting_share = self._fitting_share(engine)
-        fitting = len(pages)
-        if fitting_share < 1:
-            fitting = max(0, int(fitting_share * self._needed_blocks(engine.pool)) - engine.stop_pages)
-        engine.stop_pages += len(pages)
-        # The policy ranks prompts differently, and cannot keep up with such a burst. It would leave only fragments.
-        for blocks in self._contents(engine.pool, pages[:fitting]):
-            self._eviction.protect_saves(blocks, STOP_PROTECTION_S)
-        self._save(engine, pages[:fitting])
-        self._dropped.add("no_space", self.on_lost(engine.pool, pages[fitting:]).entirely)
+        saved = []
+        for used_at, run in engine.ages.split([page for page in pages if page not in discarded]):
+            for blocks in self._contents(pool, run):
+                needed = self._save_blocks(engine, blocks)
+                self._stop_order.add(needed, used_at)
+                saved.append(needed)
+        self._protect(saved)
 
-    def _fitting_share(self, engine: _Engine) -> float:
-        bytes_by_tenant: Counter[str] = Counter()
-        stopping = [other.pool for other in self._engines.values() if other.is_stopping]
-        for other in self._engines.values():
-            # The other shards of a replica learn of its stop only later, and need their share all the same.
-            if other.is_stopping or any(_are_shards(pool, other.pool) for pool in stopping):
-                slot_bytes = slot_bytes_for(other.pool.spec.page_bytes)
-                bytes_by_tenant[self._tenant_of(other)] += self._needed_blocks(other.pool) * slot_bytes
-        return self._rules.share_to_save_at_stop(self._tenant_of(engine), bytes_by_tenant)
+    def _save_in_use(self, engine: _Engine, blocks: Chain) -> None:
+        """Save the blocks that a request uses during its engine's stop. They are newer than all reported pages."""
+        pool = engine.pool
+        for _, _, pages, _ in self._pools.table.find([pool.number], blocks.namespace, blocks.hashes):
+            self._late_pages.on_report(pool.number, pages)
+            for held in self._contents(pool, pages):
+                needed = self._save_blocks(engine, held)
+                self._stop_order.add(needed)
+                self._protect([needed])
 
-    def _needed_blocks(self, pool: Pool) -> int:
-        return max(0, pool.blocks - len(self._late_pages.discarded_pages(pool.number)))
+    def _protect(self, saved: Sequence[Chain]) -> None:
+        self._stop_order.make_room()
+        for blocks in saved:
+            self._eviction.protect_saves(self._stop_order.wanted(blocks), PROTECTION_S)
 
-    def _tenant_of(self, engine: _Engine) -> str:
-        layout = self._store.layout(engine.pool.spec.namespaces[0])
-        return "" if layout is None else layout.tenant
+    def select_for_save(self, blocks: Chain) -> Chain:
+        """Return those of a queue's next blocks that are still to be saved, and count the last copies that are not."""
+        blocks = self._late_pages.not_deleted(blocks)
+        too_old = self._stop_order.before_save(blocks)
+        if not too_old:
+            return blocks
+        self._dropped.add("no_space", self._rules.count_unsaved(blocks.pick(too_old)).entirely)
+        return blocks.pick(Ranges.span(0, len(blocks)) - too_old)
 
     def _wants_reports(self) -> bool:
         return self._shortage.is_short and not self._service.state.draining
@@ -311,6 +312,12 @@ class LateSaves:
     def on_filled(self, pool: Pool, blocks: Chain) -> None:
         """Handle new blocks in the pages of an engine that saves late."""
         engine = self._engines[pool]
+        if engine.is_stopping:
+            # A request may have been admitted after the engine listed its pages, with a hit that was old by then.
+            for prompt in self._heads.prompts_of(blocks.namespace, blocks.hashes):
+                self._save_in_use(engine, prompt)
+            self._save_in_use(engine, blocks)
+            return
         growing = self._dropped.growing(blocks)
         if growing:  # the engine cannot tell when their hashes will be replaced, so they expire at once
             for _, _, pages, _ in self._pools.table.find([pool.number], growing.namespace, growing.hashes):
@@ -320,8 +327,11 @@ class LateSaves:
 
     def on_prefix_hit(self, pool: Pool, namespace: int, hashes: Sequence[bytes]) -> None:
         """Handle a hit in those pages. A lower tier may take the blocks only now, or may have lost them."""
-        if self._lower:
-            self._on_resident(self._engines[pool], self._rules.at_risk(Chain.of(namespace, hashes)))
+        engine = self._engines[pool]
+        if engine.is_stopping:
+            self._save_in_use(engine, Chain.of(namespace, hashes))
+        elif self._lower:
+            self._on_resident(engine, self._rules.at_risk(Chain.of(namespace, hashes)))
 
     def on_claimed(self, prompt: Chain) -> None:
         """Save and write what the former homes of a claimed prompt do not have on disk."""
@@ -333,7 +343,9 @@ class LateSaves:
     def on_saved(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Handle blocks that a background save has copied into the arena."""
         if hashes and self._late_pages.is_saved_late(namespace):
-            resident = self._rules.review(Chain.of(namespace, hashes))
+            blocks = Chain.of(namespace, hashes)
+            self._stop_order.on_saved(blocks)
+            resident = self._rules.review(blocks)
             self._lower.write_ahead(resident.unwritten)
 
     def remove(self, pool: Pool) -> None:
@@ -387,6 +399,11 @@ class LateSaves:
 
     def _save(self, engine: _Engine, pages: Sequence[int]) -> None:
         for blocks in self._contents(engine.pool, pages):
-            needed = self._rules.on_expiring(blocks, self._eviction.pooled(blocks.namespace), self._held_by_others)
-            engine.queue.add(needed.namespace, needed.hashes)
-            self._eviction.schedule_step()  # to replace the victims that were taken back
+            self._save_blocks(engine, blocks)
+
+    def _save_blocks(self, engine: _Engine, blocks: Chain) -> Chain:
+        """Queue those of the expiring blocks that the arena must have, and return them."""
+        needed = self._rules.on_expiring(blocks, self._eviction.pooled(blocks.namespace), self._held_by_others)
+        engine.queue.add(needed.namespace, needed.hashes)
+        self._eviction.schedule_step()  # to replace the victims that were taken back
+        return needed

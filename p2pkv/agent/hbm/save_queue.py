@@ -110,6 +110,7 @@ class SaveQueue:
     Blocks are deduplicated, and the queue length is limited to twice the engine's number of GPU pages.
 
     Args:
+        select: callback that returns those of the next batch's blocks that are still to be saved.
         on_saved: callback invoked with the namespace and the hashes of each saved batch.
 
     Attributes:
@@ -125,6 +126,7 @@ class SaveQueue:
         stager: Stager,
         late_pages: LatePages,
         dropped: DroppedSaves,
+        select: Callable[[Chain], Chain],
         on_saved: Callable[[int, Sequence[bytes]], None],
     ) -> None:
         self.serves_drain = False
@@ -135,6 +137,7 @@ class SaveQueue:
         self._stager = stager
         self._late_pages = late_pages
         self._dropped = dropped
+        self._select = select
         self._on_saved = on_saved
         self._waiting: dict[int, dict[bytes, None]] = {}  # by namespace, oldest first
         self._in_progress = 0  # blocks of the current round that have no outcome yet
@@ -259,7 +262,7 @@ class SaveQueue:
                 break
             if surplus:  # the arena may have fewer usable slots than its size implies
                 service.heads.protect_all(namespace, keys[:at])
-            part = self._late_pages.not_deleted(Chain.of(namespace, keys[at : at + fetch_blocks]))
+            part = self._select(Chain.of(namespace, keys[at : at + fetch_blocks]))
             staged = await self._stager.stage(part, SAVE_S, background=True)
             results = {status: list(positions.pick(part.hashes)) for status, positions in staged.items()}
             saved = results.pop(Status.OK, [])

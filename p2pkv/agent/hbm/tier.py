@@ -105,6 +105,7 @@ class HbmTier:
         self.dropped_saves = DroppedSaves()
         self.pools = pages.pools
         self.late_pages = placement.pages
+        self.stop_order = placement.stop_order
         self.transport = pages
         self.late = LateSaves(self.pools, service, placement, lower, claims, self.dropped_saves)
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
@@ -168,7 +169,14 @@ class HbmTier:
         if pool.spec.save:
             self.late_pages.add_pool(pool.number, pool.spec, pool.engine)
             self.save_queues[pool] = SaveQueue(
-                pool, self.pools, self._service, self._stager, self.late_pages, self.dropped_saves, self.late.on_saved
+                pool,
+                self.pools,
+                self._service,
+                self._stager,
+                self.late_pages,
+                self.dropped_saves,
+                self.late.select_for_save,
+                self.late.on_saved,
             )
 
     def remove_pool(self, pool: Pool) -> None:
@@ -298,8 +306,10 @@ class PagesSession:
             return Ok()
         for namespace, keys in filled.items():
             self._tier.late_pages.unmark(namespace, keys)
+            blocks = Chain.of(namespace, keys)
+            self._tier.stop_order.on_used(blocks)
             if late.applies_to(pool):
-                late.on_filled(pool, Chain.of(namespace, keys))
+                late.on_filled(pool, blocks)
             else:
                 queue.add(namespace, keys)
         if update.flush_ms:
@@ -339,6 +349,7 @@ class PagesSession:
         queue = self._tier.save_queues.get(self._pool)
         if queue is None:
             return
+        self._tier.stop_order.on_used(Chain.of(namespace, keys))
         self._tier.reuse.on_engine_hit(namespace, keys)
         if self._tier.late.applies_to(self._pool):
             self._tier.late.on_prefix_hit(self._pool, namespace, keys)

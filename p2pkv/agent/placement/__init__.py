@@ -15,6 +15,7 @@ In which order do the others go?           ``eviction``, ``quotas``, ``prompt_he
 Which exceed a quota, or go soon?          ``arena_pressure``
 Which make room for a read from disk?      ``read_room``
 When is a GPU page saved?                  ``late_saves``, with ``late_pages`` and ``shortage``
+Which pages does a stop keep?              ``stop_order``, with ``use_times``
 Which node keeps a prompt?                 ``homes``, with ``hot``
 Which prompts move before their eviction?  ``forwarding``, with ``quota_room``
 Where does a checkpoint go?                ``checkpoint_plan``, ``superseded``, ``stray_checkpoints``,

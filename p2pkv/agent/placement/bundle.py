@@ -17,7 +17,9 @@ from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.reuse_listener import ReuseListener
 from p2pkv.agent.placement.shard_groups import ShardGroups
 from p2pkv.agent.placement.shortage import MemoryShortage, Totals
+from p2pkv.agent.placement.stop_order import StopOrder
 from p2pkv.agent.placement.superseded import SupersededCheckpoints
+from p2pkv.agent.placement.use_times import UseTimes
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
@@ -62,7 +64,8 @@ class Placement:
         self.reuse = ReuseListener(reuse, lower)
         self.copies = Copies(store)
         self.shortage = MemoryShortage(store.stats().capacity_bytes, totals, clock)
-        self.late_saves = LateSaveRules(store, self.copies, pages, lower, quotas, self.shortage)
+        self.stop_order = StopOrder(store, UseTimes(store, pages), quotas, clock)
+        self.late_saves = LateSaveRules(store, self.copies, pages, lower, self.stop_order, self.shortage)
         self.superseded = SupersededCheckpoints(store, pages, lower, self.shortage)
         self.eviction = Eviction(
             store,

@@ -92,6 +92,11 @@ class LatePages:
 
     # --- pools
 
+    @property
+    def has_pools(self) -> bool:
+        """Whether the pages of any engine are saved."""
+        return bool(self._pools)
+
     def is_late(self, number: int) -> bool:
         """Return whether a pool's pages are now saved late."""
         return number in self._pools and self._pools[number].is_late
@@ -145,6 +150,12 @@ class LatePages:
         found = self._table.find(late_pools, namespace, hashes)
         held = [hashes[position] for _, positions, _, _ in found for position in positions]
         return set(self.not_deleted(Chain.of(namespace, held)).hashes)
+
+    def in_saved_pages(self, namespace: int, hashes: Sequence[bytes]) -> set[bytes]:
+        """Return those of the blocks that are in pages that are saved, late or not."""
+        numbers = [number for number, pool in self._pools.items() if namespace in pool.spec.namespaces]
+        found = self._table.find(numbers, namespace, hashes)
+        return {hashes[position] for _, positions, _, _ in found for position in positions}
 
     def hashes_in_steps(self, namespace: int) -> Iterator[Sequence[bytes]]:
         """Yield a namespace's blocks in all pages that are saved. The pools may change between two steps."""

@@ -11,19 +11,18 @@ A mistake here can only cause a miss, because every save is checked against the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pkv.agent.placement.copies import Copies, Reason
 from p2pkv.agent.placement.facts import LowerTierFacts
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.shortage import MemoryShortage
+from p2pkv.agent.placement.stop_order import StopOrder
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.advisor import HEADROOM_FRACTION
 from p2pkv.store.eviction.pooled import PooledAdvisor
 
 HeldByOthers = Callable[[Chain], Ranges]
@@ -61,14 +60,14 @@ class LateSaveRules:
         copies: Copies,
         pages: LatePages,
         lower: LowerTierFacts,
-        quotas: Quotas,
+        stop_order: StopOrder,
         shortage: MemoryShortage,
     ) -> None:
         self._store = store
         self._copies = copies
         self._pages = pages
         self._lower = lower
-        self._quotas = quotas
+        self._stop_order = stop_order
         self._shortage = shortage
 
     def is_possible(self, namespace: int) -> bool:
@@ -83,6 +82,9 @@ class LateSaveRules:
 
         Returns the blocks that the arena need not expect.
         """
+        if self._pages.has_pools:
+            for blocks in (prompt, *windows):
+                self._stop_order.on_used(blocks)
         is_late = self._pages.is_saved_late(prompt.namespace)
         # A lower tier turns misses into slower hits, so only the simulated cache can show that memory is short.
         needs_evidence = is_late or (bool(self._lower) and self._pages.can_be_saved_late(prompt.namespace))
@@ -103,6 +105,7 @@ class LateSaveRules:
             self._copies.no_longer_kept_by(Reason.PAGES, needed)  # a tier may have lost them
             unwritten = needed.pick(Ranges.span(0, len(needed)) - self._lower.postponed(needed))
         self._copies.kept_by(Reason.PAGES, only_in_pages)
+        self._stop_order.on_unneeded(only_in_pages)
         return Resident(resident, only_in_pages, unwritten)
 
     def at_risk(self, blocks: Chain, advisor: PooledAdvisor | None = None) -> Chain:
@@ -137,7 +140,10 @@ class LateSaveRules:
 
     def on_lost(self, blocks: Chain, advisor: PooledAdvisor | None, held_by_others: HeldByOthers) -> Lost:
         """Handle blocks whose pages were lost without a save."""
-        needed = self.on_expiring(blocks, advisor, held_by_others)
+        return self.count_unsaved(self.on_expiring(blocks, advisor, held_by_others))
+
+    def count_unsaved(self, needed: Chain) -> Lost:
+        """Count the needed blocks that the arena lacks."""
         unsaved = needed.select(self._store.present(needed.namespace, needed.hashes), 0)
         written = self._lower.written(unsaved) if self._lower and unsaved else Ranges()
         return Lost(from_memory=len(unsaved), entirely=len(unsaved) - len(written))
@@ -147,14 +153,3 @@ class LateSaveRules:
         self._pages.unmark(blocks.namespace, blocks.hashes)
         if self._pages.were_used:
             self._copies.no_longer_kept_by(Reason.PAGES, blocks)
-
-    def share_to_save_at_stop(self, tenant: str, bytes_by_tenant: Mapping[str, int]) -> float:
-        """Return the share of a stopping engine's pages that fits into the arena and into its tenant's quota.
-
-        Saving more would evict its more recently used blocks. ``bytes_by_tenant`` covers all stopping engines.
-        """
-        share = self._store.stats().capacity_bytes / max(1, sum(bytes_by_tenant.values()))
-        quota_bytes = self._quotas.limit(tenant)
-        if quota_bytes is not None:
-            share = min(share, quota_bytes / max(1, bytes_by_tenant[tenant]))
-        return share * (1 - HEADROOM_FRACTION)

@@ -102,13 +102,13 @@ class PromptHeads:
         """Mark new blocks of several prompts as used. A quota evicts in LRU order, so it needs their heads marked."""
         self._store.touch(namespace, hashes, self._clock())
         longer_than = self._blocks_max(namespace) if self._quota_bytes(namespace) is None else 0
-        for prompt in self._prompts_of(namespace, hashes, longer_than):
+        for prompt in self.prompts_of(namespace, hashes, longer_than):
             self.protect(prompt, len(prompt), len(prompt))
 
     def prepare_save(self, namespace: int, hashes: Sequence[bytes]) -> set[bytes]:
         """Protect the oversized prompts that new blocks belong to, and return the blocks that must not be saved."""
         most, new, surplus = self._blocks_max(namespace), set(hashes), set[bytes]()
-        for prompt in self._prompts_of(namespace, hashes, most):
+        for prompt in self.prompts_of(namespace, hashes, most):
             if len(prompt) > most and self._order.was_looked_up(prompt) and not self._kept_below(prompt):
                 self.protect(prompt, len(prompt), len(prompt))
                 surplus |= self._surplus(prompt, new)
@@ -140,7 +140,7 @@ class PromptHeads:
         wanted = stored | Ranges.where(bytes(map(new.__contains__, prompt.hashes)))
         return set((wanted[self._blocks_max(prompt.namespace) :] - stored).pick(prompt.hashes))
 
-    def _prompts_of(self, namespace: int, hashes: Sequence[bytes], longer_than: int) -> Iterator[Chain]:
+    def prompts_of(self, namespace: int, hashes: Sequence[bytes], longer_than: int = 0) -> Iterator[Chain]:
         """Yield each known prompt of the blocks, up to its last one among them, unless all prompts are short."""
         blocks = Chain.of(namespace, hashes)
         if not self._order.reaches_beyond(blocks.keys, longer_than):

@@ -407,8 +407,9 @@ void bind_store(nb::module_& m) {
         .def("unneeded_bytes", &Store::unneeded_bytes)
         .def("evicted_needed_bytes", &Store::evicted_needed_bytes)
         .def(
-            "choose", [](Store& store, uint64_t space, nb::handle keys) { return pack(store.choose(space, Keys(keys).views())); },
-            "namespace"_a, "keys"_a)
+            "choose",
+            [](Store& store, uint64_t space, nb::handle keys, bool waive) { return pack(store.choose(space, Keys(keys).views(), waive)); },
+            "namespace"_a, "keys"_a, nb::kw_only(), "waive"_a = false)
         .def(
             "choose_ahead", [](Store& store, uint64_t space, nb::handle keys) { store.choose_ahead(space, Keys(keys).views()); },
             "namespace"_a, "keys"_a)
