@@ -39,6 +39,7 @@ def _patch(worker_class: Any) -> None:
     def checked(worker: Any, kv_caches: Mapping[str, torch.Tensor]) -> None:
         _check_layout(kv_caches)
         _check_model_runner()
+        _check_synchronization()
         register(worker, kv_caches)
         skip_forbidden_loads(worker)
 
@@ -54,6 +55,20 @@ def _check_layout(kv_caches: Mapping[str, torch.Tensor]) -> None:
                 hint="Run vLLM 0.14 to 0.25 with the NHD cache layout (--attention-backend FLASH_ATTN), or use one of "
                 "p2pkv's vLLM connectors instead.",
             )
+
+
+def _check_synchronization() -> None:
+    from aibrix_kvcache import envs
+
+    from p2pkv.connectors.vllm.common.introspection import find_vllm_config
+
+    config = find_vllm_config()
+    has_several_ranks = config is not None and config.parallel_config.tensor_parallel_size > 1
+    if has_several_ranks and envs.VLLM_AIBRIX_SYNC_GRANULARITY != "PER_OP":
+        raise ConfigError(
+            "AIBrix's tensor-parallel ranks could disagree on a hit's length, and then use KV that they did not load",
+            hint="Unset VLLM_AIBRIX_SYNC_GRANULARITY.",
+        )
 
 
 def _check_model_runner() -> None:

@@ -6,6 +6,7 @@ Most engines' cache keys hash only the tokens, so the keys alone cannot distingu
 from __future__ import annotations
 
 import functools
+import os
 import sys
 import uuid
 from collections.abc import Callable, Mapping
@@ -177,6 +178,11 @@ def _private_identity(
 
 def _check_keys(config: Any, library: str) -> None:
     """Reject settings that change KV without changing the library's keys. The vLLM may be as old as 0.14."""
+    if "p2pkv" not in os.environ.get("VLLM_PLUGINS", "p2pkv").split(","):
+        raise ConfigError(
+            f"{library}'s cache keys omit cache_salt, and p2pkv's plugin, which adds it, is not loaded",
+            hint="Add p2pkv to VLLM_PLUGINS.",
+        )
     if getattr(config.cache_config, "calculate_kv_scales", False):
         raise ConfigError(
             f"each replica calculates its own KV scales, which {library} does not store with the KV cache",

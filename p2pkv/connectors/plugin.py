@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import importlib
 import logging
-import os
 from typing import Final
+
+from p2pkv.connectors import library_requests
 
 CONNECTORS: Final = ("P2PKVConnector", "P2PKVOffloadingConnector")
 
@@ -22,7 +23,11 @@ def register() -> None:
         logging.getLogger("vllm.p2pkv").warning(
             "p2pkv: cannot record the model's files before vLLM reads them: %r", error
         )
-    if os.environ.get("AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND", "").strip().upper() == "P2PKV":
+    try:
+        library_requests.install()
+    except (ImportError, AttributeError) as error:
+        logging.getLogger("vllm.p2pkv").warning("p2pkv: cannot add salts to the keys of LMCache and AIBrix: %r", error)
+    if library_requests.aibrix_uses_p2pkv():
         importlib.import_module("p2pkv.connectors.aibrix")
 
 

@@ -26,6 +26,13 @@ SGLANG_BIGRAMS: Final = "sha256_bigram"
 ENGINE_PREFIX: Final = "key-recipe/"
 
 
+def lmcache_salt_tags(cache_salt: str) -> dict[str, str]:
+    """Return the tags that p2pkv adds for a request's salt, which in-process LMCache omits from its keys."""
+    if not cache_salt:
+        return {}
+    return {"p2pkv_salt": hashlib.sha256(cache_salt.encode(errors="surrogatepass")).hexdigest()}
+
+
 class KeyRecipe(NamedTuple):
     """The engine settings that, together with a request, determine the request's block keys."""
 

@@ -18,7 +18,15 @@ from p2pkv.index.engine_keys import (
     sglang_hashes,
     trtllm_hashes,
 )
-from p2pkv.index.key_recipe import LMCACHE, LMCACHE_SERVER, SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
+from p2pkv.index.key_recipe import (
+    LMCACHE,
+    LMCACHE_SERVER,
+    SGLANG,
+    SGLANG_BIGRAMS,
+    SGLANG_TOKENS,
+    KeyRecipe,
+    lmcache_salt_tags,
+)
 from p2pkv.index.vllm_hashes import TOKEN_BYTES, LoraAdapter
 from p2pkv.query.kv_groups import Groups, LayoutView, PromptKeys, namespace_of
 from p2pkv.query.shards import in_order
@@ -261,7 +269,8 @@ class EnginePrompts:
                     recipe, tokens, extra_key=extra_key, cache_salt=salt, lora=chain.adapter, content=chain.content
                 )
             elif recipe.scheme == LMCACHE:
-                hashes = lmcache_hashes(recipe, tokens, tags=query.lmcache_tags or {}, rank=chain.rank)
+                tags = {**(query.lmcache_tags or {}), **lmcache_salt_tags(salt)}
+                hashes = lmcache_hashes(recipe, tokens, tags=tags, rank=chain.rank)
             elif recipe.scheme == LMCACHE_SERVER:
                 hashes = lmcache_server_hashes(recipe, tokens, cache_salt=salt, rank=chain.rank)
             else:

@@ -10,15 +10,17 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from vllm.config import ECTransferConfig
     from vllm.lora import utils as lora_utils
     from vllm.lora.request import LoRARequest
     from vllm.lora.worker_manager import LRUCacheWorkerLoRAManager
     from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
     from vllm.v1.request import Request
 
+    from p2pkv.connectors.vllm.common import early_hooks, media_hashes
     from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
     from tests.vllm.adapter_engine import ARCHITECTURE, Paged, Tier, write_adapter
-    from tests.vllm.engine import make_model
+    from tests.vllm.engine import make_config, make_model
 
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.vllm.common.checks import CheckFailed
@@ -219,6 +221,26 @@ def test_media_is_shared_only_if_its_identifier_is_a_digest(fleet):
     for named in ("cat", "uuid:cat"):
         assert list(filter(identity.shares, hashes(named))) == plain[:2]
         assert hashes(named) == hashes(named), "vLLM's own prefix cache must keep working"
+
+
+@one_connector
+@pytest.mark.parametrize("front_end", ["python", "rust", "remote encoder", "no plugin"])
+def test_media_is_shared_only_if_the_front_end_verifies_uuids(fleet, monkeypatch, tmp_path, front_end):
+    engine, prompt = fleet.start(), new_prompt()
+    monkeypatch.setattr(media_hashes, "has_media", lambda config: True)
+    monkeypatch.setattr(media_hashes, "_names", {})
+    monkeypatch.setattr(media_hashes, "uses_rust_front_end", lambda: front_end == "rust")
+    if front_end == "no plugin":
+        monkeypatch.setattr(early_hooks, "hook_front_end", lambda config, options: None)
+    encoder = ECTransferConfig(ec_connector="ECExampleConnector", ec_role="ec_consumer")
+    arguments = {"ec_transfer_config": encoder} if front_end == "remote encoder" else {}
+    config = make_config(make_model(tmp_path / "media"), **arguments)
+    identity = BlockIdentity(config, None, make_layout(block_tokens=16), fleet.agent.socket)
+    request = engine.new_request(prompt)
+    plain = list(request.block_hashes)
+    request.mm_features = [MultiModalFeatureSpec(None, "image", "ab" * 32, PlaceholderRange(offset=40, length=8))]
+    identity.on_new_request(request)
+    assert list(filter(identity.shares, request.block_hashes)) == (plain if front_end == "python" else plain[:2])
 
 
 @pytest.mark.parametrize("check", ["adapter_loads", "request_hook"])

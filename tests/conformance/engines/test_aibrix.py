@@ -199,6 +199,11 @@ def test_engines_that_aibrix_cannot_serve_are_rejected(start, tmp_path, monkeypa
     for layer in (hnd, packed):
         with pytest.raises(ConfigError, match="wrong bytes"):
             register(layer)
+    monkeypatch.setenv("VLLM_AIBRIX_SYNC_GRANULARITY", "NONE")
+    register(nhd)
+    config.parallel_config.tensor_parallel_size = 2
+    with pytest.raises(ConfigError, match="hit's length"):
+        register(nhd)
     monkeypatch.setenv("VLLM_USE_V2_MODEL_RUNNER", "1")
     with pytest.raises(ConfigError, match="V2 model runner"):
         register(nhd)

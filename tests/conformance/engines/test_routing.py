@@ -13,6 +13,7 @@ import prometheus_client
 import pytest
 import requests
 
+from p2pkv.index.key_recipe import lmcache_salt_tags
 from p2pkv.launch.queries import query_agent
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing import BLOCK_TOKENS, Prompt
@@ -151,6 +152,14 @@ def test_lmcaches_tags_are_part_of_its_keys(start, cell):
     replica.prefill(prompt := long_prompt())
     assert_found(cell, replica.model, prompt, lmcache_tags={"user": "u", "a": "b"})
     assert held(cell, replica.model, prompt) == 0
+
+
+def test_the_salt_that_the_plugin_adds_to_lmcaches_keys_is_computed(start, cell):
+    tags = {f"lmcache.tag.{name}": value for name, value in {"user": "u", **lmcache_salt_tags("sält")}.items()}
+    replica = start(lmcache.Remote, "a", pre_caching_hash_algorithm="sha256_cbor", tags=tags)
+    replica.prefill(prompt := long_prompt())
+    assert_found(cell, replica.model, prompt, lmcache_tags={"user": "u"}, cache_salt="sält")
+    assert held(cell, replica.model, prompt, lmcache_tags={"user": "u"}, cache_salt="other") == 0
 
 
 def test_a_random_seed_of_lmcache_is_named_as_the_cause(start, cell, monkeypatch, caplog):

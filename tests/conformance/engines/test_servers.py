@@ -244,6 +244,18 @@ def test_vllm_with_aibrix_pulls_from_a_peer(cell, launch, llama):
 
 
 @pytest.mark.long
+def test_vllm_with_aibrix_keeps_salts_apart(cell, launch, llama):
+    def with_salt(salt):
+        body = {"model": "demo", "prompt": PROMPT, "max_tokens": 4, "temperature": 0, "cache_salt": salt}
+        return lambda url: post(f"{url}/v1/completions", **body)["choices"][0]["text"]
+
+    replica = aibrix_replica(launch, cell.a, llama, **IN_PROCESS_WORKER, AIBRIX_KV_CACHE_OL_P2PKV_MODEL="salts")
+    text, _ = stores(cell, 16, replica, with_salt("alice"))
+    assert replica(with_salt("alice")) == (text, [TOKENS])
+    assert replica(with_salt("bob")) == replica(with_salt(None)) == (text, [])
+
+
+@pytest.mark.long
 def test_vllm_with_aibrix_computes_all_prompt_logprobs(cell, launch, llama):
     def logprobs(url):
         answer = post(f"{url}/v1/completions", model="demo", prompt=PROMPT, max_tokens=1, prompt_logprobs=0)

@@ -24,7 +24,7 @@ from vllm.v1.request import Request
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
 from p2pkv.connectors.vllm.common.adapters import Adapters, AdapterUse
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
-from p2pkv.connectors.vllm.common.media_hashes import MEDIA_DIGEST
+from p2pkv.connectors.vllm.common.media_hashes import MEDIA_DIGEST, verifies_uuids
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.index.adapter_keys import TAG, mask_of, masked
 from p2pkv.types import Layout
@@ -96,6 +96,7 @@ class BlockIdentity:
         self._publisher = AdapterPublisher(socket, layout)
         self._adapters: Adapters | None = None
         self._adapts_encoder = False
+        self._verifies_uuids = config is None or verifies_uuids(config)
         if config is not None and config.lora_config is not None and workers is not None:
             with checking("adapter_loads"):
                 self._adapts_encoder = config.lora_config.enable_tower_connector_lora
@@ -153,15 +154,20 @@ class BlockIdentity:
     def _first_unidentified(self, request: Any, *, every_item: bool) -> int:
         """Return the index of the first block hash that covers a media item of unknown content."""
         for item in request.mm_features or ():  # sorted by position
-            if every_item or not MEDIA_DIGEST.fullmatch(item.identifier):
-                logger.warning_once(
-                    "p2pkv: prompts are shared only up to their first media item %s",
-                    "if an adapter of the encoder has had several versions under one name and path"
-                    if every_item
-                    else "with a uuid, which may mean other content elsewhere. Omit it, or use the content's SHA-256.",
+            if every_item:
+                cause = "if an adapter of the encoder has had several versions under one name and path"
+            elif not self._verifies_uuids:
+                cause = (
+                    "because p2pkv cannot tell a client's uuid from a digest with the Rust front end, with "
+                    "--ec-transfer-config, or if VLLM_PLUGINS lacks p2pkv"
                 )
-                start: int = max(0, item.mm_position.offset - self._layout.hash_lookahead_tokens)
-                return start // (self._layout.hash_block_tokens or self._layout.block_tokens)
+            elif not MEDIA_DIGEST.fullmatch(item.identifier):
+                cause = "with a uuid, which may mean other content elsewhere. Omit it, or use the content's SHA-256."
+            else:
+                continue
+            logger.warning_once("p2pkv: prompts are shared only up to their first media item %s", cause)
+            start: int = max(0, item.mm_position.offset - self._layout.hash_lookahead_tokens)
+            return start // (self._layout.hash_block_tokens or self._layout.block_tokens)
         return sys.maxsize
 
 

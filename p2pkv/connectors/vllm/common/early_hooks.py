@@ -18,7 +18,7 @@ from p2pkv.connectors.files.source import Part, Source
 from p2pkv.connectors.vllm.common import client_inputs, transfer_config
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files
-from p2pkv.connectors.vllm.common.media_hashes import replace_path
+from p2pkv.connectors.vllm.common.media_hashes import hook_front_end
 from p2pkv.connectors.vllm.common.options import configured_connectors, paged_connector_options
 from p2pkv.connectors.vllm.common.unsupported import REPLACED_BY_OFFLOADING
 
@@ -85,8 +85,9 @@ def _hook_configuration() -> None:
                 record = record.extended(_sources(model_files(config), config.kv_transfer_config))
             with _logged("prepare this engine's identity"):
                 keep_record(config, record)
-                for options in _connector_options(vars(config.kv_transfer_config)):
-                    replace_path(config, options)
+                own_options = list(_connector_options(vars(config.kv_transfer_config)))
+                for options in own_options or [None]:
+                    hook_front_end(config, options)
         return config
 
     EngineArgs.create_engine_config = create_with_record

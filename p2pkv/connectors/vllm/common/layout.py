@@ -33,7 +33,6 @@ from p2pkv.connectors.vllm.common.client_inputs import warn_if_clients_are_trust
 from p2pkv.connectors.vllm.common.engine_identity import EngineIdentity, Identification
 from p2pkv.connectors.vllm.common.known_faults import correction_items
 from p2pkv.connectors.vllm.common.loaded_files import source_of
-from p2pkv.connectors.vllm.common.media_hashes import warn_if_path_remains
 from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 from p2pkv.connectors.vllm.common.sizes import require_chunk_fits
 from p2pkv.connectors.vllm.common.token_records import token_record_items
@@ -145,7 +144,6 @@ class CommonFields:
             revision = workers.weights.loaded_name  # their checksum
         self._identification = Identification(config, workers.call if workers else None, revision)
         self._items = token_record_items(config) | correction_items(config)
-        warn_if_path_remains(config)
         warn_if_clients_are_trusted(config)
         version = ".".join(_required(vllm_version, "vLLM's version").split(".")[:2])
         self._engine = f"vllm-{version}"

@@ -5,7 +5,7 @@ only up to the first item. The name under which they share takes its place, befo
 sees the hash. For a model that vLLM loads by its Hub name, the hashes stay as they are.
 
 A client's ``uuid`` replaces the content in a hash. Unless it is the content's SHA-256, the hash is marked, so that the
-scheduler does not take it for a digest.
+scheduler does not take it for a digest. If the front end does not run these hooks, any hash may stem from a uuid.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import functools
 import hashlib
 import logging
-import os
 import re
 import uuid
 from collections import OrderedDict
@@ -40,7 +39,7 @@ UUIDS_MAX: Final = 1 << 16
 """The number of verified uuids that a front end remembers. vLLM's processor cache holds far fewer items."""
 IGNORES_FRAME_OPTIONS: Final = RELEASE < (0, 36)
 """Whether a video's hash omits the image options, although vLLM decodes a list of JPEG frames with them."""
-_REPLACED: Final = "p2pkv_media_hashes"
+_HOOKED: Final = "p2pkv_media_hashes"
 
 
 class _MediaName:
@@ -102,28 +101,25 @@ class _MediaName:
 
 
 _verified: OrderedDict[str, None] = OrderedDict()  # uuids, which later requests may send without the content
-_names: dict[str, _MediaName] = {}  # by vLLM's name or path of the model
+_names: dict[str, _MediaName | None] = {}  # by vLLM's name or path of the model; None keeps that
 
 
-def replace_path(config: Any, options: Mapping[str, Any]) -> None:
-    """Make this process hash an engine's media without its model's path. ``options`` are those of the connector."""
+def hook_front_end(config: Any, options: Mapping[str, Any] | None) -> None:
+    """Make this process verify an engine's uuids, and hash its media without its model's path.
+
+    ``options`` are those of p2pkv's connector. With None, for another library's connector, the path remains.
+    """
     # An encoder in another process may run without p2pkv, and must find its outputs under the same hashes.
     if has_media(config.model_config) and config.ec_transfer_config is None:
         _hook_hashes()
-        _names[config.model_config.model] = _MediaName(config, str(options.get("model") or ""))
-        setattr(config.model_config, _REPLACED, not uses_rust_front_end())
+        name = None if options is None else _MediaName(config, str(options.get("model") or ""))
+        _names[config.model_config.model] = name
+        setattr(config.model_config, _HOOKED, not uses_rust_front_end())
 
 
-def warn_if_path_remains(config: Any) -> None:
-    """Log a warning if the engine's media hashes contain its model's path."""
-    model = config.model_config
-    if has_media(model) and os.path.exists(model.model) and not getattr(model, _REPLACED, False):
-        logger.warning(
-            "p2pkv: media items are shared only with replicas that also hash them with the path %s. p2pkv's plugin "
-            "replaces the path, except with the Rust front end or --ec-transfer-config. "
-            "If VLLM_PLUGINS is set, add p2pkv to it.",
-            model.model,
-        )
+def verifies_uuids(config: Any) -> bool:
+    """Return whether a hash that matches ``MEDIA_DIGEST`` in this engine is known to be a digest of its item."""
+    return not has_media(config.model_config) or getattr(config.model_config, _HOOKED, False)
 
 
 def _is_content_digest(given: str, item: Any) -> bool:
@@ -159,8 +155,10 @@ def _hook_hashes() -> None:
 
     @functools.wraps(get_hashes)
     def with_name(inputs: Any, model_id: str, *arguments: Any, **named: Any) -> Any:
-        if (name := _names.get(model_id)) is None:
+        if model_id not in _names:
             return get_hashes(inputs, model_id, *arguments, **named)
-        return _mark_uuids(inputs, get_hashes(inputs, name.for_request(inputs), *arguments, **named))
+        name = _names[model_id]
+        hashed_name = model_id if name is None else name.for_request(inputs)
+        return _mark_uuids(inputs, get_hashes(inputs, hashed_name, *arguments, **named))
 
     ProcessorInputs.get_mm_hashes = with_name
