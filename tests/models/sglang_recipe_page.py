@@ -27,9 +27,7 @@ tree of SGLang 1.0.1, with real agents and [stand-ins](#stand-ins) for the rest.
 peer. The test compares every tensor that grows with the target's or the drafter's pools.
 
 **Leave the linker out of decoders.** None of the published ones keeps a prefix cache, and SGLang then rejects a linker. The tables
-therefore list only prefillers and servers without a role. With `--disaggregation-decode-enable-radix-cache` and the linker, a decoder stores
-its answers; SGLang rejects that flag for DeepSeek-V4 on NVIDIA GPUs. Prefillers load those answers only if they have the decoder's drafter
-and [settings](sglang.md#cache-compatibility). AgentX's decoders for Qwen3.5 and GLM-5.2 differ in `SGLANG_MOE_NVFP4_DISPATCH`.
+therefore list only prefillers and servers without a role. A decoder [stores nothing](sglang.md#cache-compatibility) in any case.
 
 ## AgentX
 

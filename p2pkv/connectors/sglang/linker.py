@@ -149,7 +149,6 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         self._offloads = Offloads(self._cell, self._devices, is_writer=is_writer)
         self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
         self.path_slots: Callable[[], Any] | None = None
-        self._is_decoder = current_arguments().get("disaggregation_mode") == "decode"
         self._page_tokens: int = params.page_size
         self.lookups = Lookups(
             self._cell, self._ranks, self._query_of, page_tokens=params.page_size, deadline_s=options.deadline_ms / 1000
@@ -257,7 +256,7 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
 
     def _transfers_of_prefix(self, prefix: list[str], kv_keys: list[str]) -> list[PoolTransfer]:
         """Describe the full-attention pages before a node. SGLang's lock on the node covers them too."""
-        if self.path_slots is None or self._is_decoder:  # a decoder leaves the prompt to its prefiller
+        if self.path_slots is None:
             return []
         path_slots = self.path_slots()
         if len(path_slots) != (len(prefix) + len(kv_keys)) * self._page_tokens:

@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from typing import Final, NamedTuple
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
-from sglang.srt.runtime_context import get_parallel
+from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.version import __version__
 
 from p2pkv.connectors.adapter_publisher import AdapterPublisher
@@ -100,7 +100,8 @@ class RankPools:
             metric.publish_rank_count(get_parallel().num_dp_ranks or 1)
         self.notice = SharingNotice(options.socket, name)
         self.loads = True
-        self.stores = True
+        self._is_sharing = True
+        self._fixed_role = None if arguments.get("enable_pd_role_switch") else arguments.get("disaggregation_mode", "")
         self._adapters: list[tuple[str, str, str]] = []
         self._identity: _Identity | None = None  # if it is known at startup
         completion: Future[Completion] | None = None
@@ -139,10 +140,16 @@ class RankPools:
             self.notice.postpone_until(completion)
         _instances.add(self)
 
+    @property
+    def stores(self) -> bool:
+        """Whether to store blocks. A decoder stores none, because it cannot tell which weights computed their KV."""
+        role = get_context().config_leaf("disaggregation_mode") if self._fixed_role is None else self._fixed_role
+        return self._is_sharing and role != "decode"
+
     def stop_sharing(self, check: str, detail: str) -> None:
         """Stop loading and storing blocks, and report the failed check."""
         self.loads = False
-        self.stores = False
+        self._is_sharing = False
         self.notice.disable(check, detail)
         self.store.withdraw()
 

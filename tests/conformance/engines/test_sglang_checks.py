@@ -8,7 +8,7 @@ import pytest
 
 from p2pkv.testing.cell import metric, wait_until
 from tests.conformance.replicas.common import new_prompt
-from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, HiCacheTree, Linker
+from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, HiCache, HiCacheTree, Linker
 from tests.conformance.replicas.sglang_ranks import Req
 
 # isort: split
@@ -16,6 +16,7 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker, UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
+from sglang.srt.runtime_context import get_context
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.session.streaming_session import StreamingSession
 
@@ -47,6 +48,20 @@ def test_a_changed_sglang_serves_without_sharing_and_says_why(cell, start, compu
     assert changed.prefill(prompt) == []
     assert writer.prefill(computed(changed)) == []
     wait_until(lambda: metric(cell.b, "p2pkv_engines_not_sharing") == 1, "the agent is not told")
+
+
+@pytest.mark.parametrize("kind", [HiCache] if BEFORE_1_0 else [HiCache, Linker])
+@pytest.mark.parametrize("switches", [False, True], ids=["from the start", "after a switch"])
+def test_a_decoder_stores_nothing_because_its_prefiller_may_have_other_weights(cell, start, computed, kind, switches):
+    role = "prefill" if switches else "decode"
+    decoder = start(kind, "a", disaggregation_mode=role, enable_pd_role_switch=switches)
+    if switches:
+        computed(decoder)
+        get_context().override("test", disaggregation_mode="decode")
+    decoder.prefill(received := new_prompt())
+    neighbor = start(kind, "a")
+    computed(neighbor)  # by then, the agent would have the earlier blocks too
+    assert neighbor.prefill(received) == []
 
 
 def hit_tokens(replica, tokens):

@@ -6,7 +6,6 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import requests
 import torch
 from safetensors.torch import load_file, save_file
 
@@ -88,7 +87,7 @@ def test_the_ranks_of_dp_attention_share_with_each_other(cell, serve, model):
 
 
 @pytest.mark.skipif(not MOONCAKE.exists(), reason="needs Mooncake's transfer engine: run `make bench-setup`")
-def test_a_prefiller_loads_a_prompt_and_its_decoder_stores_the_answer(cell, serve, model):
+def test_a_prefiller_loads_a_prompt_for_its_decoder(cell, serve, model):
     (port,) = free_ports(1)
     transfers = ["--disaggregation-transfer-backend=mooncake_tcp", f"--disaggregation-bootstrap-port={port}"]
     whole = serve(cell.a)
@@ -106,12 +105,5 @@ def test_a_prefiller_loads_a_prompt_and_its_decoder_stores_the_answer(cell, serv
         answer, _ = decoder.generate(PROMPT, 2 * PAGE, **pairing)
     _, info = prefill.result()
     assert (answer[: len(expected)], info["cached_tokens"]) == (expected, TOKENS)
-
-    def cached_tokens():
-        query = {"model": str(model), "token_ids": PROMPT + answer}
-        rows = requests.post(f"{cell.a.http}/v1/score", json=query, timeout=60).json()["candidates"]
-        return max(row["depth"] * row["block_tokens"] for row in rows)
-
-    wait_until(lambda: cached_tokens() == TOKENS + 2 * PAGE, "the answer is not stored")
     tokens, info = whole.generate(PROMPT + answer[:-4], new_tokens=4)
     assert (tokens, info["cached_tokens"]) == (answer[-4:], TOKENS + 2 * PAGE)
