@@ -202,13 +202,15 @@ class ExpirePages(msgspec.Struct, frozen=True, array_like=True):
     is filled again, or ``renewed`` by a hit.
 
     A stopping engine lists all its pages in reports ``for_stop``, the most recently used in the first. The agent saves
-    each report from its end, and skips the pages that would evict earlier ones.
+    each report from its end, and skips the pages that would evict more recently used blocks. The last ``in_use`` pages
+    of such a report belong to running requests.
     """
 
     reporting: bool
     expiring: PackedPages = b""
     renewed: PackedPages = b""
     for_stop: bool = False
+    in_use: Annotated[int, Meta(ge=0)] = 0
 
 
 class PagesExpired(msgspec.Struct, frozen=True, array_like=True):

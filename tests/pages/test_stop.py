@@ -261,3 +261,23 @@ def test_stop_does_not_displace_newer_prompts_of_a_running_engine(agent, start_l
     stopping.pool.finish_saves()
     assert hits(agent, new) == len(new) * PROMPT_BLOCKS
     assert hits(agent, old[:3]) == 3 * PROMPT_BLOCKS
+
+
+def test_running_request_is_newer_than_the_prompts_that_were_looked_up_after_it(agent, start_late):
+    stopping, other = start_late(), start_late()
+    [running] = fill(stopping, 1)
+    stopping.pool._pages_in_use = lambda: set(range(PROMPT_BLOCKS))
+    fill(other, 2 * ARENA_PROMPTS)
+    other.pool.finish_saves()
+    stopping.pool.finish_saves()
+    assert hits(agent, [running]) == PROMPT_BLOCKS
+
+
+def test_answers_do_not_displace_their_own_prompts(agent, engine):
+    prompts = fill(engine, ARENA_PROMPTS * 3 // 4)
+    engine.pool._pages_in_use = lambda: set(range(len(prompts) * PROMPT_BLOCKS))
+    engine.pool.begin_stop()
+    eventually(engine.pool._has_reported_all, PATIENCE_S)
+    engine.prefill(range(ARENA_BLOCKS, 2 * ARENA_BLOCKS))
+    engine.pool.finish_saves()
+    assert hits(agent, prompts) == len(prompts) * PROMPT_BLOCKS

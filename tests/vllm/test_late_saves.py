@@ -16,7 +16,7 @@ with warnings.catch_warnings():
 
     from p2pkv.connectors.vllm.common.stop_signal import BEGIN_STOP
     from p2pkv.connectors.vllm.paged import late_saves
-    from tests.vllm.engine import PATIENCE_MS
+    from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS
     from tests.vllm.late_engine import (
         NO_LOOKUP,
         PROMPT_BLOCKS,
@@ -291,6 +291,27 @@ def test_stop_saves_while_an_answer_delays_the_drain(node, receiver):
     eventually(lambda: saved_blocks(node, engine, finished) == saved_blocks(node, engine, running) == PROMPT_BLOCKS)
     engine.step()
     assert not side_of(engine).late_saves.is_active
+
+
+def test_conversations_that_finish_during_a_stop_displace_the_oldest_prompts(tmp_path):
+    pages, block_bytes, answer_blocks = 128, 8192, 10
+    with Cluster() as cluster:
+        settings = {"store.extent": 8 * block_bytes}
+        [agent] = cluster.start(capacity=str(pages * block_bytes), program=switched_agent.PROGRAM, settings=settings)
+        engine = Node(agent, tmp_path).start_late(blocks=pages, max_num_batched_tokens=256)
+        pool = side_of(engine).pool
+        fill(engine, pages // PROMPT_BLOCKS)
+        running = [engine.add(new_prompt(), max_tokens=answer_blocks * BLOCK_TOKENS) for _ in range(3)]
+        eventually(lambda: engine.step() or all(request.num_output_tokens for request in running))
+        engine.shutdown_state = EngineShutdownState.REQUESTED
+        eventually(lambda: pool.is_stopping and pool._has_reported_all())
+        assert len(pool._expiry._in_use) > len(running) * PROMPT_BLOCKS
+        while engine._handle_shutdown():
+            engine.step()
+        engine.close()
+        cache = agent.open(pool.layouts[0])
+        saved = [sum(in_arena(cache, request.block_hashes)) for request in running]
+    assert saved == [PROMPT_BLOCKS + answer_blocks] * len(running)
 
 
 def test_saves_end_before_the_engine_core_leaves_its_loop(node):

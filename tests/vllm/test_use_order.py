@@ -69,5 +69,6 @@ def test_relayed_uses_give_the_order_of_the_first_shard(seed):
         mirrored.record(watch.take_uses())
         expected = watch.reuse_order()
         assert [page for page in mirrored.pages() if page in expected] == expected
+        assert mirrored.pages_in_use() & set(expected) == watch.pages_in_use() & set(expected)
     assert len(expected) > RUNNING_MAX * BLOCKS_MAX
     assert watch.take_uses() == []

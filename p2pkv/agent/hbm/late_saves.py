@@ -50,7 +50,7 @@ class _Engine:
     queue: SaveQueue
     has_saved_late: bool = False
     is_stopping: bool = False
-    ages: PageAges | None = None  # from its first report for the stop
+    ages: PageAges | None = None  # once it is stopping
     reviews: int = 0  # in progress
     recheck_at: float = 0.0
     rechecking: asyncio.Task[None] | None = None
@@ -132,7 +132,7 @@ class LateSaves:
             self._review(engine, renewed)
             pages = expiring[::-1]  # vLLM reuses a prompt's pages from its end
             if report.for_stop:
-                self._save_for_stop(engine, pages)
+                self._save_for_stop(engine, pages, report.in_use)
             else:
                 self._save(engine, pages)
             self._recheck_if_due(engine)
@@ -146,16 +146,16 @@ class LateSaves:
         generations = array("Q", unneeded.values())
         return PagesExpired(self._wants_reports(), engine.is_stopping, pages.tobytes(), generations.tobytes())
 
-    def _save_for_stop(self, engine: _Engine, pages: Sequence[int]) -> None:
+    def _save_for_stop(self, engine: _Engine, pages: Sequence[int], in_use: int) -> None:
         """Save a stopping engine's next pages, except those that would evict more recently used blocks."""
         pool = engine.pool
         engine.is_stopping = True
         discarded = self._late_pages.discarded_pages(pool.number)
-        if engine.ages is None:
-            engine.ages = self._stop_order.ages_of(pool.holding, max(0, pool.blocks - len(discarded)))
         self._save(engine, [page for page in pages if page in discarded])  # skips all that no request has used again
         saved = []
-        for used_at, run in engine.ages.split([page for page in pages if page not in discarded]):
+        kept = [page for page in pages if page not in discarded]
+        kept_in_use = in_use - len(discarded & set(pages[:in_use]))
+        for used_at, run in self._ages_of(engine).split(kept, kept_in_use):
             for blocks in self._contents(pool, run):
                 needed = self._save_blocks(engine, blocks)
                 self._stop_order.add(needed, used_at)
@@ -163,14 +163,21 @@ class LateSaves:
         self._protect(saved)
 
     def _save_in_use(self, engine: _Engine, blocks: Chain) -> None:
-        """Save the blocks that a request uses during its engine's stop. They are newer than all reported pages."""
+        """Save the blocks that a request uses during its engine's stop. They are newer than all free pages."""
         pool = engine.pool
         for _, _, pages, _ in self._pools.table.find([pool.number], blocks.namespace, blocks.hashes):
             self._late_pages.on_report(pool.number, pages)
             for held in self._contents(pool, pages):
                 needed = self._save_blocks(engine, held)
-                self._stop_order.add(needed)
+                self._stop_order.add(needed, self._ages_of(engine).stopped_at)
                 self._protect([needed])
+
+    def _ages_of(self, engine: _Engine) -> PageAges:
+        if engine.ages is None:
+            pool = engine.pool
+            kept_pages = pool.blocks - len(self._late_pages.discarded_pages(pool.number))
+            engine.ages = self._stop_order.ages_of(pool.holding, max(0, kept_pages))
+        return engine.ages
 
     def _protect(self, saved: Sequence[Chain]) -> None:
         self._stop_order.make_room()

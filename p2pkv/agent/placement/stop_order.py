@@ -54,18 +54,24 @@ class PageAges:
     Args:
         uses: the last use of each sampled block, with the number of blocks that it stands for.
         pages: the number of pages that the engine will report.
+
+    Attributes:
+        stopped_at: the time of use of all running requests' pages. Those that are filled later get it too, so that they
+            rank behind the earlier pages of their requests.
     """
 
-    def __init__(self, uses: list[tuple[float, float]], pages: int) -> None:
+    def __init__(self, uses: list[tuple[float, float]], pages: int, stopped_at: float) -> None:
+        self.stopped_at = stopped_at
         latest_first = sorted(uses, reverse=True)
         scale = pages / sum(weight for _, weight in uses)
         self._times = [used_at for used_at, _ in latest_first]
         self._ends = [round(scale * total) for total in itertools.accumulate(weight for _, weight in latest_first)]
         self._reported = 0
 
-    def split(self, pages: Sequence[int]) -> Iterator[tuple[float, Sequence[int]]]:
-        """Divide the next pages into runs with the same time of use."""
-        start = 0
+    def split(self, pages: Sequence[int], in_use: int) -> Iterator[tuple[float, Sequence[int]]]:
+        """Divide the next pages into runs with the same time of use. Running requests hold the first ``in_use``."""
+        yield self.stopped_at, pages[:in_use]
+        start = in_use
         while start < len(pages):
             at = bisect_right(self._ends, self._reported + start)
             used_at = self._times[min(at, len(self._times) - 1)]
@@ -102,19 +108,17 @@ class StopOrder:
         uses = []
         for namespace, stride, used_at in self._times.samples():
             uses += [(used_at[block], stride) for block in holding(namespace, list(used_at))]
-        return PageAges(uses or [(self._clock(), 1.0)], pages)
+        now = self._clock()
+        return PageAges(uses or [(now, 1.0)], pages, now)
 
-    def add(self, blocks: Chain, used_at: float | None = None) -> None:
-        """Rank a stop's blocks, each prompt from its beginning. By default, a request is using them now.
+    def add(self, blocks: Chain, used_at: float) -> None:
+        """Rank a stop's blocks, each prompt from its beginning.
 
         A block that was added before keeps the later time. Call :meth:`make_room` afterwards.
         """
-        now = self._clock()
         if not self._is_active():
             self._count_arena()
-        self._ends_at = now + PROTECTION_S
-        if used_at is None:
-            used_at = now
+        self._ends_at = self._clock() + PROTECTION_S
         for run, known in self._entry_of.runs(blocks.keys):
             is_ranked_higher = known is not None and known.is_protected and known.used_at >= used_at
             if not is_ranked_higher:

@@ -9,7 +9,7 @@ import itertools
 import math
 import struct
 from array import array
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Set
 from dataclasses import dataclass
 from typing import Final
 
@@ -73,6 +73,7 @@ class ExpiryReports:
         self._unsent: dict[int, None] = {}
         self._renewed: dict[int, None] = {}
         self._remaining: list[int] | None = None  # of a stopping engine, least recently used first
+        self._in_use: Set[int] = frozenset()  # those of them that running requests had
         self._in_flight: list[Report] = []
         self._has_switched = False  # since the last report
         self._ask_at = math.inf
@@ -144,13 +145,14 @@ class ExpiryReports:
         self._unsent.update(new)
         self.unconfirmed.update(new)
 
-    def expire_all(self, pages: list[int]) -> None:
+    def expire_all(self, pages: list[int], in_use: Set[int] = frozenset()) -> None:
         """Queue a stopping engine's pages, given in the order of their reuse, to be reported from the end.
 
         Pages that are passed to :meth:`update` later go first.
         """
         if self.is_reporting:
             self._remaining = pages
+            self._in_use = in_use
 
     def forget(self, pages: Iterable[int]) -> None:
         """Drop the state of pages that no longer expire."""
@@ -177,7 +179,8 @@ class ExpiryReports:
         renewed = _take(self._renewed)
         # A page may be in both queues, and a later message must not renew it after it has expired again.
         expiring = [] if self._renewed else _take(self._unsent)
-        message = ExpirePages(self.is_reporting, _pack(expiring), _pack(renewed), for_stop)
+        in_use = sum(map(self._in_use.__contains__, expiring)) if for_stop else 0
+        message = ExpirePages(self.is_reporting, _pack(expiring), _pack(renewed), for_stop, in_use)
         report = Report(message, expiring, now)
         self.unconfirmed.update(dict.fromkeys(expiring, report))
         self._in_flight.append(report)

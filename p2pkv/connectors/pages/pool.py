@@ -100,6 +100,7 @@ class PoolPublisher:
         can_save_late: whether the caller reports expiring pages while :attr:`is_memory_short`.
         reuse_order: callback that lists all cached pages, the least recently used first, and each prompt from its end.
             The publisher's thread calls it when the engine stops. By default, the pages filled last are listed first.
+        pages_in_use: callback that returns the pages of running requests, at the same time.
         has_stop_signal: callback that the publisher's thread polls, because the engine's may be stuck in a step.
 
     Raises:
@@ -117,6 +118,7 @@ class PoolPublisher:
         save: bool,
         can_save_late: bool = False,
         reuse_order: Callable[[], list[int]] | None = None,
+        pages_in_use: Callable[[], Set[int]] = frozenset,
         has_stop_signal: Callable[[], bool] = lambda: False,
     ) -> None:
         self.layouts = layouts
@@ -126,6 +128,7 @@ class PoolPublisher:
         self._save = save
         self._can_save_late = can_save_late
         self._reuse_order = reuse_order or (lambda: list(self._filled)[::-1])
+        self._pages_in_use = pages_in_use
         self._has_stop_signal = has_stop_signal
         self._stop_order: list[int] = []
         self._expiry = ExpiryReports()
@@ -422,8 +425,9 @@ class PoolPublisher:
     def _expire_all(self) -> None:
         pages = list(self._stop_order) or self._reuse_order()  # without the lock, which the engine needs in every step
         log.info("p2pkv: the engine is stopping, so the agent saves the last copies in its %d cached pages", len(pages))
+        in_use = self._pages_in_use()
         with self._changed:
-            self._expiry.expire_all(pages)
+            self._expiry.expire_all(pages, in_use)
 
     def _has_unsent(self) -> bool:
         has_expiring_pages = self._expiry.can_send or self._expiry.needs_all_pages
@@ -461,6 +465,7 @@ class SharedPool(PoolPublisher):
         save: bool,
         can_save_late: bool = False,
         reuse_order: Callable[[], list[int]] | None = None,
+        pages_in_use: Callable[[], Set[int]] = frozenset,
         has_stop_signal: Callable[[], bool] = lambda: False,
     ) -> None:
         self._count = itertools.count(1)
@@ -474,6 +479,7 @@ class SharedPool(PoolPublisher):
             save=save,
             can_save_late=can_save_late,
             reuse_order=reuse_order,
+            pages_in_use=pages_in_use,
             has_stop_signal=has_stop_signal,
         )
 

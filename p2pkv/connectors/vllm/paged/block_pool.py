@@ -116,6 +116,10 @@ class PoolWatch:
         ordered: list[int] = pages[np.lexsort((-positions, last_steps))].tolist()
         return ordered
 
+    def pages_in_use(self) -> set[int]:
+        """Return the pages that requests hold. Any thread may call this method."""
+        return {block.block_id for block in self._pool.blocks if block.ref_cnt}
+
     def scheduled(self, step: int, *, flush: bool) -> bool:
         """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step.
 

@@ -119,6 +119,7 @@ class RelayedPool(SharedPool):
         save: bool,
         can_save_late: bool,
         reuse_order: Callable[[], list[int]],
+        pages_in_use: Callable[[], Set[int]] = frozenset,
         has_stop_signal: Callable[[], bool],
     ) -> None:
         self._next_update = 1
@@ -141,6 +142,7 @@ class RelayedPool(SharedPool):
             save=save,
             can_save_late=can_save_late,
             reuse_order=reuse_order,
+            pages_in_use=pages_in_use,
             has_stop_signal=has_stop_signal,
         )
 

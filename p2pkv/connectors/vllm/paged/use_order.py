@@ -16,7 +16,7 @@ IN_USE: Final = 1 << 62
 
 class UseOrder:
     """Ranks a shard's pages as ``PoolWatch.reuse_order`` does. One thread reports, and any thread may call
-    :meth:`pages`.
+    the other methods.
     """
 
     def __init__(self) -> None:
@@ -31,3 +31,7 @@ class UseOrder:
         uses = self._use_by_page.copy().values()
         ranked = sorted((step, -end_tokens, page) for page, step, end_tokens in uses)
         return [page for _, _, page in ranked]
+
+    def pages_in_use(self) -> set[int]:
+        """Return the pages that requests hold."""
+        return {page for page, step, _ in self._use_by_page.copy().values() if step == IN_USE}

@@ -189,6 +189,7 @@ class WorkerSide:
                 save=options.save,
                 can_save_late=can_save_late and options.save,
                 reuse_order=use_order.pages,
+                pages_in_use=use_order.pages_in_use,
             )
         self._mirror = PoolMirror(shard.number, generations, publisher, use_order, options.lookup_deadline_ms / 1000)
 
