@@ -13,6 +13,7 @@ from p2pkv.gossip.identity import Identity
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.store.disk_startup import check_disks
 from p2pkv.store.memory import available_memory
+from p2pkv.store.shared.objects import MayKeepDeleted
 from p2pkv.store.shared.urls import open_backend, without_password
 
 
@@ -79,7 +80,7 @@ def check_disk(settings: Disk, *, running: bool = False) -> Check:
 
 def check_shared(settings: Shared, *, ask: bool = False) -> Check:
     """Check the shared storage configuration. If ``ask`` is true, also test that objects can be listed, written and
-    deleted.
+    deleted, and that the storage does not keep them.
 
     Raises:
         P2PKVError: the shared storage URL is invalid.
@@ -87,17 +88,26 @@ def check_shared(settings: Shared, *, ask: bool = False) -> Check:
     if not settings.url:
         return ok("none")
     objects = open_backend(settings.url)
+    kept_by = ""
     try:
         if ask:
             next(objects.entries(), None)
             name = f"doctor-{secrets.token_hex(8)}"
             objects.write(name, b"", memoryview(b"p2pkv doctor"), lambda: True)
             objects.delete([name])
+            if isinstance(objects, MayKeepDeleted):
+                kept_by = objects.probe_deletion(name)
     except OSError as error:
         return warn(f"shared storage cannot be used: {error}", "Agents run without it and retry every 10 s.")
     finally:
         objects.close()
-    return ok(without_password(settings.url))
+    url = without_password(settings.url)
+    if kept_by:
+        hint = f"Turn {kept_by} off. Otherwise, deleted prompts stay recoverable, and evicted blocks are still billed."
+        return warn(f"{url} keeps deleted objects, because {kept_by} is on", hint)
+    if ask and url.startswith("gs://"):
+        return ok(f"{url}; cannot tell whether soft delete is on, as it is by default")
+    return ok(url)
 
 
 def check_tokenizers(settings: tuple[str, ...]) -> Check:

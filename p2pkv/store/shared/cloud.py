@@ -28,6 +28,7 @@ from p2pkv import memfd
 from p2pkv.errors import ConfigError
 from p2pkv.store.shared.destination import Destination, ReadBuffer, scatter
 from p2pkv.store.shared.fan_out import FanOut
+from p2pkv.store.shared.kept_objects import probe_deletion
 from p2pkv.store.shared.objects import FORMAT, NotDeleted, ObjectInfo, WrongLength
 
 if TYPE_CHECKING:
@@ -222,6 +223,10 @@ class ObjectStoreBackend:
         errors = self._fan_out.run(self._delete_object, unconfirmed, _is_throttled)
         if errors:
             raise NotDeleted(errors)
+
+    def probe_deletion(self, name: str) -> str:
+        with _as_os_errors():
+            return probe_deletion(self._without_batches, name)
 
     def _delete_in_batches(self, names: Sequence[str]) -> Sequence[str]:
         """Delete objects with the provider's batch call, and return those that this has not provably deleted.

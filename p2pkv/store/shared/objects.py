@@ -75,6 +75,15 @@ class Rewritable(Protocol):
         ...
 
 
+@runtime_checkable
+class MayKeepDeleted(Protocol):
+    """A backend whose storage can be configured to keep deleted objects."""
+
+    def probe_deletion(self, name: str) -> str:
+        """Write and delete an object. Return the storage's feature that keeps it, or "" if none shows."""
+        ...
+
+
 class StorageBackend(Protocol):
     """A shared-storage backend: a directory, an object store or Redis. Thread-safe."""
 
