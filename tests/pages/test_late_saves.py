@@ -9,7 +9,6 @@ import pytest
 
 from p2pkv.connectors.pages import pool, save_wait
 from p2pkv.errors import InvalidArgument
-from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import ExpirePages, PagesExpired
 from tests.cluster.agents import eventually, in_arena, visible
 from tests.cluster.blocks import new_keys
@@ -238,9 +237,10 @@ def test_deleted_blocks_are_saved_only_after_a_new_request(cluster, start):
     engine.report(PAGES)
     engine.flush()
     assert stored(agent, keys) == stored(agent, keys[4:]) == 4
+    assert "were not saved" not in agent.log()
 
-    engine.request(MatchKeys(LAYOUT.namespace, new_keys(1), detail=False, first=1, before=keys[:1]), Matched)
-    engine.prefill([8], keys[1:2])
+    engine.prefill([8, 9], keys[:2])
+    engine.report([8, 9])
     engine.flush()
     assert stored(agent, keys[:4]) == stored(agent, keys[:2]) == 2
 

@@ -1,6 +1,6 @@
 """Deletes KV blocks from all storage tiers of this node and of its peers.
 
-Copies in engines' GPU pages are not deleted, but they are no longer saved.
+Copies in GPU pages are no longer saved from then on. :mod:`p2pkv.agent.deletions.engines` has the engines remove them.
 """
 
 from __future__ import annotations

@@ -205,7 +205,15 @@ class Eraser:
         if self._shared is not None:  # at once, before the sync that brought the changes confirms any write
             selected = evictions_in(changes) if arrival is Arrival.DIRECT else changes
             self._shared.select(selected, were_missed=arrival is Arrival.MISSED)
-        return self._apply_to_blocks(changes, arrival, self._release(changes, arrival))
+        return self._apply_to_blocks(changes, arrival, self._release(changes, arrival), self._mark_pages(changes))
+
+    def _mark_pages(self, changes: Sequence[Change]) -> set[bytes]:
+        """Mark the deleted blocks in GPU pages before the engines withdraw those, and return the ones saved late."""
+        found = set[bytes]()
+        for namespace, keys in deleted_keys(changes):
+            found |= self._pages.holding(namespace, keys)
+            delete_in_pages(self._blocks.announcer, self._pages, index_keys(namespace, keys))
+        return found
 
     def _has_completed(self, change: Change) -> bool:
         return isinstance(change, EvictCaches) and change.job in self.completed_jobs
@@ -245,10 +253,12 @@ class Eraser:
             released_blocks += retention.release_here(tenant, lease_id)
         return released_blocks
 
-    async def _apply_to_blocks(self, changes: Sequence[Change], arrival: Arrival, released_blocks: int) -> Appended:
+    async def _apply_to_blocks(
+        self, changes: Sequence[Change], arrival: Arrival, released_blocks: int, in_pages: set[bytes]
+    ) -> Appended:
         errors_before = self._lower.shared_write_errors()
         deleting = (self._delete(namespace, keys, arrival) for namespace, keys in deleted_keys(changes))
-        found = set[bytes]().union(*await asyncio.gather(*deleting))
+        found = in_pages.union(*await asyncio.gather(*deleting))
         shared_succeeded = None if self._shared is None else self._lower.shared_write_errors() == errors_before
         evictions = evictions_in(changes)
         if evictions:
