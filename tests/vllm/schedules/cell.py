@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import json
 import os
 import time
 from collections.abc import Callable, Collection
@@ -21,6 +22,7 @@ AGENTS: Final = 3
 _CAPACITY: Final = "32MiB"
 _SETTINGS: Final = {"peer.flush_ms": 1, "peer.hold_ms": 0, "store.prefault": 0}
 _MARKER_BYTES: Final = 4096
+_TOKEN: Final = "the-operator-of-the-random-tester"
 
 
 class Hang(AssertionError):
@@ -38,10 +40,12 @@ class Cell:
         self._closing = ThreadPoolExecutor(16, thread_name_prefix="close")
         self._closed: list[Future[None]] = []
         self.directory = self._cluster.directory
+        (tokens := self.directory / "tokens").write_text(f"operator tester {_TOKEN}\n")
+        self._settings = _SETTINGS | {"http.tokens": tokens}
         try:
             self.model = make_model(self.directory, architectures=[ARCHITECTURE])
             self.agents = self._cluster.start(
-                AGENTS, capacity=_CAPACITY, settings=_SETTINGS, program=switched_agent.PROGRAM
+                AGENTS, capacity=_CAPACITY, settings=self._settings, program=switched_agent.PROGRAM
             )
             self._connect()
         except BaseException:
@@ -86,10 +90,16 @@ class Cell:
             meanwhile()
         finally:  # later scenarios need the agent
             seeds = [each.address for each in self.agents if each is not agent]
-            agent.arguments = agent_arguments(capacity=_CAPACITY, transport="tcp", seeds=seeds, settings=_SETTINGS)
+            agent.arguments = agent_arguments(capacity=_CAPACITY, transport="tcp", seeds=seeds, settings=self._settings)
             agent.launch()
             agent.ready()
             self._connect()
+
+    def evict(self, node: int, tenant: str) -> None:
+        """Evict a tenant from the cell, through one agent. An agent that is down does not confirm that."""
+        body = json.dumps({"tenant_id": tenant, "cell": True}).encode()
+        status, response = self.agents[node].http("/v1/evict", body=body, token=_TOKEN, timeout_s=self.patience_s)
+        assert status == 200 or b"unconfirmed" in response or b"did not confirm" in response, response
 
     def spread(self, source: int, nodes: Collection[int]) -> None:
         """Wait until other agents have learned of a new block of ``source``, and so of its earlier ones."""

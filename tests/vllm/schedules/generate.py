@@ -17,6 +17,7 @@ from tests.vllm.schedules.scenario import (
     Abort,
     Ask,
     Audit,
+    Delete,
     FailLoad,
     Finish,
     LoadAdapter,
@@ -24,6 +25,7 @@ from tests.vllm.schedules.scenario import (
     OtherLoad,
     Pause,
     Read,
+    Repeat,
     Reset,
     ResetEncoder,
     RestartAgent,
@@ -46,6 +48,8 @@ COPIED_PAGES: Final = 3
 """The further pages that a request takes for copies of partial blocks, and for a checkpoint inside a step."""
 FRESH_TEXT: Final = 1_000
 """The first of the texts that only :func:`_with_turns_and_stalls` uses."""
+FIRST_SEED_WITH_DELETIONS: Final = 10_000
+"""Lower seeds have none, because tests rely on what their cached blocks reveal."""
 
 
 def generate(seed: int) -> Scenario:
@@ -83,7 +87,26 @@ def generate(seed: int) -> Scenario:
     if settings.connector == "paged" and rng.random() < (0.1 if settings.kinds == ("full",) else 0.7):
         settings = _hybrid_settings(rng, scenario.settings)
         scenario = Scenario(settings, list(_with_turns_and_stalls(rng, settings, scenario.operations)))
+    if seed >= FIRST_SEED_WITH_DELETIONS and rng.random() < 0.5:
+        operations = list(_with_deletions(rng, scenario.settings, scenario.operations))
+        scenario = Scenario(scenario.settings, operations)
     return scenario
+
+
+def _with_deletions(rng: random.Random, settings: Settings, operations: list[Operation]) -> Iterator[Operation]:
+    """Yield the operations, and delete some prompts while their requests wait, run or have ended."""
+    for operation in operations:
+        yield operation
+        if not isinstance(operation, Ask | Read) or rng.random() > 0.2:
+            continue
+        replica = operation.replica
+        yield from rng.choice(([], [Step(replica)], [Step(replica, rng.randint(2, 6))], [Finish(replica)]))
+        yield Delete(replica, rng.random() < 0.5, rng.random() < 0.1, rng.randrange(settings.hosts))
+        yield from rng.choice(([], [Step(replica, rng.randint(1, 3))], [Finish(replica)]))
+        if rng.random() < 0.05:
+            yield RestartAgent(replica)
+        if rng.random() < 0.8:
+            yield Repeat(rng.choice((replica, rng.randrange(len(settings.nodes)))))
 
 
 def _hybrid_settings(rng: random.Random, settings: Settings) -> Settings:

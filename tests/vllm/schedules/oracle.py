@@ -27,6 +27,10 @@ class WrongKV(AssertionError):
     """A replica has read a wrong value that is not its own fault."""
 
 
+class Resurrected(AssertionError):
+    """A request has hit deleted blocks."""
+
+
 @dataclass
 class Query:
     """What the tester knows about a request."""
@@ -38,6 +42,8 @@ class Query:
     """The contents that its adapter has had since the request arrived, in the files or in the worker."""
     wrong_under: int | None = None
     """The weights under which the engine has last computed wrong KV for it, unless that has been audited."""
+    must_miss: bool = False
+    """Whether its blocks were deleted, and no request has computed them again."""
     truths: dict[Version, Truth] = field(default_factory=dict)
 
 

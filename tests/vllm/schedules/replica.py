@@ -26,7 +26,7 @@ from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, WINDOWS,
 from tests.vllm.paged_engine import connector
 from tests.vllm.schedules import other_connector
 from tests.vllm.schedules.model import NARROW_TOKENS
-from tests.vllm.schedules.oracle import Oracle, Query
+from tests.vllm.schedules.oracle import Oracle, Query, Resurrected
 from tests.vllm.schedules.runner import Chunk
 from tests.vllm.schedules.scenario import Ask, Settings
 from tests.vllm.schedules.texts import IMAGE_TOKENS, TOKENS_MAX, Prompt
@@ -259,6 +259,7 @@ class Replica:
         waiting = [each for each in requests if each.status == RequestStatus.WAITING_FOR_REMOTE_KVS]
         hits = {each.request_id: each.num_computed_tokens for each in waiting}
         hits |= {chunk.query.name: chunk.start for chunk in chunks if chunk.admitted}
+        self._check_misses(chunks)
         loading = set()
         for name, tokens in hits.items():
             tables = self.scheduler.kv_cache_manager.get_block_ids(name)
@@ -278,6 +279,13 @@ class Replica:
             }
         )
         return Plan(chunks, allocated, loading & allocated, bool(requests))
+
+    def _check_misses(self, chunks: Sequence[Chunk]) -> None:
+        for chunk in chunks:
+            if chunk.query.must_miss and chunk.start:
+                raise Resurrected(f"{chunk.query.ask!r} has hit {chunk.start} tokens after their deletion")
+            self._counts["misses of deleted prompts"] += chunk.query.must_miss
+            chunk.query.must_miss = False
 
     def _chunks(self, planned: Any) -> Iterator[Chunk]:
         cached = planned.scheduled_cached_reqs

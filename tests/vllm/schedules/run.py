@@ -21,6 +21,7 @@ from tests.vllm.adapter_engine import write_adapter
 from tests.vllm.engine import BLOCK_TOKENS
 from tests.vllm.schedules import scenario as op
 from tests.vllm.schedules.cell import AGENTS, Cell, Hang
+from tests.vllm.schedules.deletions import Deleter
 from tests.vllm.schedules.generate import ADAPTERS
 from tests.vllm.schedules.replica import Replica
 from tests.vllm.schedules.scenario import Operation, Scenario, Settings
@@ -86,6 +87,9 @@ class _Run:
             self._start(settings, node)
         self._requests: list[tuple[op.Ask, Prompt, Request]] = []
         self._stepped: set[int] = set()  # the replicas that may have blocks that their peers do not know yet
+        self._deleter = Deleter(cell, self._tenant, self._replicas)
+        self._deleted_on: set[int] = set()  # the replicas on which the latest request's prompt must miss
+        self._has_updates = False
         self._contents = {0: 0}  # of the adapters' files
         for adapter in range(1, ADAPTERS + 1):
             self._write_adapter(adapter, 1)
@@ -130,6 +134,7 @@ class _Run:
                 if core.model_executor.is_sleeping:
                     core.model_executor.wake_up()  # the scheduler stays paused
                 core.collective_rpc(method, args=(weights,))
+                self._has_updates = True
             case op.LoadAdapter(adapter=adapter, unload=unload):
                 if self._settings.adapter_slots:
                     core.remove_lora(adapter) if unload else core.add_lora(self._adapter(adapter, inplace=True))
@@ -142,6 +147,33 @@ class _Run:
                 replica.count_if_late("agent restarts")
             case op.Shortage(is_short=is_short, host=host):
                 self._set_short(number, host % self._settings.hosts, is_short)
+            case op.Delete():
+                self._delete(operation)
+            case op.Repeat():
+                self._repeat(number)
+
+    def _delete(self, delete: op.Delete) -> None:
+        if not self._requests or self._settings.connector == "none":
+            return
+        ask, _, request = self._requests[-1]
+        layouts = self._replicas[ask.replica].transfers.deletion_watches[0]._layouts()
+        hashes = list(request.block_hashes) if delete.by_key else []
+        node = self._nodes[delete.replica][delete.host % self._settings.hosts]
+        self._deleter.delete(node, layouts, hashes, is_down=delete.is_down)
+        if not hashes:
+            self._deleted_on = set(range(len(self._replicas)))
+        elif not (self._has_updates or ask.adapter or self._settings.encoder_tokens):  # or the keys may differ
+            self._deleted_on.add(ask.replica)
+
+    def _repeat(self, number: int) -> None:
+        if not self._requests:
+            return
+        must_miss = number in self._deleted_on
+        self._settle(number)
+        ask, prompt, _ = self._requests[-1]
+        request = self._ask(replace(ask, replica=number, other=None), prompt)
+        self._replicas[number].queries[request.request_id].must_miss = must_miss
+        self._run(number, until=request.is_finished)
 
     def _set_short(self, number: int, host: int, is_short: bool) -> None:
         """Switch a replica's agent. Other replicas on its node learn of that at an arbitrary later time."""
@@ -212,6 +244,10 @@ class _Run:
             contents |= {replica.worker.adapter_content(ask.adapter)} - {0}
         request = replica.add(ask, prompt, self._adapter(ask.adapter, inplace=ask.inplace), contents)
         self._requests.append((ask, prompt, request))
+        self._deleted_on.clear()
+        for each in self._replicas:
+            for name in each.scheduler.requests:  # such as a repeated one that waits in a paused engine
+                each.queries[name].must_miss = False
         self.counts["requests"] += 1
         return request
 

@@ -204,9 +204,27 @@ class Shortage(_Value):
     host: int = 0
 
 
+class Delete(_Value):
+    """Evict the tenant from the cell, or with ``by_key``, delete the blocks of the latest request.
+
+    With ``is_down``, the agent of the replica's host is killed before, and a new one is started afterwards.
+    """
+
+    replica: int
+    by_key: bool = False
+    is_down: bool = False
+    host: int = 0
+
+
+class Repeat(_Value):
+    """Serve the latest request's prompt again. If it was deleted since, the request must not hit any cache."""
+
+    replica: int
+
+
 Operation = (
     Ask | Read | Audit | Step | Finish | Abort | Reset | ResetEncoder | Pause | Resume | Update | WriteAdapter
-    | LoadAdapter | FailLoad | RestartAgent | Shortage
+    | LoadAdapter | FailLoad | RestartAgent | Shortage | Delete | Repeat
 )  # fmt: skip
 
 

@@ -24,6 +24,8 @@ class Transfers:
 
     fail_next_load = False
     late_saves: LateSavesProbe | None = None
+    publishers: Sequence[Any] = ()
+    deletion_watches: Sequence[Any] = ()
     _pace: Any = None
 
     def hide_prefill_rate(self) -> None:
@@ -66,7 +68,8 @@ class PagedTransfers(Transfers):
         assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
         self._workers = [worker.p2pkv_worker for worker in workers]
         mirrors = [worker._mirror for worker in self._workers[1:]]
-        self._publishers = [scheduler._scheduler.pool, *(mirror._publisher for mirror in mirrors)]
+        self.publishers = [scheduler._scheduler.pool, *(mirror._publisher for mirror in mirrors)]
+        self.deletion_watches = [publisher._deletion_watch for publisher in self.publishers]
         self._pace, self._oracle = scheduler._scheduler._pace, oracle
         self._counts, self._allowed, self._released = counts, threading.Event(), False
         self._may_save = threading.Event()
@@ -77,7 +80,7 @@ class PagedTransfers(Transfers):
             worker._pages._save = functools.partial(self._paced_save, worker._pages._save)
         requests = scheduler._scheduler.requests
         requests._queue_load = functools.partial(self._counted_load, requests._queue_load)
-        if self._publishers[0]._can_save_late:
+        if self.publishers[0]._can_save_late:
             self.late_saves = LateSavesProbe(scheduler._scheduler, mirrors, counts, kinds)
 
     @contextlib.contextmanager
@@ -107,12 +110,12 @@ class PagedTransfers(Transfers):
         self._allowed.set()
 
     def is_attached(self, nodes: Sequence[int]) -> bool:
-        connections = [publisher.connection for publisher in self._publishers]
+        connections = [publisher.connection for publisher in self.publishers]
         publisher_nodes = [connection and connection.ready.node for connection in connections]
         return publisher_nodes == [worker._pages.node for worker in self._workers] == list(nodes)
 
     def is_published(self) -> bool:
-        for publisher in self._publishers:
+        for publisher in self.publishers:
             with publisher._changed:  # its thread waits again once the agent has answered
                 if publisher._has_unsent() or not publisher._changed._waiters:
                     return False
@@ -157,6 +160,7 @@ class OffloadingTransfers(Transfers):
         (self._tier,) = scheduler.connector_scheduler.manager.secondary_tiers
         assert not self._tier._disabled, f"the connector does not share: {self._tier._notice.check}"
         self._pace = self._tier._prefill_rate
+        self.deletion_watches = [self._tier._deletions.watch]
         self._copies, self._counts = worker.connector_worker.worker, counts
         self._submit, self._tier._transfers.submit = self._tier._transfers.submit, self._disturbed_submit
 

@@ -1,0 +1,103 @@
+"""A deletion reaches the engines' own caches and holds, and the random tester notices if a guard is missing."""
+
+import warnings
+from collections import Counter
+
+import pytest
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from p2pkv.connectors.deletions import DeletionWatch
+    from p2pkv.connectors.pages.pool import PoolPublisher
+    from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
+    from p2pkv.connectors.vllm.tier.deletions import TierDeletions
+    from tests.vllm.schedules.cell import Cell
+    from tests.vllm.schedules.generate import generate
+    from tests.vllm.schedules.oracle import Resurrected
+    from tests.vllm.schedules.run import run
+    from tests.vllm.schedules.search import check_seed
+
+from tests.vllm.schedules.scenario import Ask, Delete, Finish, Repeat, RestartAgent, Scenario, Settings, Step
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+MISSES = "misses of deleted prompts"
+OFFLOADING = Settings(connector="offloading")
+SEEDS = range(10_000, 10_008)
+CACHED = [Ask(0, 0, 195), Finish(0)]
+RUNNING = [Ask(0, 0, 195, outputs=8), Step(0, 2)]
+
+
+def ignore(*arguments, **named):
+    return None
+
+
+def only_requests(pages, deleted):
+    return [request for request in pages._scheduler.requests.values() if not pages._make_private(request)]
+
+
+def without_reset(deletions):
+    deletions._pages.remove(deletions._pending.take())
+
+
+def without_failed_stores(deletions, *, apply=TierDeletions._apply):
+    apply(deletions)
+    deletions._doubt.requests.clear()
+
+
+GUARDS = {
+    "cached pages": (Settings(), [*CACHED, Delete(0), Repeat(0)], DeletedPages, "remove", only_requests),
+    "pages by key": (Settings(), [*CACHED, Delete(0, by_key=True), Repeat(0)], DeletedPages, "remove", only_requests),
+    "running requests": (
+        Settings(step_tokens=16, kinds=("window",)),
+        [*RUNNING, Delete(0), Finish(0), Repeat(0)],
+        *(DeletedPages, "_is_affected", ignore),
+    ),
+    "pages of an idle engine": (
+        Settings(),
+        [*CACHED, Delete(0), RestartAgent(0), Repeat(1)],
+        *(PoolPublisher, "_withdraw", ignore),
+    ),
+    "disconnected engine": (
+        Settings(),
+        [*CACHED, Delete(0, is_down=True), Repeat(1)],
+        *(DeletionWatch, "catch_up", ignore),
+    ),
+    "CPU pool": (OFFLOADING, [*CACHED, Delete(0), Repeat(0)], TierDeletions, "_apply", without_reset),
+    "stores of running requests": (
+        OFFLOADING,
+        [*RUNNING, Delete(0), Finish(0), Repeat(1)],
+        *(TierDeletions, "_apply", without_failed_stores),
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def cell():
+    with Cell() as started:
+        yield started
+
+
+@pytest.mark.parametrize("name", GUARDS)
+def test_deleted_prompt_misses_only_with_each_guard(cell, monkeypatch, name):
+    settings, operations, *guard = GUARDS[name]
+    assert run(cell, Scenario(settings, operations))[MISSES] == 1
+    monkeypatch.setattr(*guard)
+    with pytest.raises(Resurrected):
+        run(cell, Scenario(settings, operations))
+
+
+@pytest.mark.parametrize("settings", [Settings(), OFFLOADING, Settings(hosts=2)], ids=["paged", "offloading", "hosts"])
+def test_other_prompts_stay_cached_and_a_deleted_one_is_shared_again(cell, settings):
+    other_prompt = [Ask(0, 2, 195), Finish(0)]
+    operations = [*other_prompt, *CACHED, Delete(0, by_key=True), Repeat(0), Finish(0), Repeat(1), *other_prompt]
+    assert run(cell, Scenario(settings, operations))["computed tokens"] == 3 * 195 + 2 * 3
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_seeds_with_deletions_pass(cell):
+    misses = Counter()
+    for seed in SEEDS:
+        misses[generate(seed).settings.connector] += check_seed(cell, seed)[MISSES]
+    assert misses["paged"] and misses["offloading"]
