@@ -172,7 +172,7 @@ def _describe(engine: Engine) -> str:
 
 
 def _faults_on_dynamo(recipe: Recipe, outcomes: Mapping[str, Outcome]) -> dict[str, str]:
-    """Return the features that ``known_faults`` and ``Checkpoints`` reject on vLLM 0.31, and the fixed versions."""
+    """Return the features that ``known_faults`` rejects on vLLM 0.31, and the fixed versions."""
     faults = {}
     for engine in recipe.engines if recipe.uses_dynamo else ():
         if any(kind == "state" for kind, _ in outcomes[engine.run_key].groups):

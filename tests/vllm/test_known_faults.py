@@ -108,15 +108,105 @@ def test_a_hit_inside_a_block_copies_the_whole_page(cell, monkeypatch, name):
 
 
 @pytest.mark.parametrize(
-    ("unit", "is_hybrid", "is_affected"), [(4, True, True), (None, True, False), (4, False, False)]
+    ("unit", "is_hybrid", "architecture", "releases"),
+    [
+        (4, True, "Other", range(36)),
+        (None, True, "Other", []),
+        (4, False, "Other", []),
+        (None, False, "InklingForCausalLM", range(36)),
+    ],
 )
-def test_blocks_of_engines_with_partial_page_copies_are_kept_apart(unit, is_hybrid, is_affected):
+def test_blocks_of_engines_without_the_corrections_are_kept_apart(unit, is_hybrid, architecture, releases):
     config = SimpleNamespace(
         cache_config=SimpleNamespace(prefix_match_unit=unit),
         parallel_config=SimpleNamespace(decode_context_parallel_size=1),
-        model_config=SimpleNamespace(is_hybrid=is_hybrid),
+        model_config=SimpleNamespace(is_hybrid=is_hybrid, architectures=[architecture]),
     )
-    assert bool(known_faults.correction_items(config)) == (is_affected and versions.RELEASE < (0, 34))
+    assert bool(known_faults.correction_items(config)) == (versions.RELEASE[1] in releases)
+
+
+def started(cell, settings):
+    """Return a context manager for a replica whose scheduler has run once."""
+    replica = Replica(0, settings, cell.model, [cell.agents[0].socket], cell.new_tenant(), Counter())
+    replica.scheduler.schedule()
+    return contextlib.closing(replica)
+
+
+def new_request(replica, name, tokens):
+    return Request(name, tokens, SamplingParams(max_tokens=99), None, block_hasher=replica.core.request_block_hasher)
+
+
+def admit(manager, request):
+    """Allocate a request's remaining tokens. Return the length of its hit, or None if it must wait."""
+    hit, hit_tokens, *_ = manager.get_computed_blocks(request)
+    if manager.allocate_slots(request, request.num_tokens - hit_tokens, hit_tokens, hit) is None:
+        return None
+    request.num_computed_tokens = request.num_tokens
+    return hit_tokens
+
+
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_a_hit_inside_a_page_waits_until_the_page_is_written(cell, name):
+    with started(cell, Settings(name, kinds=("state", "full"), match_unit=4, retention=0)) as replica:
+        manager = replica.scheduler.kv_cache_manager
+        first = new_request(replica, "first", [5] * 9)
+        for tokens in (8, 1):  # as the scheduler splits a prompt to keep its last state
+            manager.allocate_slots(first, tokens)
+            first.num_computed_tokens += tokens
+            manager.new_step_starts()
+        attention_page = manager.get_blocks("first").blocks[1][0]
+        manager.free(first)
+        manager.new_step_starts()
+        manager.evict_blocks({attention_page.block_id})  # the state after 8 tokens stays
+        assert admit(manager, new_request(replica, "writer", [5] * (2 * BLOCK_TOKENS + 2))) == 0
+        reader = new_request(replica, "reader", [5] * (BLOCK_TOKENS + 2) + [6])
+        assert admit(manager, reader) is None
+        manager.new_step_starts()
+        assert admit(manager, reader) == 8
+
+
+@pytest.mark.skipif(not known_faults.HITS_UNWRITTEN_PAGES, reason="vLLM 0.36 has fixed it")
+@pytest.mark.parametrize("has_convolution", [True, False])
+def test_a_hit_on_a_short_convolution_waits_until_its_pages_are_written(cell, monkeypatch, has_convolution):
+    monkeypatch.setattr(known_faults, "_has_short_convolution", lambda config: has_convolution)
+    with started(cell, Settings(kinds=("full", "window"))) as replica:
+        manager = replica.scheduler.kv_cache_manager
+        writer, reader = (new_request(replica, name, [5] * (BLOCK_TOKENS + 1)) for name in ("writer", "reader"))
+        admit(manager, writer)
+        if has_convolution:
+            assert admit(manager, reader) is None
+            manager.new_step_starts()
+        assert admit(manager, reader) == BLOCK_TOKENS
+
+
+@pytest.mark.skipif(not known_faults.MISLABELS_CHECKPOINTS, reason="vLLM 0.35 has fixed it")
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_vllm_that_may_mislabel_checkpoints_does_not_share(cell, monkeypatch, name):
+    monkeypatch.setattr(known_faults, "_checkpoints_inside_steps", lambda group: True)
+    monkeypatch.setattr(Replica, "_find_transfers", lambda self: Transfers())
+    with started(cell, Settings(name, kinds=("state", "full"), match_unit=4)) as replica:
+        replica.scheduler.add_request(new_request(replica, "first", [5] * (BLOCK_TOKENS + 1)))
+        replica.scheduler.schedule()
+        finding = f"{replica.core.vllm_config.kv_transfer_config.engine_id}, because the check known_faults failed"
+        eventually(lambda: finding in cell.agents[0].http("/v1/status")[1].decode())
+
+
+@pytest.mark.skipif(not known_faults.READS_FREED_WINDOWS, reason="vLLM 0.33 has fixed it")
+def test_windows_that_may_read_nan_from_freed_pages_are_not_shared():
+    def guard_windows(*, device="cuda", block_tokens=16, other_dtype=torch.uint8):
+        shape = {"block_size": block_tokens, "num_kv_heads": 1, "head_size": 8}
+        window = specs.SlidingWindowSpec(**shape, dtype=torch.bfloat16, sliding_window=32)
+        full = specs.FullAttentionSpec(**shape, dtype=other_dtype)
+        groups = [specs.KVCacheGroupSpec(["window"], window), specs.KVCacheGroupSpec(["full"], full)]
+        config = SimpleNamespace(device_config=SimpleNamespace(device_type=device))
+        scheduler = SimpleNamespace(_update_request_as_session=None)
+        known_faults.guard_known_faults(scheduler, config, specs.KVCacheConfig(8, [], groups))
+
+    guard_windows(device="cpu")
+    guard_windows(block_tokens=128)
+    guard_windows(other_dtype=torch.bfloat16)
+    with pytest.raises(CheckFailed, match="NaN"):
+        guard_windows()
 
 
 def guard(*, mode="align", stages=1, state_tokens=BLOCK_TOKENS, replay=False):

@@ -16,7 +16,6 @@ with warnings.catch_warnings():
     from vllm.v1.core.sched.interface import PauseState
     from vllm.v1.request import RequestStatus
 
-    from p2pkv.connectors.vllm.common.checks import CheckFailed
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS
 
@@ -24,7 +23,6 @@ from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
-from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
 from tests.cluster.agents import Cluster, eventually
 from tests.cluster.transports import HAVE_NIXL
 from tests.vllm.prompts import prompt_of
@@ -92,17 +90,6 @@ def test_branching_prompt_retains_both_its_branch_point_and_its_end(fleet):
     assert b.computes(branching) == 180
     fleet.wait_seen(branching[:70], 64)
     fleet.wait_seen(branching[:170], 160)
-
-
-def test_vllm_that_may_mislabel_states_does_not_share(monkeypatch):
-    state = SimpleNamespace(cache_hit_alignment_tokens=16, has_prefill_checkpoint_blocks=True)
-    coordinator = SimpleNamespace(single_type_managers=[state], scheduler_block_size=64)
-    monkeypatch.setattr("vllm.__version__", "0.1.dev1+g0123abc")  # an untagged build, which only its source identifies
-    monkeypatch.setattr("p2pkv.connectors.vllm.common.versions.RELEASE", (0, 35))
-    Checkpoints(coordinator, 0)
-    monkeypatch.setattr("p2pkv.connectors.vllm.common.versions.RELEASE", (0, 34))
-    with pytest.raises(CheckFailed, match="prefix-match-unit"):
-        Checkpoints(coordinator, 0)
 
 
 def test_first_step_does_not_zero_the_pages_of_its_load(fleet):

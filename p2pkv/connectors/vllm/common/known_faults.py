@@ -11,11 +11,18 @@ from typing import Any, Final
 from vllm.v1.kv_cache_interface import MambaSpec
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.same_step_hits import delay_same_step_hits
 from p2pkv.connectors.vllm.common.versions import RELEASE
 
 HAS_KNOWN_FAULTS: Final = RELEASE < (0, 32)
 COPIES_PARTS_OF_PAGES: Final = RELEASE < (0, 34)
 """Whether vLLM, after a hit inside a block, copies only the first of several layers that start at the same address."""
+READS_FREED_WINDOWS: Final = RELEASE < (0, 33)
+"""Whether a GPU kernel's tile may reach into a page that has left the window. A NaN there spreads despite the mask."""
+TILE_TOKENS_MAX: Final = 128
+MISLABELS_CHECKPOINTS: Final = RELEASE < (0, 35)
+"""Whether vLLM takes checkpoints inside a step without tracking their positions."""
+HITS_UNWRITTEN_PAGES: Final = RELEASE < (0, 36)
 
 
 def guard_known_faults(scheduler: Any, config: Any, cache: Any) -> None:
@@ -24,6 +31,9 @@ def guard_known_faults(scheduler: Any, config: Any, cache: Any) -> None:
     Raises:
         CheckFailed: the configuration is subject to a fault that a connector cannot correct.
     """
+    if READS_FREED_WINDOWS:
+        with checking("known_faults"):
+            _require_finite_windows(config, cache)
     if not HAS_KNOWN_FAULTS:
         return
     with checking("known_faults"):
@@ -32,6 +42,19 @@ def guard_known_faults(scheduler: Any, config: Any, cache: Any) -> None:
             if fault:
                 raise CheckFailed("known_faults", f"{fault}. Run vLLM 0.32 or later.")
         _rehash_streamed_input(scheduler)
+
+
+def guard_cache_manager(manager: Any, config: Any) -> None:
+    """Correct vLLM's ``KVCacheManager`` before its first step.
+
+    Raises:
+        CheckFailed: the configuration is subject to a fault that a connector cannot correct.
+    """
+    with checking("known_faults"):
+        if MISLABELS_CHECKPOINTS:
+            _require_whole_block_hits(manager.coordinator)
+        if HITS_UNWRITTEN_PAGES:
+            delay_same_step_hits(manager, reads_while_writing=_has_short_convolution(config))
 
 
 def correct_page_copies(cache: Any, call: Callable[..., list[Any]]) -> None:
@@ -50,11 +73,47 @@ def correct_page_copies(cache: Any, call: Callable[..., list[Any]]) -> None:
 
 
 def correction_items(config: Any) -> dict[str, str]:
-    """Return identity items that keep out the blocks of engines without :func:`correct_page_copies`."""
-    if not COPIES_PARTS_OF_PAGES:
+    """Return identity items that keep out the blocks of engines without this module's corrections."""
+    if not HITS_UNWRITTEN_PAGES:
         return {}
     splits_blocks = config.cache_config.prefix_match_unit or config.parallel_config.decode_context_parallel_size > 1
-    return {"page_copies": "whole"} if splits_blocks and config.model_config.is_hybrid else {}
+    has_affected_state = config.model_config.is_hybrid and splits_blocks
+    return {"corrections": "1"} if has_affected_state or _has_short_convolution(config) else {}
+
+
+def _has_short_convolution(config: Any) -> bool:
+    return any(name.startswith("Inkling") for name in config.model_config.architectures or ())
+
+
+def _checkpoints_inside_steps(group: Any) -> bool:
+    return bool(getattr(group, "has_prefill_checkpoint_blocks", False))
+
+
+def _require_finite_windows(config: Any, cache: Any) -> None:
+    """Refuse windows whose freed pages a group of another data type may fill. Latent attention reads no tiles."""
+    if not cache.needs_kv_cache_zeroing:
+        return
+    for group in cache.kv_cache_groups:
+        spec = group.kv_cache_spec
+        layer_specs = getattr(spec, "kv_cache_specs", {"": spec}).values()
+        has_plain_window = any(type(each).__name__ == "SlidingWindowSpec" for each in layer_specs)
+        if has_plain_window and spec.block_size % TILE_TOKENS_MAX and config.device_config.device_type != "cpu":
+            raise CheckFailed(
+                "known_faults",
+                "with sliding windows beside layers of another KV data type, this vLLM can compute NaN from freed "
+                f"pages. Run vLLM 0.33 or later, or set --block-size {TILE_TOKENS_MAX}.",
+            )
+
+
+def _require_whole_block_hits(coordinator: Any) -> None:
+    groups = coordinator.single_type_managers
+    has_partial_hits = any(group.cache_hit_alignment_tokens < coordinator.scheduler_block_size for group in groups)
+    if has_partial_hits and any(map(_checkpoints_inside_steps, groups)):
+        raise CheckFailed(
+            "known_faults",
+            "this vLLM can cache a recurrent state under the wrong position after a hit inside a block. "
+            "Remove --prefix-match-unit and --decode-context-parallel-size, or run vLLM 0.35 or later.",
+        )
 
 
 def copy_whole_pages(worker: Any) -> CheckFailed | None:

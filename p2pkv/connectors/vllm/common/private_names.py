@@ -114,6 +114,19 @@ TABLE: Final = (
         upstream="Fixed in vLLM 0.32.",
     ),
     Reliance(
+        "delay hits on unwritten pages",
+        [
+            Names("v1.core.block_pool:BlockPool", "_insert_block_hash", until=(0, 35)),
+            Names(
+                "v1.core.kv_cache_coordinator:KVCacheCoordinator",
+                "new_step_starts get_num_blocks_to_allocate",
+                until=(0, 35),
+            ),
+        ],
+        check="known_faults",
+        upstream="Fixed in vLLM 0.36.",
+    ),
+    Reliance(
         "add to block hashes what vLLM leaves out",
         [Names(_REQUEST, "_block_hasher")],
         check="block_hashes",

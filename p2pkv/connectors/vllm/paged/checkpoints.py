@@ -7,34 +7,17 @@ prompts in its own cache. This module moves that boundary.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
-
-from p2pkv.connectors.vllm.common import versions
-from p2pkv.connectors.vllm.common.checks import CheckFailed
-
-LAST_MISLABELING_RELEASE: Final = (0, 34)
-"""The last vLLM release that takes checkpoints inside a step without tracking their positions."""
+from typing import Any
 
 
 class Checkpoints:
-    """Chooses the checkpoint positions of requests. ``coordinator`` is vLLM's ``KVCacheCoordinator``.
-
-    Raises:
-        CheckFailed: this vLLM may store a state under the hash of another position.
-    """
+    """Chooses the checkpoint positions of requests. ``coordinator`` is vLLM's ``KVCacheCoordinator``."""
 
     def __init__(self, coordinator: Any, lookahead_tokens: int) -> None:
         groups = coordinator.single_type_managers
         self._alignment_tokens: int = coordinator.scheduler_block_size
         self._lookahead_tokens = lookahead_tokens
         partial_hits = any(group.cache_hit_alignment_tokens < self._alignment_tokens for group in groups)
-        inside_steps = any(getattr(group, "has_prefill_checkpoint_blocks", False) for group in groups)
-        if partial_hits and inside_steps and versions.RELEASE <= LAST_MISLABELING_RELEASE:
-            raise CheckFailed(
-                "known_faults",
-                "this vLLM can cache a recurrent state under the wrong position after a hit inside a block. "
-                "Remove --prefix-match-unit and --decode-context-parallel-size, or run vLLM 0.35 or later.",
-            )
         # In these cases, what vLLM retains at a prompt's end does not lie on a block boundary.
         self._ends_unaligned = partial_hits or any(type(each).__name__.startswith("DFlash") for each in groups)
         self._branching: dict[str, Any] = {}  # requests that need a second checkpoint after their branch point

@@ -23,7 +23,7 @@ from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
 from p2pkv.connectors.vllm.common.doubt import Doubt
-from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
+from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_cache_manager, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import CommonFields, checked, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -144,6 +144,7 @@ class SchedulerSide:
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
         check_scheduler(self._core, manager)
         guard_known_faults(self._core.scheduler, config, cache)
+        guard_cache_manager(manager, config)
         self._adapter_admission = AdapterAdmission(config)
         self._admission = LoadAdmission(manager, config.scheduler_config)
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
@@ -218,6 +219,7 @@ class SchedulerSide:
             save=options.save,
             can_save_late=can_save_late,
             reuse_order=self._reuse_order,
+            pages_in_use=self._pages_in_use,
             has_stop_signal=self._core.has_stop_signal,
         )
         self._has_finished_saves = False
@@ -525,6 +527,9 @@ class SchedulerSide:
 
     def _reuse_order(self) -> list[int]:
         return self.watch.reuse_order()
+
+    def _pages_in_use(self) -> set[int]:
+        return self.watch.pages_in_use()
 
     def _finish_saves(self) -> None:
         if self._has_finished_saves:

@@ -57,7 +57,7 @@ from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config, is_called_by_engine
-from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_known_faults
+from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_cache_manager, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import CommonFields, build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
@@ -236,6 +236,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             on_failure.callback(self._identity.close)
             if installed is None and engine is not None:
                 guard_known_faults(engine, config, kv_cache)
+                self._guard_before_first_step(engine, config)
                 if workers is not None:
                     correct_page_copies(kv_cache, workers.call)
                 self._guard_stores(engine, scheduler, workers)
@@ -248,6 +249,23 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._planner = LoadPlanner(scheduler, len(view))
         if self._common is not None:
             self._notice.postpone_until(self._common.result)
+
+    def _guard_before_first_step(self, engine: Any, config: Any) -> None:
+        """Correct the scheduler's ``KVCacheManager``, which vLLM creates after the tier."""
+        schedule = engine.schedule
+        is_guarded = False
+
+        def guard_and_schedule(*arguments: Any, **named: Any) -> Any:
+            nonlocal is_guarded
+            if not is_guarded:
+                is_guarded = True
+                try:
+                    guard_cache_manager(engine.kv_cache_manager, config)
+                except CheckFailed as failure:
+                    self._weights.fail(CheckFailed(failure.check, failure.detail))  # without the traceback's frames
+            return schedule(*arguments, **named)
+
+        engine.schedule = guard_and_schedule
 
     def _guard_stores(self, engine: Any, scheduler: Any, workers: EngineWorkers | None) -> None:
         """Keep wrong KV out of the CPU pool, whose chunks the tier shares."""
