@@ -6,6 +6,7 @@
   ``pin_budget``.
 * ``probe`` matches a queued request with SGLang's own cache.
 * ``startup_checks`` tests what ``linker`` relies on. If that fails, SGLang gets an ``idle_linker``.
+  ``idle_storage`` does the same for ``hicache``, and ``interfaces`` has what both need.
 * ``loads`` and ``offloads`` run the linker's copies, each on a ``copy_thread``.
 * ``device_pools`` copies KV pages between the GPU and host memory for ``linker``, with ``direct_copies``.
 * ``pool_groups`` describes the GPU pools of each kind of model for ``linker``.
@@ -33,14 +34,26 @@ def __getattr__(name: str) -> Any:
     if name == "P2PKVLinker":
         return _linker_class()
     if name == "P2PKVStorage":
-        from p2pkv.connectors.sglang.hicache import P2PKVStorage
-
-        return P2PKVStorage
+        return _storage_class()
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
+def _storage_class() -> Any:
+    from p2pkv.connectors.sglang.idle_storage import idle_storage_class
+    from p2pkv.connectors.sglang.interfaces import INTERFACE_ERRORS
+
+    try:
+        from p2pkv.connectors.sglang.hicache import P2PKVStorage
+    except INTERFACE_ERRORS as error:
+        return idle_storage_class(f"{type(error).__name__}: {error}")
+    if inspect.isabstract(P2PKVStorage):
+        return idle_storage_class(f"SGLang's backends now need {', '.join(sorted(P2PKVStorage.__abstractmethods__))}")
+    return P2PKVStorage
+
+
 def _linker_class() -> Any:
-    from p2pkv.connectors.sglang.idle_linker import INTERFACE_ERRORS, idle_linker_class
+    from p2pkv.connectors.sglang.idle_linker import idle_linker_class
+    from p2pkv.connectors.sglang.interfaces import INTERFACE_ERRORS
 
     try:
         from p2pkv.connectors.sglang.linker import P2PKVLinker

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from abc import ABCMeta
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
@@ -22,11 +23,15 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 
 from p2pkv.connectors.format_items import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.sglang.idle_storage import idle_storage_class
+from p2pkv.connectors.sglang.interfaces import ADVICE, CHECK, INTERFACE_ERRORS, require_arguments
+from p2pkv.connectors.sglang.known_faults import storable_pages
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_backend
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.sglang.windows import hicache_windows
 from p2pkv.connectors.store import Segments, count_leading, gather, log, scatter
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 from p2pkv.types import Status
 
@@ -71,7 +76,27 @@ def _prefix(extra_info: object) -> Sequence[str]:
     return getattr(extra_info, "prefix_keys", None) or ()
 
 
-class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
+class _IdleIfUnsupported(ABCMeta):
+    """Gives SGLang an idle backend in place of one that cannot work with it."""
+
+    def __call__(cls, *arguments: Any, **named: Any) -> Any:
+        storage = object.__new__(cls)  # type: ignore[var-annotated,arg-type]
+        try:
+            require_arguments(cls, HiCacheStorage)
+            storage.__init__(*arguments, **named)
+        except CheckFailed as failure:
+            problem = failure.detail
+        except INTERFACE_ERRORS as error:
+            log.warning("p2pkv: cannot start the storage backend", exc_info=True)
+            problem = f"{type(error).__name__}: {error}"
+        else:
+            return storage
+        if hasattr(storage, "_pools"):
+            storage.close()
+        return idle_storage_class(problem)(*arguments, **named)
+
+
+class P2PKVStorage(HiCacheStorage, metaclass=_IdleIfUnsupported):  # type: ignore[misc]
     """The HiCache storage backend for p2pkv. HiCache calls it from its own threads.
 
     Raises:
@@ -109,6 +134,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         layout with the agent.
         """
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        try:
+            self._add_pool(host_pool, host_pool_name)
+        except INTERFACE_ERRORS as error:
+            self._pools.stop_sharing(CHECK, f"{type(error).__name__}: {error}. {ADVICE}")
+
+    def _add_pool(self, host_pool: Any, host_pool_name: str) -> None:
         if hasattr(host_pool, "k_scale_host"):  # the scales are stored outside the page
             hint = "Choose another --kv-cache-dtype."
             raise ConfigError("p2pkv's HiCache backend does not support an MXFP8 KV cache", hint=hint)
@@ -202,14 +233,14 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         started = time.perf_counter()
         pages = _pages(pool, indices)
         if stores:
-            statuses = store.put(
-                layout, keys_of(keys), lambda at, block: gather(pages[at], block), keys_of(prefix[-1:])
-            )
+            stored = keys_of(keys[: storable_pages(keys)])
+            statuses = store.put(layout, stored, lambda at, block: gather(pages[at], block), keys_of(prefix[-1:]))
         else:
             statuses = store.get(layout, keys_of(keys), lambda at, block: scatter(block, pages[at]))
         moved = statuses.count(Status.OK)
         self._samples.append((stores, moved, moved * layout.block_bytes / (time.perf_counter() - started) / 1e9))
-        return [status is Status.OK for status in statuses]
+        skipped = len(keys) - len(statuses)
+        return [status is Status.OK for status in statuses] + [True] * skipped
 
     def get(self, *arguments: object, **named: object) -> NoReturn:
         """Raise ``NotImplementedError``. This method belongs to SGLang's older tensor-per-page storage interface, which

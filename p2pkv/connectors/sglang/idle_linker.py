@@ -6,17 +6,13 @@ This module must import under any such SGLang, so it needs only the linkers' bas
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
-from sglang.version import __version__
 
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions, parse_options
-
-CHECK: Final = "private_names"
-INTERFACE_ERRORS: Final = (AttributeError, ImportError, TypeError)
-"""The errors that a changed SGLang causes on all ranks. After any other, one rank would leave its peers waiting."""
+from p2pkv.connectors.sglang.interfaces import ADVICE, CHECK
 
 
 class _NoLoads:
@@ -40,8 +36,7 @@ class IdleLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self.layer_done_counter = _NoLoads()
         options = parse_options(StoreOptions, extra_config or {}, "linker")
         self._notice = SharingNotice(options.socket, "sglang")
-        advice = f"Upgrade p2pkv, or run a version of SGLang that it supports instead of {__version__}."
-        self._notice.disable(CHECK, f"{self.problem}. {advice}")
+        self._notice.disable(CHECK, f"{self.problem}. {ADVICE}")
 
     def lookup(self, *_: Any, **__: Any) -> list[int]:
         """Report a miss."""

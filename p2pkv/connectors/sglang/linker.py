@@ -19,7 +19,8 @@ from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.direct_copies import direct_copies
 from p2pkv.connectors.sglang.fetches import Query
-from p2pkv.connectors.sglang.idle_linker import INTERFACE_ERRORS, idle_linker_class
+from p2pkv.connectors.sglang.idle_linker import idle_linker_class
+from p2pkv.connectors.sglang.interfaces import INTERFACE_ERRORS
 from p2pkv.connectors.sglang.loads import Loads
 from p2pkv.connectors.sglang.lookups import Lookups
 from p2pkv.connectors.sglang.offloads import Node, Offloads

@@ -15,6 +15,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.device_pools import DevicePool, Numbers
+from p2pkv.connectors.sglang.known_faults import storable_pages
 from p2pkv.connectors.sglang.pools import RankPools, keys_of
 from p2pkv.connectors.store import log
 from p2pkv.ranges import Ranges
@@ -152,7 +153,11 @@ class Offloads:
         if self._cell.deletions.withholds(keys):
             return True
         rows = pool.rows(transfer.host_indices)
-        for run in pages.runs:
+        storable = storable_pages(transfer.keys)
+        for whole_run in pages.runs:
+            run = range(whole_run.start, min(whole_run.stop, storable))
+            if not run:
+                break
             previous = keys[run.start - 1 : run.start] if run.start else keys_of(before)
             copy = functools.partial(self._copy, pool, rows[run.start : run.stop])
             if set(self._cell.store.put_batches(layout, keys[run.start : run.stop], copy, previous)) != {Status.OK}:

@@ -37,7 +37,7 @@ from p2pkv.connectors.sglang.arguments import (
     slot_record_flags,
 )
 from p2pkv.connectors.sglang.deletions import TreeDeletions
-from p2pkv.connectors.sglang.known_faults import guard_known_faults
+from p2pkv.connectors.sglang.known_faults import MEDIA_DETAIL, guard_known_faults
 from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
 from p2pkv.connectors.sglang.prompt_reports import report_prompts
 from p2pkv.connectors.sglang.ranks import ParallelRank
@@ -99,6 +99,7 @@ class RankPools:
         if metric is not None and not arguments.get("elastic_ep_backend"):  # which changes the number at run time
             metric.publish_rank_count(get_parallel().num_dp_ranks or 1)
         self.notice = SharingNotice(options.socket, name)
+        self._media_notice = SharingNotice(options.socket, f"{name} (prompts with media)")
         self.loads = True
         self._is_sharing = True
         self._fixed_role = None if arguments.get("enable_pd_role_switch") else arguments.get("disaggregation_mode", "")
@@ -152,6 +153,11 @@ class RankPools:
         self._is_sharing = False
         self.notice.disable(check, detail)
         self.store.withdraw()
+
+    def report_media(self) -> None:
+        """Report, once for all ranks, that this SGLang's prompts are shared only up to their first media item."""
+        if self._first_rank:
+            self._media_notice.disable("known_faults", MEDIA_DETAIL)
 
     def add(
         self,
@@ -208,6 +214,7 @@ class RankPools:
             self._publisher.close()
         self.deletions.close()
         self.notice.close()
+        self._media_notice.close()
         self.store.close()
 
     def present(
@@ -264,7 +271,7 @@ def _identify(arguments: Arguments, revision: str | None) -> tuple[Future[_Ident
     """
     watch_weights(_on_weights_changed)
     require_no_hooks(arguments)
-    guard_known_faults()
+    guard_known_faults(_on_media)
     record = launch_record()
     files = model_files(arguments, is_recorded=record is not None)
     if record is None:
@@ -274,6 +281,11 @@ def _identify(arguments: Arguments, revision: str | None) -> tuple[Future[_Ident
     identified = start_identifying(files, revision, functools.partial(identify, files, record, revision))
     identity = then(identified, lambda found: _Identity(f"{found.weights}@{version}", settings | found.items))
     return identity, identify_adapters(arguments, record)
+
+
+def _on_media() -> None:
+    for pools in _instances:
+        pools.report_media()
 
 
 def _on_weights_changed(cause: str) -> None:

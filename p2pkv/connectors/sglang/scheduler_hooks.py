@@ -15,7 +15,7 @@ from typing import Any, Final
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
-from p2pkv.connectors.sglang.idle_linker import CHECK
+from p2pkv.connectors.sglang.interfaces import CHECK
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 
 Hook = Callable[..., Any]

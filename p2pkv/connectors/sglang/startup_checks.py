@@ -15,7 +15,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from p2pkv.connectors.sglang.adapters import request_class
-from p2pkv.connectors.sglang.idle_linker import CHECK
+from p2pkv.connectors.sglang.interfaces import CHECK, require_arguments
 from p2pkv.connectors.sglang.probe import probe_arguments
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 
@@ -47,7 +47,7 @@ def check_sglang(linker_class: type) -> None:
         CheckFailed: SGLang has changed.
     """
     with checking(CHECK):
-        _check_interface(linker_class)
+        require_arguments(linker_class, UnifiedCacheLinker)
         _check_requests()
         for module, class_name, method, argument_count in CALLS:
             _require_call(getattr(_class_in(module, class_name), method), 1 + argument_count)
@@ -61,15 +61,6 @@ def _require_call(function: Callable[..., Any], positional_count: int, **named: 
         inspect.signature(function).bind(*[None] * positional_count, **named)
     except TypeError as error:
         raise CheckFailed(CHECK, f"SGLang no longer matches p2pkv in {function.__qualname__}: {error}") from error
-
-
-def _check_interface(linker_class: type) -> None:
-    """Check that the linker accepts every argument that SGLang's base class declares."""
-    for name, declared in inspect.getmembers(UnifiedCacheLinker, inspect.isfunction):
-        own = inspect.signature(getattr(linker_class, name)).parameters
-        unknown = [parameter for parameter in inspect.signature(declared).parameters if parameter not in own]
-        if unknown and name != "__init__":
-            raise CheckFailed(CHECK, f"SGLang has added the argument {unknown[0]} to its linkers' method {name}")
 
 
 def _check_requests() -> None:

@@ -13,6 +13,7 @@ from tests.conformance.replicas.sglang_ranks import Req
 
 # isort: split
 from sglang.srt.mem_cache.base_prefix_cache import InsertParams
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker, UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
@@ -20,7 +21,7 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.session.streaming_session import StreamingSession
 
-from p2pkv.connectors.sglang import linker, pool_groups, scheduler_hooks
+from p2pkv.connectors.sglang import hicache, known_faults, linker, pool_groups, scheduler_hooks
 
 MEDIA_TOKEN = 1 << 40
 CHANGES = {
@@ -64,6 +65,26 @@ def test_a_decoder_stores_nothing_because_its_prefiller_may_have_other_weights(c
     assert neighbor.prefill(received) == []
 
 
+BACKEND_CHANGES = {
+    "new_argument": lambda patch: patch.setattr(HiCacheStorage, "batch_get_v1", lambda self, keys, new_argument: 0),
+    "sglang.hicache": lambda patch: patch.setitem(sys.modules, hicache.__name__, None),
+    "new_method": lambda patch: patch.setattr(hicache.P2PKVStorage, "__abstractmethods__", frozenset({"new_method"})),
+    "after the connection": lambda patch: patch.setattr(hicache, "pass_prefixes_to_backend", None),
+    "in a pool": lambda patch: patch.setattr(hicache, "hicache_windows", None),
+}
+
+
+@pytest.mark.parametrize("change", BACKEND_CHANGES)
+def test_a_changed_hicache_serves_without_sharing(cell, start, computed, monkeypatch, change):
+    writer = start(HiCache, "a")
+    prompt = computed(writer)
+    BACKEND_CHANGES[change](monkeypatch)
+    changed = start(HiCache, "b")
+    assert changed.prefill(prompt) == []
+    assert writer.prefill(computed(changed)) == []
+    wait_until(lambda: metric(cell.b, "p2pkv_engines_not_sharing") == 1, "the agent is not told")
+
+
 def hit_tokens(replica, tokens):
     """Return how many of a prompt's tokens the replica has, or could load."""
     tree = replica.tree
@@ -83,7 +104,8 @@ def hit_tokens(replica, tokens):
 
 @pytest.mark.parametrize("kind", [Linker, HiCacheTree])
 @pytest.mark.parametrize("own_pages", [0, 24], ids=["media in the hit", "media before the hit"])
-def test_an_sglang_that_confuses_media_loads_only_the_text_before_them(cell, start, kind, own_pages):
+def test_an_sglang_that_confuses_media_loads_only_the_text_before_them(cell, start, monkeypatch, kind, own_pages):
+    monkeypatch.setattr(known_faults, "MEDIA_PAGES_MAX", 0)  # so that all pages are stored
     pages, text_pages = 48, 20
     tokens = array("q", new_prompt(pages).tokens)
     tokens[text_pages * PAGE + 1] = MEDIA_TOKEN
@@ -98,6 +120,21 @@ def test_an_sglang_that_confuses_media_loads_only_the_text_before_them(cell, sta
     cell.wait_for_gossip()
     expected_pages = max(text_pages, own_pages) if BEFORE_1_0 else pages
     assert hit_tokens(reader, tokens) == expected_pages * PAGE
+
+
+@pytest.mark.skipif(not BEFORE_1_0, reason="SGLang 1.0 has fixed it")
+@pytest.mark.parametrize("kind", [Linker, HiCacheTree])
+def test_an_sglang_that_confuses_media_stores_only_the_text_before_them_and_says_so(cell, start, kind):
+    tokens = array("q", new_prompt(12).tokens)
+    tokens[5 * PAGE + 1] = MEDIA_TOKEN
+    blocks_before = metric(cell.a, "p2pkv_blocks")
+    replica = start(kind, "a")
+    tree = replica.tree
+    for pages in (8, 12):  # the second node has no media itself
+        tree.insert(InsertParams(RadixKey(tokens[: pages * PAGE]), replica.allocator.alloc(pages * PAGE)))
+        wait_until(lambda: tree.check_hicache_events() or not is_storing(tree), "no store")
+    assert metric(cell.a, "p2pkv_blocks") - blocks_before == 5
+    wait_until(lambda: metric(cell.a, "p2pkv_engines_not_sharing") == 1, "the agent is not told")
 
 
 def is_storing(tree):
