@@ -105,12 +105,9 @@ class DeletionWatch:
         self._connection: Connection | None = None
         self._reconnect = ReconnectThread(f"{name} learns of deletions only when its agent is back", self._connect)
 
-    def start(self, *, wait: bool = True) -> None:
-        """Start the thread. With ``wait``, return only after its first attempt to connect."""
-        if wait:
-            self._reconnect.start()
-        else:
-            self._reconnect.wake()
+    def start(self) -> None:
+        """Start the thread, without waiting for the agent."""
+        self._reconnect.wake()
 
     def catch_up(self, connection: Connection) -> None:
         """Receive the missed deletions on another new connection, before it passes on any block. Raises P2PKVError."""

@@ -21,3 +21,9 @@ if requested := os.environ.get("TEST_VLLM_VERSION"):
         import vllm
 
     assert vllm.__version__ == requested, f"vLLM {requested} was requested, but {vllm.__version__} was imported"
+
+
+@pytest.fixture
+def deletions_are_losses(monkeypatch):
+    """Keep deletions from the engines that start later, so that a test can make the cell lose given blocks."""
+    monkeypatch.setattr("p2pkv.connectors.deletions.DeletionWatch.start", lambda watch: None)

@@ -175,6 +175,7 @@ def test_prefix_of_an_aborted_request_is_counted_as_lost(fleet, monkeypatch, whe
 
 @pytest.mark.parametrize("windows", [(None,), (None, 40)])
 @pytest.mark.parametrize("more_tokens", [0, 40])
+@pytest.mark.usefixtures("deletions_are_losses")
 def test_hit_in_the_engines_own_cache_restores_evicted_blocks(fleet, windows, more_tokens):
     b = fleet.start(B, {"save": True}, windows=windows)
     pool, request = b.scheduler.connector._scheduler.pool, b.add(prompt := prompt_of())

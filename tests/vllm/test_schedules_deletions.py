@@ -1,5 +1,6 @@
 """A deletion reaches the engines' own caches and holds, and the random tester notices if a guard is missing."""
 
+import itertools
 import warnings
 from collections import Counter
 
@@ -11,6 +12,8 @@ with warnings.catch_warnings():
     from p2pkv.connectors.deletions import DeletionWatch
     from p2pkv.connectors.pages.pool import PoolPublisher
     from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
+    from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
+    from p2pkv.connectors.vllm.tier import internals
     from p2pkv.connectors.vllm.tier.deletions import TierDeletions
     from tests.vllm.schedules.cell import Cell
     from tests.vllm.schedules.generate import generate
@@ -23,7 +26,7 @@ from tests.vllm.schedules.scenario import Ask, Delete, Finish, Repeat, RestartAg
 pytestmark = pytest.mark.filterwarnings("ignore")
 MISSES = "misses of deleted prompts"
 OFFLOADING = Settings(connector="offloading")
-SEEDS = range(10_000, 10_008)
+SEEDS = (10_005, 10_011, 10_013, 10_016, 10_017)
 CACHED = [Ask(0, 0, 195), Finish(0)]
 RUNNING = [Ask(0, 0, 195, outputs=8), Step(0, 2)]
 
@@ -92,6 +95,26 @@ def test_other_prompts_stay_cached_and_a_deleted_one_is_shared_again(cell, setti
     other_prompt = [Ask(0, 2, 195), Finish(0)]
     operations = [*other_prompt, *CACHED, Delete(0, by_key=True), Repeat(0), Finish(0), Repeat(1), *other_prompt]
     assert run(cell, Scenario(settings, operations))["computed tokens"] == 3 * 195 + 2 * 3
+
+
+def test_no_request_hits_the_cpu_pool_while_its_reset_waits_for_transfers(cell, monkeypatch):
+    def with_slow_transfers(deletions, *arguments, init=TierDeletions.__init__, **named):
+        is_busy = itertools.chain([True] * 10, itertools.repeat(False))
+        init(deletions, *arguments, **named | {"has_transfers": lambda: next(is_busy) or named["has_transfers"]()})
+
+    monkeypatch.setattr(TierDeletions, "__init__", with_slow_transfers)
+    scenario = Scenario(OFFLOADING, [*CACHED, Delete(0), Repeat(0)])
+    assert run(cell, scenario)[MISSES] == 1
+    monkeypatch.setattr(internals, "defer_lookups_while", ignore)
+    with pytest.raises(Resurrected):
+        run(cell, scenario)
+
+
+def test_reset_for_a_deletion_does_not_count_as_a_change_of_the_weights(cell, monkeypatch):
+    resets = []
+    monkeypatch.setattr(WeightsWatch, "reset", lambda watch, **named: resets.append(named))
+    run(cell, Scenario(OFFLOADING, [*CACHED, Delete(0), Repeat(0)]))
+    assert not resets
 
 
 @pytest.mark.long

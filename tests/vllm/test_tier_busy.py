@@ -223,6 +223,7 @@ def test_request_can_opt_out_of_stores_and_loads(cell, first, second, tokens):
 
 @all_kinds
 @pytest.mark.parametrize("held_in", ["both", "cpu pool"])
+@pytest.mark.usefixtures("deletions_are_losses")
 def test_evicted_chunks_return_to_the_cell_with_their_next_use(cell, kinds, held_in):
     engine = start(cell, kinds)
     engine.cached_tokens(PROMPT)

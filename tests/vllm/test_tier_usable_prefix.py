@@ -193,6 +193,7 @@ def test_a_hit_continues_the_gpu_cache(cell):
 
 @both_connectors
 @pytest.mark.parametrize("where", ["cpu", "another tier"])
+@pytest.mark.usefixtures("deletions_are_losses")
 def test_the_state_may_be_in_another_tier(cell, plain, where):
     engine = cell.start(plain=plain, tiers=[] if where == "cpu" else [{"type": "example"}])
     engine.cached_tokens(PROMPT[:65])
@@ -205,6 +206,7 @@ def test_the_state_may_be_in_another_tier(cell, plain, where):
     assert loaded(engine) == (0 if where == "cpu" else 4)
 
 
+@pytest.mark.usefixtures("deletions_are_losses")
 def test_the_attention_chunks_may_be_in_the_cpu_tier(cell):
     engine = cell.start()
     engine.cached_tokens(PROMPT[:65])
@@ -255,6 +257,7 @@ def test_unused_chunks_reserve_no_slots(cell):
     assert engine.counters[LOOKUP_BLOCKS, "peer"] == 10, "both requests load at once"
 
 
+@pytest.mark.usefixtures("deletions_are_losses")
 def test_a_state_that_fails_to_load_falls_back_to_an_earlier_one(cell):
     cell.hold(engine := cell.start(), chunks(160), [64, 128])
     submit = engine.tier.submit_load

@@ -2,7 +2,8 @@
 
 SGLang can neither remove a given prompt, nor a node that a request has locked. A deletion therefore evicts all unlocked
 nodes, and does so again once the requests that have deleted blocks have ended. Until then, those blocks are not
-stored, and new requests for them get a ``cache_salt``, so that they neither hit nor lock the old nodes.
+stored, and new requests for them get a ``cache_salt``, so that they neither hit nor lock the old nodes. Their prompts
+are not stored either.
 
 All ranks must change their trees at the same point. The rank that receives the requests therefore follows the
 deletions, and adds each to the requests that it broadcasts, as the abort of a request that does not exist.
@@ -19,6 +20,7 @@ import time
 import weakref
 from array import array
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -39,6 +41,7 @@ NEEDED_NAMES: Final = (
 """What only a deletion uses. It is checked at startup, so that a deletion cannot crash the engine."""
 EVICTIONS_MAX: Final = 6
 """Number of evictions that follow the last old request. Each copy between two of SGLang's tiers locks a node again."""
+SALTED_KEYS_MAX: Final = 1 << 17
 WAIT_S: Final = 3_600.0
 """Time in seconds after which a deletion stops waiting for old requests."""
 
@@ -65,6 +68,7 @@ class TreeDeletions:
         self._give_up_at = math.inf
         self._deleted = DeletedBlocks()
         self._salt = ""
+        self._salted_keys: dict[bytes, None] = {}  # oldest first; a later deletion of their prompts would miss them
         self._requests: weakref.WeakSet[Any] = weakref.WeakSet()
         self._old_requests: list[Any] = []
         self._awaited_copies: set[object] = set()
@@ -78,6 +82,8 @@ class TreeDeletions:
 
     def withholds(self, keys: Sequence[bytes]) -> bool:
         """Return whether any of these blocks must not be stored now."""
+        if any(map(self._salted_keys.__contains__, keys)):
+            return True
         return any(any(deleted.among(keys)) for deleted in (self._pending.blocks, self._ordered, self._deleted))
 
     def close(self) -> None:
@@ -90,7 +96,7 @@ class TreeDeletions:
         """Return the next order to broadcast, on the rank that receives the requests."""
         if not self._is_watching:
             self._is_watching = True
-            self._watch.start(wait=False)
+            self._watch.start()
         if self._pending.blocks:
             self._ordered |= self._pending.blocks  # first, so that the blocks are withheld throughout
             self._give_up_at = time.monotonic() + WAIT_S
@@ -145,6 +151,9 @@ class TreeDeletions:
             return
         if request.session is None:
             request.cache_salt = f"{request.cache_salt or ''}p2pkv-{self._salt}"
+            self._salted_keys.update(dict.fromkeys(_block_keys(scheduler.tree_cache, request)))
+            for key in list(islice(self._salted_keys, max(0, len(self._salted_keys) - SALTED_KEYS_MAX))):
+                del self._salted_keys[key]
         else:  # it must continue from its session's pages
             self._old_requests.append(request)
 

@@ -200,3 +200,12 @@ def test_format_1_opens():
     writes.load()
     assert writes.by_cache() == {BLUE: {b"a block's hash"}, RED: None}
     assert writes.mark.position == {2: 5}
+
+
+async def test_copies_of_a_cut_off_nodes_objects_are_deleted_too(start, writer, storage):
+    peer = await start()
+    keys = await write_while_cut_off(await writer(), peer, storage)
+    await call(peer, "delete", keys)
+    assert await call(peer, "put", keys) == 4  # as if it had read them from shared storage
+    await writer()
+    await until(lambda: not peer.has(keys))
