@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import math
 import secrets
 import sys
@@ -216,29 +217,32 @@ def _hook_scheduler() -> None:
     broadcast = receiver_class._broadcast_reqs_across_ranks
     process = scheduler_class.process_input_requests
     enqueue = scheduler_class._add_request_to_queue
+    inspect.signature(broadcast).bind_partial("receiver", recv_reqs=None, local_reqs=None)
+    inspect.signature(process).bind_partial("scheduler", recv_reqs=None)
+    inspect.signature(enqueue).bind_partial("scheduler", req=None)
 
     def is_order(request: Any) -> bool:
         # Clients choose only the ID of an abort, and no reason.
         return type(request) is AbortReq and (request.finished_reason or {}).get("type") == __name__
 
     @functools.wraps(broadcast)
-    def on_broadcast(receiver: Any, recv_reqs: Any, local_reqs: Any = None) -> Any:
+    def on_broadcast(receiver: Any, recv_reqs: Any, local_reqs: Any = None, *arguments: Any, **named: Any) -> Any:
         receives_requests = recv_reqs is not None and get_parallel().pp_rank == 0
         order = _current[0].take_order() if _current and receives_requests else None
         if order is not None:
             reason = {"type": __name__, "message": msgspec.json.encode(order).decode()}
             local_reqs = [*(local_reqs or ()), AbortReq(rid=secrets.token_hex(16), finished_reason=reason)]
-        return broadcast(receiver, recv_reqs, local_reqs)
+        return broadcast(receiver, recv_reqs, local_reqs, *arguments, **named)
 
     @functools.wraps(process)
-    def on_requests(scheduler: Any, recv_reqs: Any) -> Any:
+    def on_requests(scheduler: Any, recv_reqs: Any, *arguments: Any, **named: Any) -> Any:
         for deletions in _current:
             for request in filter(is_order, recv_reqs):
                 deletions.on_order(scheduler, msgspec.json.decode(request.finished_reason["message"], type=_Order))
             deletions.advance(scheduler)
         if any(map(is_order, recv_reqs)):  # a pipeline passes the original list on to its next stage
             recv_reqs = [request for request in recv_reqs if not is_order(request)]
-        return process(scheduler, recv_reqs)
+        return process(scheduler, recv_reqs, *arguments, **named)
 
     @functools.wraps(enqueue)
     def on_enqueue(scheduler: Any, req: Any, *arguments: Any, **named: Any) -> Any:
