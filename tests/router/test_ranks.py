@@ -122,6 +122,16 @@ def test_rank_that_an_engine_refuses_fails_no_request_behind_envoy(engine, mode,
         assert ranks_reached(envoy.url, engine) <= {"0", "1"}
 
 
+def test_picker_never_calls_an_administrative_route_itself(engine):
+    engine.lacks_ranks, engine.rank_error = {"0", "1", "2"}, "unexpected header"
+    with (
+        RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [engine.address]) as envoy,
+    ):
+        assert ask(f"{envoy.url}/sleep", SHORT)[0] == 400
+    assert len(engine.asked) == 1
+
+
 def test_rust_front_end_gets_global_rank_numbers(engine):
     engine.kind, engine.metrics = "vllm-frontend-rs", metrics(9, 0, first=2)
     with RouterProcess([engine.address]) as router:

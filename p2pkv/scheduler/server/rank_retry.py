@@ -10,9 +10,11 @@ import asyncio
 import contextlib
 from collections.abc import Mapping
 from typing import Final, NamedTuple
+from urllib.parse import unquote
 
 from p2pkv.scheduler.engines.client import FAILURES, read_limited
 from p2pkv.scheduler.requests.handoff import SIDECAR_HEADERS
+from p2pkv.scheduler.requests.routes import is_admin
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.retry import error_in_stream
@@ -68,7 +70,8 @@ class RankRetry:
         """
         method = headers.get(":method", "POST")
         target = headers.get(":path", "")
-        if not target.startswith("/"):  # appended to an engine's URL, it would change the host
+        is_path = target.startswith("/")  # appended to an engine's URL, anything else would change the host
+        if not is_path or is_admin(unquote(target.partition("?")[0])):  # the picker's port has no authentication
             return None
         routed = self._routed
         refused = routed.current
