@@ -7,8 +7,6 @@ import importlib
 import logging
 from typing import Final
 
-from p2pkv.connectors import library_requests
-
 CONNECTORS: Final = ("P2PKVConnector", "P2PKVOffloadingConnector")
 
 
@@ -23,6 +21,7 @@ def register() -> None:
         logging.getLogger("vllm.p2pkv").warning(
             "p2pkv: cannot record the model's files before vLLM reads them: %r", error
         )
+    library_requests = importlib.import_module("p2pkv.connectors.library_requests")
     try:
         library_requests.install()
     except (ImportError, AttributeError) as error:
