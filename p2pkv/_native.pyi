@@ -722,8 +722,11 @@ class Store:
     def resist_scans(self, returned_bytes_max: int) -> None:
         """Exempt returned blocks from eviction while they fit into an adaptive share of at most this size."""
 
-    def mark_returned(self, namespace: int, keys: Sequence[bytes], now: float) -> bytes:
-        """Mark blocks as belonging to a prompt that was requested again. Return journal records for the new marks."""
+    def mark_returned(self, namespace: int, keys: Sequence[bytes], now: float, *, tentative: bool = False) -> bytes:
+        """Mark blocks as belonging to a prompt that was requested again. Return journal records for the new marks.
+
+        ``tentative`` blocks never displace the other returned ones. A restore confirms them.
+        """
 
     def forget_victims(self, keys: bytes) -> None:
         """Keep the next commit of the evicted blocks with these packed index keys from adapting the returned share."""

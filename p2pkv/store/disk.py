@@ -330,9 +330,9 @@ class DiskStore:
         """Mark blocks as recently used, the last one first."""
         self._core.touch(namespace, keys, time.monotonic())
 
-    def mark_returned(self, namespace: int, keys: Sequence[bytes]) -> None:
+    def mark_returned(self, namespace: int, keys: Sequence[bytes], *, tentative: bool = False) -> None:
         """Mark blocks of a prompt that was requested again, without I/O. :meth:`update_journal` saves the marks."""
-        records = self._core.mark_returned(namespace, keys, time.monotonic())
+        records = self._core.mark_returned(namespace, keys, time.monotonic(), tentative=tentative)
         with self._marks_lock:
             if len(self._unjournaled_marks) < UNJOURNALED_MARKS_BYTES_MAX:
                 self._unjournaled_marks += records

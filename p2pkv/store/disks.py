@@ -91,9 +91,9 @@ class Disks:
         for disk in self.all:
             disk.touch(namespace, keys)
 
-    def mark_returned(self, namespace: int, keys: Sequence[bytes]) -> None:
+    def mark_returned(self, namespace: int, keys: Sequence[bytes], *, tentative: bool = False) -> None:
         for disk in self.all:
-            disk.mark_returned(namespace, keys)
+            disk.mark_returned(namespace, keys, tentative=tentative)
 
     def forget_victims(self, keys: bytes) -> None:
         for disk in self.all:

@@ -118,7 +118,7 @@ class Worker {
         const uint64_t id = space();
         const uint64_t dice = draw(100);
         if (dice < 30) {
-            store_.mark_returned(id, keys, now());
+            store_.mark_returned(id, keys, now(), dice < 15);
         } else if (dice < 40) {
             store_.touch(id, keys, now());
         } else if (dice < 50) {

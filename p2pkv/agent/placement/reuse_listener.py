@@ -28,5 +28,5 @@ class ReuseListener:
 
     def on_engine_hit(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were reused in an engine's own cache."""
-        if self._lower and not self._history.marked(Chain.of(namespace, hashes[-1:]).keys):
-            self._lower.on_reused(self._history.mark(Chain.of(namespace, hashes)))
+        if self._lower and not self._history.confirmed(Chain.of(namespace, hashes[-1:]).keys):
+            self._lower.on_reused(self._history.on_hit(Chain.of(namespace, hashes), len(hashes)))

@@ -15,7 +15,7 @@ from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.eviction import NONE
 from p2pkv.agent.placement.quotas import Quotas
-from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.reuse_history import NewBlocks, ReuseHistory
 from p2pkv.agent.tiers.announcer import SELF_SLOT, Announcer, OnPublished
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders
@@ -148,7 +148,7 @@ async def open_tiers(
     exits.callback(io.stop)
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
-    reuse = ReuseHistory(index)
+    reuse = ReuseHistory(index, NewBlocks(arena.capacity_bytes, store.block_bytes))
     disk = None
     shared = None
     peer_disks = PeerDisks(index, network)

@@ -362,7 +362,7 @@ class Demotion:
         size = len(batch) * block_bytes
         self.budget.spend(size, self._planner.share(batch.namespace))
         if self._order is not None:
-            self._order.on_writing(size / max(1, self._planner.tenant_capacity(batch.namespace)))
+            self._order.on_writing(batch, size / max(1, self._planner.tenant_capacity(batch.namespace)))
         future = asyncio.get_running_loop().run_in_executor(self._threads, self._write, batch)
         self._writing[future] = batch
         self._began_at[future] = self._clock()
@@ -438,6 +438,8 @@ class Demotion:
 
     def _write(self, batch: BlockRange) -> bytes | None:
         """Write blocks in a writer thread. Return an outcome for each, or None if the tier rejects their layout."""
+        if self._order is not None:
+            self._order.before_write()
         if (layout := self._store.layout(batch.namespace)) is None:
             return bytes([WriteOutcome.EVICTED]) * len(batch)
         if self._store.core.unverified_blocks():  # adopted from an earlier run

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -118,11 +119,18 @@ class DiskTier:
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
         disk.resist_scans(returned_share_max(disk.capacity_bytes, arena.capacity_bytes))
-        returns = Returns(reuse.marked, disk.mark_returned)
-        order = TierOrder(prompts, disk.touch, REORDER_S, store.layouts, returns=returns)
+        order = TierOrder(
+            prompts,
+            disk.touch,
+            REORDER_S,
+            store.layouts,
+            returns=Returns(reuse.confirmed, disk.mark_returned),
+            tentative_returns=Returns(reuse.marked, partial(disk.mark_returned, tentative=True)),
+            writes_evict=True,
+        )
 
         def on_read(namespace: int, hashes: Sequence[bytes]) -> None:
-            reuse.mark(Chain.of(namespace, hashes))  # this node sees no lookup of a peer's request
+            reuse.mark(Chain.of(namespace, hashes), len(hashes))  # this node sees no lookup of a peer's request
             order.on_used(namespace, hashes)
 
         reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -26,6 +27,8 @@ IDLE_S: Final = 1.0
 URGENT_SHARE: Final = 1 / 256
 """Only writes evict. Uses are merged for up to ``IDLE_S`` seconds, until this share of the tier has been written."""
 REORDER_STOP_S: Final = 2.0
+BEGINNINGS_SHARE: Final = 1 / 64
+"""The share of the tier that may be written before a prompt's beginning is marked again for a write of its end."""
 
 
 class _Use(NamedTuple):
@@ -60,6 +63,8 @@ class TierOrder:
         layouts: callback that returns the layouts among which a namespace's siblings are found.
         beginnings_first: pass the blocks to ``touch`` from each prompt's beginning, because it may not reach them all.
         returns: if given, a returned block is marked together with all blocks before it, in all ranks and KV groups.
+        tentative_returns: the same, for the prompts whose return may not be confirmed.
+        writes_evict: whether a write itself evicts blocks. ``touch`` must then perform no I/O.
     """
 
     def __init__(
@@ -71,8 +76,14 @@ class TierOrder:
         *,
         beginnings_first: bool = False,
         returns: Returns | None = None,
+        tentative_returns: Returns | None = None,
+        writes_evict: bool = False,
     ) -> None:
-        self._returns = returns
+        self._returns = [each for each in (returns, tentative_returns) if each is not None]
+        self._write_walk = PromptWalk(prompts, layouts) if writes_evict else None
+        self._write_walk_share = 0.0
+        self._beginnings: deque[list[Prompt]] = deque()  # at most one entry per write in flight
+        self._beginnings_lock = threading.Lock()
         self._layouts = layouts
         self._beginnings_first = beginnings_first
         self._touch = touch
@@ -88,11 +99,28 @@ class TierOrder:
         self._urgent = asyncio.Event()
         self._written_share = 0.0
 
-    def on_writing(self, share: float) -> None:
-        """Record that a write may evict this share of the tier's capacity."""
+    def on_writing(self, batch: BlockRange, share: float) -> None:
+        """Record that a write may evict this share of the tier. Its thread must call :meth:`before_write`."""
         self._written_share += share
         if self._written_share >= URGENT_SHARE:
             self._urgent.set()
+        walk = self._write_walk
+        if walk is None:
+            return
+        if self._write_walk_share >= BEGINNINGS_SHARE or walk.taken_blocks > 2 * USED_MAX:
+            walk.restart()
+            self._write_walk_share = 0.0
+        self._write_walk_share += share
+        self._beginnings.append(list(walk.prompts(batch.namespace, batch.hashes())))
+
+    def before_write(self) -> None:
+        """Mark the earlier blocks of the prompts that are being written as used, or their ends could evict them.
+
+        Called by a writer thread. The prompt's beginning may have been queued for another thread's write.
+        """
+        with self._beginnings_lock:
+            while self._beginnings:
+                self._touch_all(self._beginnings.popleft())
 
     def on_used(self, namespace: int, blocks: Sequence[bytes] | BlockRange) -> None:
         """Schedule marking the blocks as used, followed by all known blocks before them."""
@@ -125,13 +153,12 @@ class TierOrder:
             await loop.run_in_executor(self._thread, self._apply, prompts, returned)
             took_s = time.monotonic() - began
 
-    def _apply(self, prompts: list[Prompt], returned: list[Part]) -> None:
-        if self._returns is not None:
-            for namespace, hashes in returned:
-                for start in range(0, len(hashes), STEP_BLOCKS):
-                    if self._stopped:
-                        return
-                    self._returns.mark(namespace, hashes[start : start + STEP_BLOCKS])
+    def _apply(self, prompts: list[Prompt], returned: list[tuple[Returns, Part]]) -> None:
+        for returns, (namespace, hashes) in returned:
+            for start in range(0, len(hashes), STEP_BLOCKS):
+                if self._stopped:
+                    return
+                returns.mark(namespace, hashes[start : start + STEP_BLOCKS])
         self._touch_all(prompts)
 
     def _touch_all(self, prompts: list[Prompt]) -> None:
@@ -157,11 +184,11 @@ class TierOrder:
             await self._yield_if_due()
         return prompts
 
-    async def _returned_parts(self, prompts: list[Prompt]) -> list[Part]:
-        returned: list[Part] = []
-        if self._returns is not None:
+    async def _returned_parts(self, prompts: list[Prompt]) -> list[tuple[Returns, Part]]:
+        returned: list[tuple[Returns, Part]] = []
+        for returns in self._returns:
             for prompt in prompts:
-                returned += prompt.prefix_through(self._returns.find)
+                returned += [(returns, part) for part in prompt.prefix_through(returns.find)]
                 await self._yield_if_due()
         return returned
 

@@ -419,10 +419,10 @@ void bind_store(nb::module_& m) {
         .def("resist_scans", &Store::resist_scans, "returned_bytes_max"_a)
         .def(
             "mark_returned",
-            [](Store& store, uint64_t space, nb::handle keys, double now) {
-                return to_bytes(store.mark_returned(space, Keys(keys).views(), now));
+            [](Store& store, uint64_t space, nb::handle keys, double now, bool tentative) {
+                return to_bytes(store.mark_returned(space, Keys(keys).views(), now, tentative));
             },
-            "namespace"_a, "keys"_a, "now"_a)
+            "namespace"_a, "keys"_a, "now"_a, nb::kw_only(), "tentative"_a = false)
         .def("forget_victims", [](Store& store, nb::handle keys) { store.forget_victims(unpack<uint64_t>(keys)); }, "keys"_a)
         .def("restore", &restore, "records"_a, "now"_a)
         .def("adopt", &adopt, "table_fd"_a, "run"_a, "keep_directory"_a, "now"_a)

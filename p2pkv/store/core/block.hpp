@@ -66,6 +66,7 @@ struct Block {
     bool retained : 1 = false;  // exempt from eviction; see Store::retain
     bool fenced : 1 = false;  // the slot must not be reused; see Store::adopt
     bool returned : 1 = false;  // its prompt was requested again; see Store::mark_returned
+    bool tentative : 1 = false;  // returned, but only soon after it was computed
     bool ahead : 1 = false;  // chosen ahead of the policy's victims; see Store::choose_ahead
     uint8_t reasons = 0;  // where else the block is kept
     uint32_t record = 0;  // its record in the slot table, if the store has one

@@ -55,7 +55,7 @@ Block* Store::next_victim(SizeClass& size, double now) {
 }
 
 bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
-    Block* own = victim_or_returned(size, next_victim(size, now), returned_blocks_fit());
+    Block* own = victim_or_returned(size, next_victim(size, now), fitting());
     if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
     if (own == nullptr) return false;
@@ -71,7 +71,7 @@ bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
 void Store::evict(Block& block) {
     if (!block.home->retired) ++counters_.evictions;  // the counter shows a lack of memory
     if (!block.unneeded) evicted_needed_bytes_ += block.length;
-    remember_victim(block, oldest_returned_at() < used_at(block));
+    remember_victim(block, oldest_returned_at(block.returned ? Segment::confirmed : Segment::tentative) < used_at(block));
     unlist(block);
 }
 
@@ -171,8 +171,10 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     if (own != nullptr && queued(*own) && size.lru.chosen_ahead() != 0) return false;  // it has blocks that it does not need
     SizeClass* with_surplus = moves == nullptr ? nullptr : surplus_donor(size, own);
     if (with_surplus != nullptr && take_surplus(*with_surplus, size, now, *moves)) return true;
-    const bool own_has_returned = own != nullptr && Lru::in_returned_segment(*own);
-    const bool are_exempt = own_has_returned ? returned_blocks_fit() : returned_blocks_nearly_fit();
+    const bool own_is_exempt = own != nullptr && is_exempt(*own, fitting());
+    // The size that is being written evicts its excess itself, so its own victim's segment is not exempt elsewhere either.
+    const bool own_is_excess = own != nullptr && !own_is_exempt && is_exempt(*own, nearly_fitting());
+    const Exempt exempt = own_is_exempt || own_is_excess ? fitting() : nearly_fitting();
     SizeClass* donor = nullptr;
     double coldest = 0;
     bool donor_queued = false;
@@ -181,11 +183,11 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     const auto marked = [&](Block& block) { return chances != 0 && take_direct_read(block, now) && chances-- != 0; };
     for (const auto& other : sizes_) {
         if (other.get() == &size) continue;
-        if (are_exempt && !can_spare_extent(*other, size)) continue;
+        if (!can_spare_extent(*other, size, exempt)) continue;
         const size_t before = chances;
         Block* victim = other->lru.victim([&](Block& block) { return stays(block) || marked(block); });
         if (victim == nullptr && chances != before) victim = other->lru.victim(stays);
-        victim = victim_or_returned(*other, victim, are_exempt);
+        victim = victim_or_returned(*other, victim, exempt);
         // The second chances are used up, but a victim that is still marked must count as just used.
         if (victim != nullptr && chances == 0 && take_direct_read(*victim, now)) other->lru.access(*victim);
         const bool is_kept_by_policy = victim != nullptr && other->has_policy && !queued(*victim);
@@ -196,7 +198,7 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
         donor_queued = queued(*victim);
     }
     if (donor == nullptr) return false;
-    if (own != nullptr && !(own_has_returned && are_exempt)) {
+    if (own != nullptr && !own_is_exempt) {
         const double own_idle_s = std::max(now - used_at(*own), queued(*own) || donor_queued ? size.horizon_s : 0);
         const double age_ratio = returned_share_.enabled() ? kReclaimAgeRatioWithScans : kReclaimAgeRatio;
         const bool colder = !(queued(*own) && donor_queued) && now - coldest > age_ratio * own_idle_s;
@@ -237,7 +239,7 @@ Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, boo
     };
     const auto stays = [this](const Block& block) { return !evictable(block); };
     Block* first = nullptr;
-    if (donor.lru.returned() != 0) first = victim_or_returned(donor, donor.lru.victim(stays), returned_blocks_nearly_fit());
+    if (donor.lru.returned() != 0) first = victim_or_returned(donor, donor.lru.victim(stays), nearly_fitting());
     donor.lru.search(kReclaimVictimsTried, stays, try_window_at, first);
     return window;
 }

@@ -118,13 +118,14 @@ std::string Store::problem_of_sums() const {
         known += space->blocks.size();
         live[&space->size] += space->listed.size();
         ++namespaces[&space->size];
-        size_t chained = 0, in_table = 0, returned = 0;
+        size_t chained = 0, in_table = 0, returned = 0, tentative = 0;
         for (const Block* block = space->listed.front(); block != nullptr; block = space->listed.after(*block)) {
             if (state_of(*block) != State::live || block->home != space.get()) return "listed, but not live";
             ++chained;
             returned += block->returned;
+            tentative += block->tentative;
         }
-        if (returned != space->returned) return "a namespace's returned blocks do not add up";
+        if (returned != space->returned || tentative != space->tentative) return "a namespace's returned blocks do not add up";
         space->blocks.each([&](const Block&) { ++in_table; });
         if (chained != space->listed.size() || in_table != space->blocks.size()) return "a namespace's block count is wrong";
     }

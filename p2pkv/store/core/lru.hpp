@@ -16,8 +16,8 @@
 // A protected block is deferred when its turn comes. It waits in a third queue, which `victim` and `search` do not scan, until
 // it is used or spared. Eviction therefore stays O(1) amortized even if every block is protected.
 //
-// Returned blocks, which only a disk has, form a segment at the hot end, with an LRU order of its own. `victim` does not
-// enter it. The store compares the two segments' victims (returned.cpp).
+// Returned blocks, which only a disk has, form two segments at the hot end, each with an LRU order of its own: first the
+// tentative ones, then the confirmed ones. `victim` does not enter them. The store compares the segments' victims (returned.cpp).
 #pragma once
 #include <algorithm>
 #include <vector>
@@ -26,6 +26,9 @@
 #include "slot_table.hpp"
 
 namespace p2pkv::store {
+
+// The parts of an LRU list, from its cold end.
+enum class Segment : uint8_t { other, tentative, confirmed };
 
 class Lru {
   public:
@@ -36,12 +39,16 @@ class Lru {
     void record_in(SlotTable* table) { table_ = table; }
 
     void insert(Block& block) {
-        if (block.returned || first_returned_ == nullptr) {
+        const Segment segment = segment_of(block);
+        Block* following = segment == Segment::other ? first_returned_ : segment == Segment::tentative ? first_confirmed_ : nullptr;
+        if (following == nullptr) {
             order_.push_back(block);
         } else {
-            order_.insert_after(order_.before(*first_returned_), block);
+            order_.insert_after(order_.before(*following), block);
         }
-        if (block.returned && returned_++ == 0) first_returned_ = &block;
+        if (segment != Segment::other && first_returned_ == following) first_returned_ = &block;
+        if (segment == Segment::confirmed && first_confirmed_ == nullptr) first_confirmed_ = &block;
+        count(block, 1);
         note_queued(block, Queue::lru);
         ++moves_;
     }
@@ -52,8 +59,9 @@ class Lru {
     void move_behind(Block& block, Block& hotter) {
         remove(block);
         order_.insert_after(order_.before(hotter), block);
-        returned_ += block.returned;
+        count(block, 1);
         if (first_returned_ == &hotter) first_returned_ = &block;
+        if (first_confirmed_ == &hotter) first_confirmed_ = &block;
         if (table_ != nullptr) table_->note_behind(block, hotter);
     }
     // Give a block's copy the same place and marks. The caller must then remove the block.
@@ -69,7 +77,7 @@ class Lru {
         chosen_ += copy.chosen;
         ahead_ += copy.ahead;
         cold_ += copy.cold;
-        returned_ += in_returned_segment(copy);
+        count(copy, 1);
         if (last_chosen_ == &block) last_chosen_ = &copy;
         if (last_cold_ == &block) last_cold_ = &copy;
         if (table_ != nullptr) table_->note_replaced(block, copy);
@@ -84,25 +92,37 @@ class Lru {
     void remove(Block& block) {
         clear_marks(block);
         if (first_returned_ == &block) first_returned_ = order_.after(block);
-        returned_ -= in_returned_segment(block);
+        if (first_confirmed_ == &block) first_confirmed_ = order_.after(block);
+        count(block, -1);
         (block.unneeded ? unneeded_ : block.deferred ? deferred_ : order_).erase(block);
         block.unneeded = block.deferred = false;
         block.reasons = 0;
     }
-    void set_returned(Block& block) {
+    void set_returned(Block& block, bool tentative) {
         remove(block);
         block.returned = true;
+        block.tentative = tentative;
         insert(block);
     }
-    static bool in_returned_segment(const Block& block) { return block.returned && !block.unneeded && !block.deferred; }
+    static Segment segment_of(const Block& block) {
+        if (!block.returned || block.unneeded || block.deferred) return Segment::other;
+        return block.tentative ? Segment::tentative : Segment::confirmed;
+    }
     size_t returned() const { return returned_; }
-    Block* first_returned() const { return first_returned_; }
-    // Return the first of the returned segment's `most` coldest blocks that is not held, or null.
+    // Return the number of blocks in a segment of returned blocks and in those after it.
+    size_t count_from(Segment segment) const { return segment == Segment::confirmed ? confirmed_ : returned_; }
+    // Return the coldest block of a segment of returned blocks, or null.
+    Block* first_of(Segment segment) const {
+        if (segment == Segment::confirmed) return first_confirmed_;
+        return returned_ == confirmed_ ? nullptr : first_returned_;
+    }
+    // Return the first of such a segment's `most` coldest blocks that is not held, or null.
     template <class Held>
-    Block* returned_victim(Held&& held, size_t most) {
-        for (size_t n = std::min(most, returned_); n != 0; --n) {
-            if (!held(*first_returned_)) return first_returned_;
-            move_to_hot_end(*first_returned_);
+    Block* returned_victim(Segment segment, Held&& held, size_t most) {
+        for (size_t n = std::min(most, segment == Segment::confirmed ? confirmed_ : returned_ - confirmed_); n != 0; --n) {
+            Block* block = first_of(segment);
+            if (!held(*block)) return block;
+            move_to_hot_end(*block);
         }
         return nullptr;
     }
@@ -228,6 +248,8 @@ class Lru {
             if (block->cold && cold++ != at) return false;
             if (block->returned != (at + returned_ >= order_.size())) return false;
             if ((block == first_returned_) != (at + returned_ == order_.size())) return false;
+            if ((segment_of(*block) == Segment::confirmed) != (at + confirmed_ >= order_.size())) return false;
+            if ((block == first_confirmed_) != (at + confirmed_ == order_.size())) return false;
         }
         return chosen == chosen_ && ahead == ahead_ && cold == cold_;
     }
@@ -246,6 +268,11 @@ class Lru {
             note_unneeded(*block);
         }
         return nullptr;
+    }
+    void count(const Block& block, int change) {
+        const Segment segment = segment_of(block);
+        if (segment != Segment::other) returned_ += static_cast<size_t>(change);
+        if (segment == Segment::confirmed) confirmed_ += static_cast<size_t>(change);
     }
     void move_to_hot_end(Block& block) {
         remove(block);
@@ -283,8 +310,10 @@ class Lru {
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix
     size_t chosen_ = 0;
     size_t ahead_ = 0;  // the first blocks of the chosen prefix
-    Block* first_returned_ = nullptr;  // the coldest block of the returned segment
+    Block* first_returned_ = nullptr;  // the first block of the two segments of returned blocks
     size_t returned_ = 0;
+    Block* first_confirmed_ = nullptr;
+    size_t confirmed_ = 0;
     size_t short_scans_ = 0;
     uint64_t moves_ = 0;
 };

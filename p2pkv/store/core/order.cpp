@@ -100,14 +100,14 @@ Blocks Store::next(uint64_t id, size_t most, bool queued) const {
 }
 
 // Collect a namespace's evictable blocks from `first` to the end of its segment. Retained and protected ones move away.
-Store::Candidates Store::scan_segment(const Space& space, Block* first, bool returned, size_t most) {
+Store::Candidates Store::scan_segment(const Space& space, Block* first, Segment segment, size_t most) {
     constexpr size_t kScannedMax = 16384;  // other namespaces may fill the cold end
     Candidates found;
     Lru& lru = space.size.lru;
     std::vector<Block*> retained, passed;
     Block* block = first;
     const auto at_end = [&] {
-        return block == nullptr || block->deferred || Lru::in_returned_segment(*block) != returned || found.blocks.size() == most;
+        return block == nullptr || block->deferred || Lru::segment_of(*block) != segment || found.blocks.size() == most;
     };
     for (size_t scanned = 0; !at_end() && scanned < kScannedMax + passed.size(); ++scanned, block = lru.hotter(*block)) {
         if (block->home != &space) continue;
@@ -126,10 +126,12 @@ BlockRange Store::evictable_range(uint64_t id, size_t most) {
     const Space* space = find(id);
     if (space == nullptr) return {};
     Lru& lru = space->size.lru;
-    const Candidates others = scan_segment(*space, lru.coldest(), false, most);
-    const Candidates returned = space->returned == 0 ? Candidates{} : scan_segment(*space, lru.first_returned(), true, most);
-    Blocks out = merge_victims(*space, others, returned, most);
-    if (out.size() == most || (others.complete && returned.complete)) return {std::move(out)};
+    std::array<Candidates, 3> segments{scan_segment(*space, lru.coldest(), Segment::other, most)};
+    if (space->tentative != 0) segments[1] = scan_segment(*space, lru.first_of(Segment::tentative), Segment::tentative, most);
+    if (space->returned != space->tentative)
+        segments[2] = scan_segment(*space, lru.first_of(Segment::confirmed), Segment::confirmed, most);
+    Blocks out = merge_victims(*space, segments, most);
+    if (out.size() == most || std::ranges::all_of(segments, &Candidates::complete)) return {std::move(out)};
     std::unordered_set<const Block*> taken;
     for (const BlockRef& each : out) taken.insert(each.get());
     std::vector<Block*> passed;

@@ -64,11 +64,15 @@ std::string Store::record_gone(uint64_t space, std::string_view key) {
     return packed(record);
 }
 
-std::string Store::mark_returned(uint64_t space, KeySpan keys, double now) {
+std::string Store::mark_returned(uint64_t space, KeySpan keys, double now, bool tentative) {
     std::string out;
     visit_backwards(space, keys, [&](Block& block) {
-        if (block.returned || block.unneeded) return false;
-        set_returned(block, now);
+        if (block.unneeded) return false;
+        if (block.returned) {
+            if (block.tentative && !tentative) set_returned(block, now, false);
+            return false;
+        }
+        set_returned(block, now, tentative);
         Record record{};
         set_identity(record, Kind::returned, space, block.key());
         record.generation = block.generation;
@@ -140,7 +144,7 @@ Store::Restored Store::restore(std::string_view records, double now) {
         const Space* space = record->returned ? find(record->space) : nullptr;
         if (space == nullptr || record->key_bytes < kKeyBytesMin) continue;
         Block* block = find_live(*space, {record->key, record->key_bytes});
-        if (block != nullptr && !block->returned) set_returned(*block, just_before);
+        if (block != nullptr && !block->returned) set_returned(*block, just_before, false);
     }
     slots_.settle();
     return out;

@@ -1,4 +1,5 @@
 // Scan resistance: LRU, except that the blocks of returned prompts are passed over while they fit into their share.
+// The confirmed ones come first in that share. If the rest is too small for the tentative ones, those follow LRU.
 #include <algorithm>
 #include <limits>
 
@@ -24,26 +25,36 @@ void Store::resist_scans(uint64_t returned_bytes_max) {
     returned_share_.enable(options_.capacity_bytes, returned_bytes_max);
 }
 
-uint64_t Store::returned_bytes() const {
+// Return the size of a segment of returned blocks and of those after it.
+uint64_t Store::returned_bytes(Segment from) const {
     uint64_t bytes = 0;
-    for (const auto& size : sizes_) bytes += size->lru.returned() * size->slots.slot_bytes;
+    for (const auto& size : sizes_) bytes += size->lru.count_from(from) * size->slots.slot_bytes;
     return bytes;
 }
 
-void Store::set_returned(Block& block, double now) {
-    block.home->size.lru.set_returned(block);
+Store::Exempt Store::segments_within(uint64_t bytes) const {
+    if (returned_bytes(Segment::tentative) <= bytes) return Segment::tentative;
+    return returned_bytes(Segment::confirmed) <= bytes ? Segment::confirmed : kNoneExempt;
+}
+
+void Store::set_returned(Block& block, double now, bool tentative) {
+    Space& space = *block.home;
+    space.returned += !block.returned;
+    space.tentative = space.tentative - block.tentative + tentative;
+    space.size.lru.set_returned(block, tentative);
     block.used_at.store(now, std::memory_order_relaxed);
-    ++block.home->returned;
 }
 
 // Return the next victim of a slot size, given the coldest evictable block that has not returned. Both may be null.
-Block* Store::victim_or_returned(SizeClass& size, Block* victim, bool are_exempt) {
-    if (size.lru.returned() == 0) return victim;
-    if (victim != nullptr && (victim->unneeded || are_exempt)) return victim;
-    const size_t most = victim == nullptr ? size.lru.returned() : kReturnedTried;
-    Block* returned = size.lru.returned_victim([this](const Block& block) { return !evictable(block); }, most);
-    if (returned == nullptr) return victim;
-    return victim == nullptr || is_older(*returned, *victim) ? returned : victim;
+Block* Store::victim_or_returned(SizeClass& size, Block* victim, Exempt exempt) {
+    if (size.lru.returned() == 0 || (victim != nullptr && victim->unneeded)) return victim;
+    for (const Segment segment : {Segment::tentative, Segment::confirmed}) {
+        if (victim != nullptr && segment >= exempt) break;
+        const size_t most = victim == nullptr ? size.lru.returned() : kReturnedTried;
+        Block* returned = size.lru.returned_victim(segment, [this](const Block& block) { return !evictable(block); }, most);
+        if (returned != nullptr && (victim == nullptr || is_older(*returned, *victim))) victim = returned;
+    }
+    return victim;
 }
 
 // Make room as LRU does, for a slot size that has no victim and gets no extent while the returned blocks are exempt.
@@ -54,43 +65,58 @@ bool Store::evict_exempt(SizeClass& size, double now, Moves* moves) {
     return evict_unprotected(size, now, moves);
 }
 
-// Return whether a slot size can give up the room for a slot of `size` without losing a returned block.
-bool Store::can_spare_extent(const SizeClass& donor, const SizeClass& size) const {
-    if (donor.lru.returned() == 0) return true;
-    const uint64_t spare_slots = donor.lru.size() - donor.lru.returned() + slots_.free_slots(donor.slots);
+// Return whether a slot size can give up the room for a slot of `size` without losing an exempt block.
+bool Store::can_spare_extent(const SizeClass& donor, const SizeClass& size, Exempt exempt) const {
+    if (exempt == kNoneExempt || donor.lru.count_from(exempt) == 0) return true;
+    const uint64_t spare_slots = donor.lru.size() - donor.lru.count_from(exempt) + slots_.free_slots(donor.slots);
     const uint64_t window_bytes = std::max(donor.slots.units, size.slots.units_min) * slots_.extent_bytes();
     return spare_slots >= window_bytes / donor.slots.slot_bytes;
 }
 
 // Apply the rule within a namespace, for a quota. The returned blocks get the same fraction of it as of the store.
 // The result ends where a list that the rule needs is used up, unless that list is complete.
-Blocks Store::merge_victims(const Space& space, const Candidates& others, const Candidates& returned, size_t most) {
+Blocks Store::merge_victims(const Space& space, const std::array<Candidates, 3>& segments, size_t most) {
     const double share = static_cast<double>(returned_share_.bytes()) / static_cast<double>(options_.capacity_bytes);
     Blocks out;
-    auto next_other = others.blocks.begin();
-    auto next_returned = returned.blocks.begin();
-    for (size_t returned_left = space.returned; out.size() < most;) {
-        const bool has_other = next_other != others.blocks.end();
-        const bool has_returned = next_returned != returned.blocks.end();
-        // Independent of `most`, because the caller may remove only the first victims.
-        const size_t remaining = space.listed.size() - out.size();
-        const bool exceeds_share = static_cast<double>(returned_left) > share * static_cast<double>(remaining);
-        if (!has_other && (!others.complete || !has_returned)) break;
-        const bool has_unneeded = has_other && (*next_other)->unneeded;
-        if (!has_unneeded && !has_returned && !returned.complete && exceeds_share) break;
-        const bool returned_is_older = has_returned && (!has_other || is_older(**next_returned, **next_other));
-        const bool takes_returned = returned_is_older && !has_unneeded && (exceeds_share || !has_other);
-        out.push_back(takes_returned ? *next_returned++ : *next_other++);
-        returned_left -= out.back()->returned;
-        remember_victim(*out.back(), returned_is_older);
+    std::array<size_t, 3> taken{};
+    // By segment: the blocks that are left in it and in those after it.
+    std::array<size_t, 3> left_from{space.listed.size(), space.returned, space.returned - space.tentative};
+    const auto next_of = [&](size_t segment) {
+        const Blocks& blocks = segments[segment].blocks;
+        return taken[segment] < blocks.size() ? blocks[taken[segment]].get() : nullptr;
+    };
+    while (out.size() < most) {
+        const Block* victim = nullptr;
+        size_t source = 0;
+        bool spares_older = false;
+        for (size_t segment = 0; segment < segments.size() && (victim == nullptr || !victim->unneeded); ++segment) {
+            // Independent of `most`, because the caller may remove only the first victims.
+            const bool fits = static_cast<double>(left_from[segment]) <= share * static_cast<double>(left_from[0]);
+            const bool is_exempt = victim != nullptr && fits;
+            const Block* next = next_of(segment);
+            if (next == nullptr && !segments[segment].complete && !is_exempt) return out;
+            if (next == nullptr || (victim != nullptr && !is_older(*next, *victim))) continue;
+            spares_older = is_exempt;
+            if (is_exempt) continue;
+            victim = next;
+            source = segment;
+        }
+        if (victim == nullptr) break;
+        out.push_back(segments[source].blocks[taken[source]++]);
+        --left_from[0];
+        left_from[1] -= victim->returned;
+        left_from[2] -= victim->returned && !victim->tentative;
+        remember_victim(*victim, spares_older);
     }
     return out;
 }
 
+// `spares_older` says whether a later segment has an older block.
 void Store::remember_victim(const Block& block, bool spares_older) {
     using Victim = ReturnedShare::Victim;
     if (!returned_share_.enabled() || block.unneeded) return;
-    const Victim victim = block.returned ? Victim::returned : spares_older ? Victim::displaced : Victim::oldest;
+    const bool is_displaced = spares_older && Lru::segment_of(block) != Segment::confirmed;
+    const Victim victim = is_displaced ? Victim::displaced : block.returned ? Victim::returned : Victim::oldest;
     const uint64_t key = index::index_key(block.space_id, block.key());
     returned_share_.on_selected(key, block.home->size.slots.slot_bytes, used_at(block), victim);
 }
@@ -101,11 +127,12 @@ void Store::forget_victims(std::span<const uint64_t> keys) {
     for (const uint64_t key : keys) returned_share_.forget(key);
 }
 
-// Return when the coldest returned block of any slot size was used, or infinity if there is none.
-double Store::oldest_returned_at() const {
+// Return when the coldest block in a segment of returned blocks or after it was used, or infinity if there is none.
+double Store::oldest_returned_at(Segment from) const {
     double oldest = std::numeric_limits<double>::infinity();
     for (const auto& size : sizes_)
-        if (const Block* block = size->lru.first_returned()) oldest = std::min(oldest, used_at(*block));
+        for (const Segment segment : {from, Segment::confirmed})
+            if (const Block* block = size->lru.first_of(segment)) oldest = std::min(oldest, used_at(*block));
     return oldest;
 }
 

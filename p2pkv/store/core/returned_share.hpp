@@ -23,7 +23,7 @@ class ReturnedShare {
 
     enum class Victim : uint8_t {
         oldest,     // has not returned, and LRU would have evicted it too
-        displaced,  // has not returned, and was evicted instead of an older, exempt block
+        displaced,  // was evicted instead of an older, exempt block
         returned,
     };
     // Remember a victim. A quota selects more victims than it removes, so only `on_removed` ages the entries.

@@ -162,6 +162,7 @@ bool Store::commit_move(Block& from, Block& to) {
     to.retained = from.retained;
     to.uses = from.uses;
     to.returned = from.returned;
+    to.tentative = from.tentative;
     if (!from.verified.load(kRelaxed)) {
         to.verified.store(false, kRelaxed);
         to_verify_.push_back(slots_.occupant(to));
@@ -194,6 +195,7 @@ void Store::make_visible(Block& block, const Digest& checksum) {
     space.listed.push_back(block);
     space.size.retained += block.retained;
     space.returned += block.returned;
+    space.tentative += block.tentative;
     update_record(block);
     add_to_directory(block);
     live_bytes_ += block.length;
@@ -524,6 +526,7 @@ void Store::unlist_quietly(Block& block) {
     protections_.forget(block);
     space.size.retained -= block.retained;
     space.returned -= block.returned;
+    space.tentative -= block.tentative;
     block.home = nullptr;
     live_bytes_ -= block.length;
     unverified_ -= !block.verified.load(kRelaxed);

@@ -4,6 +4,7 @@
 // it: a single mutex is held for microseconds, and across no system call except to allocate. `now` is the caller's
 // CLOCK_MONOTONIC in seconds. The Python model in tests/unit/store/reference specifies the behavior.
 #pragma once
+#include <array>
 #include <functional>
 #include <mutex>
 #include <optional>
@@ -50,6 +51,7 @@ struct Space {
     List<&Block::listed> listed;  // live blocks in insertion order
     bool retired = false;         // see Store::set_retired
     size_t returned = 0;          // live blocks; see Store::mark_returned
+    size_t tentative = 0;         // among those
 };
 
 struct Options {
@@ -250,7 +252,9 @@ class Store {
     // Exempt returned blocks from eviction while they fit into an adaptive share of at most `returned_bytes_max`.
     void resist_scans(uint64_t returned_bytes_max);
     // Mark blocks as belonging to a prompt that was requested again. Returns a journal record for each newly marked one.
-    std::string mark_returned(uint64_t space, KeySpan keys, double now);
+    // With `tentative`, they are exempt only while all returned blocks fit, so they never displace confirmed ones. A restore
+    // confirms all marks.
+    std::string mark_returned(uint64_t space, KeySpan keys, double now, bool tentative = false);
     // Keep the next commit of the evicted blocks with these index keys from adapting the share.
     void forget_victims(std::span<const uint64_t> keys);
 
@@ -389,23 +393,28 @@ class Store {
     void fence_if_exiting(Block& block);
 
     // ---- scan resistance
-    uint64_t returned_bytes() const;
+    // The exempt segments, as the first of them. `kNoneExempt` follows all segments.
+    using Exempt = Segment;
+    static constexpr Exempt kNoneExempt{3};
+    static bool is_exempt(const Block& block, Exempt exempt) { return Lru::segment_of(block) >= exempt; }
+    uint64_t returned_bytes(Segment from = Segment::tentative) const;
     uint64_t exempt_bytes() const { return ignore_exemption_ ? 0 : returned_share_.bytes(); }
-    bool returned_blocks_fit() const { return returned_bytes() <= exempt_bytes(); }
+    Exempt segments_within(uint64_t bytes) const;
+    Exempt fitting() const { return segments_within(exempt_bytes()); }
     // A slot size that is being written evicts its own excess. Other sizes allow for that, or they would trade extents.
-    bool returned_blocks_nearly_fit() const { return returned_bytes() <= exempt_bytes() + exempt_bytes() / 16; }
-    void set_returned(Block& block, double now);
-    Block* victim_or_returned(SizeClass& size, Block* victim, bool are_exempt);
+    Exempt nearly_fitting() const { return segments_within(exempt_bytes() + exempt_bytes() / 16); }
+    void set_returned(Block& block, double now, bool tentative);
+    Block* victim_or_returned(SizeClass& size, Block* victim, Exempt exempt);
     bool evict_exempt(SizeClass& size, double now, Moves* moves);
-    bool can_spare_extent(const SizeClass& donor, const SizeClass& size) const;
+    bool can_spare_extent(const SizeClass& donor, const SizeClass& size, Exempt exempt) const;
     // A namespace's evictable blocks at the cold end of one segment. `complete` is false if the scan reached its limit.
     struct Candidates {
         Blocks blocks;
         bool complete = true;
     };
-    Candidates scan_segment(const Space& space, Block* first, bool returned, size_t most);
-    Blocks merge_victims(const Space& space, const Candidates& others, const Candidates& returned, size_t most);
-    double oldest_returned_at() const;
+    Candidates scan_segment(const Space& space, Block* first, Segment segment, size_t most);
+    Blocks merge_victims(const Space& space, const std::array<Candidates, 3>& segments, size_t most);
+    double oldest_returned_at(Segment from = Segment::tentative) const;
     void remember_victim(const Block& block, bool spares_older);
 
     // ---- protection
@@ -414,7 +423,7 @@ class Store {
     }
     // Whether a block is never evicted with its extent when another slot size takes that.
     bool must_move(Block& block) const {
-        return block.retained || is_protected(block) || (Lru::in_returned_segment(block) && returned_blocks_nearly_fit());
+        return block.retained || is_protected(block) || (block.returned && is_exempt(block, nearly_fitting()));
     }
     bool defer_if_protected(Block& block) {
         if (!is_protected(block)) return false;

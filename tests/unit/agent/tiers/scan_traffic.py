@@ -2,11 +2,11 @@
 
 import itertools
 import random
-from collections import Counter
+from collections import Counter, OrderedDict
 from typing import NamedTuple
 
 from p2pkv import _native
-from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.reuse_history import NewBlocks, ReuseHistory
 from p2pkv.agent.tiers.disk import RETURNED_SHARE_MAX
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
@@ -16,6 +16,7 @@ from p2pkv.store.base import LeaseLimits
 from p2pkv.types import Layout, Tier
 
 DISK_BLOCKS = 2048
+ARENA_BLOCKS = DISK_BLOCKS // 8
 PROMPT_BLOCKS = 16
 QUOTA_DISKS = 8
 """A quota asks each disk for as many victims as it needs from all of them."""
@@ -32,9 +33,10 @@ class Request(NamedTuple):
 
 
 class Traffic:
-    """Builds a list of requests. Sizes are fractions of the disk."""
+    """Builds a list of requests. Sizes are fractions of the disk. A batch job asks ``questions`` per document."""
 
-    def __init__(self, seed=1, system_blocks=0, batch_layout=CHATS):
+    def __init__(self, seed=1, system_blocks=0, batch_layout=CHATS, questions=1):
+        self._questions = questions
         self.requests = []
         self.random = random.Random(seed)
         self._system = self._new_blocks(system_blocks)
@@ -66,7 +68,10 @@ class Traffic:
         self._batch_blocks_due += size * DISK_BLOCKS * CHATS.block_bytes / self._batch_layout.block_bytes
         while self._batch_blocks_due >= PROMPT_BLOCKS:
             self._batch_blocks_due -= PROMPT_BLOCKS
-            self.requests.append(Request("", self._system + self._new_blocks(PROMPT_BLOCKS), 0, self._batch_layout))
+            document = self._system + self._new_blocks(PROMPT_BLOCKS - self._questions)
+            for number in range(self._questions):
+                kind = "next question" if number else ""
+                self.requests.append(Request(kind, document + self._new_blocks(1), len(document), self._batch_layout))
 
     def rounds(self, chats, count, *, batch=0.0, growth=0, kind="later turn"):
         for _ in range(count):
@@ -133,6 +138,19 @@ def new_chats_after_ended_ones(traffic):
     traffic.new_chats(400, distance=0.85, batch_share=0.6)
 
 
+def established_chats_beside_batch(traffic):
+    chats = traffic.chats(0.25)
+    traffic.rounds(chats, 2, kind="")
+    traffic.rounds(chats, 5, batch=1.5, growth=1)
+
+
+def established_chats_pause_during_batch(traffic):
+    chats = traffic.chats(0.25)
+    traffic.rounds(chats, 2, kind="")
+    traffic.batch(4)
+    traffic.rounds(chats, 1)
+
+
 def sessions_fill_the_disk(traffic):
     traffic.sessions(0.9, 1500)
 
@@ -153,7 +171,7 @@ def hit_rates(requests, serve):
 
 
 class SimulatedDisk:
-    """A disk's metadata store on a node without an arena. With a ``share_max`` of 0, it is plain LRU.
+    """A disk's metadata store on a node whose arena only spares it reads. With a ``share_max`` of 0, it is plain LRU.
 
     Attributes:
         quota_blocks: if set, the limit for the namespace of each request.
@@ -177,7 +195,8 @@ class SimulatedDisk:
         self.quota_blocks = None
         self.moved_blocks = 0
         self._index = PrefixIndex(max_nodes=1)
-        self._history = ReuseHistory(self._index)
+        self._history = ReuseHistory(self._index, NewBlocks(ARENA_BLOCKS, lambda namespace: 1, lambda: 0.0))
+        self._in_arena = OrderedDict()
         self._prompts = PromptOrder()
         self._clock = itertools.count()
 
@@ -189,13 +208,16 @@ class SimulatedDisk:
         hit = (self.core.present(namespace, prompt.hashes) + b"\0").index(0)
         self._prompts.record(prompt)
         self._history.on_lookup(prompt)
+        self._read(prompt, hit)
         self.core.touch(namespace, prompt.hashes[:hit], next(self._clock))
         for block in prompt.hashes[hit:]:
             slots, _ = self.core.reserve_range(namespace, [block], next(self._clock), self._move)
             self.core.commit_range(slots, bytes(16), next(self._clock))
         for walked in PromptWalk(self._prompts, lambda: [layout]).prompts(namespace, prompt.hashes):
-            for part in walked.prefix_through(self._history.marked):
+            for part in walked.prefix_through(self._history.confirmed):
                 self.core.mark_returned(*part, next(self._clock))
+            for part in walked.prefix_through(self._history.marked):
+                self.core.mark_returned(*part, next(self._clock), tentative=True)
         self.core.touch(namespace, prompt.hashes, next(self._clock))
         if self.quota_blocks is not None:
             excess = max(0, self.core.count(namespace) - self.quota_blocks)
@@ -203,6 +225,15 @@ class SimulatedDisk:
             self.core.delete_range(namespace, candidates[:excess])
         self._publish()
         return hit
+
+    def _read(self, prompt, hit):
+        from_disk = prompt[:hit].select(bytes(key not in self._in_arena for key in prompt.unpacked[:hit]))
+        self._history.mark(from_disk, len(from_disk))
+        for key in reversed(prompt.unpacked):
+            self._in_arena[key] = None
+            self._in_arena.move_to_end(key)
+        while len(self._in_arena) > ARENA_BLOCKS:
+            self._in_arena.popitem(last=False)
 
     def _move(self, moves):
         for block, slot in moves:

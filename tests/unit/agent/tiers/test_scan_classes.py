@@ -9,11 +9,12 @@ LARGER_BLOCKS = CHATS.replace(model="larger", block_bytes=2 * CHATS.block_bytes)
 VARIANTS = ["plain", "system prompt", "batch of another model", "two block sizes", "quota"]
 
 
-def rates_of(scenario, variant, **options):
+def rates_of(scenario, variant, questions=1, **options):
     """Return the hit rates of a scenario, by class."""
     traffic = Traffic(
         system_blocks=4 if variant == "system prompt" else 0,
         batch_layout=LARGER_BLOCKS if variant == "batch of another model" else CHATS,
+        questions=questions,
     )
     scenario(traffic)
     disk = SimulatedDisk(blocks=DISK_BLOCKS * (3 if variant in ("two block sizes", "quota") else 1), **options)
@@ -42,6 +43,17 @@ def rates_of(scenario, variant, **options):
 def test_chats_keep_hitting_where_lru_loses_them(scenario, variant):
     assert rates_of(scenario, variant, share_max=0)["later turn"] < 30
     assert min(rates_of(scenario, variant).values()) >= 99
+
+
+@pytest.mark.parametrize(
+    ("scenario", "variant", "questions"),
+    [
+        (scan_traffic.established_chats_beside_batch, "plain", 3),
+        *((scan_traffic.established_chats_pause_during_batch, variant, 2) for variant in VARIANTS),
+    ],
+)
+def test_several_questions_per_document_do_not_displace_chats(scenario, variant, questions):
+    assert min(rates_of(scenario, variant, questions).values()) >= 99
 
 
 @pytest.mark.parametrize(

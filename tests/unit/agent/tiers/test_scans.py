@@ -102,6 +102,30 @@ async def test_returning_chats_hit_beside_a_batch_job(start_engine, disks):
             await engine.batch(2 * PROMPT_BLOCKS)
 
 
+async def test_chats_that_return_from_disk_outlast_a_job_with_several_questions_per_document(start_engine):
+    engine = await start_engine()
+    chats = [new_keys(PROMPT_BLOCKS) for _ in range(10)]
+    for chat in chats * 2:
+        await engine.request(chat)
+    for _ in range(DISK_BLOCKS // PROMPT_BLOCKS):
+        document = new_keys(PROMPT_BLOCKS)
+        for question in new_keys(1), new_keys(1), []:
+            await engine.request(document + question)
+    assert sum(map(engine.on_disk, chats)) == len(chats) * PROMPT_BLOCKS
+
+
+async def test_end_of_a_prompt_does_not_evict_its_beginning_from_a_full_disk(start_engine, monkeypatch):
+    engine = await start_engine()
+    prompt = new_keys(3 * PROMPT_BLOCKS)
+    beginning, end = prompt[: 2 * PROMPT_BLOCKS], prompt[2 * PROMPT_BLOCKS :]
+    await engine.request(beginning)
+    await engine.batch(DISK_BLOCKS - 4 * PROMPT_BLOCKS)
+    assert engine.on_disk(beginning) == len(beginning)
+    monkeypatch.setattr(tier_order.TierOrder, "on_used", lambda *use: None)  # as if the next round were still due
+    await engine.store(end + new_keys(3 * PROMPT_BLOCKS), beginning, LAYOUT)
+    assert engine.on_disk(prompt) == len(prompt)
+
+
 async def test_every_kind_of_return_outlasts_a_batch_job_and_a_restart(start_engine):
     engine = await start_engine()
     system = new_keys(8)
