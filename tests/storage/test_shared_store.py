@@ -21,6 +21,7 @@ import pytest
 import xxhash
 
 from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.store.shared import renewal
 from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedBlock, SharedStore, object_name
 from p2pkv.store.shared.objects import WrongLength
 from p2pkv.store.shared.reader import SharedReader
@@ -386,6 +387,27 @@ def test_a_cache_is_not_renewed_during_its_eviction(store: SharedStore) -> None:
     store._is_fenced = lambda namespace: namespace == SPACE
     store._renew(cloud, SPACE, key(1))
     assert cloud._replace.call_count == 1
+
+
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_blocks_that_are_queued_for_renewal_during_their_write_cost_no_request(store: SharedStore) -> None:
+    numbers = range(renewal.THREADS + 1)  # the last one stays queued
+    announced = threading.Event()
+    test_thread = threading.current_thread()
+    store._is_new = lambda namespace, key: threading.current_thread() is test_thread or not announced.wait(60)
+    store.objects.rewrite = Mock()
+    store.renewals.add(SPACE, [key(number) for number in numbers])
+    eventually(lambda: len(store.renewals._queue) == 1)
+    for number in numbers[1:]:
+        assert put(store, number)
+
+    def announce(namespace: int, keys: list[bytes]) -> None:
+        announced.set()
+        eventually(lambda: not store.renewals.busy)
+
+    store._on_written = announce
+    assert put(store, 0)
+    store.objects.rewrite.assert_not_called()
 
 
 def test_a_directory_interns_no_names_of_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -280,7 +280,10 @@ class SharedStore:
             return True
 
         with self.rewrites.rewriting(namespace, key) as is_free:
-            if is_free and not self._is_fenced(namespace) and not self._is_new(namespace, key):
+            if not is_free or self._is_fenced(namespace) or self._is_new(namespace, key):
+                return
+            # This comes after the check for a new block, because a write records the age before it announces the block.
+            if self.renewals is None or self.renewals.is_needed(namespace, key):
                 objects.rewrite(object_name(namespace, key), HEAD_BYTES + block.length, may_write)
 
     def _record_read(self, block: SharedBlock, renewed_at: float) -> None:
@@ -486,14 +489,14 @@ class SharedStore:
         except OSError as error:
             on_error(error)
             return False
+        if written and self.renewals is not None:
+            self.renewals.record_age(namespace, key, is_fresh=True)
         self._record_found(namespace, key)
         self._on_written(namespace, [key])
         if written:
             self.changed = True
             self.counters.written_blocks += 1
             self.counters.written_bytes += block.length
-            if self.renewals is not None:
-                self.renewals.record_age(namespace, key, is_fresh=True)
         return written
 
     def _needs_write(self, namespace: int, key: bytes) -> bool:

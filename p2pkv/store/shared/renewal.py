@@ -46,6 +46,7 @@ class Renewals:
         self._fresh_s = fresh_s
         self._lock = threading.Lock()
         self._queue: OrderedDict[tuple[int, bytes], None] = OrderedDict()
+        self._is_needed: dict[tuple[int, bytes], bool] = {}  # by block that a thread has taken from the queue
         self._is_refusing = False
         self._fresh = PrefixIndex(max_nodes=1)
         self._fresh_before = PrefixIndex(max_nodes=1)
@@ -60,11 +61,18 @@ class Renewals:
 
     def record_age(self, namespace: int, key: bytes, *, is_fresh: bool) -> None:
         """Record what a read or write has shown about a block, which saves the request for its age."""
-        packed = index_keys(namespace, [key])
+        block = (namespace, key)
         with self._lock:
-            self._expire()
-            self._fresh.apply(0, packed, Tier.SHARED if is_fresh else Tier.GONE)
-            self._fresh_before.apply(0, packed, Tier.GONE)
+            self._set_fresh(block, is_fresh=is_fresh)
+            if is_fresh:  # the write of a prompt's later block queues those that are still being written
+                self._queue.pop(block, None)
+                if block in self._is_needed:
+                    self._is_needed[block] = False
+
+    def is_needed(self, namespace: int, key: bytes) -> bool:
+        """Return False if a block has been found fresh since its renewal began."""
+        with self._lock:
+            return self._is_needed.get((namespace, key), True)
 
     def add(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue the blocks that are not known to be fresh."""
@@ -89,6 +97,13 @@ class Renewals:
         """Start no more renewals."""
         self._stopped.set()
 
+    def _set_fresh(self, block: tuple[int, bytes], *, is_fresh: bool) -> None:
+        namespace, key = block
+        packed = index_keys(namespace, [key])
+        self._expire()
+        self._fresh.apply(0, packed, Tier.SHARED if is_fresh else Tier.GONE)
+        self._fresh_before.apply(0, packed, Tier.GONE)
+
     def _expire(self) -> None:
         age_s = time.monotonic() - self._fresh_since
         if age_s >= self._fresh_s or self._fresh.count(0) >= FRESH_KEYS_MAX:
@@ -102,15 +117,18 @@ class Renewals:
                 if not self._queue or self._stopped.is_set():
                     self._threads -= 1
                     return
-                (namespace, key), _ = self._queue.popitem(last=False)
-            self.record_age(namespace, key, is_fresh=True)
+                block, _ = self._queue.popitem(last=False)
+                self._set_fresh(block, is_fresh=True)
+                self._is_needed[block] = True
             try:
-                self._renew_with_retries(namespace, key)
+                self._renew_with_retries(*block)
             except Exception as error:
-                self.record_age(namespace, key, is_fresh=False)
                 with self._lock:  # later blocks may depend on this one; their next use queues them again
+                    self._set_fresh(block, is_fresh=False)
                     self._count_dropped(1 + len(self._queue), str(error))
                     self._queue.clear()
+            with self._lock:
+                self._is_needed.pop(block, None)
 
     def _renew_with_retries(self, namespace: int, key: bytes) -> None:
         for attempt in range(1, ATTEMPTS_MAX + 1):
