@@ -85,7 +85,8 @@ def _hook_configuration() -> None:
                 record = record.extended(_sources(model_files(config), config.kv_transfer_config))
             with _logged("prepare this engine's identity"):
                 keep_record(config, record)
-                own_options = list(_connector_options(vars(config.kv_transfer_config)))
+                transfer = vars(config.kv_transfer_config)
+                own_options: list[Mapping[str, Any] | None] = list(_connector_options(transfer))
                 for options in own_options or [None]:
                     hook_front_end(config, options)
         return config
