@@ -26,7 +26,7 @@ from tests.vllm.schedules.scenario import Ask, Delete, Finish, Repeat, RestartAg
 pytestmark = pytest.mark.filterwarnings("ignore")
 MISSES = "misses of deleted prompts"
 OFFLOADING = Settings(connector="offloading")
-SEEDS = (10_005, 10_011, 10_013, 10_016, 10_017)
+SEEDS = (10_005, 10_016, 10_017, 10_019, 10_027)
 CACHED = [Ask(0, 0, 195), Finish(0)]
 RUNNING = [Ask(0, 0, 195, outputs=8), Step(0, 2)]
 
