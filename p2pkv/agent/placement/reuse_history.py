@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -51,13 +50,14 @@ class NewBlocks:
 
     Args:
         block_bytes: returns the size of a namespace's blocks.
+        clock: returns the time in seconds. Without it, blocks do not age.
     """
 
     def __init__(
         self,
         arena_bytes: float = math.inf,
         block_bytes: Callable[[int], int] = lambda namespace: 0,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._arena_bytes = arena_bytes
         self._block_bytes = block_bytes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -148,7 +149,7 @@ async def open_tiers(
     exits.callback(io.stop)
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
-    reuse = ReuseHistory(index, NewBlocks(arena.capacity_bytes, store.block_bytes))
+    reuse = ReuseHistory(index, NewBlocks(arena.capacity_bytes, store.block_bytes, time.monotonic))
     disk = None
     shared = None
     peer_disks = PeerDisks(index, network)
