@@ -17,7 +17,7 @@ from p2pkv.agent.deletions.ages import CLOCK_DRIFT
 from p2pkv.agent.deletions.changes import Change, Gap, covering, deleted_keys, evicted_index_keys, evictions_in
 from p2pkv.agent.deletions.log import Dated, DeletionLog, changes_since
 from p2pkv.index.hashing import index_keys, pack_keys
-from p2pkv.types import Layout
+from p2pkv.types import PRIVATE_PREFIX, Layout
 from p2pkv.wire.deletions import EvictCaches, Position, Stream
 from p2pkv.wire.engine_deletions import KEYS_BYTES_MAX, DeletionsDue, WatchDeletions
 from p2pkv.wire.eviction import Selection
@@ -181,7 +181,9 @@ def _confirm(engine: _Engine) -> None:
 def _deleted_in(layouts: dict[int, Layout], changes: Sequence[Change], *, was_away: bool) -> dict[int, bytes] | None:
     """Return the packed index keys that changes delete, by namespace, or None if they delete a whole cache."""
     evictions = evictions_in(changes)
-    if not was_away:  # the evicting node knew this engine's caches, so a prompt has no blocks in those that it omits
+    # An engine that is still hashing its weights has private caches, whose blocks it may share later.
+    is_private = any(layout.revision.startswith(PRIVATE_PREFIX) for layout in layouts.values())
+    if not was_away and not is_private:  # the evicting node knew the caches, so the prompt is not in those it omits
         evictions = [each for each in evictions if isinstance(each, Gap) or _selects_any(each.selection, layouts)]
     keys: dict[int, bytes] = {}
     for namespace, layout in layouts.items() if evictions else ():
