@@ -13,7 +13,7 @@ import select
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol, Self
 
 import msgspec
@@ -97,6 +97,7 @@ class Link:
         self._regions: dict[int, MappedRegion] = {}
         self._next_region = 1
         self._hang_timeout_s = math.inf
+        self._prepare: Callable[[Connection, float], None] = lambda connection, deadline: None
         self._closed = False
         self._reset()
         _links.add(self)
@@ -187,6 +188,10 @@ class Link:
     def watch(self, hang_timeout_s: float) -> None:
         """Apply :meth:`Connection.watch` to every later connection."""
         self._hang_timeout_s = hang_timeout_s
+
+    def prepare_connections(self, prepare: Callable[[Connection, float], None]) -> None:
+        """Pass every later connection and a deadline to a callback, before any other call can use that connection."""
+        self._prepare = prepare
 
     def silent_s(self) -> float:
         """Return :meth:`Connection.silent_s` of the current connection. Never blocks.
@@ -365,6 +370,7 @@ class Link:
         try:
             self._path = self._given_path or find_socket()  # a new agent may listen at another path
             connection = Connection(self._path, name=self._name or f"pid {os.getpid()}", deadline=deadline)
+            self._prepare(connection, deadline)
             for cache in list(self._caches.values()):
                 cache.announce(connection, deadline)
             for region in list(self._regions.values()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import operator
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from p2pkv.wire.deletions import Position
 from p2pkv.wire.engine_deletions import FEATURE, DeletionsDue, WatchDeletions
 from p2pkv.wire.eviction import PROMPT_BLOCKS_MAX
 
-REQUEST_S: Final = 10.0
+CONNECT_S: Final = 10.0
 CLOSE_S: Final = 1.0
 
 
@@ -47,7 +48,8 @@ class DeletedBlocks:
         flags = [self.everything] * len(hashes)
         for namespace, deleted in self.keys.items() if hashes else ():
             own_keys = unpack_keys(index_keys(namespace, hashes))
-            flags = [flag or key in deleted for flag, key in zip(flags, own_keys, strict=True)]
+            if not deleted.isdisjoint(own_keys):
+                flags = list(map(operator.or_, flags, map(deleted.__contains__, own_keys)))
         return flags
 
 
@@ -85,6 +87,9 @@ class DeletionWatch:
         on_deleted: callback that receives each deletion at least once, on this thread or in :meth:`catch_up`.
         is_applied: callback that waits up to some seconds, and returns whether the engine can no longer pass on the
             deleted blocks. The agent then gets the confirmation for which a deletion waits.
+
+    Attributes:
+        is_behind: whether the thread has lost its agent, and has not yet received the deletions since.
     """
 
     def __init__(
@@ -100,6 +105,7 @@ class DeletionWatch:
         self._layouts = layouts
         self._on_deleted = on_deleted
         self._is_applied = is_applied
+        self.is_behind = False
         self._started_at = boot_s()
         self._position: Position | None = None
         self._connection: Connection | None = None
@@ -109,11 +115,11 @@ class DeletionWatch:
         """Start the thread, without waiting for the agent."""
         self._reconnect.wake()
 
-    def catch_up(self, connection: Connection) -> None:
+    def catch_up(self, connection: Connection, deadline: float) -> None:
         """Receive the missed deletions on another new connection, before it passes on any block. Raises P2PKVError."""
         if FEATURE in connection.ready.features:
             request = self._request(self._layouts(), wait=False)
-            self._apply(connection.request(request, DeletionsDue, deadline=time.monotonic() + REQUEST_S))
+            self._apply(connection.request(request, DeletionsDue, deadline=deadline))
 
     def close(self) -> None:
         """Stop the thread. Idempotent."""
@@ -125,12 +131,13 @@ class DeletionWatch:
 
     def _connect(self) -> None:
         try:
-            deadline = time.monotonic() + REQUEST_S
+            deadline = time.monotonic() + CONNECT_S
             connection = Connection(self._socket or find_socket(), name=self._name, deadline=deadline)
             with contextlib.closing(connection):
                 self._connection = connection
                 self._follow(connection)
         finally:
+            self.is_behind = True
             self._connection = None
             if self._position is None:  # the engine may cache blocks before the next attempt
                 self._position = {}
@@ -138,6 +145,7 @@ class DeletionWatch:
     def _follow(self, connection: Connection) -> None:
         """Receive deletions until the connection ends."""
         if FEATURE not in connection.ready.features:
+            self.is_behind = False
             self._reconnect.ready()
             while self._is_open(connection):
                 connection.wait_readable(POLL_INTERVAL_S)
@@ -145,6 +153,7 @@ class DeletionWatch:
             due = self._next_response(connection)
             if due is not None:
                 self._apply(due)
+                self.is_behind = False
                 self._reconnect.ready()
             while self._is_open(connection) and not self._is_applied(POLL_INTERVAL_S):
                 pass

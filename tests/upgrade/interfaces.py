@@ -17,7 +17,8 @@ from tests.upgrade.releases import HERE, OLD, RELEASED, ROOT, agent_of, build, e
 SNAPSHOTS = HERE / "snapshots"
 INTERNAL = re.compile(
     r"client \w+\.(add_region|announce|client|connection|connection_now|drop_region|forget|give_up|here|jobs|live"
-    r"|loads?_here|memory|number|probe|silent_s|submit|take|wake|watch|FIELDS|DEFAULTS)\b|extension [\w.]+:_"
+    r"|loads?_here|memory|number|prepare_connections|probe|silent_s|submit|take|wake|watch|FIELDS|DEFAULTS)"
+    r"\b|extension [\w.]+:_"
 )
 """Undocumented members that only the package's own classes use."""
 

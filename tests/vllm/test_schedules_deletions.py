@@ -1,6 +1,7 @@
 """A deletion reaches the engines' own caches and holds, and the random tester notices if a guard is missing."""
 
 import itertools
+import sys
 import warnings
 from collections import Counter
 
@@ -9,6 +10,9 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    from vllm.distributed.kv_transfer.kv_connector.v1.offloading import scheduler as offloading_scheduler
+
+    from p2pkv.client.link import Link
     from p2pkv.connectors.deletions import DeletionWatch
     from p2pkv.connectors.pages.pool import PoolPublisher
     from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
@@ -16,6 +20,7 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.tier import internals
     from p2pkv.connectors.vllm.tier.deletions import TierDeletions
     from tests.vllm.schedules.cell import Cell
+    from tests.vllm.schedules.deletions import Deleter
     from tests.vllm.schedules.generate import generate
     from tests.vllm.schedules.oracle import Resurrected
     from tests.vllm.schedules.run import run
@@ -48,6 +53,15 @@ def without_failed_stores(deletions, *, apply=TierDeletions._apply):
     deletions._doubt.requests.clear()
 
 
+def keys_follow_hashes():
+    """Return whether vLLM derives a running request's keys from its current hashes, which are private by then."""
+    state = sys.modules[offloading_scheduler.RequestOffloadState.__module__]
+    return hasattr(state, "_ChunkKeys")
+
+
+STORES_GUARD = (
+    (DeletedPages, "_is_affected", ignore) if keys_follow_hashes() else (TierDeletions, "_apply", without_failed_stores)
+)
 GUARDS = {
     "cached pages": (Settings(), [*CACHED, Delete(0), Repeat(0)], DeletedPages, "remove", only_requests),
     "pages by key": (Settings(), [*CACHED, Delete(0, by_key=True), Repeat(0)], DeletedPages, "remove", only_requests),
@@ -70,7 +84,7 @@ GUARDS = {
     "stores of running requests": (
         OFFLOADING,
         [*RUNNING, Delete(0), Finish(0), Repeat(1)],
-        *(TierDeletions, "_apply", without_failed_stores),
+        *STORES_GUARD,
     ),
 }
 
@@ -108,6 +122,36 @@ def test_no_request_hits_the_cpu_pool_while_its_reset_waits_for_transfers(cell, 
     monkeypatch.setattr(internals, "defer_lookups_while", ignore)
     with pytest.raises(Resurrected):
         run(cell, scenario)
+
+
+def test_request_that_runs_across_an_outage_stores_no_deleted_block(cell, monkeypatch):
+    def finish_before_the_watch_reconnects(deleter):
+        replica = deleter._replicas[0]
+        agents = [int(cell.agents[OFFLOADING.nodes[0]].node, 16)]
+        cell.wait_until(lambda: replica.transfers.is_attached(agents), "the tier reconnects")
+        while replica.has_work:
+            cell.wait_until(lambda: not replica.has_work or replica.step(), "the replica computes")
+
+    monkeypatch.setattr(Deleter, "_let_pages_be_saved", finish_before_the_watch_reconnects)
+    scenario = Scenario(OFFLOADING, [Ask(0, 0, 195, outputs=8), Delete(0, is_down=True), Repeat(1)])
+    assert run(cell, scenario)[MISSES] == 1
+    monkeypatch.setattr(Link, "prepare_connections", ignore)
+    with pytest.raises(Resurrected):
+        run(cell, scenario)
+
+
+def test_deletion_empties_only_the_cpu_pools_that_have_its_blocks(cell, monkeypatch):
+    emptied = set()
+    set_aside = internals.pending_flushes_set_aside
+
+    def on_reset(scheduler):
+        emptied.add(id(scheduler))
+        return set_aside(scheduler)
+
+    monkeypatch.setattr(internals, "pending_flushes_set_aside", on_reset)
+    operations = [Ask(1, 2, 195), Finish(1), *CACHED, Delete(0, by_key=True), Repeat(1), Repeat(0)]
+    run(cell, Scenario(OFFLOADING, operations))
+    assert len(emptied) == 1
 
 
 def test_reset_for_a_deletion_does_not_count_as_a_change_of_the_weights(cell, monkeypatch):

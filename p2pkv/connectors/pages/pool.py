@@ -364,7 +364,7 @@ class PoolPublisher:
         namespaces = [
             connection.request(Open(layout), Opened, deadline=request_deadline()).namespace for layout in layouts
         ]
-        self._deletion_watch.catch_up(connection)
+        self._deletion_watch.catch_up(connection, request_deadline())
         page_bytes = max(layout.block_bytes for layout in layouts[:groups])
         pool = AttachPool(namespaces[:groups], self._workers, len(self._generations.by_page), page_bytes, self._save)
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))

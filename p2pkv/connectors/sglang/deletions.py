@@ -6,7 +6,8 @@ stored, and new requests for them get a ``cache_salt``, so that they neither hit
 are not stored either.
 
 All ranks must change their trees at the same point. The rank that receives the requests therefore follows the
-deletions, and adds each to the requests that it broadcasts, as the abort of a request that does not exist.
+deletions, and adds each to the requests that it broadcasts, as the abort of a request that does not exist. While
+that rank has no agent, no rank stores anything, because none can tell what has been deleted.
 """
 
 from __future__ import annotations
@@ -48,14 +49,16 @@ WAIT_S: Final = 3_600.0
 
 
 class _Order(msgspec.Struct, frozen=True):
-    """A deletion for all ranks. One without blocks ends the wait for old requests."""
+    """A message to all ranks: a deletion, the end of the wait for old requests, or only a change of ``is_behind``."""
 
-    salt: str
-    deleted: DeletedBlocks
+    is_behind: bool
+    salt: str = ""
+    deleted: DeletedBlocks = DeletedBlocks()
+    ends_wait: bool = False
 
 
 class TreeDeletions:
-    """Applies deletions to one rank's tree. Only :meth:`withholds` may be called outside the scheduler's thread.
+    """Applies deletions to one rank's tree. Other threads may use only :attr:`is_behind` and :meth:`withholds`.
 
     Args:
         layouts: callback that returns the rank's current layouts.
@@ -66,6 +69,8 @@ class TreeDeletions:
         self._watch = DeletionWatch(socket, name, layouts, self._pending.add, self._pending.wait_until_taken)
         self._is_watching = False
         self._ordered = DeletedBlocks()  # broadcast, but not yet received
+        self._sent_is_behind = False
+        self._received_is_behind = False
         self._give_up_at = math.inf
         self._deleted = DeletedBlocks()
         self._salt = ""
@@ -80,6 +85,11 @@ class TreeDeletions:
         if SCHEDULER_MODULE in sys.modules:
             _hook_scheduler()
             _current[:] = [self]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether any block may have been deleted unnoticed, so that stores must fail. Precedes :meth:`withholds`."""
+        return self._watch.is_behind or self._received_is_behind
 
     def withholds(self, keys: Sequence[bytes]) -> bool:
         """Return whether any of these blocks must not be stored now."""
@@ -98,22 +108,28 @@ class TreeDeletions:
         if not self._is_watching:
             self._is_watching = True
             self._watch.start()
+        is_behind = self._watch.is_behind  # first, because it is cleared after the missed deletions are pending
+        has_changed = is_behind != self._sent_is_behind
+        self._sent_is_behind = is_behind
         if self._pending.blocks:
             self._ordered |= self._pending.blocks  # first, so that the blocks are withheld throughout
             self._give_up_at = time.monotonic() + WAIT_S
-            return _Order(secrets.token_hex(8), self._pending.take())
+            return _Order(is_behind, secrets.token_hex(8), self._pending.take())
         if self._deleted and time.monotonic() > self._give_up_at:
             self._give_up_at = math.inf
-            return _Order("", DeletedBlocks())
-        return None
+            return _Order(is_behind, ends_wait=True)
+        return _Order(is_behind) if has_changed else None
 
     def on_order(self, scheduler: Any, order: _Order) -> None:
-        """Begin a deletion."""
-        if not order.deleted:
+        """Apply an order."""
+        if order.ends_wait:
             log.warning("p2pkv: requests have locked deleted blocks for %g s, so SGLang may keep those", WAIT_S)
             self._old_requests = []
-            return
-        tree = scheduler.tree_cache
+        if order.deleted:
+            self._begin(scheduler.tree_cache, order)
+        self._received_is_behind = order.is_behind
+
+    def _begin(self, tree: Any, order: _Order) -> None:
         self._deleted |= order.deleted
         self._ordered = DeletedBlocks()
         self._salt = order.salt

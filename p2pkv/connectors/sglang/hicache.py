@@ -226,7 +226,11 @@ class P2PKVStorage(HiCacheStorage, metaclass=_IdleIfUnsupported):  # type: ignor
         is_enabled = self._pools.stores if stores else self._pools.loads
         if not is_enabled:
             return [stores] * len(keys)  # SGLang would log a warning for each store that fails
-        if not keys or layout is None or (stores and self._pools.deletions.withholds(keys_of(keys))):
+        if not keys or layout is None:
+            return [True] * len(keys)
+        if stores and self._pools.deletions.is_behind:
+            return [False] * len(keys)
+        if stores and self._pools.deletions.withholds(keys_of(keys)):
             return [True] * len(keys)
         if indices is None or len(indices) != len(keys) * pool.page_size:
             return [False] * len(keys)

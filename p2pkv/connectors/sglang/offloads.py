@@ -150,6 +150,8 @@ class Offloads:
         """Store some pages of one pool. ``before`` has the key that precedes the transfer's keys, if any."""
         layout, pool = self._cell.layouts[transfer.name], self._devices[transfer.name]
         keys = keys_of(transfer.keys)
+        if self._cell.deletions.is_behind:
+            return False
         if self._cell.deletions.withholds(keys):
             return True
         rows = pool.rows(transfer.host_indices)

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.connectors.deletions import DeletedBlocks
-from p2pkv.connectors.sglang.deletions import _block_keys
+from p2pkv.connectors.sglang.deletions import TreeDeletions, _block_keys
 from p2pkv.connectors.sglang.pools import keys_of
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.testing.cell import wait_until
-from tests.conformance.replicas.sglang import PAGE, InsertParams, Linker, MatchPrefixParams, RadixKey
+from tests.conformance.replicas.sglang import PAGE, HiCache, InsertParams, Linker, MatchPrefixParams, RadixKey
 from tests.conformance.replicas.sglang_ranks import Req
 
 # isort: split
@@ -76,3 +76,36 @@ def test_deletion_waits_for_the_request_that_locks_its_blocks(start, by_key):
     deletions.advance(engine)
     assert (engine.cached_tokens, engine.queue(SECRET).cache_salt) == (0, None)
     assert not deletions.withholds(keys) and deletions.withholds(_block_keys(tree, repeated))
+
+
+def test_all_ranks_stop_storing_until_the_first_has_caught_up_with_a_new_agent(start, cell):
+    engine = Engine(start(Linker, "a"))
+    first = engine.deletions
+    other = TreeDeletions(None, "another rank", list)
+
+    def broadcast():
+        order = first.take_order()
+        if order is not None:
+            for rank in first, other:
+                rank.on_order(engine, order)
+        return first.is_behind, other.is_behind
+
+    wait_until(lambda: broadcast() == (False, False) and first._watch._position, "the first rank has no agent")
+    with cell.killed(cell.a):
+        wait_until(lambda: broadcast() == (True, True), "a rank still stores")
+    wait_until(lambda: broadcast() == (False, False), "a rank does not store again")
+
+
+@pytest.mark.parametrize("kind", [HiCache, Linker])
+@pytest.mark.parametrize("cause", ["deleted", "behind"])
+def test_blocks_that_may_have_been_deleted_are_not_stored(start, computed, kind, cause):
+    writer = start(kind, "a")
+    pools = writer.linker._cell if kind is Linker else writer.controller.storage_backend._pools
+    stored = computed(writer)
+    if cause == "deleted":
+        pools.deletions._pending.add(DeletedBlocks(everything=True))
+    else:
+        pools.deletions._watch.is_behind = True
+    withheld = computed(writer)
+    reader = start(kind, "b")
+    assert reader.prefill(stored) and not reader.prefill(withheld)

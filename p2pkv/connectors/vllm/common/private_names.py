@@ -409,6 +409,16 @@ TABLE: Final = (
         only="offloading",
     ),
     Reliance(
+        "keep a CPU pool that has no deleted block; otherwise every deletion empties it",
+        [
+            Names("v1.kv_offload.cpu.manager:CPUOffloadingManager", "_policy"),
+            Names("v1.kv_offload.cpu.policies.lru:LRUCachePolicy", "chunks", since=(0, 32)),
+        ],
+        check=NO_GUARD,
+        upstream="Let a tier remove given chunks from the CPU pool.",
+        only="offloading",
+    ),
+    Reliance(
         "keep wrong KV out of the CPU pool, also after a cache reset",
         [
             Names(f"{_CONNECTORS}.offloading.scheduler", "OffloadingConnectorScheduler"),

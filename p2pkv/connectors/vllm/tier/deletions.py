@@ -7,7 +7,7 @@ from typing import Any
 
 from vllm.v1.request import RequestStatus
 
-from p2pkv.connectors.deletions import DeletionWatch, PendingDeletions
+from p2pkv.connectors.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
 from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.tier import internals
@@ -18,6 +18,7 @@ class TierDeletions:
     """Follows the deletions of an engine with the offloading tier. Runs on the scheduler thread.
 
     vLLM can only empty the whole CPU pool, and not during a load from it. Until it has, no request starts a load.
+    A pool without any of the deleted blocks is kept.
 
     Args:
         engine: vLLM's ``Scheduler``, which may still be under construction.
@@ -60,8 +61,11 @@ class TierDeletions:
 
     def _apply(self) -> None:
         if self._pending.blocks:
-            self._must_reset = True
-            self._doubt.requests.update(self._pages.remove(self._pending.take()))
+            was_due = self._must_reset
+            self._must_reset = True  # so that the pool counts as outdated throughout
+            deleted = self._pending.take()
+            self._must_reset = was_due or self._may_be_pooled(deleted)
+            self._doubt.requests.update(self._pages.remove(deleted))
         if not self._must_reset or self._has_transfers():
             return
         if any(request.status is RequestStatus.WAITING_FOR_REMOTE_KVS for request in self._loading()):
@@ -73,6 +77,10 @@ class TierDeletions:
         finally:
             self.is_resetting = False
         self._must_reset = False
+
+    def _may_be_pooled(self, deleted: DeletedBlocks) -> bool:
+        hashes = None if deleted.everything else internals.pooled_hashes(self._scheduler)
+        return hashes is None or any(deleted.among(hashes))
 
     def _loading(self) -> list[Any]:
         """Return the requests, without those whose loads have ended. These may wait behind a deferred one."""

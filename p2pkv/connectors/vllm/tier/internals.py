@@ -21,6 +21,7 @@ from vllm.v1.kv_offload.base import (
     OffloadKey,
     ReqContext,
     RequestOffloadingContext,
+    get_offload_block_hash,
     get_offload_group_idx,
     make_offload_key,
 )
@@ -136,6 +137,18 @@ def make_store_job(parent: Any, keys: Sequence[OffloadKey], context: ReqContext)
 
 
 # --- the CPU pool ---
+
+
+def pooled_hashes(scheduler: Any) -> list[bytes] | None:
+    """Return the block hashes that are in the CPU pool or may enter it, or None if its policy does not show them."""
+    policy = getattr(scheduler.manager.primary_tier, "_policy", None)
+    chunks = getattr(policy, "chunks", None)
+    if not isinstance(chunks, dict):
+        return None
+    hashes = list(map(get_offload_block_hash, list(chunks)))  # a copy, because vLLM may have a second thread
+    for status in list(scheduler._req_status.values()):
+        hashes += status.req.block_hashes
+    return hashes
 
 
 def available_slots(primary: Any) -> int:

@@ -289,6 +289,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                 layouts=lambda: self._session.wanted_layouts,
                 has_transfers=lambda: bool(self._transfers),
             )
+            self._client.prepare_connections(self._deletions.watch.catch_up)
 
     @property
     def layouts(self) -> list[Layout]:
