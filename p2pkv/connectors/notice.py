@@ -121,7 +121,7 @@ class SharingNotice(_Notice):
 
     def postpone_until(self, identity: Future[Any]) -> None:
         """Report that the engine shares only once ``identity`` is known, and then report its failure, if any."""
-        detail = "the engine is hashing its model's files, and starts to share by itself when it has finished"
+        detail = "the engine is hashing its model's files, and shares from its first request after that has finished"
         if not identity.done() and not self.check and self._report(WEIGHTS_UNREAD, detail):
             log.info("p2pkv: %s", detail)
         identity.add_done_callback(self._on_identified)

@@ -58,16 +58,24 @@ class Changes:
         is_written = now.kind is not Kind.DIRECTORY and now.modified_ns != before.modified_ns
         if path in self._observed.complete:
             return is_written and now.kind is Kind.LINK  # a new link, which may have led elsewhere in between
-        return is_written or self._seems_renamed(path)
+        return is_written or self._seems_renamed(path) or self._seems_rewritten(path)
+
+    def _seems_rewritten(self, path: str) -> bool:
+        """Return whether nothing explains a file's new ctime. A writer on another host may have restored the mtime."""
+        now = self._listing.stamps[path]
+        is_recursive_change = self._all_touched and self._is_parent_touched(path)
+        return now.kind is Kind.FILE and now.attributes == self._before[path].attributes and not is_recursive_change
 
     def _seems_renamed(self, path: str) -> bool:
         """Return whether a new ctime suggests that another host has moved a path away and back."""
         now = self._listing.stamps[path]
         # A recursive chmod or chown touches every file, even if it changes nothing.
         has_other_cause = self._all_touched or now.attributes != self._before[path].attributes
+        return now.may_be_renamed and self._is_parent_touched(path) and not has_other_cause
+
+    def _is_parent_touched(self, path: str) -> bool:
         parent = os.path.dirname(path)
-        is_parent_touched = parent not in self._listing.stamps or self._is_touched(parent)
-        return now.may_be_renamed and is_parent_touched and not has_other_cause
+        return parent not in self._listing.stamps or self._is_touched(parent)
 
     def _changed_entries(self, folder: str) -> list[str]:
         """Return the entries of a folder that count, and that were added or removed, if only for a while."""

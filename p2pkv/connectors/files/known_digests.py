@@ -37,6 +37,7 @@ LOCK_POLL_S: Final = 0.05
 class _Entry(msgspec.Struct, frozen=True):
     read_at_ns: int
     digests: Digests
+    mount: str
 
 
 def known_or_computed(file: Path, variant: str, compute: Callable[[], Digests], since_ns: int | None) -> Digests:
@@ -54,7 +55,7 @@ def known_or_computed(file: Path, variant: str, compute: Callable[[], Digests], 
         entry = _read(stream) if stream is not None else None
         if entry is not None and _is_current(entry, file, before, since_ns):
             return entry.digests
-        entry = _Entry(time.time_ns(), compute())
+        entry = _Entry(time.time_ns(), compute(), _mount_of(before))
         is_untouched = _key(file, variant, file.stat()) == key
         # A chmod changes only the ctime. So does a write that restores the mtime.
         if not is_untouched and compute() != entry.digests:
@@ -69,8 +70,19 @@ def _key(file: Path, variant: str, status: os.stat_result) -> str:
     return hashlib.sha256(ascii(state).encode()).hexdigest()
 
 
+def _mount_of(status: os.stat_result) -> str:
+    """Return a name for a file's file system that no other has while it is mounted."""
+    try:
+        host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        host = os.uname().nodename
+    return f"{host}/{status.st_dev}"
+
+
 def _is_current(entry: _Entry, file: Path, status: os.stat_result, since_ns: int | None) -> bool:
-    if since_ns is not None and since_ns <= entry.read_at_ns <= time.time_ns():
+    # Two images may have different files with equal paths, inodes and timestamps, and their engines may share entries.
+    is_same_file = entry.mount == _mount_of(status)
+    if is_same_file and since_ns is not None and since_ns <= entry.read_at_ns <= time.time_ns():
         return True
     # The files of an image have the whole seconds that its builder has chosen.
     has_real_ctime = status.st_ctime_ns % 10**9 != 0 and mounts.file_system_of(str(file)) in mounts.TRACK_WRITES

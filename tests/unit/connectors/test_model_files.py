@@ -321,10 +321,9 @@ def test_changes_by_another_host_identify_nothing(tmp_path: Path, monkeypatch: p
 
 METADATA_CHANGES = {
     "same mode": "chmod -R u+rX .",
-    "same mode of one file": "chmod u+r current/config.json",
+    "mode of one file": "chmod o+x current/config.json",
     "fsGroup": 'chgrp -hR "$(id -g)" .; chmod -R g+rwX .; find . -type d -exec chmod g+s {} +',
     "hard links": "cp -alL current backup",
-    "temporary hard link": "ln -L current/model.safetensors link; rm link",
     "lock": "touch current/.lock",
     "temporary lock": "touch current/.lock; rm current/.lock",
     "locked chmod": "touch .lock current/.lock; chmod -R u+rX .; rm .lock current/.lock",
@@ -347,11 +346,24 @@ def test_changes_of_metadata_are_ignored(tmp_path: Path, cache: Path, change: st
     assert [finish() for finish in engines] == [expected, expected]
 
 
-def test_a_touch_on_a_local_file_system_is_ignored(tmp_path: Path) -> None:
+@pytest.mark.parametrize("names", ["model.safetensors", "*"])
+def test_a_write_that_another_host_undoes_is_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: str) -> None:
+    hide_events(monkeypatch)
+    make(tmp_path / "other", b"x")
+    finish = start(make(tmp_path / "model"))
+    shell(f"cp -a model saved; cp -p other/{names} model; cp -p saved/{names} model", tmp_path)
+    with pytest.raises(UnknownFiles, match="changed"):
+        finish()
+
+
+@pytest.mark.parametrize(
+    "command", ["touch --no-dereference model/*", "chmod u+r model/config.json", "ln model/config.json link; rm link"]
+)
+def test_a_touch_on_a_local_file_system_is_ignored(tmp_path: Path, command: str) -> None:
     if mounts.file_system_of(str(tmp_path)) not in mounts.LOCAL:
         pytest.skip("the temporary directory is not on a known local file system")
     finish = start(make(tmp_path / "model"))
-    shell("touch --no-dereference model/*", tmp_path)
+    shell(command, tmp_path)
     assert finish() == identity(tmp_path / "model")
 
 

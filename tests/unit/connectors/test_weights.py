@@ -164,6 +164,15 @@ def test_a_doubtful_ctime_limits_a_digest_to_the_engines_that_ran_then(
     assert host.reads == 2
 
 
+def test_a_doubtful_ctime_limits_a_digest_to_one_mount(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mounts, "TRACK_WRITES", {})
+    started_ns = time.time_ns()
+    fingerprint(host.model, started_ns)
+    monkeypatch.setattr(known_digests, "_mount_of", lambda status: "another image")
+    fingerprint(host.model, started_ns)
+    assert host.reads == 2
+
+
 def test_ranks_that_start_together_read_a_file_once(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     arrivals = threading.Semaphore(0)
     lock = known_digests._lock
