@@ -209,6 +209,29 @@ def test_windows_that_may_read_nan_from_freed_pages_are_not_shared():
         guard_windows()
 
 
+@pytest.mark.skipif(not known_faults.UNDERFLOWS_IN_WINDOWS, reason="vLLM 0.36 has fixed it")
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_tritons_sliding_windows_without_sinks_are_not_shared(cell, monkeypatch, name):
+    from vllm.v1.attention.backends.triton_attn import TritonAttentionImpl
+
+    def check(*, window=32, sinks=None):
+        kernel = TritonAttentionImpl(1, 64, 1.0, 1, None, window, "auto", sinks=sinks)
+        layers = SimpleNamespace(static_forward_context={"layer": SimpleNamespace(impl=kernel)})
+        return known_faults.check_window_kernels(
+            SimpleNamespace(vllm_config=SimpleNamespace(compilation_config=layers))
+        )
+
+    assert check(window=None) is None
+    assert check(sinks=torch.zeros(1)) is None
+    failure = check()
+    assert "low logits" in failure.detail
+    monkeypatch.setattr(known_faults, "check_window_kernels", lambda worker: failure)
+    monkeypatch.setattr(Replica, "_find_transfers", lambda self: Transfers())
+    with started(cell, Settings(name)) as replica:
+        finding = f"{replica.core.vllm_config.kv_transfer_config.engine_id}, because the check known_faults failed"
+        eventually(lambda: finding in cell.agents[0].http("/v1/status")[1].decode())
+
+
 def guard(*, mode="align", stages=1, state_tokens=BLOCK_TOKENS, replay=False):
     """Apply the guard to an engine with recurrent state and a window."""
     state = specs.MambaSpec(block_size=state_tokens, shapes=((4,),), dtypes=(torch.float32,), mamba_cache_mode=mode)

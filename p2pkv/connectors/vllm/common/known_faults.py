@@ -23,6 +23,10 @@ TILE_TOKENS_MAX: Final = 128
 MISLABELS_CHECKPOINTS: Final = RELEASE < (0, 35)
 """Whether vLLM takes checkpoints inside a step without tracking their positions."""
 HITS_UNWRITTEN_PAGES: Final = RELEASE < (0, 36)
+UNDERFLOWS_IN_WINDOWS: Final = RELEASE < (0, 36)
+"""Whether Triton's softmax takes 0 for the maximum of a row whose first tile lies outside its window. Low logits then
+underflow, up to NaN. That depends on where a step begins, so another replica may compute the same prompt correctly.
+"""
 
 
 def guard_known_faults(scheduler: Any, config: Any, cache: Any) -> None:
@@ -70,6 +74,43 @@ def correct_page_copies(cache: Any, call: Callable[..., list[Any]]) -> None:
         if COPIES_PARTS_OF_PAGES and cache.has_mamba_layers:
             for failure in filter(None, call(copy_whole_pages)):
                 raise failure
+
+
+def guard_attention_kernels(call: Callable[..., list[Any]]) -> None:
+    """Check the kernels that the workers have selected. ``call`` runs a function in each of them.
+
+    Raises:
+        CheckFailed: a kernel is subject to a fault that a connector cannot correct.
+    """
+    if UNDERFLOWS_IN_WINDOWS:
+        with checking("known_faults"):
+            for failure in filter(None, call(check_window_kernels)):
+                raise failure
+
+
+def check_window_kernels(worker: Any) -> CheckFailed | None:
+    """Check a worker's sliding-window layers. Return a failure, because an exception would end the engine."""
+    try:
+        with checking("known_faults"):
+            config = getattr(worker, "vllm_config", None)
+            layers = {} if config is None else config.compilation_config.static_forward_context
+            if any(map(_may_underflow, layers.values())):
+                raise CheckFailed(
+                    "known_faults",
+                    "with Triton's attention and sliding windows, this vLLM can compute wrong KV from low logits. "
+                    "Run vLLM 0.36 or later, or choose another --attention-backend.",
+                )
+    except CheckFailed as failure:
+        return failure
+    return None
+
+
+def _may_underflow(layer: Any) -> bool:
+    kernel = getattr(layer, "impl", None)
+    if not type(kernel).__name__.startswith("TritonAttention"):
+        return False
+    has_window = layer.impl.sliding_window[0] >= 0
+    return has_window and layer.impl.sinks is None  # a sink is each row's first maximum
 
 
 def correction_items(config: Any) -> dict[str, str]:

@@ -31,7 +31,7 @@ from p2pkv.connectors.format_items import format_items
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.client_inputs import warn_if_clients_are_trusted
 from p2pkv.connectors.vllm.common.engine_identity import EngineIdentity, Identification
-from p2pkv.connectors.vllm.common.known_faults import correction_items
+from p2pkv.connectors.vllm.common.known_faults import correction_items, guard_attention_kernels
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 from p2pkv.connectors.vllm.common.sizes import require_chunk_fits
@@ -142,6 +142,8 @@ class CommonFields:
         self._has_dummy_weights = source_of(config.model_config, config.load_config).load_format == "dummy"
         if self._has_dummy_weights and not revision and workers is not None:
             revision = workers.weights.loaded_name  # their checksum
+        if workers is not None:
+            guard_attention_kernels(workers.call)
         self._identification = Identification(config, workers.call if workers else None, revision)
         self._items = token_record_items(config) | correction_items(config)
         warn_if_clients_are_trusted(config)
