@@ -122,6 +122,16 @@ def test_rank_that_an_engine_refuses_fails_no_request_behind_envoy(engine, mode,
         assert ranks_reached(envoy.url, engine) <= {"0", "1"}
 
 
+def test_picker_names_no_rank_without_the_body(engine):
+    engine.lacks_ranks = {"0", "1", "2"}
+    with (
+        RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [engine.address], "NONE") as envoy,
+    ):
+        assert ask(f"{envoy.url}/v1/completions", SHORT)[0] == 200
+    assert len(engine.asked) == 1
+
+
 def test_picker_never_calls_an_administrative_route_itself(engine):
     engine.lacks_ranks, engine.rank_error = {"0", "1", "2"}, "unexpected header"
     with (

@@ -309,6 +309,7 @@ class _Stream:
             await prefill.run(path, routed.fields, forwarded)
             routed.go_to(prefill.handoff.decoder if prefill.succeeded else routed.order[0])
             routed.end_prefill()
+        self._rank_retry.prepare()
         added += routed.start_attempt()
         # Envoy retries with the same headers, so a fallback must have the rank that they name.
         first, *others = (each.endpoint for each in routed.order)

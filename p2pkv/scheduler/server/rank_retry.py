@@ -21,7 +21,7 @@ from p2pkv.scheduler.server.retry import error_in_stream
 from p2pkv.scheduler.server.traffic import BODIES, Traffic
 
 KEEP_S: Final = 10.0
-"""Seconds for which a forwarded request's body is kept. An engine refuses a rank before it queues the request."""
+"""Seconds for which a request's body is kept if its rank has served before. Otherwise it is kept until the response."""
 BODY_SHARE_MAX: Final = 1 / 4
 """Share of the memory for request bodies above which none is kept, so that they never suspend the router's queue."""
 _NOT_REPEATED: Final = frozenset({"accept-encoding", *SIDECAR_HEADERS})
@@ -41,26 +41,41 @@ class RankRetry:
         self._traffic = traffic
         self._routed = routed
         self._expiry: asyncio.TimerHandle | None = None
-
-    @property
-    def is_possible(self) -> bool:
+        self._may_keep_body = False
+        self.is_possible = False
         """Whether the request names a rank, and its body is still there."""
-        return self._expiry is not None
+
+    def prepare(self) -> None:
+        """Let the engine choose the rank if it might refuse ours, and the request could not be repeated."""
+        traffic = self._traffic
+        routed = self._routed
+        chosen = routed.current
+        if chosen is None or routed.rank is None:
+            return
+        has_room = traffic.body_bytes <= BODY_SHARE_MAX * BODIES * traffic.body_max
+        self._may_keep_body = bool(routed.body) and has_room
+        # Without a body, the router knows no prefix that would favor a rank.
+        is_worth_naming = bool(routed.body) and chosen.endpoint.has_served
+        if not self._may_keep_body and not is_worth_naming:
+            routed.abandon()
+            routed.go_to(chosen._replace(endpoint=chosen.endpoint.engine))
 
     def on_forwarded(self) -> None:
         """Keep or free the body of the request, which Envoy now has."""
-        traffic = self._traffic
-        has_room = traffic.body_bytes <= BODY_SHARE_MAX * BODIES * traffic.body_max
-        if self._routed.rank is not None and has_room:
-            self._expiry = asyncio.get_running_loop().call_later(KEEP_S, self.close)
-        else:
+        chosen = self._routed.current
+        if chosen is None or not self._may_keep_body:
             self.close()
+            return
+        self.is_possible = True
+        if chosen.endpoint.has_served:
+            self._expiry = asyncio.get_running_loop().call_later(KEEP_S, self.close)
 
     def close(self) -> None:
         """Free the body."""
         if self._expiry is not None:
             self._expiry.cancel()
         self._expiry = None
+        self.is_possible = False
         self._routed.drop_body()
 
     async def run(self, headers: Mapping[str, str]) -> Replacement | None:
