@@ -246,7 +246,7 @@ def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_m
         assert pulled["choices"][0]["logprobs"] == own["choices"][0]["logprobs"]
 
 
-def test_prefill_replica_reuses_blocks_of_decode_replica(vllm_python, small_model, monkeypatch):
+def test_only_the_prefill_replica_shares_a_handed_off_prompt(vllm_python, small_model, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     with two_nodes(vllm_python, small_model) as cluster:
         for node, (role, port) in enumerate(zip(("kv_producer", "kv_consumer"), free_ports(2), strict=True)):
@@ -258,9 +258,14 @@ def test_prefill_replica_reuses_blocks_of_decode_replica(vllm_python, small_mode
         handed = ask(prefill, prompt, max_tokens=1, kv_transfer_params={"do_remote_decode": True})
         answer = ask(decode, prompt, max_tokens=160, kv_transfer_params=handed["kv_transfer_params"])
         turn = [*prompt, *answer["choices"][0]["token_ids"], 5, 6, 7]
-        visible(cluster, turn, 640)
-        pulled = complete(prefill.url, turn)
-        assert (pulled.tokens, pulled.cached_tokens) == (complete(prefill.url, turn, salt="cold").tokens, 640)
+        own, _ = computed(cluster, decode, 256)  # its blocks are announced after any of the answer
+        assert complete(prefill.url, own).cached_tokens == 256
+        cold = complete(prefill.url, turn, salt="cold")
+        at_prefiller = complete(prefill.url, turn)
+        at_decoder = complete(decode.url, turn)
+        assert at_prefiller.tokens == at_decoder.tokens == cold.tokens
+        assert at_prefiller.cached_tokens <= len(prompt)
+        assert at_decoder.cached_tokens == 640
 
 
 def test_engines_start_with_settings_that_limit_sharing(vllm_python, small_model):

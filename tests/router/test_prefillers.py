@@ -269,3 +269,20 @@ def test_client_gets_the_prefillers_cached_tokens(cluster, tmp_path, capfd):
                         with endless_streams(envoy, decoder):
                             assert told(envoy, stream=True) == tokens
                 assert ("response_body_mode is NONE" in capfd.readouterr().err) == (mode == "NONE")
+
+
+def test_router_remembers_the_kv_that_a_decoder_does_not_share(cluster, tmp_path):
+    def why(body):
+        return dict(each.split("=") for each in complete(router, body)[2]["x-p2pkv-why"].split())
+
+    with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
+        as_vllm([prefiller], [decoder])
+        prefiller.usage = decoder.usage = {"prompt_tokens": None}  # a wrong length would bypass the index
+        cell = Cell(cluster, prefiller)
+        [other] = cluster.start(1)
+        prompt = cell.prompt(1)[0]
+        settings = f"peer.seeds={cell.agent.address}", f"router.prefill_endpoints={prefiller.address}={cell.agent.node}"
+        with RouterProcess([f"{decoder.address}={other.node}"], always_hand_off(tmp_path), *settings) as router:
+            first = why(prompt)
+            assert (first["via"], first["local"]) == ("nixl", "0")
+            assert why(prompt)["local"] != "0"

@@ -307,6 +307,29 @@ def test_multi_connector_child_skips_remotely_prefilled_requests(fleet):
     assert b.computes() == 165
 
 
+@pytest.mark.parametrize("params", [{"do_remote_prefill": True}, {"do_remote_decode": True, "remote_block_ids": [[1]]}])
+def test_another_engines_kv_and_what_follows_it_are_not_shared(fleet, params):
+    decoder = fleet.start(A, around=multi)
+    delivered = prompt_of()
+    decoder.add(delivered, extra_args={"kv_transfer_params": params})
+    decoder.computes()
+    follow_up = delivered[:160] + prompt_of(37)
+    assert decoder.computes(follow_up) == 37, "the engine's own cache keeps it"
+    fleet.computed_by(decoder)
+    assert fleet.seen(delivered) == 0
+    assert fleet.start(B).computes(delivered) == 165
+    eventually(lambda: fleet.seen(follow_up) >= 160)
+    assert fleet.seen(follow_up) == 160
+
+
+def test_transfer_parameters_do_not_limit_an_engine_without_other_connectors(fleet):
+    prompt = prompt_of()
+    engine = fleet.start(A)
+    engine.add(prompt, extra_args={"kv_transfer_params": {"do_remote_prefill": True}})
+    engine.computes()
+    eventually(lambda: fleet.seen(prompt) == 160)
+
+
 def test_an_engine_works_without_its_agent(fleet):
     fleet.engines.append(alone := PagedEngine(fleet.model, connector("/nowhere/agent.sock")))
     assert alone.computes(prompt_of()) == 165

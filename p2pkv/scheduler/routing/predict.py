@@ -57,7 +57,7 @@ class PrefixMatch(NamedTuple):
     """
     history: Mapping[Endpoint, int] = MappingProxyType({})
     """The estimated number of the prompt's KV blocks that each engine has cached, based on the prompts that this router
-    previously sent to the engine. Only requests that could not be looked up in the prefix index contribute to the
+    previously sent to the engine. Only requests whose blocks the prefix index cannot show contribute to the
     estimate.
     """
     unknown: str = ""

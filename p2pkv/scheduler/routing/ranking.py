@@ -138,7 +138,9 @@ class RoutingDecision(NamedTuple):
         if at.endpoint.paused_since(self.request.now):
             return 0
         starts_at_once = not (at.memory_s or at.queue_s or at.read_s)
-        exact = starts_at_once and self.match.of(at.endpoint).keys and not self.match.history
+        # A prefiller cannot load what only a decoder's history shows.
+        unindexed = (each for each in self.match.history if each.is_prefiller or not at.endpoint.is_prefiller)
+        exact = starts_at_once and self.match.of(at.endpoint).keys and not any(unindexed)
         return self.request.tokens - at.local if exact and not self.prepared.prompt.estimated else 0
 
 

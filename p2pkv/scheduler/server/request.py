@@ -406,7 +406,7 @@ class RoutedRequest:
         self.may_be_aborted = engine.may_be_vllm and self._path in GENERATING_ROUTES
         self._abort = AbortDetector()
         self._in_flight = chooser.picked(self._chosen, candidate)
-        if not self._chosen.indexed_at(engine) or not engine.has_agents:
+        if not self._chosen.indexed_at(engine) or not engine.has_agents or self._uses_remote_kv(engine):
             self._history_keys = chooser.history.add(self._chosen.prepared.prefixes, engine, now)
         # A first token that depends on a running prefill says nothing about this engine's queue.
         alone = self.prefill is None or self.prefill.handoff.transfer is not Transfer.BOOTSTRAP
@@ -414,6 +414,13 @@ class RoutedRequest:
             now, candidate.prefill_s, streams=self._streams and alone, read_s=candidate.read_s
         )
         engine.begin(now, self._chosen.prepared.sequences)
+
+    def _uses_remote_kv(self, decoder: Endpoint) -> bool:
+        """Return whether a decoder gets KV from a prefiller's connector, or continues such KV. It shares neither."""
+        assert self._chosen is not None
+        if self._last_prefill is not None:
+            return self._last_prefill.handoff.transfer is not Transfer.CELL
+        return bool(self._chosen.engines.prefillers) and bool(self._chosen.match.history.get(decoder))
 
     def _stop_expecting(self) -> None:
         if self._expected_at is not None:

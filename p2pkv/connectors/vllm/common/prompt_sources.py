@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from p2pkv.connectors.vllm.common.options import configured_connectors
 from p2pkv.wire.token_sources import TokenSource
 
 
@@ -15,6 +16,20 @@ def is_prefilled_remotely(transfer_params: Mapping[str, Any] | None) -> bool:
     Call this when the request arrives. The connector that fetches its KV clears the flag before it is scheduled.
     """
     return bool((transfer_params or {}).get("do_remote_prefill"))
+
+
+class RemoteKV:
+    """Tells which requests can get KV from another engine. ``config`` is the engine's own ``VllmConfig``, or None."""
+
+    def __init__(self, config: Any) -> None:
+        transfer = getattr(config, "kv_transfer_config", None)
+        self._has_other_connectors = transfer is None or len(list(configured_connectors(vars(transfer)))) > 1
+
+    def is_named_by(self, transfer_params: Mapping[str, Any] | None) -> bool:
+        """Return whether a new request names a prefiller's KV, or the KV that a decoder has kept from the last turn."""
+        if not transfer_params or not self._has_other_connectors:
+            return False
+        return is_prefilled_remotely(transfer_params) or bool(transfer_params.get("remote_block_ids"))
 
 
 def prompt_sources(request: Any, loaded: Mapping[TokenSource, int]) -> Counter[TokenSource]:

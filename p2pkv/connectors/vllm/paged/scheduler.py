@@ -27,6 +27,7 @@ from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard
 from p2pkv.connectors.vllm.common.layout import CommonFields, checked, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.common.prompt_sources import RemoteKV
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged import rpc
@@ -42,6 +43,7 @@ from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 from p2pkv.connectors.vllm.paged.partial_hits import PartialHits, has_partial_hits
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, RelayedWatch, ShardAgents
+from p2pkv.connectors.vllm.paged.remote_pages import RemotePages
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shard_stop import finish_all_shards
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
@@ -202,6 +204,7 @@ class SchedulerSide:
         self._doubt = Doubt(self._core.scheduler, self._workers, self._identity.make_private)
         self._weights_name = ""  # identifies the weights after an in-place update
         self._stale = StalePages(self._manager)
+        self._remote = RemotePages(self._manager, RemoteKV(self._core.executor.vllm_config))
         self._reconnect_s = options.lookup_deadline_ms / 1000
         self._reconnect_deadline = 0.0
         self._released_at_step = 0
@@ -323,6 +326,7 @@ class SchedulerSide:
     def on_new_request(self, request: Any) -> None:
         """Start tracking a request, and apply its retention hints."""
         self._identity.on_new_request(request)
+        self._remote.on_new_request(request)
         self._unfinished[request.request_id] = request
         self._outcomes.on_new_request(request)
         self._answer_windows.on_new_request(request)
@@ -481,7 +485,8 @@ class SchedulerSide:
         filled = self.watch.written(report.done)
         if filled and self.sync_weights():
             for group, pages, keys in filled:
-                self._publish(group, *self._stale.without_stale(pages, keys))
+                fresh = self._stale.without_stale(pages, keys)
+                self._publish(group, *self._remote.without_remote(*fresh))
         size = self._layouts[0].hash_block_tokens
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
             step, tokens, position = self._prefills.popleft()
