@@ -27,7 +27,7 @@ NOT_LISTED = {
     "Hugging Face and Pydantic": """auto_map model_type rope_parameters original_max_position_embeddings to_dict
         _commit_hash _name_or_path get_default""",
     "p2pkv": "_at layouts staging stream synthetic_requests",
-    "parts of names": "_config DFlash",
+    "parts of names": "_config DFlash TritonAttention",
 }
 
 

@@ -118,6 +118,19 @@ def test_prompt_counts_once_and_not_after_a_remote_prefill(cell):
     assert counted() - before == {"engine": 7}
 
 
+def test_decoder_stores_nothing_after_a_remote_prefill(cell):
+    def is_stored(prompt, **transfer):
+        with patch.object(transfers, "_start", wraps=transfers._start) as start:
+            engine.cached_tokens(prompt, max_tokens=2, **transfer)
+        return start.called
+
+    engine = cell.start(("full",))
+    transfers = engine.tier._transfers
+    assert is_stored(PROMPT[:33])
+    assert not is_stored(PROMPT[:97], do_remote_prefill=True)
+    assert not is_stored(PROMPT)
+
+
 def test_prompt_that_the_engine_has_whole_counts_once_per_request_as_a_hot_prefix(cell):
     def counts():
         return [row["asked"] for row in json.loads(cell.reader.http("/v1/cell")[1])["prefixes"]]

@@ -132,12 +132,14 @@ def _checkpoints_inside_steps(group: Any) -> bool:
 
 def _require_finite_windows(config: Any, cache: Any) -> None:
     """Refuse windows whose freed pages a group of another data type may fill. Latent attention reads no tiles."""
+    from vllm.v1.kv_cache_interface import SlidingWindowSpec  # later versions lack it
+
     if not cache.needs_kv_cache_zeroing:
         return
     for group in cache.kv_cache_groups:
         spec = group.kv_cache_spec
         layer_specs = getattr(spec, "kv_cache_specs", {"": spec}).values()
-        has_plain_window = any(type(each).__name__ == "SlidingWindowSpec" for each in layer_specs)
+        has_plain_window = any(type(each) is SlidingWindowSpec for each in layer_specs)
         if has_plain_window and spec.block_size % TILE_TOKENS_MAX and config.device_config.device_type != "cpu":
             raise CheckFailed(
                 "known_faults",

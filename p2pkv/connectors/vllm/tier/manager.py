@@ -62,7 +62,7 @@ from p2pkv.connectors.vllm.common.layout import CommonFields, build_layouts, req
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
-from p2pkv.connectors.vllm.common.prompt_sources import is_prefilled_remotely
+from p2pkv.connectors.vllm.common.prompt_sources import RemoteKV, is_prefilled_remotely
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
@@ -170,6 +170,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._planner: LoadPlanner | None = None
         self._deletions: TierDeletions | None = None
         self._common: CommonFields | None = None
+        self._remote_kv = RemoteKV(getattr(find_executor(), "vllm_config", None))
+        self._has_remote_kv = False  # any later chunk may descend from it, because the CPU pool outlives the pages
         self._disabled, cache = False, ""
         try:
             self._start(given, layouts)
@@ -187,7 +189,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._stats,
             block_bytes=self.block_size_bytes,
             on_loaded=self._on_loaded,
-            shares=self._shares,
+            shares=lambda key: not self._has_remote_kv and self._shares(key),
         )
 
     def _start(self, given: Mapping[str, Any], layouts: dict[int, Layout] | None) -> None:
@@ -311,6 +313,9 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             self._traces[req_context.req_id] = trace
         if is_prefilled_remotely(req_context.kv_transfer_params):
             self._counted_prompts.add(req_context.req_id)
+        if not self._has_remote_kv and self._remote_kv.is_named_by(req_context.kv_transfer_params):
+            self._has_remote_kv = True
+            logger.info("p2pkv: this engine stores no more blocks, because it cannot verify a prefiller's KV")
         return internals.RequestContext()
 
     def _chains(self, req_context: ReqContext) -> Chains:
