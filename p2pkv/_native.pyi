@@ -714,7 +714,7 @@ class Store:
         """Queue blocks to be evicted before those that are queued already, from the last one, unless spared later."""
 
     def record_range(self, blocks: BlockRange) -> bytes:
-        """Return the journal records (``store/core/records.hpp``) of the blocks that are still stored."""
+        """Return the journal records (``store/core/records.hpp``) of the stored blocks, with tentative marks too."""
 
     def record_gone_range(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return the journal records for the deletion of blocks."""
@@ -723,9 +723,9 @@ class Store:
         """Exempt returned blocks from eviction while they fit into an adaptive share of at most this size."""
 
     def mark_returned(self, namespace: int, keys: Sequence[bytes], now: float, *, tentative: bool = False) -> bytes:
-        """Mark blocks as belonging to a prompt that was requested again. Return journal records for the new marks.
+        """Mark blocks as belonging to a prompt that was requested again. Return journal records for confirmations.
 
-        ``tentative`` blocks never displace the other returned ones. A restore confirms them.
+        ``tentative`` blocks never displace the other returned ones. Only :meth:`record_range` saves their marks.
         """
 
     def forget_victims(self, keys: bytes) -> None:

@@ -132,6 +132,8 @@ class DiskStore:
             lease_seed=None,
         )
         self._blocks_bytes = blocks_bytes
+        self.extents_bytes = blocks_bytes - blocks_bytes % manifest.extent_bytes
+        """The part of the capacity that can hold blocks."""
         self._layouts = DiskLayouts(directory, manifest, self._core)
         self.discards = self._layouts.discards
         self._journal = Journal(directory)
@@ -331,7 +333,7 @@ class DiskStore:
         self._core.touch(namespace, keys, time.monotonic())
 
     def mark_returned(self, namespace: int, keys: Sequence[bytes], *, tentative: bool = False) -> None:
-        """Mark blocks of a prompt that was requested again, without I/O. :meth:`update_journal` saves the marks."""
+        """Mark blocks of a prompt that was requested again, without I/O. :meth:`update_journal` saves confirmations."""
         records = self._core.mark_returned(namespace, keys, time.monotonic(), tentative=tentative)
         with self._marks_lock:
             if len(self._unjournaled_marks) < UNJOURNALED_MARKS_BYTES_MAX:

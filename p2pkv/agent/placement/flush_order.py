@@ -48,9 +48,7 @@ class FlushOrder:
             tenant = tenants[namespace]
             for prompt in walk.prompts(namespace, blocks.hashes()):
                 predecessor = prompt.chain.predecessor
-                room_bytes = min(
-                    planner.tenant_capacity(namespace) - used[tenant], planner.capacity_bytes - used.total()
-                )
+                room_bytes = min(planner.room_bytes(namespace) - used[tenant], planner.capacity_bytes - used.total())
                 if predecessor is not None and given_up.get(predecessor):
                     room_bytes = 0
                 plan = planner.plan(prompt, namespace, rules, room_bytes)

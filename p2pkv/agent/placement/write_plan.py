@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from p2pkv.agent.placement.quotas import Quotas
@@ -15,6 +16,7 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_map import RecentKeys
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.index.prompt_walk import Part, Prompt, PromptWalk
+from p2pkv.index.siblings import siblings_of
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange, slot_bytes_for
 from p2pkv.store.dram import DramStore
@@ -57,13 +59,31 @@ class Plan(NamedTuple):
     is_whole: bool
 
 
+class Slots(NamedTuple):
+    """The part of a tier's capacity that can hold blocks, and the least space that one takes."""
+
+    total_bytes: float = math.inf
+    bytes_min: int = 0
+
+
 class _Survey(NamedTuple):
-    """A prompt's blocks in one namespace. ``usable`` is the fraction of the prompt that precedes their first hole."""
+    """A prompt's blocks in one namespace.
+
+    Attributes:
+        occupying: those that take space in the tier once the wanted ones are written.
+        usable: the fraction of the prompt that precedes their first hole.
+    """
 
     blocks: BlockRange
     wanted: Ranges
+    occupying: Ranges
+    slot_bytes: int
     usable: float
     hole: Part | None = None
+
+    def beginning(self, share: float) -> Ranges:
+        """Return the indices of a fraction of the blocks."""
+        return Ranges.span(0, math.floor(share * len(self.blocks) + 1e-6))
 
 
 class WritePlanner:
@@ -83,6 +103,7 @@ class WritePlanner:
         prompts: PromptOrder,
         *,
         capacity_bytes: int,
+        slots: Slots | None = None,
         quotas: Quotas | None,
         elsewhere: Callable[[bytes], bytes] | None,
         superseded: Callable[[bytes], Ranges] = lambda keys: Ranges(),
@@ -91,6 +112,7 @@ class WritePlanner:
         self._tier = tier
         self._history = history
         self._prompts = prompts
+        self._slots = slots or Slots()
         self._quotas = quotas
         self._elsewhere = elsewhere
         self.superseded = superseded
@@ -105,6 +127,13 @@ class WritePlanner:
         layout = self._store.layout(namespace)
         quota = self._quotas.limit(layout.tenant) if self._quotas and layout is not None else None
         return self.capacity_bytes if quota is None else min(quota, self.capacity_bytes)
+
+    def room_bytes(self, namespace: int) -> float:
+        """Return the size of the slots that a namespace's tenant may fill."""
+        return min(self.tenant_capacity(namespace), self._slots.total_bytes)
+
+    def _slot_bytes(self, namespace: int) -> int:
+        return max(self._slots.bytes_min, slot_bytes_for(self._store.block_bytes(namespace) or 1))
 
     def share(self, namespace: int) -> Share | None:
         """Return the share of a namespace's tenant, or None if it may fill the tier."""
@@ -143,10 +172,18 @@ class WritePlanner:
         prompts = list(self._walk.prompts(namespace, hashes))
         if len(prompts) == 1 and self._follows_hole(prompts[0], namespace, rules):
             return [Plan([], 0, is_whole=False)]
-        if len(prompts) != 1 or not self._is_enough(prompts[0].chain, rules, thorough):
+        room_bytes = self.room_bytes(namespace)
+        may_be_too_long = any(self._size_bytes_max(prompt.chain) > room_bytes for prompt in prompts)
+        if may_be_too_long or len(prompts) != 1 or not self._is_enough(prompts[0].chain, rules, thorough):
             self._walk.restart()
             prompts = list(self._walk.prompts(namespace, hashes))
-        return [self.plan(prompt, namespace, rules, self.tenant_capacity(namespace)) for prompt in prompts]
+        return [self.plan(prompt, namespace, rules, room_bytes) for prompt in prompts]
+
+    def _size_bytes_max(self, end: Chain) -> int:
+        """Return the space for a whole prompt in all ranks and KV groups, given its last blocks."""
+        siblings = siblings_of(end.namespace, self._store.layouts())
+        tokens = end.end * siblings.lane_of(end.namespace).block_tokens
+        return sum(tokens // lane.block_tokens * sum(map(self._slot_bytes, lane.namespaces)) for lane in siblings.lanes)
 
     def _follows_hole(self, end: Prompt, namespace: int, rules: Rules) -> bool:
         """Return whether a hole that an earlier plan found before a prompt's end still exists, and remember that."""
@@ -183,9 +220,8 @@ class WritePlanner:
             prompt.chain.predecessor is not None or self._prompts.was_looked_up(prompt.chain)
         )
         surveys = {part.namespace: self._survey(part, namespace, rules, is_chain) for part in prompt.parts()}
-        size_bytes = sum(_slot_bytes(survey.blocks) for survey in surveys.values())
-        share = min(max(0, room_bytes) / max(1, size_bytes), *(survey.usable for survey in surveys.values()))
         shortest = min(surveys.values(), key=lambda survey: survey.usable)
+        share = min(shortest.usable, _fitting_share(surveys.values(), room_bytes))
         for sibling, hashes in prompt.parts():
             if share == 1:
                 self._whole_ends.assign(index_keys(sibling, hashes[-1:]), True)
@@ -194,33 +230,37 @@ class WritePlanner:
                 self._hole_before.assign(index_keys(sibling, useless), shortest.hole)
         wanted: dict[int, bytes] = {}
         for sibling, survey in surveys.items():
-            count = len(survey.blocks)
-            kept = survey.wanted & Ranges.span(0, math.floor(share * count + 1e-6))
+            kept = survey.wanted & survey.beginning(share)
             if kept:
-                wanted[sibling] = kept.flags(count)
-        return Plan(list(self._interleave(prompt, surveys, wanted)), round(share * size_bytes), share == 1)
+                wanted[sibling] = kept.flags(len(survey.blocks))
+        return Plan(list(self._interleave(prompt, surveys, wanted)), _size_bytes(surveys.values(), share), share == 1)
 
     def _survey(self, part: Part, origin: int, rules: Rules, is_chain: bool) -> _Survey:
         chain = Chain.of(*part)
         blocks = self._store.lookup_range(*part)
-        lacking = Ranges.where(self._tier.present(*part), 0) - self.superseded(chain.keys)
+        present = self._tier.present(*part)
+        superseded = self.superseded(chain.keys)
+        lacking = Ranges.where(present, 0) - superseded
         in_memory = Ranges.where(blocks.found)
         writable = in_memory
         if lacking and not rules.duplicates:
             lacking -= self.on_peer_disks(chain.keys)
             writable &= Ranges.where(self._store.core.owned(*part))
+        wanted = lacking & writable
+        occupying = wanted | (Ranges.where(present) - superseded)
+        whole = _Survey(blocks, wanted, occupying, self._slot_bytes(part.namespace), 1.0)
         holes = lacking - (writable if rules.as_home else in_memory)
         if not holes or not is_chain or not _depends_on(self._store.layout(origin), self._store.layout(part.namespace)):
-            return _Survey(blocks, lacking & writable, 1.0)
+            return whole
         is_origin = part.namespace == origin
         if not (rules.as_home and is_origin):
             holes = holes.at(self._history.missing_in_cell(chain.pick(holes).keys))
         if rules.expects_more or not is_origin:
             holes &= self._history.evicted.among(chain.keys)
         if not holes:
-            return _Survey(blocks, lacking & writable, 1.0)
+            return whole
         hole = Part(part.namespace, [part.hashes[holes.start]])
-        return _Survey(blocks, lacking & writable, holes.start / len(chain), hole)
+        return whole._replace(usable=holes.start / len(chain), hole=hole)
 
     def _interleave(
         self, prompt: Prompt, surveys: dict[int, _Survey], wanted: dict[int, bytes]
@@ -240,8 +280,19 @@ class WritePlanner:
                     yield surveys[namespace].blocks[indices].select(flags)
 
 
-def _slot_bytes(blocks: BlockRange) -> int:
-    return blocks.count * slot_bytes_for(blocks.block_bytes or 1)
+def _size_bytes(surveys: Collection[_Survey], share: float) -> int:
+    """Return the tier's space for a fraction of a prompt."""
+    return sum(len(survey.occupying & survey.beginning(share)) * survey.slot_bytes for survey in surveys)
+
+
+def _fitting_share(surveys: Collection[_Survey], room_bytes: float) -> float:
+    """Return the largest fraction of a prompt that fits. Writing more would evict the blocks that it depends on."""
+    if room_bytes <= 0:
+        return 0.0
+    if _size_bytes(surveys, 1) <= room_bytes:
+        return 1.0
+    steps = max(len(survey.blocks) for survey in surveys)
+    return bisect_right(range(1, steps), room_bytes, key=lambda step: _size_bytes(surveys, step / steps)) / steps
 
 
 def _depends_on(layout: Layout | None, sibling: Layout | None) -> bool:

@@ -20,7 +20,7 @@ from p2pkv.agent.placement.read_room import ReadRoom
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_backlog import FollowUp, Priority, WriteBacklog, WritePolicy
 from p2pkv.agent.placement.write_budget import WriteBudget
-from p2pkv.agent.placement.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, WritePlanner
+from p2pkv.agent.placement.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, Slots, WritePlanner
 from p2pkv.agent.tiers.arrivals import Arrivals
 from p2pkv.agent.tiers.promotion import shutdown_pool
 from p2pkv.agent.tiers.tier_order import TierOrder
@@ -72,6 +72,7 @@ class Demotion:
         exact: True if the tier reliably reports which blocks it has. If False, the "through" policy queues every newly
             stored block, even if the tier appears to have a copy.
         capacity_bytes: the tier's capacity, or 0 for no limit.
+        slots: how blocks fill that capacity, if not entirely.
         quotas: the per-tenant capacity quotas of the tier.
         order: the tier's prompt order, or None if the tier's eviction order cannot be changed.
         elsewhere: callback that flags, given index keys, the cold blocks that need no write because a peer has them.
@@ -97,6 +98,7 @@ class Demotion:
         batch_bytes_min: int = 0,
         exact: bool = True,
         capacity_bytes: int = 0,
+        slots: Slots | None = None,
         quotas: Quotas | None = None,
         order: TierOrder | None = None,
         elsewhere: Callable[[bytes], bytes] | None = None,
@@ -121,6 +123,7 @@ class Demotion:
             history,
             prompts,
             capacity_bytes=capacity_bytes,
+            slots=slots,
             quotas=quotas,
             elsewhere=elsewhere,
             superseded=superseded,

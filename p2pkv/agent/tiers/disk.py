@@ -14,7 +14,7 @@ from p2pkv.agent.placement.arena_pressure import COLD_SHARE
 from p2pkv.agent.placement.disk_checkpoints import DiskCheckpoints
 from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
-from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR
+from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR, Slots
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
@@ -31,6 +31,7 @@ from p2pkv.store.backoff import TierHealth
 from p2pkv.store.base import BlockRange
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_guard import DiskGuard
+from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore, StoreChanges
@@ -150,6 +151,7 @@ class DiskTier:
             devices=len(disk.all),
             batch_bytes_min=BATCH_BYTES_MIN,
             capacity_bytes=disk.capacity_bytes,
+            slots=Slots(sum(device.extents_bytes for device in disk.all), SLOT_BYTES_MIN),
             quotas=quotas,
             order=order,
             elsewhere=on_peer_disks,

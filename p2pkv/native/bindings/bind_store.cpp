@@ -74,7 +74,7 @@ nb::tuple next_places(const Store& store, uint64_t space, size_t most, bool queu
 nb::bytes record_range(const Store& store, const BlockRange& range) {
     std::string out;
     for (const BlockRef& block : range.blocks)
-        if (block != nullptr) out += store.record(*block);
+        if (block != nullptr) out += store.record(*block, /*with_tentative=*/true);
     return to_bytes(out);
 }
 

@@ -48,12 +48,17 @@ std::string packed(const Block& block, std::pair<uint32_t, uint32_t> extent, boo
     return packed(record);
 }
 
+// A restore confirms every mark, and after a crash it knows only the order of writing. A batch job's tentative marks would
+// then displace the older confirmed ones, so only a journal in eviction order has them.
+bool is_confirmed(const Block& block) { return block.returned && !block.tentative; }
+
 }  // namespace
 
-std::string Store::record(const Block& block) const {
+std::string Store::record(const Block& block, bool with_tentative) const {
     const std::lock_guard lock(mutex_);
     const bool here = block.state.load(std::memory_order_relaxed) == State::live && slots_.occupant(block) != nullptr;
-    return here ? packed(block, slots_.extent_of(block), block.returned) : std::string();
+    const bool is_marked = with_tentative ? block.returned : is_confirmed(block);
+    return here ? packed(block, slots_.extent_of(block), is_marked) : std::string();
 }
 
 std::string Store::record_gone(uint64_t space, std::string_view key) {
@@ -67,12 +72,9 @@ std::string Store::record_gone(uint64_t space, std::string_view key) {
 std::string Store::mark_returned(uint64_t space, KeySpan keys, double now, bool tentative) {
     std::string out;
     visit_backwards(space, keys, [&](Block& block) {
-        if (block.unneeded) return false;
-        if (block.returned) {
-            if (block.tentative && !tentative) set_returned(block, now, false);
-            return false;
-        }
+        if (block.unneeded || is_confirmed(block) || (block.returned && tentative)) return false;
         set_returned(block, now, tentative);
+        if (tentative) return false;
         Record record{};
         set_identity(record, Kind::returned, space, block.key());
         record.generation = block.generation;
@@ -89,7 +91,7 @@ std::string Store::records() const {
         const std::lock_guard lock(mutex_);
         for (const auto& [id, space] : spaces_)
             for (const Block* block = space->listed.front(); block != nullptr; block = space->listed.after(*block))
-                here.emplace_back(slots_.occupant(*block), slots_.extent_of(*block), block->returned);
+                here.emplace_back(slots_.occupant(*block), slots_.extent_of(*block), is_confirmed(*block));
     }
     std::string out;
     out.reserve(here.size() * sizeof(Record));

@@ -251,7 +251,7 @@ class Store {
 
     // Exempt returned blocks from eviction while they fit into an adaptive share of at most `returned_bytes_max`.
     void resist_scans(uint64_t returned_bytes_max);
-    // Mark blocks as belonging to a prompt that was requested again. Returns a journal record for each newly marked one.
+    // Mark blocks as belonging to a prompt that was requested again. Returns a journal record for each newly confirmed one.
     // With `tentative`, they are exempt only while all returned blocks fit, so they never displace confirmed ones. A restore
     // confirms all marks.
     std::string mark_returned(uint64_t space, KeySpan keys, double now, bool tentative = false);
@@ -277,7 +277,8 @@ class Store {
     std::vector<uint8_t> spare_unevictable(uint64_t space, const std::vector<std::string_view>& keys);
 
     // Return a block's journal record (records.hpp), or an empty string if the block is not stored.
-    std::string record(const Block& block) const;
+    // `with_tentative` also saves a tentative mark, which is safe only in a journal that is in eviction order.
+    std::string record(const Block& block, bool with_tentative = false) const;
     // Return the journal record for a block's deletion.
     std::string record_gone(uint64_t space, std::string_view key);
     // Return the journal records of all stored blocks.

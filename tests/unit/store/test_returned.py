@@ -2,6 +2,8 @@
 
 import itertools
 
+import pytest
+
 from p2pkv import _native
 from p2pkv.store.base import PAGE_BYTES, BlockRange, LeaseLimits
 
@@ -98,6 +100,21 @@ def test_after_a_restart_ended_chats_beyond_the_share_go_before_first_turns():
     restarted.store(SMALL, [bytes([number]) * 16 for number in range(16)])
     assert restarted.stored(SMALL, first_turns) == 8
     assert restarted.stored(SMALL, ended[16:]) == 40
+    restarted.core.check_integrity()
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_after_a_crash_tentative_returns_do_not_displace_confirmed_ones(is_compacted):
+    disk = Metadata(64)
+    chats = disk.write(SMALL, 16)
+    documents = disk.write(SMALL, 48)
+    journal = disk.core.records()
+    journal += disk.core.mark_returned(SMALL, chats + documents, disk.now(), tentative=True)
+    journal += disk.core.mark_returned(SMALL, chats, disk.now())
+    restarted = Metadata(64)
+    restarted.core.restore(disk.core.records() if is_compacted else journal, 0)
+    restarted.store(SMALL, [bytes([number]) * 16 for number in range(128)])
+    assert restarted.stored(SMALL, chats) == len(chats)
     restarted.core.check_integrity()
 
 

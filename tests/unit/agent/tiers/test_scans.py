@@ -126,6 +126,20 @@ async def test_end_of_a_prompt_does_not_evict_its_beginning_from_a_full_disk(sta
     assert engine.on_disk(prompt) == len(prompt)
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+async def test_a_conversation_that_outgrows_the_disk_keeps_its_beginning(start_engine, ranks):
+    engine = await start_engine()
+    [device] = engine.blocks.lower.disk.store.all
+    layouts = [LAYOUT.replace(rank=rank, world=ranks) for rank in range(ranks)]
+    fitting = device.extents_bytes // BLOCK // ranks
+    chat = new_keys(fitting + 4 * PROMPT_BLOCKS)
+    for start in range(0, len(chat), PROMPT_BLOCKS):
+        for layout in layouts:
+            await engine.store(chat[start : start + PROMPT_BLOCKS], chat[:start], layout)
+    for layout in layouts:
+        assert engine.on_disk(chat[:fitting], layout) == engine.on_disk(chat, layout) == fitting
+
+
 async def test_every_kind_of_return_outlasts_a_batch_job_and_a_restart(start_engine):
     engine = await start_engine()
     system = new_keys(8)
