@@ -85,6 +85,7 @@ class DeletionWatch:
     Args:
         layouts: callback that returns the engine's current layouts.
         on_deleted: callback that receives each deletion at least once, on this thread or in :meth:`catch_up`.
+            It returns False if it knows that the engine has none of the blocks.
         is_applied: callback that waits up to some seconds, and returns whether the engine can no longer pass on the
             deleted blocks. The agent then gets the confirmation for which a deletion waits.
 
@@ -97,7 +98,7 @@ class DeletionWatch:
         socket: str | None,
         name: str,
         layouts: Callable[[], Sequence[Layout]],
-        on_deleted: Callable[[DeletedBlocks], None],
+        on_deleted: Callable[[DeletedBlocks], bool | None],
         is_applied: Callable[[float], bool] = lambda timeout_s: True,
     ) -> None:
         self._socket = socket
@@ -108,6 +109,7 @@ class DeletionWatch:
         self.is_behind = False
         self._started_at = boot_s()
         self._position: Position | None = None
+        self._had_blocks = False
         self._connection: Connection | None = None
         self._reconnect = ReconnectThread(f"{name} learns of deletions only when its agent is back", self._connect)
 
@@ -151,8 +153,9 @@ class DeletionWatch:
                 connection.wait_readable(POLL_INTERVAL_S)
         while self._is_open(connection):
             due = self._next_response(connection)
+            self._had_blocks = False
             if due is not None:
-                self._apply(due)
+                self._had_blocks = self._apply(due)
                 self.is_behind = False
                 self._reconnect.ready()
             while self._is_open(connection) and not self._is_applied(POLL_INTERVAL_S):
@@ -175,11 +178,12 @@ class DeletionWatch:
         return connection.broken is None and not self._reconnect.closed.is_set()
 
     def _request(self, layouts: Sequence[Layout], *, wait: bool) -> WatchDeletions:
-        return WatchDeletions(list(layouts), self._position, boot_s() - self._started_at, wait)
+        return WatchDeletions(list(layouts), self._position, boot_s() - self._started_at, wait, self._had_blocks)
 
-    def _apply(self, due: DeletionsDue) -> None:
+    def _apply(self, due: DeletionsDue) -> bool:
+        """Pass on a response's deletions, and return whether the engine may have had any of their blocks."""
         keys = {namespace: frozenset(unpack_keys(packed)) for namespace, packed in due.keys.items()}
         deleted = DeletedBlocks(due.everything, keys)
-        if deleted:
-            self._on_deleted(deleted)
+        had_blocks = bool(deleted) and self._on_deleted(deleted) is not False
         self._position = due.position  # only now, so that a concurrent catch-up cannot overtake the callback
+        return had_blocks

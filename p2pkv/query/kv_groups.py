@@ -106,6 +106,8 @@ class PromptKeys(NamedTuple):
     """A callback that returns the whole blocks of :meth:`stored` by their full hashes, which lookups do not need."""
     unit_keys: tuple[bytes, ...] = ()
     """Like ``keys``, but for every hashed unit of the prompt. Empty unless hits may end inside a block."""
+    page_keys: Callable[[], bytes] | None = None
+    """A callback that returns the first layout's index keys for every hash of the prompt, not only for its blocks."""
 
     def in_units(self) -> PromptKeys:
         """Return the keys for lookups that count as the engine does: in units if it can, and otherwise in blocks."""
@@ -163,6 +165,16 @@ class PromptKeys(NamedTuple):
         prefix matching ignores.
         """
         return self.all_stored() if self.all_stored else zip(self.groups, self.unit_keys or self.keys, strict=True)
+
+    def cached(self) -> list[tuple[Layout, bytes]]:
+        """Return :meth:`stored`, with the keys of the engine's smaller pages inside those blocks and after them.
+
+        One layout suffices for these, because an engine removes a deleted hash from all its groups.
+        """
+        parts = list(self.stored())
+        if self.page_keys is not None:
+            parts[0] = (self.groups[0], self.page_keys())
+        return parts
 
 
 def by_layout(prompts: Sequence[PromptKeys]) -> dict[int | None, Sequence[PromptKeys]]:

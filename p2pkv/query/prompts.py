@@ -294,7 +294,9 @@ def resolve_tokens(
                     packed_index_keys(namespace_of(each), chain) for each, chain in zip(groups, chains, strict=True)
                 )
                 unpack = functools.partial(_unpacked, groups, chains)
-                prompts.append(PromptKeys(groups, keys, hashes=unpack, unit_keys=_unit_keys(groups, chains[0])))
+                unit_keys = _unit_keys(groups, chains[0])
+                page_keys = functools.partial(packed_index_keys, namespace_of(groups[0]), chains[0].every(1))
+                prompts.append(PromptKeys(groups, keys, hashes=unpack, unit_keys=unit_keys, page_keys=page_keys))
         except InvalidArgument as error:
             hint = hint or error.hint
             note = f"{_describe_cache(groups[0])} is skipped: {error.problem}"
@@ -414,7 +416,8 @@ def resolve_hashes(
         stored = (cache, [steps[at]] * len(cache)) if is_sglang(lead) else (groups, steps)
         unit_keys = tuple(all_keys) if unit == lead.hash_block_tokens and hits_inside_blocks(groups) else ()
         unpack = functools.partial(as_given, *stored)
-        prompts.append(PromptKeys(groups, keys, all_stored, hashes=unpack, unit_keys=unit_keys))
+        page_keys = None if is_sglang(lead) else functools.partial(bytes, all_keys[0])
+        prompts.append(PromptKeys(groups, keys, all_stored, hashes=unpack, unit_keys=unit_keys, page_keys=page_keys))
     if notes and not prompts:
         raise InvalidArgument("; ".join(notes), hint="Omit block_size, or query with hashes of smaller blocks.")
     return ResolvedQuery(prompts, notes)

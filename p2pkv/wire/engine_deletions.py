@@ -24,13 +24,15 @@ class WatchDeletions(msgspec.Struct, frozen=True, array_like=True):
 
     ``position`` is that of the last response that the engine has applied, or nil if the engine has only just started.
     ``age_s`` is the time since that start. With ``wait``, the agent responds only once the position has changed, and
-    takes the next such request as the engine's confirmation.
+    takes the next such request as the engine's confirmation. ``had_blocks`` says whether the last response concerned
+    anything in the engine's own caches.
     """
 
     layouts: Annotated[list[Layout], Meta(max_length=LAYOUTS_MAX)]
     position: Position | None
     age_s: Annotated[float, Meta(ge=0, le=1e10)]
     wait: bool
+    had_blocks: bool = False
 
 
 class DeletionsDue(msgspec.Struct, frozen=True, array_like=True):

@@ -88,7 +88,7 @@ class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
     ``missing`` has nodes that the request does not account for. ``layouts`` omits those that the node advertises.
     ``tenants`` names the tenant of each row's namespace, if it is known. After the first step, ``caches`` has the
     namespaces in the node's memory and disks. After the last, ``spared`` describes the caches in shared storage that
-    were skipped because ``cell_caches`` lacks them.
+    were skipped because ``cell_caches`` lacks them, and ``in_engines`` says whether an engine had blocks.
     """
 
     done: bool
@@ -102,3 +102,4 @@ class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
     tenants: Annotated[list[tuple[U64, Text]], Meta(max_length=ROWS_MAX)] = []
     caches: Annotated[list[U64], Meta(max_length=CELL_CACHES_MAX)] = []
     spared: Annotated[list[Text], Meta(max_length=ROWS_MAX)] = []
+    in_engines: bool = False

@@ -62,9 +62,18 @@ def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, t
     ended = command("evict", "--everything", "--cell", "--json", agent=asked, P2PKV_TOKEN=OPERATOR)
     holder.kill()
     assert ended.returncode > 1 and "1 of 2 nodes did not confirm" in ended.stderr
+    assert "Repeat the command" in ended.stderr  # only that node uses the shared storage
     assert [each["address"] for each in json.loads(ended.stdout)["unconfirmed"]] == [holder.address]
     status, reply = ask(asked, "/v1/evict", OPERATOR, everything=True, cell=True)
     assert (status, asked.metric("p2pkv_blocks")) == (503, 0) and "did not confirm" in reply["error"]
+
+
+def test_eviction_need_not_be_repeated_for_an_unreachable_node(cluster, settings):  # noqa: F811
+    asked, absent = cluster.start(2, settings=settings)
+    cluster.connected()
+    absent.kill()
+    ended = command("evict", "--everything", "--cell", agent=asked, P2PKV_TOKEN=OPERATOR)
+    assert ended.returncode > 1 and "need not repeat" in ended.stderr, ended
 
 
 def test_dry_run_of_a_model_names_each_tenant(cluster, settings):  # noqa: F811

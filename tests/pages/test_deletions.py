@@ -6,6 +6,7 @@ from p2pkv.connectors.deletions import DeletedBlocks
 from tests.cluster.admin_api import OPERATOR, ask
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
+from tests.cluster.commands import command
 from tests.pages.engine import LAYOUT, EngineProcess
 
 pytestmark = pytest.mark.cluster
@@ -48,6 +49,19 @@ def test_deletion_takes_only_its_blocks_and_holds_until_the_engine_has_applied_i
     assert deletions.take().among(keys) == [False, False, True, True]
     engine.compute(keys[2:], [2, 3])
     visible(cache, keys)
+
+
+@pytest.mark.parametrize("scope", [["--cell"], []], ids=["cell", "node"])
+def test_eviction_succeeds_if_only_an_engine_has_the_prompt(agent, start, scope):
+    unshared, unknown = new_keys(2)
+    engine = start(agent)
+    engine.pool.follow_deletions(lambda deleted: any(deleted.among([unshared])))
+    engine.compute(marker := new_keys(1), [0])
+    visible(agent.open(LAYOUT), marker)
+    evict = ("evict", "--model", LAYOUT.model, *scope, "--hashes")
+    ended = command(*evict, unshared.hex(), agent=agent, P2PKV_TOKEN=OPERATOR)
+    assert ended.returncode == 0 and "engines' own caches" in ended.stdout, ended
+    assert command(*evict, unknown.hex(), agent=agent, P2PKV_TOKEN=OPERATOR).returncode == 1
 
 
 def test_engine_ignores_other_tenants_and_earlier_evictions(agent, start):

@@ -22,6 +22,7 @@ def test_released_agent_is_listed_as_unconfirmed_and_still_evicts_alone(cluster,
     wait_until_ready(new)
     ended = command("evict", "--everything", "--cell", agent=new, P2PKV_TOKEN=OPERATOR)
     assert ended.returncode > 1 and f"{old.address}: its version has no" in ended.stdout, ended
+    assert "Repeat the command" in ended.stderr
     assert command("evict", "--everything", agent=old, P2PKV_TOKEN=OPERATOR).returncode == 0
 
 

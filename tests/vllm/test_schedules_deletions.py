@@ -31,6 +31,7 @@ from tests.vllm.schedules.scenario import Ask, Delete, Finish, Repeat, RestartAg
 pytestmark = pytest.mark.filterwarnings("ignore")
 MISSES = "misses of deleted prompts"
 OFFLOADING = Settings(connector="offloading")
+CHUNKS = Settings(connector="offloading", chunk_blocks=4)
 SEEDS = (10_005, 10_016, 10_017, 10_019, 10_027)
 CACHED = [Ask(0, 0, 195), Finish(0)]
 RUNNING = [Ask(0, 0, 195, outputs=8), Step(0, 2)]
@@ -81,6 +82,16 @@ GUARDS = {
         *(DeletionWatch, "catch_up", ignore),
     ),
     "CPU pool": (OFFLOADING, [*CACHED, Delete(0), Repeat(0)], TierDeletions, "_apply", without_reset),
+    "pages of a chunk": (
+        CHUNKS,
+        [*CACHED, Delete(0, by_key=True, names="blocks"), Repeat(0)],
+        *(DeletedPages, "track_chunks", ignore),
+    ),
+    "pages of a running request's chunk": (
+        CHUNKS,
+        [*RUNNING, Delete(0, by_key=True, names="blocks"), Finish(0), Repeat(0)],
+        *(DeletedPages, "track_chunks", ignore),
+    ),
     "stores of running requests": (
         OFFLOADING,
         [*RUNNING, Delete(0), Finish(0), Repeat(1)],
@@ -109,6 +120,37 @@ def test_other_prompts_stay_cached_and_a_deleted_one_is_shared_again(cell, setti
     other_prompt = [Ask(0, 2, 195), Finish(0)]
     operations = [*other_prompt, *CACHED, Delete(0, by_key=True), Repeat(0), Finish(0), Repeat(1), *other_prompt]
     assert run(cell, Scenario(settings, operations))["computed tokens"] == 3 * 195 + 2 * 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "tokens"),
+    [
+        (CHUNKS, 50),  # less than a chunk
+        (Settings(connector="offloading", chunk_blocks=4, kinds=("window",)), 243),
+        (Settings(connector="offloading", chunk_blocks=2, kinds=("full", "fine")), 243),
+        (Settings(kinds=("state", "full"), match_unit=4, retention=0), 203),
+        (Settings(save=False), 195),
+    ],
+    ids=["short", "window", "hybrid", "partial", "unsaved"],
+)
+def test_eviction_of_a_prompt_removes_all_its_pages_and_reports_that(cell, settings, tokens):
+    evict = Delete(0, by_key=True, names="tokens")
+    counts = run(cell, Scenario(settings, [Ask(0, 0, tokens), Finish(0), evict, Repeat(0)]))
+    assert (counts[MISSES], counts["evictions in engines"]) == (1, 1)
+
+
+def test_chunk_keys_are_bounded_and_keep_those_of_cached_pages(cell, monkeypatch):
+    sizes = []
+
+    def measured(pages, deleted, remove=DeletedPages.remove):
+        sizes.extend(map(len, pages._chunk_keys.values()))
+        return remove(pages, deleted)
+
+    monkeypatch.setattr(DeletedPages, "remove", measured)
+    for count in (15, 16):  # the 15th request overfills the table
+        asks = [step for text in range(count) for step in (Ask(0, text, 195), Finish(0))]
+        assert run(cell, Scenario(CHUNKS, [*asks, Delete(0, by_key=True, names="blocks"), Repeat(0)]))[MISSES] == 1
+    assert max(sizes) <= 2 * CHUNKS.pages
 
 
 def test_no_request_hits_the_cpu_pool_while_its_reset_waits_for_transfers(cell, monkeypatch):

@@ -37,6 +37,7 @@ class _Engine:
     respond: Respond | None = None  # set while its request waits
     confirmation: asyncio.Future[None] | None = None  # set while it has deletions to apply
     is_overdue: bool = False
+    removed_in: int = 0  # the number of its latest report that it had deleted blocks
 
 
 class EngineDeletions:
@@ -57,6 +58,13 @@ class EngineDeletions:
         self._local_count = 0
         self._local = deque[Dated](maxlen=LOCAL_EVICTIONS_MAX)
         self._jobs = deque[int](maxlen=JOBS_MAX)
+        self.removal_count = 0
+        """The number of reports that an engine had deleted blocks."""
+
+    def has_removed(self, selection: Selection, since_count: int) -> bool:
+        """Return whether a selected engine has had deleted blocks since ``removal_count`` was ``since_count``."""
+        engines = self._engines.values()
+        return any(each.removed_in > since_count and _selects_any(selection, each.layouts) for each in engines)
 
     def is_watched(self, namespace: int) -> bool:
         """Return whether any engine follows the deletions in a cache."""
@@ -82,6 +90,9 @@ class EngineDeletions:
             return
 
         self._engines[connection] = engine
+        if request.had_blocks:
+            self.removal_count += 1
+            engine.removed_in = self.removal_count
         engine.position = request.position
         engine.respond = respond
         if due is not None:

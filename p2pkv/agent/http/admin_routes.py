@@ -203,10 +203,10 @@ async def _select_prompt(
             notes.append(f"these nodes may have it: {abbreviate([each.address for each in unsearched])}")
         hint = "/v1/blocks lists all caches." if body.cell else "--cell also searches the caches that no node uses."
         raise HttpError(400, "; ".join(notes), hint=f"Nothing was evicted. {hint}")
-    parts = dict.fromkeys(part for prompt in prompts for part in prompt.stored())
+    parts = dict.fromkeys(part for prompt in prompts for part in prompt.cached())
     if not body.cell:
         everywhere = (await queries.resolve(request, EvictRequest, eviction.layouts)).prompts
-        await eviction.spare_prompt({part for prompt in everywhere for part in prompt.stored()} - parts.keys())
+        await eviction.spare_prompt({part for prompt in everywhere for part in prompt.cached()} - parts.keys())
     return Selection(prompt=list(parts)), notes
 
 

@@ -54,6 +54,7 @@ class OperatorEviction:
     Attributes:
         layouts: all KV-cache layouts whose blocks can be evicted.
         notes: messages for the operator about copies that were not evicted.
+        in_engines: whether an engine had blocks in its own caches.
     """
 
     def __init__(self, plane: DataPlane, *, dry_run: bool) -> None:
@@ -72,6 +73,8 @@ class OperatorEviction:
         self._spared: set[int] = set()
         self.layouts: list[Layout] = []
         self.notes: list[str] = []
+        self._removals_before = plane.deletions.engines.removal_count
+        self.in_engines = False
 
     async def find_layouts(self, *, with_shared: bool = True) -> None:
         """Find the caches in memory and on disk, whether or not an engine has opened them.
@@ -138,14 +141,15 @@ class OperatorEviction:
         await self.evict(selection)  # first, so that the blocks that only the engines have are counted
         if self._dry_run or not self._plane.deletions.engines.evict(selection):
             return
-        await self.wait_for_engines()
+        await self.wait_for_engines(selection)
         await self.evict(selection)  # what the engines have saved meanwhile
 
-    async def wait_for_engines(self) -> None:
+    async def wait_for_engines(self, selection: Selection) -> None:
         """Wait until this node's engines have applied all deletions. Raises Busy after a timeout."""
         if not await self._plane.deletions.engines.wait_for_confirmations(ENGINES_S):
             reason = f"an engine has not removed the blocks from its own cache within {ENGINES_S:g} s"
             raise Busy(reason, hint="Check whether it hangs, then evict again.")
+        self.in_engines = self._plane.deletions.engines.has_removed(selection, self._removals_before)
 
     async def withdraw_pages(self, selection: Selection) -> None:
         """Call :func:`withdraw_pages`, and count the blocks that were to be saved late."""
@@ -283,6 +287,7 @@ class OperatorEviction:
             dry_run=self._dry_run,
             namespaces=rows,
             confirmed=1,
+            in_engines=self.in_engines,
             spared=self.spared(),
             remains=[] if self._dry_run else ["other nodes keep their copies, unless you evict with --cell", *REMAINS],
         )

@@ -111,6 +111,7 @@ class _Coordinator:
         self._progress: dict[int, EvictProgress] = {}
         self._asked: dict[int, tuple[Step, float]] = {}  # each node's latest request
         self._failures: dict[int, str] = {}
+        self._storage_missed: set[int] = set()  # the nodes whose shared storage may keep blocks
         job = f"{request.job:016x}"
         self.result = Evicted(blocks=0, size=0, dry_run=request.dry_run, namespaces=[], state="running", job=job)
 
@@ -126,8 +127,11 @@ class _Coordinator:
         ranked = sorted(self._progress.items(), key=lambda each: (not each[1].read_only, each[0] == self._plane.node))
         for node in {progress.storage: node for node, progress in ranked if progress.storage}.values():
             await self._run_step(Step.SHARED, [node])  # in turn, because two URLs may name the same storage
+            if node in self._failures:
+                self._storage_missed.add(node)
         if not any(progress.storage for _, progress in ranked):
-            users = (each.node for each in self._agents() if SHARED in each.features)
+            users = [each.node for each in self._agents() if SHARED in each.features]
+            self._storage_missed.update(users)
             self._failures = dict.fromkeys(users, "no responding node uses its shared storage") | self._failures
         absent = [each.node for each in self._agents() if each.absent_since is not None]
         self._request = msgspec.structs.replace(self._request, asked=agents, absent=absent, cell_caches=None)
@@ -210,6 +214,12 @@ class _Coordinator:
                 distinct.setdefault(node.node or node.address, node)
         return list(distinct.values())
 
+    def _catching_up(self) -> set[int]:
+        """Return the nodes for which the deletion log completes the eviction."""
+        readers = {each.node for each in self._agents() if self._request.logged and LOG in each.features}
+        with_errors = {node for node, progress in self._progress.items() if progress.error}
+        return readers - with_errors - self._storage_missed
+
     def _summary(self) -> Evicted:
         rows: dict[int, EvictedNamespace] = {}
         tenants = {namespace: tenant for each in self._progress.values() for namespace, tenant in each.tenants}
@@ -219,7 +229,11 @@ class _Coordinator:
                 row = rows.setdefault(namespace, empty_row)
                 row.blocks, row.bytes = row.blocks + blocks, row.bytes + size
         missing = self.unconfirmed()
-        unconfirmed = [UnconfirmedNode(f"{each.node:016x}", each.name, each.address, each.reason) for each in missing]
+        catching_up = self._catching_up()
+        unconfirmed = [
+            UnconfirmedNode(f"{each.node:016x}", each.name, each.address, each.reason, each.node in catching_up)
+            for each in missing
+        ]
         notes = list(dict.fromkeys(note for each in self._progress.values() for note in each.notes))
         if self._roster.is_empty:
             notes.insert(0, "this node knows no other agent, so any others keep their copies until they join it")
@@ -233,6 +247,7 @@ class _Coordinator:
             state="incomplete" if unconfirmed else "complete",
             confirmed=len(self._progress.keys() - {each.node for each in missing}),
             unconfirmed=unconfirmed,
+            in_engines=any(each.in_engines for each in self._progress.values()),
             spared=sorted({cache for each in self._progress.values() for cache in each.spared}),
             remains=[] if self._request.dry_run else [*notes[:NOTES_MAX], *REMAINS],
         )

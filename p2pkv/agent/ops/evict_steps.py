@@ -99,6 +99,7 @@ class EvictionSteps:
             layouts=layouts[:ROWS_MAX],
             tenants=tenants,
             spared=[cache[:TEXT_CHARS_MAX] for cache in job.eviction.spared()[:ROWS_MAX]],
+            in_engines=job.eviction.in_engines,
         )
 
     async def stop(self) -> None:
@@ -138,7 +139,7 @@ class EvictionSteps:
         if not self._plane.deletions.engines.has_passed_on(request.job):  # its entry is late, or was not logged
             self._plane.deletions.engines.evict(request.selection)
         try:
-            await job.eviction.wait_for_engines()
+            await job.eviction.wait_for_engines(request.selection)
         except Busy as error:
             job.error = job.error or error.message
 

@@ -84,6 +84,7 @@ class UnconfirmedNode(msgspec.Struct):
     name: str
     address: str
     reason: str
+    catches_up: Annotated[bool, Meta(description="Whether it applies the eviction when it is back.")] = False
 
 
 class Evicted(msgspec.Struct, kw_only=True):
@@ -99,6 +100,7 @@ class Evicted(msgspec.Struct, kw_only=True):
     unconfirmed: list[UnconfirmedNode] = []
     remains: Annotated[list[str], Meta(description="What the eviction has not removed.")] = []
     spared: Annotated[list[str], Meta(description="Unused caches whose selected blocks were not evicted.")] = []
+    in_engines: Annotated[bool, Meta(description="Whether engines removed blocks from their own caches.")] = False
 
 
 class RetainRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):

@@ -73,12 +73,15 @@ def evict(
     print_note(note)
     while evicted.get("state") == "running":  # the agent limits the time of each step
         evicted = endpoint.get_with(f"/v1/evict?job={evicted['job']}", EVICT)
-    found = everything or evicted["blocks"] > 0 or bool(evicted.get("spared"))
+    found = everything or evicted["blocks"] > 0 or bool(evicted.get("spared") or evicted.get("in_engines"))
     print(json.dumps(evicted)) if json_ else _print_result(evicted, cell=cell, found=found)
     if unconfirmed := evicted.get("unconfirmed"):
+        advice = "Repeat the command when they are back, repaired or purged."
+        if all(node.get("catches_up") for node in unconfirmed):
+            advice = "They apply the eviction when they are back, so you need not repeat the command."
         raise Busy(
             f"{len(unconfirmed)} of {len(unconfirmed) + evicted['confirmed']} nodes did not confirm the eviction",
-            hint="Their engines may still read the blocks. Repeat the command when they are back, repaired or purged.",
+            hint=f"Their engines may still read the blocks. {advice}",
         )
     if (spared := evicted.get("spared")) and not dry_run:
         scope = "this cell" if cell else "this node"
@@ -99,7 +102,9 @@ def _print_result(evicted: Any, *, cell: bool, found: bool) -> None:
     for cache in evicted.get("spared", ()):
         print(f"Not removed: the blocks in {plain(cache)}.")
     where = f"{evicted['confirmed']} node(s) and their" if cell else "this node and its"
-    if found:
+    if evicted.get("in_engines") and not evicted["blocks"]:
+        print("No stored block matched, but blocks were evicted from the engines' own caches.")
+    elif found:
         outcome = "would be evicted without --dry-run" if evicted["dry_run"] else f"were evicted from {where} storage"
         print(f"{evicted['blocks']} blocks ({size(evicted['bytes'])}) {outcome}.")
     else:

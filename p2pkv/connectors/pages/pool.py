@@ -146,6 +146,7 @@ class PoolPublisher:
         (:attr:`layouts`) with the agent.
         """
         self._deletions: PendingDeletions | None = None
+        self._is_cached: Callable[[DeletedBlocks], bool] = lambda deleted: False
         self._deletion_watch = DeletionWatch(socket, name, lambda: self.layouts, self._on_deleted)
         self._deletion_watch.start()
         self._reconnect = keep_attached(socket, name, self._serve)
@@ -185,18 +186,24 @@ class PoolPublisher:
             if self._expiry.is_reporting:
                 self._expiry.forget(pages)
 
-    def follow_deletions(self) -> PendingDeletions:
-        """Return the queue of all further deletions. Until the caller takes one, its blocks are not published."""
+    def follow_deletions(self, is_cached: Callable[[DeletedBlocks], bool] = lambda deleted: False) -> PendingDeletions:
+        """Return the queue of all further deletions. Until the caller takes one, its blocks are not published.
+
+        ``is_cached`` returns, on another thread, whether the engine has any of them, even in pages that are not shared.
+        """
+        self._is_cached = is_cached
         self._deletions = PendingDeletions()
         return self._deletions
 
-    def _on_deleted(self, deleted: DeletedBlocks) -> None:
+    def _on_deleted(self, deleted: DeletedBlocks) -> bool:
         """Stop sharing deleted blocks at once, because an idle engine applies a deletion only with its next request."""
+        is_cached = self._is_cached(deleted)
         with self._changed:
             if self._deletions is not None:
                 self._deletions.add(deleted)
             self._withdraw(self._filled, deleted)
             self._changed.notify()
+        return is_cached
 
     def _withdraw(self, filled: Mapping[int, FilledPage], deleted: DeletedBlocks) -> None:
         pages = list(itertools.compress(filled, deleted.among([each.key for each in filled.values()])))

@@ -7,12 +7,13 @@ import itertools
 import json
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, Self
 
 from p2pkv.client.cache import Cache
 from p2pkv.launch.agent import agent_arguments
+from p2pkv.types import Layout
 from tests.cluster import switched_agent
 from tests.cluster.agents import Cluster, make_layout
 from tests.vllm.adapter_engine import ARCHITECTURE
@@ -100,6 +101,15 @@ class Cell:
         body = json.dumps({"tenant_id": tenant, "cell": True}).encode()
         status, response = self.agents[node].http("/v1/evict", body=body, token=_TOKEN, timeout_s=self.patience_s)
         assert status == 200 or b"unconfirmed" in response or b"did not confirm" in response, response
+
+    def evict_prompt(self, node: int, layout: Layout, tokens: Sequence[int]) -> bool:
+        """Evict a prompt from the cell, and return whether an engine had any of its blocks."""
+        prompt = {"model": layout.model, "tenant_id": layout.tenant, "token_ids": list(tokens)}
+        body = json.dumps(prompt | {"cell": True, "background": True}).encode()
+        agent = self.agents[node]
+        job = json.loads(agent.http("/v1/evict", body=body, token=_TOKEN, timeout_s=self.patience_s)[1])["job"]
+        _, result = agent.http(f"/v1/evict?job={job}", token=_TOKEN, timeout_s=self.patience_s)
+        return bool(json.loads(result)["in_engines"])
 
     def spread(self, source: int, nodes: Collection[int]) -> None:
         """Wait until other agents have learned of a new block of ``source``, and so of its earlier ones."""

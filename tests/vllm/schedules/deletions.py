@@ -46,6 +46,11 @@ class Deleter:
         if is_down or hashes:  # an eviction has waited for the engines by itself
             self._wait_for_watches(other)
 
+    def evict_prompt(self, node: int, layout: Layout, tokens: Sequence[int]) -> bool:
+        """Evict a prompt from the cell, and return whether an engine had any of its blocks."""
+        self._wait_for_watches(node)
+        return self._cell.evict_prompt(node, layout, tokens)
+
     @contextlib.contextmanager
     def _watches_delayed(self) -> Iterator[None]:
         """Let the connectors' other connections reach the new agent first."""

@@ -159,7 +159,14 @@ class _Run:
         layouts = self._replicas[ask.replica].transfers.deletion_watches[0]._layouts()
         hashes = list(request.block_hashes) if delete.by_key else []
         node = self._nodes[delete.replica][delete.host % self._settings.hosts]
-        self._deleter.delete(node, layouts, hashes, is_down=delete.is_down)
+        if delete.names == "blocks":
+            step = min(layout.block_tokens // layout.hash_block_tokens for layout in layouts)
+            hashes = hashes[step - 1 :: step]
+        if delete.names == "tokens":
+            had_blocks = self._deleter.evict_prompt(node, layouts[0], request.prompt_token_ids)
+            self.counts["evictions in engines"] += had_blocks
+        else:
+            self._deleter.delete(node, layouts, hashes, is_down=delete.is_down)
         if not hashes:
             self._deleted_on = set(range(len(self._replicas)))
         elif not (self._has_updates or ask.adapter or self._settings.encoder_tokens):  # or the keys may differ

@@ -214,6 +214,8 @@ class Delete(_Value):
     by_key: bool = False
     is_down: bool = False
     host: int = 0
+    names: Literal["hashes", "blocks", "tokens"] = "hashes"
+    """What ``by_key`` names: all the request's hashes, only the keys of whole stored blocks, or the prompt's tokens."""
 
 
 class Repeat(_Value):

@@ -237,8 +237,8 @@ class SchedulerSide:
             on_failure=self._stop_sharing,
         )
         hook_block_pool(pool, self.watch)
-        self._deletions = self.pool.follow_deletions()
         self._deleted_pages = DeletedPages(self._core.scheduler, self._identity.make_private, self._apply_deletions)
+        self._deletions = self.pool.follow_deletions(self._deleted_pages.has_any)
         self.late_saves = LateSaves(self._manager, config, self.pool, self.watch, options.load_deadline_ms)
         windowed = {layout.group for layout in self._layouts if layout.window_tokens > 1}
         step_tokens = config.scheduler_config.max_num_batched_tokens

@@ -49,15 +49,26 @@ class TierDeletions:
         self._has_transfers = has_transfers
         self._pending = PendingDeletions()
         self._pages = DeletedPages(engine, make_private, self._apply)
+        config = scheduler.config
+        self._pages.track_chunks(
+            group.tokens_per_block * config.blocks_per_chunk // config.tokens_per_hash
+            for group in config.kv_group_configs
+        )
         self._must_reset = False
         self.is_resetting = False
-        self.watch = DeletionWatch(socket, name, layouts, self._pending.add)
+        self.watch = DeletionWatch(socket, name, layouts, self._on_deleted)
         internals.defer_lookups_while(scheduler, lambda: self._must_reset)
 
     @property
     def pool_is_outdated(self) -> bool:
         """Whether the CPU pool may have deleted blocks, so that nothing may be stored from it."""
         return self._must_reset or bool(self._pending.blocks)
+
+    def _on_deleted(self, deleted: DeletedBlocks) -> bool:
+        """Queue a deletion, and return whether the engine has any of its blocks. Runs on the watch's thread."""
+        has_blocks = self._pages.has_any(deleted) or any(deleted.among(internals.pooled_hashes(self._scheduler) or []))
+        self._pending.add(deleted)
+        return has_blocks
 
     def _apply(self) -> None:
         if self._pending.blocks:
