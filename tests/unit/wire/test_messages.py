@@ -17,6 +17,7 @@ from p2pkv.wire import (
     curve,
     deletions,
     engine,
+    engine_deletions,
     eviction,
     hand_over,
     pages,
@@ -229,6 +230,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(peer.PeerError, names, names, st.lists(names, max_size=3)),
     ],
     "engine": [
+        st.builds(engine_deletions.WatchDeletions, st.lists(layouts, max_size=2), st.none(), amounts, st.booleans()),
+        st.builds(engine_deletions.DeletionsDue, st.dictionaries(u64, u32, max_size=2), st.booleans()),
         st.builds(ReportRead, u64, st.builds(TraceContext, names, names), u64, u64, u32, u32, u32),
         *PASSED_ON,
         st.builds(catalog.SyncCatalog, u64, st.just([catalog.DescribedBlock(2**64 - 1, None, b"d")]), st.booleans()),
