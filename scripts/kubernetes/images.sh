@@ -5,14 +5,14 @@
 #
 #   pause     localhost/pause:1
 #   engine    localhost/engine:1, a Python with msgspec, which stands in for an engine's image
-#   released  localhost/p2pkv:released, the sources of 1.1.0
+#   released  localhost/p2pkv:released, the sources of 1.5.0
 #   current   localhost/p2pkv:VERSION and localhost/p2pkv:next, this checkout
 #
 # Debian 12 with its Python 3.11, the version of the vLLM environment, stands in for the Dockerfile's base image.
 set -euo pipefail
 [ $# -ge 1 ] || { sed -n '2,11s/^# \?//p' "$0" >&2; exit 2; }
 [ $$ = 1 ] || exec flock "$1/images.lock" unshare --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
-RELEASED=b0e1631
+RELEASED=4faad22c
 checkout=$(realpath "$(dirname "$0")/../..")
 cd "$1" && shift
 [ $# -gt 0 ] || set -- pause engine released current

@@ -1,4 +1,4 @@
-"""Upgrade from the chart, agents and clients of 1.1.0, and roll back."""
+"""Upgrade from the chart, agents and clients of 1.5.0, and roll back."""
 
 from __future__ import annotations
 
@@ -13,19 +13,18 @@ from tests.kubernetes.release import CAPACITY_BLOCKS, Release
 from tests.upgrade.releases import extract
 
 
-def test_upgrade_from_1_1_0_needs_no_second_arena(kube: Kube, release: Release, nodes: Nodes) -> None:
-    release.install({"image.tag": "released"}, chart=extract("1.1.0") / "helm" / "p2pkv")
+def test_upgrade_from_1_5_0_keeps_blocks_without_a_second_arena(kube: Kube, release: Release, nodes: Nodes) -> None:
+    release.install({"image.tag": "released"}, chart=extract("1.5.0") / "helm" / "p2pkv")
     with (
         contextlib.closing(Engines(kube, image="p2pkv:released", tag="released")) as engines,
         nodes.watch_memory(),
         nodes.reserve_memory("neighbor", spare_bytes=0),
     ):
-        engines.fill()
+        before = engines.fill()
         release.upgrade({"image.tag": "next"})
-        assert all("\np2pkv_memory_kept 1" in release.http(agent, "/metrics") for agent in release.pods())
+        assert len(before & engines.read_filled()) >= 0.99 * len(before)
         engines.assert_sharing("upgraded")
 
         release.rollback()
-        assert not release.pods("keeper")
         engines.assert_sharing("rolled-back")
         assert nodes.shared_bytes(peak=True) == pytest.approx([CAPACITY_BLOCKS * MIB] * 2, abs=SMALL_FILES_BYTES)
