@@ -25,7 +25,7 @@ def test_the_service_leaves_out_the_workers() -> None:
 
 def test_leader_and_worker_start_the_same_engine() -> None:
     [leader], [worker] = LEADER["spec"]["containers"], WORKER["spec"]["containers"]
-    assert leader["command"] == worker["command"] and worker["args"] == ["--headless", *leader["args"][1:]]
+    assert leader["command"] == worker["command"] and worker["args"] == ["--headless", *leader["args"]]
     variables = set(re.findall(r"\$\((\w+)\)", " ".join(leader["args"])))
     assert variables == {"LWS_GROUP_SIZE", "LWS_WORKER_INDEX", "LWS_LEADER_ADDRESS"}
     assert not any(name.endswith("Probe") for name in worker), "a headless vLLM serves no HTTP"
