@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import random
 import tempfile
 import time
@@ -36,6 +37,7 @@ from p2pkv.types import Status, Tier
 from p2pkv.wire.pages import AskFabric, Fabric
 
 ROUNDS: Final = 3
+HOLD_POLL_S: Final = 0.5
 BLOCKS_MIN: Final = 2
 ARENA_SHARE: Final = 8
 """The self-test's blocks may occupy at most 1/``ARENA_SHARE`` of the agent's arena. This limits the evictions that the
@@ -337,8 +339,9 @@ class _SelfTest:
         """Test transfers through the local agent: save KV blocks from device pages to the agent's shared-memory arena,
         and load them back into different device pages.
         """
-        cache, workers, keys = engine.caches[group], engine.workers, _keys(uuid.uuid4().hex, self._groups[group])
-        self._cleanup.callback(_delete, cache, keys, self._progress)
+        cache = engine.caches[group]
+        workers = engine.workers
+        keys = _keys(uuid.uuid4().hex, self._groups[group])
         with self._transfer_step("scatter", group):
             self.ranks.ask(messages.ClearTargets(group), Done)
             times = self.ranks.ask(lambda n: messages.Scatter(workers[n], group, keys), Timed)
@@ -346,11 +349,14 @@ class _SelfTest:
             self._record("scatter", group, len(keys), [max(each.seconds for each in times)])
         with contextlib.ExitStack() as held:
             with self._transfer_step("save", group):
-                self._publish(engine, group, keys)
                 seconds = []
-                for _ in range(ROUNDS):  # the first one may fault the arena's memory in
-                    held.close()
-                    cache.delete(keys)
+                for number in range(ROUNDS):  # the first one may fault the arena's memory in
+                    if number:  # a deletion also empties the pages, so each round has new blocks
+                        held.close()
+                        cache.delete(keys)
+                        keys = _keys(uuid.uuid4().hex, self._groups[group])
+                    self._cleanup.callback(_delete, cache, keys, self._progress)
+                    self._publish(engine, group, keys)
                     began = time.monotonic()
                     # A hold has the workers save the blocks, and keeps a full arena from evicting them.
                     statuses = set(held.enter_context(cache.hold(keys, deadline_ms=SAVE_MS)).statuses) - {Status.OK}
@@ -358,12 +364,15 @@ class _SelfTest:
                     if statuses:
                         cause = ", ".join(sorted(status.name for status in statuses))
                         raise SelfTestFailed(f"saving the test blocks failed: {cause}", hint="See the agent's log.")
-                    self.ranks.ask(lambda n: messages.VerifyArena(workers[n], group, keys), Done)
+                    self._verify_arena(engine, group, keys)
                 self._record("save", group, len(keys), seconds)
             with self._transfer_step("load", group):
                 engine.pool.clear()
                 self._record("load", group, len(keys), [self._load(engine, group, keys)[0] for _ in range(ROUNDS)])
         cache.delete(keys)
+
+    def _verify_arena(self, engine: _Engine, group: int, keys: list[bytes]) -> None:
+        self.ranks.ask(lambda n: messages.VerifyArena(engine.workers[n], group, keys), Done)
 
     def _page_to_page(self) -> None:
         """Test direct transfers between the KV cache pages of two simulated engines.
@@ -396,7 +405,13 @@ class _SelfTest:
                 self._publish(engine, group, keys)
         seconds = self._options.hold_s
         self._progress(f"holding pages for {seconds:g} s. On the other node, run: p2pkv doctor --gpu --peer {node}")
-        time.sleep(seconds)
+        ends_at = time.monotonic() + seconds
+        while time.monotonic() < ends_at:
+            time.sleep(min(HOLD_POLL_S, max(0.0, ends_at - time.monotonic())))
+            for group, spec in enumerate(self._groups):  # each peer deletes the blocks that it has read
+                pages = set(spec.source_pages)
+                if engine.pool.published(pages) != pages:
+                    engine.pool.fill(zip(spec.source_pages, itertools.repeat(group), _keys(node, spec)))
 
     def _read(self, engine: _Engine, group: int, route: Route, holder: Peer, name: str) -> None:
         """Load test blocks from the KV cache pages of an engine that is attached to a different agent, and record the
@@ -409,6 +424,7 @@ class _SelfTest:
                 hint = "If its --hold has ended, give it more time." if route == "peer" else ""
                 raise SelfTestFailed(f"the test blocks of node {holder.node} are not available", hint=hint)
             keys = keys[:count]
+            # Only at the end, because the holder would also remove the other groups' pages with these keys.
             self._cleanup.callback(_delete, cache, keys, self._progress)
             seconds, transport = [], "direct"
             for _ in range(ROUNDS):
@@ -418,7 +434,6 @@ class _SelfTest:
                     transport = holder.transport
                     break  # another round would find the blocks here
             self._record(route, group, count - 1, seconds, transport, received if route == "peer" else {})
-            cache.delete(keys)
 
     def _publish(self, engine: _Engine, group: int, keys: list[bytes]) -> None:
         """Write the test blocks into the simulated engine's KV cache pages, announce the blocks to the agent, and wait
