@@ -484,8 +484,8 @@ class Deletions:
         self.file.append(Record(new))
         self._grown_at = self._clock()
         self.late_uploads.on_logged(new.entries)
-        self.engines.on_logged(dated)
         if self._target is None:
+            self.engines.on_logged(dated)
             return
         self.gate.on_learned(new.entries, changes)
         if direct:
@@ -495,6 +495,7 @@ class Deletions:
         else:
             arrival = Arrival.MISSED
         applying = self._start_applying(dated, before, arrival)
+        self.engines.on_logged(dated)  # only now, because an engine withdraws at once the pages that were just marked
         self._results.update(((entry.origin, entry.number), applying) for entry in new.entries[-RESULTS_MAX:])
         while len(self._results) > RESULTS_MAX:
             self._results.popitem(last=False)
