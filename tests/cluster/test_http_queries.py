@@ -134,7 +134,8 @@ def test_fast_path_and_framework_route_agree(pair: list[AgentProcess]) -> None:
 
 def test_openapi_says_that_operator_routes_reject_unknown_fields(pair: list[AgentProcess]) -> None:
     api = json.loads(pair[0].http("/openapi.json")[1])
-    posts = [path["post"] for path in api["paths"].values() if "security" in path.get("post", {})]
+    # A lookup's first security requirement is empty, because loopback needs no token.
+    posts = [path["post"] for path in api["paths"].values() if path.get("post", {}).get("security", [{}])[0]]
     names = [post["requestBody"]["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2] for post in posts]
     assert "RetainRequest" in names
     assert [name for name in names if api["components"]["schemas"][name].get("additionalProperties", True)] == []

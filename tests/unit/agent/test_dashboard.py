@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from p2pkv.agent.dashboard import view
@@ -84,8 +85,9 @@ async def test_first_response_waits_for_the_peers(monkeypatch: pytest.MonkeyPatc
     async def call(*_: object) -> NodeStats:
         return vitals(1, {})
 
-    async def known_nodes(*_: object) -> list[int]:
-        return sorted(stats.latest())
+    async def known_nodes(*_: object) -> Any:
+        response = msgspec.defstruct("Response", ["nodes", "prefixes", "prefixes_need_token"])
+        return response(sorted(stats.latest()), [], False)
 
     monkeypatch.setattr(vitals_module, "FIRST_BATCH_WAIT_S", None)
     monkeypatch.setattr(view, "cell", known_nodes)
@@ -94,7 +96,8 @@ async def test_first_response_waits_for_the_peers(monkeypatch: pytest.MonkeyPatc
     )
     stats = ClusterStats(network, None)
     parts: Any = SimpleNamespace(cluster_stats=stats)
-    assert await view.CellView(parts, parts, parts).json() == b"[8]"
+    response = await view.CellView(parts, parts, parts).json(with_prefixes=True)
+    assert msgspec.json.decode(response)["nodes"] == [8]
     await stats.stop()
 
 
