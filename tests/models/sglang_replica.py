@@ -88,6 +88,7 @@ def simulated(command: Command) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.enter_context(patch.dict(os.environ, [word.split("=") for word in command.environ.split()]))
         stack.callback(runtime_context.restore_context, runtime_context.snapshot_context())
+        stack.callback(get_parallel().clear_stamp)  # the snapshot lacks the ranks and their groups
         stack.enter_context(
             runtime_context.override_platform(**facts, device_sm=10 * major + minor, has_flashinfer=not is_hip)
         )

@@ -98,12 +98,14 @@ class Cell:
 
     def evict(self, node: int, tenant: str) -> None:
         """Evict a tenant from the cell, through one agent. An agent that is down does not confirm that."""
+        self._wait_ready(node)
         body = json.dumps({"tenant_id": tenant, "cell": True}).encode()
         status, response = self.agents[node].http("/v1/evict", body=body, token=_TOKEN, timeout_s=self.patience_s)
         assert status == 200 or b"unconfirmed" in response or b"did not confirm" in response, response
 
     def evict_prompt(self, node: int, layout: Layout, tokens: Sequence[int]) -> bool:
         """Evict a prompt from the cell, and return whether an engine had any of its blocks."""
+        self._wait_ready(node)
         prompt = {"model": layout.model, "tenant_id": layout.tenant, "token_ids": list(tokens)}
         body = json.dumps(prompt | {"cell": True, "background": True}).encode()
         agent = self.agents[node]
@@ -117,6 +119,9 @@ class Cell:
             keys = [os.urandom(32)]
             self._markers[source].put(keys, [bytes(_MARKER_BYTES)], deadline_ms=20_000)
             self.wait_until(lambda: all(it.match(keys, deadline_ms=20_000).anywhere for it in others), "blocks spread")
+
+    def _wait_ready(self, node: int) -> None:
+        self.wait_until(lambda: self.agents[node].http("/readyz")[0] == 200, "the agent has joined the cell")
 
     def _connect(self) -> None:
         self._cluster.connected()
