@@ -202,7 +202,7 @@ def test_engines_own_fault_is_excused(cell, scenario):
 
 @pytest.mark.parametrize(
     ("seeds", "guard"),
-    [((28, 32, 72, 87, 1), (Doubt, "_evict_unwritten")), ((21, 70, 58), (WeightsWatch, "on_encoded"))],
+    [((28, 32, 72, 87, 1), (Doubt, "_evict_unwritten")), ((87, 107, 181, 238), (WeightsWatch, "on_encoded"))],
     ids=["preemption", "encoder"],
 )
 def test_seeds_find_a_removed_guard(cell, monkeypatch, seeds, guard):
