@@ -14,7 +14,6 @@ since_1_2 = pytest.mark.parametrize("source", list(RELEASED)[3:], indirect=True)
 since_1_3 = pytest.mark.parametrize("source", list(RELEASED)[4:], indirect=True)
 """1.3.0 added the deletion log."""
 before_1_2 = pytest.mark.parametrize("source", ["1.0.0", "1.1.0"], indirect=True)
-before_1_3 = pytest.mark.parametrize("source", ["1.0.0", "1.1.0", "1.2.0"], indirect=True)
 before_1_4 = pytest.mark.parametrize("source", ["1.0.0", "1.1.0", "1.2.0", "1.3.0"], indirect=True)
 only_1_2 = pytest.mark.parametrize("source", ["1.2.0"], indirect=True)
 only_1_0 = pytest.mark.parametrize("source", ["1.0.0"], indirect=True)
