@@ -48,9 +48,22 @@ def test_upgrade_and_rollback_keep_blocks(release: Release, engines: Engines, no
     assert release.containers("keeper") == keepers
 
 
-def test_pending_pods_do_not_displace_agents(kube: Kube, release: Release, engines: Engines, nodes: Nodes) -> None:
-    with keeping_blocks(release, engines, nodes), nodes.reserve_memory("pending", spare_bytes=-64 * MIB):
-        kube.kubectl("rollout", "restart", "daemonset/p2pkv")
+def test_displaced_agents_preempt_no_pod_and_keep_their_blocks(
+    kube: Kube, release: Release, engines: Engines, nodes: Nodes
+) -> None:
+    old_agents = release.containers()
+
+    def is_decided() -> bool:
+        conditions = [each for pod in release.pods() for each in pod["status"].get("conditions", [])]
+        is_displaced = any(each.get("reason") == "Unschedulable" for each in conditions)
+        return is_displaced or len(release.containers() - old_agents) == 2
+
+    with keeping_blocks(release, engines, nodes):
+        with nodes.reserve_memory("pending", spare_bytes=-64 * MIB):
+            kube.kubectl("rollout", "restart", "daemonset/p2pkv")
+            until(is_decided, "a waiting pod has taken an agent's memory, or both agents have restarted")
+            assert len(kube.pods("app=pending")) == 2, "a pod was preempted"
+            assert not any(pod["status"].get("nominatedNodeName") for pod in release.pods())
         kube.wait_for_rollout("daemonset/p2pkv")
 
 
