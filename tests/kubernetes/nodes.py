@@ -86,7 +86,7 @@ class Nodes:
     def reserve_memory(self, name: str, *, spare_bytes: int) -> Iterator[None]:
         """Create a pod for each node that requests all but ``spare_bytes`` of its unreserved memory.
 
-        If ``spare_bytes`` is negative, the pods are pending until another pod ends. Otherwise they must survive.
+        If ``spare_bytes`` is negative, the pods are pending until another pod ends. They must survive.
         """
         kube = self._kube
         for number, node in enumerate(self.names):
@@ -106,6 +106,6 @@ class Nodes:
             condition = "Ready" if spare_bytes >= 0 else "PodScheduled=false"
             kube.kubectl("wait", "pods", "-l", f"app={name}", f"--for=condition={condition}", "--timeout=5m")
             yield
-            assert spare_bytes < 0 or len(kube.pods(f"app={name}")) == 2, "a running pod was preempted"
+            assert len(kube.pods(f"app={name}")) == 2, "a pod was preempted"
         finally:
             kube.kubectl("delete", "pods", "-l", f"app={name}", "--now")
