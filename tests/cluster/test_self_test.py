@@ -22,9 +22,8 @@ import ctypes, threading
 from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 right = HostDevice.copy
-def faulty(self, copy):
-    right(self, copy)
-    runs = copy.runs()
+def faulty(self, runs):
+    right(self, runs)
     if {condition}:
         ctypes.c_uint8.from_address(int(runs[-1, 0] + runs[-1, 2] - 1)).value ^= 1
 HostDevice.copy = faulty

@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.connectors.pages.device import PageCopy
-from p2pkv.connectors.pages.runs import overlaps, runs_of
+from p2pkv.connectors.pages.runs import in_arena, overlaps, runs_of
 from p2pkv.errors import LayoutMismatch
 from p2pkv.wire.pages import PagePart
 
@@ -60,7 +59,7 @@ def test_ranks_with_the_same_bytes_each_serve_one_reader_and_missing_bytes_are_r
 def test_runs_are_sorted_and_adjacent_layers_of_a_page_are_merged(stride):
     layer_distance = 8 if stride == 32 else 1_000
     parts = [PagePart(8 * layer, 8, layer * layer_distance, stride) for layer in (1, 0)]
-    runs = PageCopy.load(parts, [3, 1], 5_000, [0, 100]).runs().tolist()
+    runs = runs_of(in_arena(parts, 5_000), [3, 1], [0, 100]).tolist()
     if stride == 32:
         assert runs == [[32, 5_100, 16], [96, 5_000, 16]]
     else:

@@ -70,8 +70,7 @@ def wrong_copy(number, change):
     def fault(patch):
         calls = []
 
-        def copy(self, pages):
-            runs = pages.runs()
+        def copy(self, runs):
             calls.append(runs)
             copy_on_host(change(runs) if len(calls) == number else runs)
 

@@ -22,7 +22,6 @@ void bind_mapping(nb::module_& m);
 void bind_policy(nb::module_& m);
 void bind_curve(nb::module_& m);
 void bind_page_table(nb::module_& m);
-void bind_gpu(nb::module_& m);
 
 namespace {
 
@@ -182,7 +181,6 @@ NB_MODULE(_native, m) {
     bind_policy(m);
     bind_curve(m);
     bind_page_table(m);
-    bind_gpu(m);
 
     nb::class_<Workers>(m, "Workers")
         .def(nb::init<unsigned>(), "threads"_a)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from p2pkv.bench.node.simulated.hardware import Channel, sleep_until
-from p2pkv.bench.saves_replica import CountingDevice, bytes_of
+from p2pkv.bench.saves_replica import CountingDevice
+from p2pkv.connectors.pages.runs import Runs
 
 
 class Gpu(CountingDevice):
@@ -16,7 +16,8 @@ class Gpu(CountingDevice):
         super().__init__()
         self._link = Channel(bytes_per_s)
 
-    def copy(self, copy: Any) -> None:
+    def copy(self, runs: Runs) -> None:
         """Wait for as long as the copies would take."""
-        sleep_until(self._link.enqueue(bytes_of(copy), time.monotonic()))
-        super().copy(copy)
+        size_bytes = int(runs[:, 2].sum())
+        sleep_until(self._link.enqueue(size_bytes, time.monotonic()))
+        super().copy(runs)
