@@ -48,11 +48,13 @@ def group_of(
     rank: int,
     ranks: Sequence[int],
     parallelism: Parallelism,
+    head_slices: Mapping[str, int],
 ) -> GroupParts:
     """Return the byte ranges of a KV block that the worker ``rank`` holds, in a shard of the workers ``ranks``.
 
     The KV cache tensors have the shape (attention kernel blocks, heads, tokens, values per head and token). Recurrent
-    state has one head and one token.
+    state has one head and one token. ``head_slices`` has the proven number of distinct head slices by layer name.
+    Other layers have as many as vLLM's spec states.
 
     Raises:
         ConfigError: a KV cache page is not contiguous in memory.
@@ -68,11 +70,11 @@ def group_of(
         page = paged[0]
         if 1 + sum((size - 1) * step for size, step in zip(page.shape, page.stride(), strict=True)) != page.numel():
             raise ConfigError("a KV page of this engine is not contiguous", hint="Set VLLM_KV_CACHE_LAYOUT=LBHNC.")
-        head_slices = getattr(spec, "max_tp_shards", None)
+        slices = head_slices.get(name) or getattr(spec, "max_tp_shards", None)
         first_holders: dict[tuple[int, int], int] = {}  # the lowest rank that holds each slice
         for each in ranks:
-            first_holders.setdefault(parallelism.slice_of(each, head_slices), each)
-        own = parallelism.slice_of(rank, head_slices)
+            first_holders.setdefault(parallelism.slice_of(each, slices), each)
+        own = parallelism.slice_of(rank, slices)
         start, layer_bytes = offset + list(first_holders).index(own) * page.nbytes, len(first_holders) * page.nbytes
         part = PagePart(start, page.nbytes, tensor.data_ptr(), paged.stride(0) * tensor.itemsize)
         parts[part.address] = part
@@ -85,7 +87,7 @@ def group_of(
             layers.append((spec.shapes, spec.dtypes))
             any_ranks = False
         else:
-            any_ranks &= head_slices == 1 or _by_heads(page, spec)
+            any_ranks &= slices == 1 or _by_heads(page, spec)
     order = f"{_slicing(ranks, parallelism, any_ranks=any_ranks)}/layers:{_digest(layers)}"
     return GroupParts(BlockShape(offset, order), [*parts.values()], saved, views)
 

@@ -143,7 +143,13 @@ class WorkerSide:
         pages, device, parallelism = len(self._generations.by_page), self._device, parallelism_of(self._config)
         groups = {
             number: group_of(
-                each, self._tensors, pages=pages, rank=self._rank, ranks=shard.ranks, parallelism=parallelism
+                each,
+                self._tensors,
+                pages=pages,
+                rank=self._rank,
+                ranks=shard.ranks,
+                parallelism=parallelism,
+                head_slices={},
             )
             for number, each in self._groups.items()
         }
