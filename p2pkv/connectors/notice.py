@@ -1,4 +1,4 @@
-"""Tells the agent that an engine serves with slow copies, or without sharing, late saves or the node's KV events.
+"""Tells the agent that an engine serves with slow copies or duplicated heads, or without sharing, late saves or the node's KV events.
 
 The notice is an idle connection whose ATTACH message names the problem. The agent keeps no other state, so the
 notice ends with the engine's process. Agents of 1.0.0 and 1.1.0 ignore those fields, and show only the connection's
@@ -96,6 +96,21 @@ class MissingEventsNotice(_Notice):
         name = _fit(self._engine, NAME_CHARS_MAX)
         text = _fit(problem, TEXT_CHARS_MAX)
         self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), missing_events=text)
+        self._reconnect.wake()
+
+
+class KeptCopiesNotice(_Notice):
+    """The reason why one engine stores a KV head once for each of the ranks that may hold it."""
+
+    def __init__(self, socket: str | None, engine: str) -> None:
+        super().__init__(socket, engine, "keeps each rank's copy of a KV head")
+
+    def report(self, problem: str) -> None:
+        """Log the reason, and report it until the notice is closed."""
+        log.warning("p2pkv: this engine may store a KV head once for each rank, because %s", problem)
+        name = _fit(self._engine, NAME_CHARS_MAX)
+        text = _fit(problem, TEXT_CHARS_MAX)
+        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), kept_copies=text)
         self._reconnect.wake()
 
 

@@ -48,6 +48,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
     slow_copies: Text = ""  # likewise: why a worker has not registered the whole arena
     eager_saves: Text = ""  # likewise: the failed check that keeps an engine from saving late
     missing_events: Text = ""  # likewise: why an engine's KV events omit the node's blocks
+    kept_copies: Text = ""  # likewise: why an engine stores replicated KV heads once for each rank
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True):

@@ -145,6 +145,10 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
     if eager:
         text = f"late saves are disabled in {abbreviate(sorted(eager))}, because {min(eager.values())}"
         yield Finding("late-saves-disabled", WARNING, text, "Upgrade p2pkv, or run a supported version of vLLM.")
+    copies = {engine.name: engine.kept_copies for engine in plane.engines.connections if engine.kept_copies}
+    if copies:
+        text = f"{abbreviate(sorted(copies))} may store a KV head once for each rank, because {min(copies.values())}"
+        yield Finding("heads-duplicated", WARNING, text, "The blocks still hit. See Replicated heads in docs/models.md.")
     if last_hour["refused caches"]:
         refused = plane.engines.context.open_errors
         text = f"{refused.problem} (refusals in the last hour: {last_hour['refused caches']})"

@@ -148,6 +148,11 @@ class EngineConnection:
         return self._attached.missing_events if self._attached else ""
 
     @property
+    def kept_copies(self) -> str:
+        """The reason why the engine stores replicated KV heads once for each rank, if its handshake gave one."""
+        return self._attached.kept_copies if self._attached else ""
+
+    @property
     def client(self) -> EngineClient | None:
         """This connection's part in an engine, or None if it has no cache, worker or failed check."""
         rank = self._session.rank
