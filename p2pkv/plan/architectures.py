@@ -13,7 +13,7 @@ from typing import Final
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.plan import layers
-from p2pkv.plan.kv_sizes import Bytes, KvSizes
+from p2pkv.plan.kv_sizes import Bytes, KvSizes, Ranks
 from p2pkv.plan.layers import Serving
 from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture, UnknownSizes
 
@@ -52,17 +52,16 @@ _LAYER_LISTS: Final = ("layer_types", "layers_block_type")
 _LAYERS_WITHOUT_CHECKPOINTS: Final = (FULL, "attention", "deepseek_sparse_attention")
 
 
-def kv_sizes(config: ModelConfig, ranks: int, kv_dtype: str, session_tokens: int = sys.maxsize) -> KvSizes:
-    """Return a model's sizes if this many tensor-parallel ranks hold each token.
+def kv_sizes(config: ModelConfig, ranks: Ranks, kv_dtype: str, session_tokens: int = sys.maxsize) -> KvSizes:
+    """Return a model's sizes if these ranks hold each token.
 
     Raises:
         UnknownSizes: no rule covers the model or the data type, or the configuration lacks a size.
     """
     if config.model_type not in _RULES:
         raise UnknownArchitecture(f"its model_type is {config.model_type or 'missing'}")
-    complete = ModelConfig(_DEFAULTS.get(config.model_type, {}) | config.settings)
     serving = Serving(ranks, _value_bytes(config, kv_dtype), session_tokens)
-    sizes = _RULES[config.model_type](complete, serving)
+    sizes = _RULES[config.model_type](_with_defaults(config), serving)
     if sizes.token == Bytes():
         raise UnknownArchitecture("it has no layer with full attention")
     return sizes
@@ -85,9 +84,23 @@ def has_latent_tokens(config: ModelConfig) -> bool:
     return config.has("kv_lora_rank") or has_latent_checkpoints(config)
 
 
+def kv_heads(config: ModelConfig) -> int | None:
+    """Return the heads into which ranks can divide a token's KV, if a configuration of any architecture gives them."""
+    if has_latent_tokens(config):
+        return 1
+    try:
+        return _with_defaults(config).number("num_key_value_heads")
+    except UnknownArchitecture:
+        return None
+
+
 def has_latent_checkpoints(config: ModelConfig) -> bool:
     """Return whether every tensor-parallel rank has a whole checkpoint."""
     return config.model_type == "deepseek_v4"
+
+
+def _with_defaults(config: ModelConfig) -> ModelConfig:
+    return ModelConfig(_DEFAULTS.get(config.model_type, {}) | config.settings)
 
 
 def _is_window_off(config: ModelConfig) -> bool:
@@ -163,7 +176,8 @@ def _sparse_latent(config: ModelConfig, serving: Serving) -> KvSizes:
     indexers = total
     if config.has("indexer_types") or config.has("index_topk_freq"):
         indexers = _count(config.entries("indexer_types"), ("full", "shared"))["full"]
-    return KvSizes(token=layers.sparse_latent_attention(config, serving) * total + layers.indexer(config) * indexers)
+    indexer = serving.latent(layers.indexer_bytes(config))
+    return KvSizes(token=layers.sparse_latent_attention(config, serving) * total + indexer * indexers)
 
 
 def _deepseek_v4(config: ModelConfig, serving: Serving) -> KvSizes:
@@ -175,7 +189,7 @@ def _deepseek_v4(config: ModelConfig, serving: Serving) -> KvSizes:
     head_size = config.number("head_dim")
     scale_bytes = 8
     entry = head_size + config.number("qk_rope_head_dim") + scale_bytes  # the positional values take a second byte
-    indexed_entry = entry + layers.indexer(config).latent
+    indexed_entry = entry + layers.indexer_bytes(config)
     token = ratios["4"] * indexed_entry // 4 + ratios["128"] * entry // 128
 
     windows = total * config.number("sliding_window") * entry
@@ -184,7 +198,7 @@ def _deepseek_v4(config: ModelConfig, serving: Serving) -> KvSizes:
     overlapping_state = 8 * 2 * (head_size + config.number("index_head_dim")) * channel_bytes
     plain_state = 128 * head_size * channel_bytes
     checkpoint = windows + ratios["4"] * overlapping_state + ratios["128"] * plain_state
-    return KvSizes(Bytes(latent=token), Bytes(latent=checkpoint))
+    return KvSizes(serving.latent(token), serving.latent(checkpoint))
 
 
 def _qwen_hybrid(config: ModelConfig, serving: Serving) -> KvSizes:

@@ -51,17 +51,17 @@ class GpuCache:
     def engine_bytes(self, sizes: KvSizes, fleet: Fleet) -> int:
         """Return the bytes on all of the engine's GPUs. Refuse a size that no GPU has."""
         gpus = fleet.tp * fleet.pp
-        total_bytes = self.bytes_per_gpu * gpus or self._bytes_of_tokens(sizes, fleet)
+        total_bytes = self.bytes_per_gpu * gpus or self._bytes_of_tokens(sizes)
         if total_bytes > GPU_BYTES_MAX * gpus:
             figure = "this size" if self.bytes_per_gpu else f"{self.tokens:,} tokens"
             problem = f"with {figure}, each GPU's KV cache would have {format_size(total_bytes / gpus)}"
             raise InvalidArgument(problem, hint=_FIGURE_HINT)
         return total_bytes
 
-    def _bytes_of_tokens(self, sizes: KvSizes, fleet: Fleet) -> int:
+    def _bytes_of_tokens(self, sizes: KvSizes) -> int:
         if not self.tokens:
             return 0
-        token_bytes = self._expected_token_bytes(sizes, fleet)
+        token_bytes = self._expected_token_bytes(sizes)
         if token_bytes is None:
             problem = "a count of tokens does not give the size of a hybrid model's KV cache"
             hint = "Pass vLLM's whole startup log, or each GPU's KV cache memory as in --gpu-cache 50GiB."
@@ -76,7 +76,7 @@ class GpuCache:
 
     def compare(self, sizes: KvSizes, fleet: Fleet) -> list[str]:
         """Refuse figures that contradict the sizes, and return notes on those that may."""
-        expected = self._expected_token_bytes(sizes, fleet)
+        expected = self._expected_token_bytes(sizes)
         if not self.bytes_per_gpu or not self.tokens or expected is None:
             return []
         measured = self.measured_token_bytes(fleet)
@@ -94,14 +94,14 @@ class GpuCache:
         )
         raise InvalidArgument(f"the log contradicts the options: it implies {figures}", hint=hint)
 
-    def _expected_token_bytes(self, sizes: KvSizes, fleet: Fleet) -> float | None:
+    def _expected_token_bytes(self, sizes: KvSizes) -> float | None:
         """Return the bytes for each of ``tokens``, with its share of a checkpoint, or None if that is unknown."""
         if not sizes.has_checkpoints:
-            return sizes.token.total(fleet.ranks_per_token)
+            return sizes.token.on_gpus
         if not self.request_tokens:
             return None
         request = sizes.session(self.request_tokens)
-        return request.total(fleet.ranks_per_token) / self.request_tokens
+        return request.on_gpus / self.request_tokens
 
     def is_for_requests_of(self, tokens: int) -> bool:
         """Return whether vLLM counted the tokens for requests of about this length."""

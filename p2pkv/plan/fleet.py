@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from p2pkv.errors import InvalidArgument
+from p2pkv.plan.kv_sizes import Ranks
 
 
 class Engine(StrEnum):
@@ -59,9 +60,11 @@ class Fleet:
             raise InvalidArgument(problem, hint=hint)
 
     @property
-    def ranks_per_token(self) -> int:
+    def ranks_per_token(self) -> Ranks:
         """The tensor-parallel ranks that hold a token's KV. Decode context parallelism spreads the tokens."""
-        return self.tp // self.dcp
+        count = self.tp // self.dcp
+        hosts = math.ceil(self.tp / self.node.gpus)
+        return Ranks(count, min(hosts, count))
 
     @property
     def engines(self) -> int:
@@ -72,11 +75,6 @@ class Fleet:
     def nodes_per_engine(self) -> int:
         """The number of nodes over which an engine's KV is spread."""
         return math.ceil(self.tp * self.pp / self.node.gpus)
-
-    @property
-    def latent_copies(self) -> int:
-        """The copies of latent KV in the arenas: one on each node whose ranks hold the token."""
-        return min(math.ceil(self.tp / self.node.gpus), self.ranks_per_token)
 
 
 @dataclass(frozen=True, kw_only=True)

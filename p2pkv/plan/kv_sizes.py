@@ -7,20 +7,35 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Bytes:
-    """An amount of KV in one engine: ``split`` is divided among its tensor-parallel ranks, and each has ``latent``."""
+    """An amount of KV in one engine: its size in the arenas, and on all GPUs, where several ranks may have a head."""
 
-    split: int = 0
-    latent: int = 0
+    stored: int = 0
+    on_gpus: int = 0
 
     def __add__(self, other: Bytes) -> Bytes:
-        return Bytes(self.split + other.split, self.latent + other.latent)
+        return Bytes(self.stored + other.stored, self.on_gpus + other.on_gpus)
 
     def __mul__(self, count: int) -> Bytes:
-        return Bytes(self.split * count, self.latent * count)
+        return Bytes(self.stored * count, self.on_gpus * count)
 
-    def total(self, latent_copies: int) -> int:
-        """Return the bytes in a place that keeps this many copies of the latent part."""
-        return self.split + self.latent * latent_copies
+    @classmethod
+    def without_copies(cls, size_bytes: int) -> Bytes:
+        """Return KV that is divided among all ranks."""
+        return cls(size_bytes, size_bytes)
+
+
+@dataclass(frozen=True)
+class Ranks:
+    """The tensor-parallel ranks that hold a token's KV, and the number of hosts that each store their part of it."""
+
+    count: int
+    hosts: int = 1
+
+    def hold(self, size_bytes: int, heads: int) -> Bytes:
+        """Return KV that is divided by heads. Each rank has at least one, and a host stores each of its heads once."""
+        stored = size_bytes * max(heads, self.hosts) // heads
+        on_gpus = size_bytes * max(heads, self.count) // heads
+        return Bytes(stored, on_gpus)
 
 
 @dataclass(frozen=True)

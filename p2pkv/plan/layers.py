@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from p2pkv.errors import InvalidArgument
-from p2pkv.plan.kv_sizes import Bytes
+from p2pkv.plan.kv_sizes import Bytes, Ranks
 from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture
 
 FP8: Final = 1
@@ -27,7 +27,7 @@ class Serving:
     A session of ``session_tokens`` fills at most that much of a sliding window.
     """
 
-    ranks: int
+    ranks: Ranks
     value_bytes: int
     session_tokens: int
 
@@ -36,17 +36,22 @@ class Serving:
         """The bytes of a value in a recurrent state, which an fp8 KV cache leaves alone."""
         return max(self.value_bytes, HALF)
 
-    def stored_heads(self, heads: int) -> int:
-        """Return the heads on all ranks together. With more ranks than heads, each rank stores one."""
-        if heads % self.ranks and self.ranks % heads:
-            raise InvalidArgument("--tp does not fit the model's heads", tp=self.ranks, heads=heads)
-        return max(heads, self.ranks)
+    def require_fit(self, heads: int) -> None:
+        """Refuse heads that the ranks can neither divide nor replicate evenly."""
+        ranks = self.ranks.count
+        if heads % ranks and ranks % heads:
+            raise InvalidArgument("--tp does not fit the model's heads", tp=ranks, heads=heads)
+
+    def latent(self, size_bytes: int) -> Bytes:
+        """Return KV of which every rank has a copy."""
+        return self.ranks.hold(size_bytes, heads=1)
 
 
 def attention(config: ModelConfig, serving: Serving) -> Bytes:
     """Return a token's keys and values."""
     heads = config.number("num_key_value_heads" if config.has("num_key_value_heads") else "num_attention_heads")
-    return Bytes(split=2 * serving.stored_heads(heads) * _head_size(config) * serving.value_bytes)
+    serving.require_fit(heads)
+    return serving.ranks.hold(2 * heads * _head_size(config) * serving.value_bytes, heads)
 
 
 def _head_size(config: ModelConfig) -> int:
@@ -59,19 +64,19 @@ def _head_size(config: ModelConfig) -> int:
 def latent_attention(config: ModelConfig, serving: Serving) -> Bytes:
     """Return a token's latent vector and its positional part."""
     values = config.number("kv_lora_rank") + config.number("qk_rope_head_dim")
-    return Bytes(latent=values * serving.value_bytes)
+    return serving.latent(values * serving.value_bytes)
 
 
 def sparse_latent_attention(config: ModelConfig, serving: Serving) -> Bytes:
     """Return a token's latent vector under sparse attention, whose fp8 format keeps 16 bits for the positional part."""
     if serving.value_bytes != FP8:
         return latent_attention(config, serving)
-    return Bytes(latent=_scaled_fp8(config.number("kv_lora_rank")) + config.number("qk_rope_head_dim") * HALF)
+    return serving.latent(_scaled_fp8(config.number("kv_lora_rank")) + config.number("qk_rope_head_dim") * HALF)
 
 
-def indexer(config: ModelConfig) -> Bytes:
-    """Return a token's key in the indexer of sparse attention, which is fp8 in any KV cache."""
-    return Bytes(latent=_scaled_fp8(config.number("index_head_dim")))
+def indexer_bytes(config: ModelConfig) -> int:
+    """Return the size of a token's key in the indexer of sparse attention, which is fp8 in any KV cache."""
+    return _scaled_fp8(config.number("index_head_dim"))
 
 
 def _scaled_fp8(values: int) -> int:
@@ -85,17 +90,18 @@ def gated_delta_net(config: ModelConfig, serving: Serving) -> Bytes:
     values = config.number("linear_num_value_heads") * config.number("linear_value_head_dim")
     convolution = (2 * keys + values) * (config.number("linear_conv_kernel_dim") - 1)
     state_bytes = _state_value_bytes(config, "mamba_ssm_dtype", serving.activation_bytes)
-    return Bytes(split=convolution * serving.activation_bytes + values * key_size * state_bytes)
+    return Bytes.without_copies(convolution * serving.activation_bytes + values * key_size * state_bytes)
 
 
 def mamba2(config: ModelConfig, serving: Serving) -> Bytes:
     """Return the state of one of Nemotron's Mamba2 layers."""
     state_size = config.number("ssm_state_size")
     channels = config.number("mamba_num_heads") * config.number("mamba_head_dim")
-    groups = serving.stored_heads(config.number("n_groups"))
+    serving.require_fit(config.number("n_groups"))
+    groups = max(config.number("n_groups"), serving.ranks.count)  # a replicated group is part of each rank's state
     convolution = (channels + 2 * groups * state_size) * (config.number("conv_kernel") - 1)
     state_bytes = _state_value_bytes(config, "mamba_ssm_cache_dtype", FLOAT32)
-    return Bytes(split=convolution * serving.activation_bytes + channels * state_size * state_bytes)
+    return Bytes.without_copies(convolution * serving.activation_bytes + channels * state_size * state_bytes)
 
 
 def kimi_delta_attention(linear: ModelConfig, serving: Serving) -> Bytes:
@@ -103,7 +109,7 @@ def kimi_delta_attention(linear: ModelConfig, serving: Serving) -> Bytes:
     head_size = linear.number("head_dim")
     channels = linear.number("num_heads") * head_size
     convolution = 3 * channels * (linear.number("short_conv_kernel_size") - 1)
-    return Bytes(split=convolution * serving.activation_bytes + channels * head_size * FLOAT32)
+    return Bytes.without_copies(convolution * serving.activation_bytes + channels * head_size * FLOAT32)
 
 
 def _state_value_bytes(config: ModelConfig, name: str, default: int) -> int:

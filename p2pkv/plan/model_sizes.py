@@ -9,7 +9,7 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.plan import architectures
 from p2pkv.plan.engine_log import GpuCache
 from p2pkv.plan.fleet import Fleet
-from p2pkv.plan.kv_sizes import Bytes, KvSizes
+from p2pkv.plan.kv_sizes import Bytes, KvSizes, Ranks
 from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture, UnknownSizes
 from p2pkv.plan.quantities import format_size
 
@@ -53,7 +53,7 @@ def find(
             raise
     else:
         found = ModelSizes(sizes, "the model's configuration")
-    return _override(found, model, options)
+    return _override(found, model, options, fleet.ranks_per_token)
 
 
 def _drafter_sizes(drafter: ModelConfig, options: SizeOptions, fleet: Fleet) -> KvSizes:
@@ -72,8 +72,8 @@ def _from_options(model: ModelConfig, options: SizeOptions) -> ModelSizes:
     notes = []
     if lacks_checkpoints:
         notes.append(_NO_CHECKPOINTS)
-    if not architectures.has_latent_tokens(model):
-        notes.append("--bytes-per-token must include the copies of heads that several ranks store.")
+    if architectures.kv_heads(model) is None:
+        notes.append("The model's KV heads are unknown. If several ranks have the same head, the GPUs hold less.")
     return ModelSizes(KvSizes(), "--bytes-per-token", tuple(notes), may_lack_checkpoints=lacks_checkpoints)
 
 
@@ -100,32 +100,41 @@ def _from_log(model: ModelConfig, options: SizeOptions, fleet: Fleet, logged: Gp
         )
     elif not is_same_length:
         notes.append(_NO_CHECKPOINTS)
-    # Only a note, because vLLM serves some models that have a kv_lora_rank with ordinary attention.
-    copies = fleet.ranks_per_token
-    if architectures.has_latent_tokens(model) and copies > fleet.latent_copies and not seems_hybrid:
-        latent_bytes = token_bytes // copies
-        notes.append(
-            f"If the engine logs an MLA backend, this plan is {copies / fleet.latent_copies:g} times too large: "
-            f"a node's ranks share one copy of {format_size(latent_bytes)} per token. "
-            f"Then also pass --bytes-per-token {latent_bytes}."
-        )
-    sizes = KvSizes(token=Bytes(split=token_bytes))
+    if not seems_hybrid:
+        notes += _note_on_copies(model, token_bytes, fleet.ranks_per_token)
+    sizes = KvSizes(token=Bytes.without_copies(token_bytes))
     return ModelSizes(sizes, "the engine's log", tuple(notes), may_lack_checkpoints=not is_same_length)
 
 
-def _override(found: ModelSizes, model: ModelConfig, options: SizeOptions) -> ModelSizes:
-    """Apply the sizes that the user gave. The model says whether each rank has a copy of them."""
+def _note_on_copies(model: ModelConfig, logged_bytes: int, ranks: Ranks) -> list[str]:
+    """Advise a smaller size if the log's seems to count heads several times.
+
+    It is only a note, because vLLM serves some models that have a kv_lora_rank with ordinary attention, and the layers
+    of an unknown architecture may differ in their heads.
+    """
+    heads = architectures.kv_heads(model)
+    if heads is None or ranks.count <= max(heads, ranks.hosts):
+        return []
+    distinct_bytes = logged_bytes * heads // ranks.count
+    excess = ranks.count / max(heads, ranks.hosts)
+    is_latent = architectures.has_latent_tokens(model)
+    condition = "the engine logs an MLA backend" if is_latent else f"every layer has num_key_value_heads = {heads}"
+    return [
+        f"If {condition}, this plan is {excess:g} times too large: "
+        f"a node's ranks share one copy of {format_size(distinct_bytes)} per token. "
+        f"Then also pass --bytes-per-token {distinct_bytes}."
+    ]
+
+
+def _override(found: ModelSizes, model: ModelConfig, options: SizeOptions, ranks: Ranks) -> ModelSizes:
+    """Apply the sizes that the user gave. The model says how many ranks have a copy of them."""
     sizes = found.sizes
     source = found.source
     if options.token_bytes:
-        token = _given(options.token_bytes, is_latent=architectures.has_latent_tokens(model))
-        sizes = replace(sizes, token=token)
+        heads = architectures.kv_heads(model) or ranks.count
+        sizes = replace(sizes, token=ranks.hold(options.token_bytes, heads))
         source = "--bytes-per-token"
     if options.checkpoint_bytes:
-        checkpoint = _given(options.checkpoint_bytes, is_latent=architectures.has_latent_checkpoints(model))
-        sizes = replace(sizes, checkpoint=checkpoint)
+        heads = 1 if architectures.has_latent_checkpoints(model) else ranks.count
+        sizes = replace(sizes, checkpoint=ranks.hold(options.checkpoint_bytes, heads))
     return replace(found, sizes=sizes, source=source)
-
-
-def _given(size_bytes: int, *, is_latent: bool) -> Bytes:
-    return Bytes(latent=size_bytes) if is_latent else Bytes(split=size_bytes)

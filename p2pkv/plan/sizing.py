@@ -60,8 +60,8 @@ class Plan:
 def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int) -> Plan:
     """Size a fleet. ``engine_cache_bytes`` is the KV cache on all GPUs of one engine, or 0 if that is unknown."""
     session = sizes.session(load.tokens)
-    session_bytes = session.total(fleet.latent_copies)
-    sessions_per_engine = engine_cache_bytes / session.total(fleet.ranks_per_token)
+    session_bytes = session.stored
+    sessions_per_engine = engine_cache_bytes / session.on_gpus
     sessions_on_gpus = math.floor(sessions_per_engine) * fleet.engines
 
     # These amounts are those of one node, in the arena's format.
@@ -87,8 +87,8 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
     engine_speed = session_bytes * prefill_rate / load.tokens
     overhead = AGENT_BYTES + _round_up(arena * fleet.node.gpus * HOST_SHARE)
     return Plan(
-        bytes_per_token=sizes.token.total(fleet.latent_copies),
-        bytes_per_checkpoint=sizes.checkpoint.total(fleet.latent_copies),
+        bytes_per_token=sizes.token.stored,
+        bytes_per_checkpoint=sizes.checkpoint.stored,
         bytes_per_session=session_bytes,
         engines=fleet.engines,
         sessions=load.sessions,

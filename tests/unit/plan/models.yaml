@@ -1,10 +1,10 @@
-# The models of tests/models/catalog.py with the defaults that transformers fills in, and Qwen3.5-397B-A17B.
+# The models of tests/models/catalog.py with the defaults that transformers fills in.
 # layouts: [block_tokens, block_bytes, window_tokens] of each layout that P2PKVConnector opens in tests/models/replica.py.
 Qwen3-235B-A22B:
   tp: 8
   kv_dtype: auto
   layouts:
-  - [64, 24641536, 0]
+  - [64, 12320768, 0]
   config: {hidden_size: 4096, num_hidden_layers: 94, num_attention_heads: 64, num_key_value_heads: 4, use_sliding_window: false,
     model_type: qwen3_moe, head_dim: 128}
 gpt-oss-120b:
@@ -75,7 +75,7 @@ Qwen3-Next-80B:
   - [320, 13172736, 1]
   - [320, 13172736, 1]
   - [320, 13172736, 1]
-  - [320, 15728640, 0]
+  - [320, 7864320, 0]
   config: {hidden_size: 2048, num_hidden_layers: 48, num_attention_heads: 16, num_key_value_heads: 2, head_dim: 256, linear_conv_kernel_dim: 4,
     linear_key_head_dim: 128, linear_value_head_dim: 128, linear_num_key_heads: 16, linear_num_value_heads: 32, model_type: qwen3_next,
     full_attention_interval: 4}
@@ -110,7 +110,7 @@ Qwen3.5-397B-A17B:
   - [576, 64020480, 1]
   - [576, 64020480, 1]
   - [576, 64020480, 1]
-  - [576, 70778880, 0]
+  - [576, 17694720, 0]
   config: {hidden_size: 4096, num_hidden_layers: 60, num_attention_heads: 32, num_key_value_heads: 2, head_dim: 256, linear_conv_kernel_dim: 4,
     linear_key_head_dim: 128, linear_value_head_dim: 128, linear_num_key_heads: 16, linear_num_value_heads: 64, model_type: qwen3_5_moe_text,
     mamba_ssm_dtype: float32, full_attention_interval: 4}
@@ -150,7 +150,7 @@ Nemotron 3 Ultra:
   - [2112, 101990400, 1]
   - [2112, 101990400, 1]
   - [2112, 101990400, 1]
-  - [2112, 103809024, 0]
+  - [2112, 25952256, 0]
   config: {hidden_size: 8192, num_attention_heads: 64, num_key_value_heads: 2, head_dim: 128, ssm_state_size: 128, mamba_num_heads: 256,
     mamba_head_dim: 64, n_groups: 8, conv_kernel: 4, mamba_ssm_cache_dtype: float32, model_type: nemotron_h, hybrid_override_pattern: MEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME}
 DeepSeek-V4-Pro:

@@ -54,7 +54,7 @@ def test_the_gpus_cache_is_not_guessed(capsys: Capture) -> None:
 def test_a_recurrent_model_has_checkpoints(capsys: Capture) -> None:
     assert run(f"qwen {FLEET} --tp 8") == 0
     text = " ".join(capsys.readouterr().out.split())
-    assert "per token 120 KiB per checkpoint 183 MiB" in text
+    assert "per token 30 KiB per checkpoint 183 MiB" in text
 
 
 def test_latent_kv_is_on_every_rank_but_once_in_an_arena(capsys: Capture) -> None:
@@ -67,11 +67,12 @@ def test_latent_kv_is_on_every_rank_but_once_in_an_arena(capsys: Capture) -> Non
     assert answer(capsys, f"{fleet} --tp 16")["bytes_per_token"] == 2 * tensor["bytes_per_token"]
 
 
-def test_context_parallel_ranks_share_a_head(capsys: Capture) -> None:
+def test_a_replicated_head_is_on_several_ranks_but_once_in_an_arena(capsys: Capture) -> None:
     write_config(Path("four-heads"), MODELS["Qwen3-235B-A22B"]["config"])
-    block_bytes = 24_641_536  # recorded like the layouts in models.yaml, for 64 tokens and for 128
-    assert answer(capsys, f"four-heads {FLEET} --tp 8")["bytes_per_token"] == block_bytes / 64
-    assert answer(capsys, f"four-heads {FLEET} --tp 8 --dcp 2")["bytes_per_token"] == block_bytes / 128
+    fleet = f"four-heads {FLEET} --gpu-cache 36GiB"
+    plans = [answer(capsys, f"{fleet} {each}") for each in ("--tp 4", "--tp 8", "--tp 8 --dcp 2", "--tp 16")]
+    assert [plan["bytes_per_token"] for plan in plans] == [188 << 10] * 4
+    assert [plan["sessions_without_p2pkv"] for plan in plans] == [256, 128, 256, 64]
 
 
 def test_disks_hold_what_memory_cannot(capsys: Capture) -> None:

@@ -117,3 +117,14 @@ def test_the_advised_figure_sizes_an_unknown_latent_model(capsys: Capture) -> No
     assert "4 times too large" in notes
     (option,) = re.findall(r"--bytes-per-token \d+", notes)
     assert answer(capsys, f"novel {FLEET} {option}")["arena_bytes"] == answer(capsys, f"known {FLEET}")["arena_bytes"]
+
+
+def test_the_advised_figure_counts_an_unknown_models_heads_once(capsys: Capture) -> None:
+    write_config(Path("known"), MODELS["Qwen3-235B-A22B"]["config"])
+    write_config(Path("novel"), MODELS["Qwen3-235B-A22B"]["config"] | {"model_type": "novel"})
+    Path("vllm.log").write_text("Available KV cache memory: 47.0 GiB\nGPU KV cache size: 1,048,576 tokens\n")
+    fleet = f"{FLEET} --tp 8"
+    notes = " ".join(answer(capsys, f"novel {fleet}")["notes"])
+    assert "2 times too large" in notes
+    (option,) = re.findall(r"--bytes-per-token \d+", notes)
+    assert answer(capsys, f"novel {fleet} {option}")["arena_bytes"] == answer(capsys, f"known {fleet}")["arena_bytes"]
