@@ -148,7 +148,7 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
     copies = {engine.name: engine.kept_copies for engine in plane.engines.connections if engine.kept_copies}
     if copies:
         text = f"{abbreviate(sorted(copies))} may store a KV head once for each rank, because {min(copies.values())}"
-        yield Finding("heads-duplicated", WARNING, text, "The blocks still hit. See Replicated heads in docs/models.md.")
+        yield Finding("heads-duplicated", WARNING, text, "See Replicated heads in docs/engines.md.")
     if last_hour["refused caches"]:
         refused = plane.engines.context.open_errors
         text = f"{refused.problem} (refusals in the last hour: {last_hour['refused caches']})"

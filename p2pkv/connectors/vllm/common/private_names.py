@@ -216,6 +216,13 @@ TABLE: Final = (
         upstream="Give connectors a stable description of the KV cache.",
     ),
     Reliance(
+        "store replicated KV heads once; otherwise each rank's copy is kept, with a warning",
+        [Names("model_executor.layers.linear:QKVParallelLinear", "total_num_kv_heads")],
+        check=NO_GUARD,
+        upstream="Set max_tp_shards for all attention layers.",
+        only="paged",
+    ),
+    Reliance(
         "label hits with their source in vLLM's metrics",
         [Names("v1.metrics.cache_hit_source:CacheHitSource", "HOST P2P", since=(0, 32))],
         check=BY_NAME,

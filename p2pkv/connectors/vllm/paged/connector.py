@@ -7,6 +7,7 @@ hook also works without them.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -15,7 +16,7 @@ import torch
 from vllm.config import VllmConfig, kv_transfer
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole, SupportsHMA
 
-from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.notice import KeptCopiesNotice, SharingNotice
 from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.plugin import register_connectors
@@ -32,6 +33,8 @@ from p2pkv.errors import ConfigError, InvalidArgument
 if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
+    from p2pkv.connectors.vllm.paged.equal_ranks import EqualRanks
+    from p2pkv.connectors.vllm.paged.internals import EngineCore
     from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
     from p2pkv.connectors.vllm.paged.worker import WorkerSide
 
@@ -66,7 +69,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         # vLLM's default would fail a request because a peer evicted a block. Its scheduler reads the policy next.
         self._kv_transfer_config.kv_load_failure_policy = "recompute"
         self._options = parse_options(ConnectorOptions, self._kv_transfer_config.kv_connector_extra_config, "connector")
-        self._notice = SharingNotice(self._options.socket, f"vllm {self._kv_transfer_config.engine_id}")
+        name = f"vllm {self._kv_transfer_config.engine_id}"
+        self._notice = SharingNotice(self._options.socket, name)
+        self._kept_copies = KeptCopiesNotice(self._options.socket, name)
+        self._awaits_trial = False
         self._has_stepped = self._failure_exported = False
         with self._startup_check("connector_interface"):
             self._check_interface()
@@ -88,6 +94,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         self.p2pkv_failure = failure
         if self.role == KVConnectorRole.SCHEDULER:
             self._notice.disable(failure.check, failure.detail)
+            self._kept_copies.close()
 
     def _check_interface(self) -> None:
         own = type(self)
@@ -154,6 +161,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         if self._scheduler is not None:
             self._scheduler.close()
         self._notice.close()
+        self._kept_copies.close()
 
     # --- in the scheduler
 
@@ -165,10 +173,26 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
             return
         with self._startup_check("engine_core"):
             with checking("imports"):
-                from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
+                from p2pkv.connectors.vllm.paged.equal_ranks import EqualRanks
+                from p2pkv.connectors.vllm.paged.internals import EngineCore
             super().bind_kv_cache_manager(kv_cache_manager)
+            core = EngineCore(kv_cache_manager)
+            equal_ranks = EqualRanks(self._vllm_config, core, self._kept_copies)
+            if equal_ranks.needs_trial:
+                core.once_scheduler_exists(functools.partial(self._start_sharing, core, equal_ranks))
+                self._awaits_trial = True
+            else:
+                self._start_sharing(core, equal_ranks)
+
+    def _start_sharing(self, core: EngineCore, equal_ranks: EqualRanks) -> None:
+        self._awaits_trial = False
+        with self._startup_check("engine_core"):
+            with checking("imports"):
+                from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
+            head_slices = equal_ranks.prove()
+            self._has_stepped = False  # vLLM exports no metrics for the trial's steps
             self._scheduler = SchedulerSide(
-                self._vllm_config, self._kv_cache_config, self._options, kv_cache_manager, self._notice
+                self._vllm_config, self._kv_cache_config, self._options, core, self._notice, head_slices
             )
 
     def on_new_request(self, request: Any) -> None:
@@ -205,6 +229,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def build_connector_meta(self, scheduler_output: Any) -> Step:
         """Build the connector metadata that the scheduler sends to the workers for this step."""
+        if self._awaits_trial:
+            self._awaits_trial = False
+            self._serve_without_sharing(CheckFailed("engine_core", "vLLM has started without its workers' handshake"))
         self._has_stepped = True
         return Step(0, [], False) if self._scheduler is None else self._scheduler.step(scheduler_output)
 

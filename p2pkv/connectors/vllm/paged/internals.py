@@ -246,6 +246,16 @@ class EngineCore:
         cache = self.scheduler.encoder_cache_manager
         return [*cache.cached, *cache.freed]  # a preemption may undo the evictions of the step being scheduled
 
+    def once_scheduler_exists(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` later in the engine's construction, when its scheduler and workers can run a step."""
+
+        def collect_handshakes(original: Any, *arguments: Any, **named: Any) -> Any:
+            remove_hook()
+            callback()
+            return original(*arguments, **named)
+
+        remove_hook = _install([(self.executor, "get_kv_connector_handshake_metadata", collect_handshakes)])
+
     def before_workers_stop(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` in a graceful shutdown. vLLM shuts the scheduler's connector down after the workers."""
 

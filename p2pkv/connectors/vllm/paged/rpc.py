@@ -6,7 +6,7 @@ function is vLLM's worker object.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
@@ -36,10 +36,29 @@ def describe(worker: Any) -> WorkerInfo:
     return _worker_side().info
 
 
-def attach(worker: Any, shards: Sequence[Shard]) -> tuple[int, dict[int, BlockShape]]:
+def count_heads(worker: Any) -> tuple[int, dict[str, int | None]]:
+    """Return the worker's rank, and the total number of KV heads of each layer of which it holds one."""
+    side = _worker_side()
+    return side.info.rank, side.single_head_layers.count_heads(worker)
+
+
+def clear_pages(worker: Any, pages: Mapping[int, int]) -> tuple[int, None]:
+    """Zero one page of each KV cache group in those layers. Return the worker's rank."""
+    side = _worker_side()
+    side.single_head_layers.clear(pages)
+    return side.info.rank, None
+
+
+def digest_pages(worker: Any, pages: Mapping[int, int]) -> tuple[int, dict[str, bytes | None]]:
+    """Return the worker's rank, and the digest of one page in each of those layers."""
+    side = _worker_side()
+    return side.info.rank, side.single_head_layers.digest(pages)
+
+
+def attach(worker: Any, shards: Sequence[Shard], head_slices: Mapping[str, int]) -> tuple[int, dict[int, BlockShape]]:
     """Connect the worker to its node's agent. Return its rank, and its shard's block shapes by KV cache group."""
     side = _worker_side()
-    return side.info.rank, side.attach(shards, worker)
+    return side.info.rank, side.attach(shards, head_slices, worker)
 
 
 def mirror_pool(worker: Any, layouts: Sequence[Layout], can_save_late: bool) -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -89,7 +89,9 @@ def _call_checked(workers: EngineWorkers, function: Callable[..., Any], *argumen
     return list(results)
 
 
-def _attach_workers(config: VllmConfig, workers: EngineWorkers) -> tuple[list[Shard], list[dict[int, BlockShape]]]:
+def _attach_workers(
+    config: VllmConfig, workers: EngineWorkers, head_slices: Mapping[str, int]
+) -> tuple[list[Shard], list[dict[int, BlockShape]]]:
     """Connect each worker to its node's agent. Return the shards, and each one's block shapes by KV cache group."""
     described = _call_checked(workers, rpc.describe)
     if sorted(each.rank for each in described) != list(range(config.parallel_config.world_size)):
@@ -102,7 +104,7 @@ def _attach_workers(config: VllmConfig, workers: EngineWorkers) -> tuple[list[Sh
             "vLLM's scheduler and its first worker do not run in the same container. "
             "Start the server on the node that has the first GPU.",
         )
-    shapes = dict(_call_checked(workers, rpc.attach, shards))
+    shapes = dict(_call_checked(workers, rpc.attach, shards, head_slices))
     if any(shapes[rank] != shapes[shard.ranks[0]] for shard in shards for rank in shard.ranks):
         raise ConfigError(
             "P2PKVConnector requires the same KV page shapes in all workers of a pipeline stage", hint=USE_OFFLOADING
@@ -131,7 +133,7 @@ def _can_save_late(manager: Any, notice: EagerSavesNotice) -> bool:
 
 
 class SchedulerSide:
-    """The scheduler-side state of ``P2PKVConnector``. ``manager`` is vLLM's ``KVCacheManager``.
+    """The scheduler-side state of ``P2PKVConnector``. ``head_slices`` is the result of ``EqualRanks.prove``.
 
     Raises:
         ConfigError, InvalidArgument: the engine's KV cache cannot be shared.
@@ -139,9 +141,18 @@ class SchedulerSide:
     """
 
     def __init__(
-        self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, manager: Any, notice: SharingNotice
+        self,
+        config: VllmConfig,
+        cache: KVCacheConfig,
+        options: ConnectorOptions,
+        core: EngineCore,
+        notice: SharingNotice,
+        head_slices: Mapping[str, int],
     ) -> None:
-        self._core, self._manager, self._notice = EngineCore(manager), manager, notice
+        manager = core.scheduler.kv_cache_manager
+        self._core = core
+        self._manager = manager
+        self._notice = notice
         executor = self._core.executor
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
         check_scheduler(self._core, manager)
@@ -153,7 +164,7 @@ class SchedulerSide:
         self._eager_saves = EagerSavesNotice(options.socket, f"vllm {config.kv_transfer_config.engine_id}")
         try:
             correct_page_copies(cache, self._workers.call)
-            self._start_sharing(config, cache, options)
+            self._start_sharing(config, cache, options, head_slices)
         except BaseException:
             self._eager_saves.close()
             self._workers.call(rpc.checked, rpc.detach)
@@ -169,7 +180,9 @@ class SchedulerSide:
         self._slow_copies: Counter[str] = Counter()
         self._prefills: deque[_Prefill] = deque(maxlen=STEPS_MAX)
 
-    def _start_sharing(self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions) -> None:
+    def _start_sharing(
+        self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, head_slices: Mapping[str, int]
+    ) -> None:
         """Connect the workers and the block pool to their agents."""
         coordinator, pool = self._manager.coordinator, self._manager.block_pool
         groups = coordinator.single_type_managers
@@ -177,7 +190,7 @@ class SchedulerSide:
         self._common = CommonFields(config, self._workers, options.model, options.revision, options.tenant)
         common = self._common.fields
         self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
-        shards, shapes = _attach_workers(config, self._workers)
+        shards, shapes = _attach_workers(config, self._workers, head_slices)
         dtype = config.cache_config.cache_dtype
         self._group_layouts = [
             checked(

@@ -63,7 +63,7 @@ def group_of(
     layers: list[object] = []
     saved, views, offset, any_ranks = [], [], 0, True
     for name in group.layer_names:
-        tensor, spec = tensors[name], _spec(group, name)
+        tensor, spec = tensors[name], layer_spec(group, name)
         if tensor.data_ptr() in parts:  # this layer shares an earlier layer's cache
             continue
         paged = tensor.unflatten(0, (pages, -1))
@@ -104,7 +104,8 @@ def _digest(value: object) -> str:
     return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
 
 
-def _spec(group: Any, layer: str) -> Any:
+def layer_spec(group: Any, layer: str) -> Any:
+    """Return vLLM's ``KVCacheSpec`` for one layer of a KV cache group."""
     spec = getattr(group, "kv_cache_spec", group)  # from vLLM 0.35 on, the group itself has one for each layer
     return getattr(spec, "kv_cache_specs", {}).get(layer, spec)
 

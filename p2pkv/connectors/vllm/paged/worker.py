@@ -37,6 +37,7 @@ from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.mirror import PoolMirror
+from p2pkv.connectors.vllm.paged.replicated_heads import SingleHeadLayers
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.connectors.vllm.paged.support import parallelism_of
@@ -107,6 +108,7 @@ class WorkerSide:
         self._client_name = f"vllm {config.kv_transfer_config.engine_id} rank {rank}"
         groups = cache.kv_cache_groups
         self._groups = {n: groups[n] for n in cache.prefix_cacheable_group_ids if groups[n].layer_names}
+        self.single_head_layers = SingleHeadLayers(self._groups, tensors, cache.num_blocks)
         self._generations = Generations.create(cache.num_blocks)
         self.info = WorkerInfo(rank, uuid.uuid4().hex, host_id(), self._generations.path, bool(self._groups))
         self._shard: Shard | None = None
@@ -130,9 +132,12 @@ class WorkerSide:
         self._unsafe: list[int] = []
         self._late: dict[tuple[threading.Event, ...], list[int]] = {}
 
-    def attach(self, shards: Sequence[Shard], worker: Any = None) -> dict[int, BlockShape]:
+    def attach(
+        self, shards: Sequence[Shard], head_slices: Mapping[str, int], worker: Any = None
+    ) -> dict[int, BlockShape]:
         """Register this worker's pages with its node's agent, and return its shard's block shapes by KV cache group.
-        ``worker`` is vLLM's worker object; without it, the spare GPU memory is estimated.
+        ``head_slices`` has the number of distinct heads of each layer that is proven to have equal ranks. ``worker`` is
+        vLLM's worker object; without it, the spare GPU memory is estimated.
 
         Raises:
             CheckFailed: the pages cannot be copied correctly.
@@ -149,7 +154,7 @@ class WorkerSide:
                 rank=self._rank,
                 ranks=shard.ranks,
                 parallelism=parallelism,
-                head_slices={},
+                head_slices=head_slices,
             )
             for number, each in self._groups.items()
         }
