@@ -50,6 +50,8 @@ FRESH_TEXT: Final = 1_000
 """The first of the texts that only :func:`_with_turns_and_stalls` uses."""
 FIRST_SEED_WITH_DELETIONS: Final = 10_000
 """Lower seeds have none, because tests rely on what their cached blocks reveal."""
+FIRST_SEED_WITH_REPLICATED_HEADS: Final = 20_000
+"""Likewise."""
 
 
 def generate(seed: int) -> Scenario:
@@ -90,7 +92,18 @@ def generate(seed: int) -> Scenario:
     if seed >= FIRST_SEED_WITH_DELETIONS and rng.random() < 0.5:
         operations = list(_with_deletions(rng, scenario.settings, scenario.operations))
         scenario = Scenario(scenario.settings, operations)
+    if seed >= FIRST_SEED_WITH_REPLICATED_HEADS and scenario.settings.connector == "paged" and rng.random() < 0.6:
+        scenario = Scenario(_with_replicated_heads(rng, scenario.settings), scenario.operations)
     return scenario
+
+
+def _with_replicated_heads(rng: random.Random, settings: Settings) -> Settings:
+    """Give the replicas more ranks than heads, often different numbers, and let the model's statement be wrong."""
+    heads = rng.choice((1, 1, 2))
+    fewest = -(-heads // settings.hosts)
+    ranks = rng.choice(((2 * fewest,), (2 * fewest, fewest), (fewest, 2 * fewest)))
+    unequal = [group for group in range(len(settings.kinds)) if rng.random() < 0.25]
+    return replace(settings, ranks=ranks, heads=heads, unequal=tuple(unequal))
 
 
 def _with_deletions(rng: random.Random, settings: Settings, operations: list[Operation]) -> Iterator[Operation]:

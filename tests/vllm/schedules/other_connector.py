@@ -49,7 +49,8 @@ class OtherConnector(KVConnectorBase_V1, SupportsHMA):
         self._new, self._results, self._invalid = _Loads(), KVConnectorTransferResults(), set()
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
-        if (hit := request.other_load) is None:
+        hit = getattr(request, "other_load", None)
+        if hit is None:
             return 0, False
         self._starts[request.request_id] = num_computed_tokens
         blocks = min(hit.blocks, (request.num_tokens - 1 - num_computed_tokens) // BLOCK_TOKENS)

@@ -36,9 +36,13 @@ _PATTERN: Final = np.random.default_rng(0).integers(1 << 62, size=_LINE_WORDS - 
 
 
 class Pages:
-    """The pages of all KV cache groups, which share one tensor as in vLLM."""
+    """The pages of all KV cache groups, which share one tensor as in vLLM.
 
-    def __init__(self, count: int, kinds: Sequence[str], block_tokens: Sequence[int]) -> None:
+    ``heads`` has the worker's head by group. Each head stores a value differently, so another head's bytes are wrong.
+    """
+
+    def __init__(self, count: int, kinds: Sequence[str], block_tokens: Sequence[int], heads: Sequence[int]) -> None:
+        self._patterns = [_PATTERN ^ head for head in heads]
         self._tensor = torch.zeros((count, PAGE_BYTES), dtype=torch.int8)
         self._lines = self._tensor.numpy().view(np.int64).reshape(count, BLOCK_TOKENS, _LINE_WORDS)
         self._kinds, self.block_tokens = kinds, block_tokens
@@ -53,7 +57,7 @@ class Pages:
         """Return the values and the stamps of some tokens. A value is :data:`GARBAGE` unless all its bytes agree."""
         slots, index = self._locate(group, table, positions)
         lines = slots[index]
-        words = lines[:, :, _STAMP_WORDS:] ^ _PATTERN
+        words = lines[:, :, _STAMP_WORDS:] ^ self._patterns[group]
         intact = (words == words[:, :1, :1]).all(axis=(1, 2))
         return np.where(intact, words[:, 0, 0], GARBAGE).tolist(), lines[:, 0, :_STAMP_WORDS].tolist()
 
@@ -61,7 +65,7 @@ class Pages:
         """Write the values of consecutive tokens."""
         lines = np.empty((len(values), 1, _LINE_WORDS), np.int64)
         lines[:, 0, :_STAMP_WORDS] = stamp
-        lines[:, 0, _STAMP_WORDS:] = np.array(values, np.int64)[:, None] ^ _PATTERN
+        lines[:, 0, _STAMP_WORDS:] = np.array(values, np.int64)[:, None] ^ self._patterns[group]
         slots, index = self._locate(group, table, range(first, first + len(values)))
         slots[index] = lines
 

@@ -21,6 +21,7 @@ from vllm.v1.engine import core as engine_core
 from vllm.v1.request import Request, RequestStatus
 
 from p2pkv.connectors.vllm.paged import worker as paged_worker
+from p2pkv.connectors.vllm.paged.trial_request import REQUEST_ID as TRIAL_REQUEST
 from tests.vllm.engine import make_config
 from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, WINDOWS, make_cache
 from tests.vllm.paged_engine import connector
@@ -65,14 +66,14 @@ def _transfer_config(settings: Settings, socket: str, tenant: str) -> KVTransfer
     return KVTransferConfig(engine_id=f"p2pkv-test-{uuid.uuid4().hex[:12]}", **own)
 
 
-def _config(model: Path, settings: Settings, socket: str, tenant: str, rank: int) -> Any:
+def _config(model: Path, settings: Settings, socket: str, tenant: str, rank: int, world_size: int) -> Any:
     config = copy.copy(_resolved_config(model, settings.adapter_slots))
     config.kv_transfer_config = _transfer_config(settings, socket, tenant)
     config.cache_config, config.scheduler_config = copy.copy(config.cache_config), copy.copy(config.scheduler_config)
     config.cache_config.prefix_cache_retention_interval = settings.retention
     config.cache_config.prefix_match_unit = settings.match_unit or None
     config.parallel_config = copy.copy(config.parallel_config)
-    config.parallel_config.world_size = config.parallel_config.tensor_parallel_size = settings.hosts
+    config.parallel_config.world_size = config.parallel_config.tensor_parallel_size = world_size
     config.parallel_config.rank = rank
     scheduler = config.scheduler_config
     scheduler.policy = "priority" if settings.priorities else "fcfs"
@@ -114,8 +115,12 @@ def _with_parameters(manager: Any, parameters: dict[str, int]) -> Any:
 class _Core(engine_core.EngineCore):
     """An engine core with a given KV cache, which reports each reset of all caches that hold KV."""
 
-    def __init__(self, config: Any, executor: Executor, cache: Any, on_reset: Callable[[bool], None]) -> None:
+    def __init__(self, cache: Any, on_reset: Callable[[bool], None]) -> None:
         self._cache, self._on_reset = cache, on_reset
+        self.batch_queue = None
+
+    def start(self, config: Any, executor: Executor) -> None:
+        """Run vLLM's constructor."""
         # These change the whole process, which an engine normally has to itself.
         with patch.multiple(engine_core, freeze_gc_heap=lambda: None, enable_envs_cache=lambda: None):
             super().__init__(config, lambda _: executor, False)
@@ -140,20 +145,24 @@ class Replica:
         self._settings, self._counts, self._steps = settings, counts, 0
         self._oracle = Oracle(number, settings, counts)
         self._allocated: set[int] = set()  # since the last step
-        self.queries: dict[str, Query] = {}
-        config = _config(model, settings, sockets[0], tenant, 0)
+        self.queries = {TRIAL_REQUEST: Query(TRIAL_REQUEST, Ask(number, 0, 0), (), {0})}
+        host_ranks = settings.ranks[number % len(settings.ranks)]
+        rank_sockets = [socket for socket in sockets for _ in range(host_ranks)]
+        config = _config(model, settings, sockets[0], tenant, 0, len(rank_sockets))
         cache = _make_cache(config, settings)
         if "state" in settings.kinds and not cache.needs_kv_cache_zeroing:  # from 0.36 on, vLLM's planner sets it
             cache.needs_kv_cache_zeroing = True
         self.worker = Worker(number, settings, config, cache, self._oracle, self.queries)
         self._workers = [self.worker]
-        for rank, socket in enumerate(sockets[1:], 1):
-            own_config = _config(model, settings, socket, tenant, rank)
-            with patch.object(paged_worker, "host_id", return_value=socket):
+        for rank, socket in enumerate(rank_sockets[1:], 1):
+            own_config = _config(model, settings, socket, tenant, rank, len(rank_sockets))
+            host = paged_worker.host_id() if rank < host_ranks else socket
+            with patch.object(paged_worker, "host_id", return_value=host):
                 self._workers.append(Worker(number, settings, own_config, cache, self._oracle, self.queries))
         self._executor = Executor(config, self._workers, self._plan, lagging=settings.lagging)
-        self.core = _Core(config, self._executor, cache, self._on_reset)
-        self.scheduler = self.core.scheduler
+        self.transfers = Transfers()
+        self.core = _Core(cache, self._on_reset)
+        self.core.start(config, self._executor)  # which may run the connector's trial request
         self._add_encoder(settings.encoder_tokens)
         self._record_allocations()
         self.transfers = self._find_transfers()
@@ -162,6 +171,11 @@ class Replica:
             self.transfers.hide_prefill_rate()
         else:
             self.transfers.release()
+
+    @property
+    def scheduler(self) -> Any:
+        """vLLM's scheduler."""
+        return self.core.scheduler
 
     @property
     def has_work(self) -> bool:

@@ -64,7 +64,7 @@ def run(cell: Cell, scenario: Scenario) -> Counter[str]:
     if not HAS_LOOKAHEAD:
         scenario = replace(scenario, settings=replace(scenario.settings, lookahead=False))
     if scenario.settings.connector != "paged":
-        scenario = replace(scenario, settings=replace(scenario.settings, hosts=1))
+        scenario = replace(scenario, settings=replace(scenario.settings, hosts=1, ranks=(1,), heads=0))
     with contextlib.ExitStack() as stack:
         running = _Run(cell, scenario.settings, stack)
         replicas = range(len(scenario.settings.nodes))

@@ -22,7 +22,13 @@ class Settings(_Value):
     nodes: tuple[int, ...] = (0, 1)
     """The agent of each replica's first host."""
     hosts: int = 1
-    """The hosts of a ``paged`` replica, each with one tensor-parallel rank and the next agent."""
+    """The hosts of a ``paged`` replica, each with the next agent."""
+    ranks: tuple[int, ...] = (1,)
+    """The tensor-parallel ranks on each of those hosts, by replica. Further replicas start over."""
+    heads: int = 0
+    """The number of KV heads that the model states, of which each rank holds one. With 0, it states none."""
+    unequal: tuple[int, ...] = ()
+    """The KV cache groups in which all ranks compute different KV, whatever the model states."""
     kinds: tuple[str, ...] = ("full",)
     """The KV cache groups, as in ``offloading_engine.make_group``. ``narrow`` is a ``fine`` window of few tokens."""
     pages: int = 64

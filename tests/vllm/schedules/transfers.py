@@ -67,7 +67,7 @@ class PagedTransfers(Transfers):
     ) -> None:
         assert scheduler._scheduler is not None, f"the connector does not share: {scheduler.p2pkv_failure}"
         self._workers = [worker.p2pkv_worker for worker in workers]
-        mirrors = [worker._mirror for worker in self._workers[1:]]
+        mirrors = [worker._mirror for worker in self._workers if worker._mirror and worker._mirror.has_publisher]
         self.publishers = [scheduler._scheduler.pool, *(mirror._publisher for mirror in mirrors)]
         self.deletion_watches = [publisher._deletion_watch for publisher in self.publishers]
         self._pace, self._oracle = scheduler._scheduler._pace, oracle
@@ -112,7 +112,8 @@ class PagedTransfers(Transfers):
     def is_attached(self, nodes: Sequence[int]) -> bool:
         connections = [publisher.connection for publisher in self.publishers]
         publisher_nodes = [connection and connection.ready.node for connection in connections]
-        return publisher_nodes == [worker._pages.node for worker in self._workers] == list(nodes)
+        worker_nodes = dict.fromkeys(worker._pages.node for worker in self._workers)
+        return publisher_nodes == list(worker_nodes) == list(nodes)
 
     def is_published(self) -> bool:
         for publisher in self.publishers:

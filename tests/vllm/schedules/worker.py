@@ -48,6 +48,16 @@ def children(connector: Any) -> list[Any]:
     return list(getattr(connector, "sub_connectors", [connector] if connector else []))
 
 
+def _heads_of(parallel: Any, settings: Settings) -> list[int]:
+    """Return the head that a rank computes in each KV cache group. No two ranks have the same recurrent state."""
+    ranks_per_head = parallel.tensor_parallel_size // (settings.heads or parallel.tensor_parallel_size)
+    heads = []
+    for group, kind in enumerate(settings.kinds):
+        is_replicated = kind != "state" and group not in settings.unequal
+        heads.append(parallel.rank // ranks_per_head if is_replicated else parallel.rank)
+    return heads
+
+
 class Worker:
     """The methods of vLLM's worker that the engine core and the connectors call."""
 
@@ -60,7 +70,9 @@ class Worker:
         self.weights = 0
         self._count = cache.num_blocks
         block_tokens = [4 if kind in ("fine", "narrow") else 16 for kind in settings.kinds]
-        self.pages = Pages(self._count, settings.kinds, block_tokens)
+        self.pages = Pages(self._count, settings.kinds, block_tokens, _heads_of(config.parallel_config, settings))
+        if settings.heads:
+            self._add_attention_modules(cache)
         self._runner = Runner(replica, settings.kinds, self.pages, oracle)
         self.connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
         for child in children(self.connector):
@@ -76,6 +88,16 @@ class Worker:
         self.while_step_runs: Callable[[], None] = lambda: None
         self._output: ModelRunnerOutput | None = None
         self._sampled: list[str] = []
+
+    def _add_attention_modules(self, cache: Any) -> None:
+        """State the number of KV heads as vLLM's models do: in the module that owns each attention layer."""
+        compilation = self.vllm_config.compilation_config = copy.copy(self.vllm_config.compilation_config)
+        compilation.static_forward_context = {}
+        for number, group in enumerate(cache.kv_cache_groups):
+            owner = torch.nn.Module()
+            owner.total_num_kv_heads = self._settings.heads
+            owner.attn = compilation.static_forward_context[group.layer_names[0]] = torch.nn.Module()
+            self._model.add_module(f"self_attn_{number}", owner)
 
     def adapter_content(self, number: int) -> int:
         """Return the content of a loaded adapter, or 0."""
