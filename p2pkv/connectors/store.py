@@ -149,6 +149,12 @@ class Store:
             self._on_failure(error)
         return layout
 
+    def forget(self, layout: Layout) -> None:
+        """Stop publishing a layout that the engine has replaced before using it."""
+        self._opened = [each for each in self._opened if each != layout]
+        for table in (self._recipes, self._sent_recipes, self._caches):
+            table.pop(layout, None)
+
     def _open_completed(self) -> None:
         """Register the layouts that have waited for the model's identity, so that routers find an idle engine."""
         if not self.is_identified:

@@ -119,11 +119,15 @@ def _variants(pools: Iterable[Layout], group: int) -> list[list[Layout]]:
 
 def _may_belong(pool: Layout, lead: Layout, mains: Sequence[Layout]) -> bool:
     """Return whether a pool can be in the engine whose main pool is ``lead``. ``mains`` has those of all engines."""
+    per_rank_pages = {(main.block_bytes, main.order) for main in mains if main.engine_format == pool.engine_format}
 
     def fit(main: Layout) -> tuple[bool, bool]:
-        # The format names the parallelism. It differs within an engine where only MLA is replicated on all ranks.
+        # The format names the parallelism. It differs within an engine whose equal ranks share the main pool, which
+        # then has the pages of an engine that keeps each rank's copy.
         arrangements = {_arrangement(main), _arrangement(pool)}
-        return len(arrangements) == 1 or arrangements in _ONE_ARRANGEMENT, main.engine_format == pool.engine_format
+        is_shared_by_ranks = main.world < pool.world and (main.block_bytes, main.order) in per_rank_pages
+        fits_parallelism = main.engine_format == pool.engine_format or is_shared_by_ranks
+        return len(arrangements) == 1 or arrangements in _ONE_ARRANGEMENT, fits_parallelism
 
     return fit(lead) == max(map(fit, mains))
 

@@ -80,7 +80,15 @@ def _anchor_of(windowed: Layout, full: Sequence[Layout]) -> Layout | None:
     """
     same_pages = (each for each in reversed(full) if each.block_tokens == windowed.block_tokens)
     of_rank = [each for each in same_pages if _serves_rank_of(each, windowed)]
-    return min(of_rank, key=lambda each: (each.group, -each.world), default=None)
+    most_divided = min(of_rank, key=lambda each: (each.group, -each.world), default=None)
+    if most_divided is None:
+        return None
+    # With replicated heads, fewer shards of the same size hold the same pages.
+    return next(each for each in of_rank if _page_format(each) == _page_format(most_divided))
+
+
+def _page_format(pool: Layout) -> tuple[object, ...]:
+    return pool.group, pool.block_bytes, pool.order
 
 
 def _serves_rank_of(full: Layout, windowed: Layout) -> bool:

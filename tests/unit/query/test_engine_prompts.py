@@ -122,7 +122,8 @@ def test_hashes_are_looked_up_in_all_pools_of_sglang() -> None:
 
 
 def test_engines_with_different_parallelism_keep_their_own_pools() -> None:
-    wide = [pool.replace(world=2, engine_format="sglang-0.5.23/(1, 1, 2)/arguments") for pool in (KV, WINDOW)]
+    engine_format = "sglang-0.5.23/(1, 1, 2)/arguments"
+    wide = [pool.replace(world=2, engine_format=engine_format, block_bytes=4) for pool in (KV, WINDOW)]
     wide += [pool.replace(rank=1) for pool in wide]
     assert select([[KV, *wide, WINDOW]], PromptQuery(model="m"))[0] == [(KV, WINDOW), tuple(wide)]
 
@@ -166,6 +167,13 @@ def test_engines_that_share_their_main_pool_keep_their_own_state_pools(states: l
     prompts = ask(KV, KV_RECIPE, INDEXER, *itertools.chain(*states)).prompts
     caches = {frozenset(dict(prompt.stored())) for prompt in prompts}
     assert caches == {frozenset((KV, INDEXER, *state)) for state in states}
+
+
+def test_shared_heads_keep_their_state_pool_beside_an_engine_that_keeps_each_ranks_copy() -> None:
+    states = mamba_ranks(2)
+    copies = [KV.replace(engine_format=state.engine_format, world=2, rank=state.rank) for state in states]
+    caches, _ = select([[KV, *states, *copies]], PromptQuery(model="m"))
+    assert {frozenset(cache) for cache in caches} == {frozenset((KV, *states)), frozenset((*copies, *states))}
 
 
 def test_a_replicated_main_pool_keeps_its_state_pool_beside_a_pipeline() -> None:

@@ -30,6 +30,19 @@ def test_a_replicated_pool_has_the_anchors_of_all_ranks():
     assert [groups_of(each, layouts) for each in layouts] == [layouts] * 3
 
 
+def test_shared_heads_take_the_anchors_from_a_stopped_engine_that_kept_each_ranks_copy():
+    copies = [KV.replace(rank=rank, world=2) for rank in range(2)]
+    states = [STATE.replace(rank=rank, world=2) for rank in range(2)]
+    assert groups_of(KV, [*copies, *states, KV]) == [KV, *states]
+    assert groups_of(states[1], [KV, *states, *copies]) == [copies[1], states[1]]
+
+
+def test_states_keep_their_anchors_beside_a_newer_engine_with_fewer_ranks():
+    halves = [KV.replace(rank=rank, world=2, block_bytes=2048) for rank in range(2)]
+    state = STATE.replace(rank=1, world=2)
+    assert groups_of(state, [*halves, state, KV]) == [halves[1], state]
+
+
 @pytest.mark.parametrize(
     "earlier",
     [
