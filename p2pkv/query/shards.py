@@ -112,9 +112,12 @@ def served_shards(
 def lookup_only(opened: Collection[Layout], peers: Iterable[Sequence[Layout]]) -> set[Layout]:
     """Return the layouts that a ``P2PKVConnector`` scheduler has opened on this node for shards on other nodes.
 
-    The scheduler runs beside shard 0. A shard is taken to run elsewhere if a peer has its layout without shard 0.
+    The scheduler runs beside shard 0. A shard is taken to run elsewhere if a peer has its layout without all those of
+    shard 0. Such a peer may have some of them, to load bytes that both shards hold.
     """
     first = {each for each in opened if each.engine == PAGED_ENGINE and each.world > 1 and not each.rank}
-    models = {each.model for each in first}
-    apart = {each for layouts in peers if first.isdisjoint(layouts) for each in layouts if each.model in models}
+    apart: set[Layout] = set()
+    for layouts in peers:
+        lacking = {(each.model, each.engine_format) for each in first.difference(layouts)}
+        apart.update(each for each in layouts if (each.model, each.engine_format) in lacking)
     return {each for each in opened if each.engine == PAGED_ENGINE and each.rank and each in apart}

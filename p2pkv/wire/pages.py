@@ -118,7 +118,9 @@ class AttachPool(msgspec.Struct, frozen=True, array_like=True):
     for each page. The scheduler changes a page's counter before the page can be overwritten. If ``save`` is true, every
     block is also copied into the agent's arena.
 
-    In a replica on several hosts, the first worker of each other shard takes the scheduler's part.
+    In a replica on several hosts, the first worker of each other shard takes the scheduler's part. The pool
+    holds no blocks of the namespaces that are ``stored_elsewhere``, by another shard. Its workers only load those, and
+    the copies that the agent fetches for them are spare.
     """
 
     files: ClassVar[int] = 1
@@ -127,6 +129,7 @@ class AttachPool(msgspec.Struct, frozen=True, array_like=True):
     pages: Annotated[int, Meta(ge=1, le=POOL_PAGES_MAX)]
     page_bytes: U32
     save: bool
+    stored_elsewhere: Annotated[list[U64], Meta(max_length=GROUPS_MAX)] = []
 
 
 class FilledPage(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -34,7 +34,7 @@ def test_each_local_byte_is_read_once_from_the_right_address(ours, theirs, here,
     own, others = parts(*ours, rank % ours[0]), [parts(*theirs, n) for n in range(theirs[0])]
     read = [
         (to + at, memory(others[n], there)[source + at])
-        for n, shared in overlaps(own, others, rank).items()
+        for n, shared in overlaps(own, others, rank % ours[0], ours[0]).items()
         for to, source, length in runs_of(shared, here[:count], there[:count])
         for at in range(length)
     ]
@@ -49,10 +49,22 @@ def test_ranges_adjacent_on_both_sides_are_merged(by_layer, runs):
 
 def test_ranks_with_the_same_bytes_each_serve_one_reader_and_missing_bytes_are_refused():
     whole = parts(1, True, 0)
-    assert [list(overlaps(whole, [whole, whole], rank)) for rank in range(3)] == [[0], [1], [0]]
+    assert [list(overlaps(whole, [whole, whole], rank, 2)) for rank in range(2)] == [[0], [1]]
+    assert [list(overlaps(whole, [whole, whole], rank, 4)) for rank in range(4)] == [[0], [0], [1], [1]]
     for rank in (0, 1):
         with pytest.raises(LayoutMismatch):
             overlaps(whole, [parts(2, True, rank)], 0)
+
+
+@pytest.mark.parametrize("readers", [1, 2, 4])
+def test_fewer_readers_take_equally_many_bytes_from_each_equal_rank(readers):
+    remote = [parts(2, True, rank // 2) for rank in range(4)]
+    read_bytes = [0] * len(remote)
+    for rank in range(readers):
+        own = parts(min(readers, 2), True, rank * min(readers, 2) // readers)
+        for number, shared in overlaps(own, remote, rank, readers).items():
+            read_bytes[number] += sum(each.length for each in shared)
+    assert len(set(read_bytes)) == 1
 
 
 @pytest.mark.parametrize("stride", [8, 32], ids=["a tensor per layer", "layers side by side"])

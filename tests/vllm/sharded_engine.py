@@ -36,15 +36,19 @@ def _group(kind, names):
         specs = {
             "full": lambda: kv.FullAttentionSpec(**shape),
             "window": lambda: kv.SlidingWindowSpec(**shape, sliding_window=WINDOW_TOKENS),
+            "mla": lambda: kv.FullAttentionSpec(**shape, max_tp_shards=1),
+            "mla window": lambda: kv.SlidingWindowSpec(**shape, max_tp_shards=1, sliding_window=WINDOW_TOKENS),
             "state": lambda: kv.MambaSpec(**state, **mode),
             "ring": lambda: kv.CircularBufferSpec(**shape),
         }
         return kv.KVCacheGroupSpec(names, specs[kind]())
     attention = kv.AttentionSpec(**shape)
+    latent = kv.AttentionSpec(**shape, max_tp_shards=1)
     layer = {
         "full": managers.FullAttentionManager.layer_config(attention),
         "window": managers.SlidingWindowManager.layer_config(attention, sliding_window=WINDOW_TOKENS),
-        "mla": managers.FullAttentionManager.layer_config(kv.AttentionSpec(**shape, max_tp_shards=1)),
+        "mla": managers.FullAttentionManager.layer_config(latent),
+        "mla window": managers.SlidingWindowManager.layer_config(latent, sliding_window=WINDOW_TOKENS),
         "sink": managers.SinkFullAttentionManager.layer_config(attention, sink_len=BLOCK_TOKENS),
         "state": managers.MambaManager.layer_config(kv.MambaSpec(**state), enable_prefix_caching=True),
         "ring": managers.CircularBufferManager.layer_config(attention),
@@ -98,7 +102,7 @@ class ShardedExecutor(Executor):
         for rank, layers in enumerate(self.layers):
             for layer, group in layers.items():
                 kind, replicated = self.kinds[group], parallel.prefill_context_parallel_size == 1
-                part = rank % parallel.decode_context_parallel_size if kind == "mla" and replicated else rank
+                part = rank % parallel.decode_context_parallel_size if kind.startswith("mla") and replicated else rank
                 salt = zlib.crc32(f"{self.weights}/{layer}/{part}".encode())
                 self._run_layer(group, self.kv.ranks[rank, 0], pages[group], tokens, end - new, end, salt)
         return [zlib.crc32(tokens) % 100 + 2] if end == request.num_tokens else []

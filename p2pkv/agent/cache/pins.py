@@ -33,6 +33,7 @@ class PinRequest:
     Args:
         counted: the cache statistics in which the blocks are counted.
         wait_for_room: see :class:`BlockGet`.
+        fetches_spare: whether another node keeps the blocks for this reader, so that fetched copies are spare.
         respond: callback that receives each part of the result, and whether more parts follow.
         on_done: callback that is invoked when the request has no read in flight, possibly as soon as it starts.
     """
@@ -46,6 +47,7 @@ class PinRequest:
         lease_ttl_s: float,
         counted: Counted,
         wait_for_room: bool,
+        fetches_spare: bool = False,
         respond: Callable[[SettledBlocks, bool], None],
         on_done: Callable[[PinRequest], None],
         trace: TraceContext | None = None,
@@ -56,6 +58,7 @@ class PinRequest:
         self._lease_ttl_s = lease_ttl_s
         self._counted = counted
         self._wait_for_room = wait_for_room
+        self._fetches_spare = fetches_spare
         self._respond = respond
         self._trace = trace
         self._on_done = on_done
@@ -115,6 +118,9 @@ class PinRequest:
     def _deliver(self, chain: Chain, settled: SettledBlocks) -> None:
         self._settled += len(settled.positions)
         self._respond(settled, self._settled < len(chain))
+        was_fetched = settled.source is BlockOrigin.PEER or settled.promoted
+        if self._fetches_spare and was_fetched and self._service.loans is not None:
+            self._service.loans.mark_spare(chain.pick(settled.positions))
         if self._counted and not self._service.stats.is_synthetic(chain):
             self._count(chain.namespace, settled)
         if settled.status is not Status.OK and settled.positions:

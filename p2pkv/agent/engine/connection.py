@@ -400,6 +400,7 @@ class EngineConnection:
             lease_ttl_s=lease_ttl_s,
             counted=self._session.pages.counted,
             wait_for_room=not (pin.hold or holds_much),
+            fetches_spare=self._session.pages.is_stored_elsewhere(pin.namespace),
             respond=respond,
             on_done=self._pending_gets.discard,
             trace=pin.trace,

@@ -31,7 +31,8 @@ I/O to respond.
 """
 SYNTHETIC_LEASES_MAX: Final = 64
 REPLICATED_COPIES: Final = 1.5
-"""A block counts as replicated if a replica's ranks together hold this many times its bytes, as with latent attention.
+"""A block counts as replicated if a replica's ranks together hold this many times its bytes, as with latent attention,
+or with more ranks than KV heads. Direct reads would send it at least twice.
 
 The margin keeps direct reads for models that replicate only a few small layers.
 """

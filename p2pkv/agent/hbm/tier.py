@@ -245,6 +245,11 @@ class PagesSession:
         """The replica of this connection's worker, unless the worker loads alone."""
         return self._tier.replicas.get(self.worker) if self.worker else None
 
+    def is_stored_elsewhere(self, namespace: int) -> bool:
+        """Return whether this connection's worker loads a namespace's blocks from another shard of its replica."""
+        specs = (pool.spec for pool in self._tier.pools.all)
+        return any(namespace in spec.stored_elsewhere and self.worker in spec.workers for spec in specs)
+
     def attach(self, message: AttachPool | AttachWorker, fd: int, engine: str) -> None:
         """Attach an engine scheduler's GPU page pool, or an engine worker process. The caller keeps ownership of
         ``fd``.

@@ -129,7 +129,7 @@ class Borrower:
         loan = _Loan(blocks, self._eviction.clock() + ARRIVAL_TIMEOUT_S, home, to_return=lacking)
         loan.lacking.assign(blocks.pick(lacking).keys, True)
         self._open_loan(loan)
-        self._mark(blocks.pick(loan.at_home(blocks)))
+        self.mark_spare(blocks.pick(loan.at_home(blocks)))
         self._start_returning(loan)
 
     def on_store(self, batch: StoreBatch) -> None:
@@ -170,7 +170,7 @@ class Borrower:
                 if loan.home is None:
                     loan.delivered.assign(part.keys, True)
                 spare |= loan.at_home(part).shift(run.start)
-        self._mark(blocks.pick(spare))
+        self.mark_spare(blocks.pick(spare))
 
     def on_blocks_stored(self, keys: Sequence[Key]) -> None:
         """Hand newly stored blocks of borrowed prompts to their homes."""
@@ -240,7 +240,7 @@ class Borrower:
                 loan.home, loan.to_return = node, Ranges.where(response.owned, 0)
                 loan.lacking.assign(chain.pick(loan.to_return).keys, True)
                 if loan.delivered:
-                    self._mark(chain.pick(Ranges.where(loan.delivered.has(chain.keys)) - loan.to_return))
+                    self.mark_spare(chain.pick(Ranges.where(loan.delivered.has(chain.keys)) - loan.to_return))
                     loan.delivered = KeyMap()
                 self._start_returning(loan)
                 break
@@ -268,11 +268,12 @@ class Borrower:
             loan.to_return -= ready
             moved = await self._mover.move(loan.home, namespace, ready.pick(hashes))
             self._stats.returned_bytes += len(moved) * self._store.block_bytes(namespace)
-            self._mark(Chain.of(namespace, moved))
+            self.mark_spare(Chain.of(namespace, moved))
             if len(moved) < len(ready):
                 loan.to_return = Ranges()
         loan.returning = False
 
-    def _mark(self, blocks: Chain) -> None:
+    def mark_spare(self, blocks: Chain) -> None:
+        """Record that a peer keeps blocks, except for those of which this node is the home."""
         if blocks and (advisor := self._eviction.pooled(blocks.namespace)) is not None:
             self._copies.leave_to(Reason.PEER, blocks, advisor)

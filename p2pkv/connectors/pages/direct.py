@@ -68,11 +68,12 @@ class LateRead(DeadlineExceeded):
 class _Holder:
     """The state of a peer engine whose KV pages this worker reads.
 
-    ``shared`` holds the byte ranges to read, indexed by KV cache group and then by peer rank.
+    ``shared`` holds the byte ranges to read, indexed by KV cache group and then by peer rank. A group is added with its
+    first read, because the peer may hold other bytes than this worker in the others.
     """
 
     workers: Sequence[WorkerPages]
-    shared: list[dict[int, list[Overlap]]]
+    shared: dict[int, dict[int, list[Overlap]]] = field(default_factory=dict)
     connected: set[str] = field(default_factory=set)
     backoff_until: float = 0.0
 
@@ -101,12 +102,19 @@ class DirectReader:
         allocations: the address and length of each memory allocation that contains KV pages.
         ucx: UCX environment variables that apply only to this NIXL endpoint. Variables already set in the process take
             precedence.
+        shard_ranks: the number of workers that read the same blocks at the same time.
     """
 
     def __init__(
-        self, own: WorkerPages, allocations: Sequence[tuple[int, int]], ucx: Mapping[str, str], backend: str = "ucx"
+        self,
+        own: WorkerPages,
+        allocations: Sequence[tuple[int, int]],
+        ucx: Mapping[str, str],
+        backend: str = "ucx",
+        shard_ranks: int = 1,
     ) -> None:
         self._own = own
+        self._shard_ranks = shard_ranks
         self._lock = threading.Lock()
         self._holders: OrderedDict[str, _Holder] = OrderedDict()
         self._reads: list[_Read] = []
@@ -165,6 +173,9 @@ class DirectReader:
             P2PKVError: the read failed. The destination pages have undefined contents but are safe to reuse.
         """
         holder = self._holder(pool, workers)
+        if group not in holder.shared:
+            remote = [worker.groups[group] for worker in holder.workers]
+            holder.shared[group] = overlaps(self._own.groups[group], remote, self._own.rank, self._shard_ranks)
         shared, scratch = holder.shared[group], _native.address_of(self._scratch)
         probes = {rank: np.array([[scratch, ranges[0].other_address, PROBE_BYTES]]) for rank, ranges in shared.items()}
         # A probe may queue behind this worker's other reads from the same peer, which says nothing about the peer.
@@ -221,9 +232,7 @@ class DirectReader:
 
     def _holder(self, pool: str, workers: Callable[[], Sequence[WorkerPages]]) -> _Holder:
         if (holder := self._holders.get(pool)) is None:
-            remote, own = workers(), self._own
-            shared = [overlaps(parts, [w.groups[g] for w in remote], own.rank) for g, parts in enumerate(own.groups)]
-            holder = _Holder(remote, shared)
+            holder = _Holder(workers())
         with self._lock:
             if pool not in self._holders and len(self._holders) >= HOLDERS_MAX:
                 idle = next((name for name, each in self._holders.items() if self._disconnect(each)), None)

@@ -23,6 +23,7 @@ from p2pkv.connectors.deletions import DeletedBlocks, DeletionWatch, PendingDele
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.expiry import ExpiryReports, Report
 from p2pkv.connectors.pages.generations import Generations
+from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
@@ -96,6 +97,7 @@ class PoolPublisher:
         layouts: the KV block format of each KV cache group of the pool's shard. The layouts of the engine's other
             shards may follow; they are opened only for lookups.
         workers: the names of the shard's workers, in rank order.
+        groups: the shard's use of ``layouts``. By default, it stores and loads those with the first one's rank.
         save: whether the agent also copies every block into its host memory arena.
         can_save_late: whether the caller reports expiring pages while :attr:`is_memory_short`.
         reuse_order: callback that lists all cached pages, the least recently used first, and each prompt from its end.
@@ -115,6 +117,7 @@ class PoolPublisher:
         workers: list[str],
         generations: Generations,
         *,
+        groups: PoolGroups | None = None,
         save: bool,
         can_save_late: bool = False,
         reuse_order: Callable[[], list[int]] | None = None,
@@ -122,7 +125,8 @@ class PoolPublisher:
         has_stop_signal: Callable[[], bool] = lambda: False,
     ) -> None:
         self.layouts = layouts
-        self._group_index = {each.group: at for at, each in enumerate(layouts) if each.rank == layouts[0].rank}
+        self.groups = groups = groups or PoolGroups.of_first(layouts)
+        self._group_index = {group: at for at, (group, rank) in enumerate(groups.loaded) if rank == groups.stored_rank}
         self._workers = workers
         self._generations = generations
         self._save = save
@@ -159,7 +163,7 @@ class PoolPublisher:
     def publish(self, pages: Iterable[tuple[int, int, int, bytes]]) -> None:
         """Record that GPU pages now hold KV blocks, given as (page ID, generation, KV cache group, block hash).
 
-        Groups of which this shard has no layers are skipped.
+        Groups of which this shard stores no blocks are skipped.
         """
         with self._changed:
             indices = self._group_index
@@ -367,13 +371,20 @@ class PoolPublisher:
             return self._expiry.is_settled
 
     def _serve(self, connection: Connection) -> None:
-        layouts, groups = self.layouts, len(self._group_index)
-        namespaces = [
-            connection.request(Open(layout), Opened, deadline=request_deadline()).namespace for layout in layouts
-        ]
+        layouts = self.layouts
+        namespaces = {
+            each: connection.request(Open(each), Opened, deadline=request_deadline()).namespace for each in layouts
+        }
         self._deletion_watch.catch_up(connection, request_deadline())
-        page_bytes = max(layout.block_bytes for layout in layouts[:groups])
-        pool = AttachPool(namespaces[:groups], self._workers, len(self._generations.by_page), page_bytes, self._save)
+        loaded = self.groups.select(layouts)
+        pool = AttachPool(
+            [namespaces[each] for each in loaded],
+            self._workers,
+            len(self._generations.by_page),
+            max((loaded[at].block_bytes for at in self._group_index.values()), default=0),
+            self._save,
+            [namespaces[each] for each in self.groups.stored_elsewhere(layouts)],
+        )
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))
         if PREFILL_REPORTS in connection.ready.features:  # announce that this engine reports its savings
             connection.request(PrefillReport().message(), Ok, deadline=request_deadline())
@@ -469,6 +480,7 @@ class SharedPool(PoolPublisher):
         workers: list[str],
         *,
         pages: int,
+        groups: PoolGroups | None = None,
         save: bool,
         can_save_late: bool = False,
         reuse_order: Callable[[], list[int]] | None = None,
@@ -483,6 +495,7 @@ class SharedPool(PoolPublisher):
             layouts,
             workers,
             generations,
+            groups=groups,
             save=save,
             can_save_late=can_save_late,
             reuse_order=reuse_order,

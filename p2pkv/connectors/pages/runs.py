@@ -40,10 +40,14 @@ class Overlap(NamedTuple):
     other_stride: int
 
 
-def overlaps(local: Sequence[PagePart], remote: Sequence[Sequence[PagePart]], rank: int) -> dict[int, list[Overlap]]:
+def overlaps(
+    local: Sequence[PagePart], remote: Sequence[Sequence[PagePart]], rank: int, ranks: int = 1
+) -> dict[int, list[Overlap]]:
     """Return the byte ranges of a KV block that this worker must read from a peer engine, keyed by peer rank.
 
-    If several peer ranks hold the same bytes, this worker's ``rank`` determines which of them is used.
+    This worker is one of ``ranks`` readers. Of several peer ranks with the same bytes, it uses those in the same
+    fraction of their engine, and reads a run of layers from each. All their links then carry a share, and engines of
+    equal size read from rank to rank, which stays on one rail.
 
     Raises:
         LayoutMismatch: this worker needs a byte range that no peer rank holds.
@@ -53,13 +57,16 @@ def overlaps(local: Sequence[PagePart], remote: Sequence[Sequence[PagePart]], ra
         for part in parts:
             holders[part.offset].append((number, part))
     offsets = sorted(holders)
+    first = rank * len(remote) // ranks
+    partners = range(first, max(first + 1, (rank + 1) * len(remote) // ranks))
     found: defaultdict[int, list[Overlap]] = defaultdict(list)
-    for part in local:
+    for position, part in enumerate(local):
         at, end = part.offset, part.offset + part.length
         while at < end:
             before = bisect.bisect_right(offsets, at)
             candidates = holders[offsets[before - 1]] if before else [(0, PagePart(0, 0, 0, 0))]
-            number, other = candidates[rank % len(candidates)]
+            sources = [each for each in candidates if each[0] in partners] or [candidates[rank % len(candidates)]]
+            number, other = sources[position * len(sources) // len(local)]
             length = min(end, other.offset + other.length) - at
             if length <= 0:
                 raise LayoutMismatch(

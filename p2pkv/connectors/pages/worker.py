@@ -14,8 +14,9 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -68,7 +69,7 @@ class _Agent:
         self.connection = connection
         self._registered = registered
         self.arena, self.registration = registered.mapping, registered.registration
-        self.opened: dict[int, Layout] = {}  # by group
+        self.opened: dict[int, Layout] = {}  # by index in the worker's groups
         self._packed = PACKED_READS in connection.ready.features
 
     def batch_blocks(self, block_bytes: int) -> int:
@@ -91,10 +92,11 @@ class PageWorker:
 
     Args:
         own: the memory layout of this worker's shard of the pages.
-        saved: for each KV cache group, the byte ranges that this worker copies into the arena. A range that is
-            replicated across ranks is saved by only one rank.
+        saved: for each KV cache group, the byte ranges that this worker copies into the arena. Ranks that hold the
+            same bytes divide them.
         allocations: the address and length of each memory allocation to register with NIXL. If empty, NIXL is not used.
-        group_ids: the layouts' ``group`` for each entry of ``own.groups``, if they are not numbered from 0.
+        group_index: returns the index in ``own.groups`` of a layout that is loaded.
+        shard_ranks: the number of workers in this one's shard.
         scheduler_counts_hits: whether the engine's scheduler reports the tokens that loads save.
         hang_timeout_s: the time after which loads fail if the agent answers nothing, whatever their deadline.
 
@@ -111,11 +113,13 @@ class PageWorker:
         *,
         saved: Sequence[Sequence[wire.PagePart]],
         allocations: Sequence[tuple[int, int]],
-        group_ids: Sequence[int] = (),
+        group_index: Callable[[Layout], int] = attrgetter("group"),
+        shard_ranks: int = 1,
         scheduler_counts_hits: bool = False,
         hang_timeout_s: float = math.inf,
     ) -> None:
-        self._group_ids = group_ids or range(len(own.groups))
+        self._group_index = group_index
+        self._shard_ranks = shard_ranks
         self._scheduler_counts_hits = scheduler_counts_hits
         self._saving = threading.Lock()
         self._saves_paused = False
@@ -218,9 +222,10 @@ class PageWorker:
             return False
         self._device.enter()
         try:
-            if agent.opened.get(layout.group) != layout:
+            group = self._group_index(layout)
+            if agent.opened.get(group) != layout:
                 agent.connection.request(Open(layout), Opened, deadline=deadline)
-                agent.opened[layout.group] = layout
+                agent.opened[group] = layout
             return self._load(agent, layout, list(keys), pages, deadline, abandoned or threading.Event())
         except LateRead:
             raise
@@ -244,7 +249,7 @@ class PageWorker:
         deadline: float,
         abandoned: threading.Event,
     ) -> bool:
-        parts = self._own.groups[self._group_ids.index(layout.group)]
+        parts = self._own.groups[self._group_index(layout)]
         batch_blocks = agent.batch_blocks(layout.block_bytes)
         rest = Ranges.span(0, len(keys))
         for first in range(0, len(keys), batch_blocks):
@@ -274,7 +279,7 @@ class PageWorker:
         deadline: float,
     ) -> Ranges:
         """Read the blocks that should come straight from peers' GPU pages. Return the positions that arrived intact."""
-        if self._direct is None or not self._direct.usable:
+        if self._direct is None or not self._direct.usable or not parts:
             return EMPTY
         connection = agent.connection
         namespace = layout.namespace
@@ -315,7 +320,7 @@ class PageWorker:
             took_s = self._direct.read(
                 lease.pool,
                 workers,
-                self._group_ids.index(layout.group),
+                self._group_index(layout),
                 pages,
                 memoryview(lease.pages).cast("I"),
                 until,
@@ -378,7 +383,7 @@ class PageWorker:
             used = ucx.get(environment.DEVICES, "all")
             if (given := fabric.ucx.get(environment.DEVICES, used)) != used:
                 log.warning("p2pkv: transport.nixl_devices is %s, but this worker's devices are: %s", given, used)
-            self._direct = DirectReader(self._own, allocations, ucx, fabric.backend)
+            self._direct = DirectReader(self._own, allocations, ucx, fabric.backend, self._shard_ranks)
         except Exception as error:  # NIXL's errors have no common base class
             log.warning("p2pkv: cannot register KV pages with NIXL, so all blocks go through the arena: %s", error)
 

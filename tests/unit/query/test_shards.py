@@ -53,6 +53,7 @@ def test_only_a_scheduler_opens_shards_of_other_nodes() -> None:
     assert lookup_only(STAGES, [STAGES, [SECOND]]) == {SECOND}
     assert lookup_only([SECOND], [STAGES, [SECOND]]) == set()
     assert lookup_only(STAGES, [STAGES]) == set(), "both stages run on one node"
+    assert lookup_only(STAGES, [[FIRST, SECOND]]) == {SECOND}, "the peer also loads a group of the first shard"
 
 
 def test_the_paged_connector_loads_whole_blocks_of_every_group() -> None:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, ShardSaves
+from p2pkv.connectors.vllm.paged.relay import NEWEST_PAGES, wait_until_announced
 from p2pkv.connectors.vllm.paged.use_order import UseOrder
 from p2pkv.errors import P2PKVError
 from p2pkv.wire.engine import MatchKeys
@@ -33,13 +35,11 @@ class PoolMirror:
 
     def __init__(
         self,
-        shard: int,
         generations: Generations,
         publisher: PoolPublisher | None,
         use_order: UseOrder,
         timeout_s: float,
     ) -> None:
-        self._shard = shard
         self._generations = generations
         self._publisher = publisher
         self._use_order = use_order
@@ -47,6 +47,7 @@ class PoolMirror:
         self._lock = threading.Lock()  # under Ray, a reset can run on another thread and overtake a step
         self._last_update = 0
         self._expired_in: dict[int, int] = {}  # by page: the last update in which it expired
+        self._newest: OrderedDict[int, tuple[int, int, int, bytes]] = OrderedDict()  # filled pages, oldest first
         self._stop_saves: threading.Thread | None = None
 
     @property
@@ -65,6 +66,7 @@ class PoolMirror:
                     self._write_generations(update)
             if self._publisher is not None:
                 self._use_order.record(update.uses)
+                self._record_newest(update)
                 self._publish(self._publisher, update)
                 self._expire(self._publisher, update)
 
@@ -73,14 +75,19 @@ class PoolMirror:
         return update.number <= self._last_update
 
     def flush(self) -> None:
-        """Wait briefly until this shard's agent has saved the published pages."""
-        if self._publisher is not None:
-            self._publisher.flush()
+        """Wait briefly until this shard's agent has saved the published pages, and knows those that it must fetch."""
+        publisher = self._publisher
+        if publisher is None:
+            return
+        publisher.flush()
+        with self._lock:
+            newest = list(self._newest.values())
+        wait_until_announced(publisher.connection, publisher.groups.stored_elsewhere(publisher.layouts), newest)
 
     def poll_saves(self) -> dict[int, ShardSaves]:
         """Return the state of the late saves by shard, for the scheduler. Only the shard's first worker knows it."""
         publisher = self._publisher
-        if publisher is None:
+        if publisher is None or publisher.groups.stored_rank is None:
             return {}
         with self._lock:
             keeps_up = not publisher.is_reporting or publisher.poll_saves()
@@ -93,7 +100,7 @@ class PoolMirror:
                 is_reporting=publisher.is_reporting,
                 keeps_up=keeps_up,
             )
-        return {self._shard: saves}
+        return {publisher.groups.stored_rank: saves}
 
     def take_unneeded(self) -> dict[int, int]:
         """Return the generation of each page that the shard's agent has newly found unneeded, for the scheduler."""
@@ -121,8 +128,8 @@ class PoolMirror:
         """Repeat the scheduler's lookups at this shard's agent, whose eviction policy and statistics need them."""
         if self._publisher is None or (connection := self._publisher.connection) is None:
             return
-        for shard, lookup in lookups:
-            if shard == self._shard:
+        for rank, lookup in lookups:
+            if rank == self._publisher.groups.stored_rank:
                 with contextlib.suppress(P2PKVError):  # the agent is gone or busy with earlier lookups
                     connection.submit(lookup, lambda response: None)
 
@@ -147,9 +154,20 @@ class PoolMirror:
         for page, generation, _, _ in update.filled:
             by_page[page] = generation
 
+    def _record_newest(self, update: PoolUpdate) -> None:
+        newest = self._newest
+        if update.reset_layouts is not None:
+            newest.clear()
+        for page in newest.keys() & update.emptied:
+            del newest[page]
+        for filled in update.filled[-NEWEST_PAGES:]:
+            newest[filled[0]] = filled
+        while len(newest) > NEWEST_PAGES:
+            newest.popitem(last=False)
+
     def _publish(self, publisher: PoolPublisher, update: PoolUpdate) -> None:
         if update.reset_layouts is not None:
-            layouts = [layout for layout in update.reset_layouts if layout.rank == self._shard]
+            layouts = publisher.groups.select(update.reset_layouts)
             if layouts == publisher.layouts:
                 publisher.clear()
             else:

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, ShardSaves
@@ -41,7 +42,8 @@ NEWEST_PAGES: Final = 1024
 class ShardAgents:
     """The scheduler's view of the agents of all shards, from the workers' reports."""
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Sequence[Shard], groups: Sequence[PoolGroups]) -> None:
+        self._stores = [each.stored_rank is not None for each in groups]
         self._ranks = [shard.ranks for shard in shards]
         self._node_by_rank: dict[int, int] = {}
         self.nodes = [0] * len(shards)
@@ -49,7 +51,18 @@ class ShardAgents:
         self.reports = 0
         """The number of reports so far. An idle engine's workers do not report, so :attr:`nodes` may be stale."""
         self.lookups: deque[tuple[int, MatchKeys]] = deque(maxlen=LOOKUPS_MAX)
-        """The lookups to relay with the next step, each with its shard."""
+        """The lookups to relay with the next step, each with the rank of its layout."""
+
+    @property
+    def storing_nodes(self) -> list[int]:
+        """The :attr:`nodes` by the rank of their layouts. Empty if a single shard stores all blocks."""
+        nodes = list(itertools.compress(self.nodes, self._stores))
+        return nodes if len(nodes) > 1 else []
+
+    @property
+    def lacks_other_agent(self) -> bool:
+        """Whether a shard that only loads has no agent, which :attr:`storing_nodes` does not show."""
+        return any(not node and not stores for node, stores in zip(self.nodes, self._stores, strict=True))
 
     def take_lookups(self) -> list[tuple[int, MatchKeys]]:
         """Return and clear :attr:`lookups`."""
@@ -116,6 +129,7 @@ class RelayedPool(SharedPool):
         workers: list[str],
         *,
         pages: int,
+        groups: PoolGroups,
         save: bool,
         can_save_late: bool,
         reuse_order: Callable[[], list[int]],
@@ -139,6 +153,7 @@ class RelayedPool(SharedPool):
             layouts,
             workers,
             pages=pages,
+            groups=groups,
             save=save,
             can_save_late=can_save_late,
             reuse_order=reuse_order,
@@ -250,20 +265,9 @@ class RelayedPool(SharedPool):
         That agent answers the lookups for all shards, but learns of other nodes' blocks only through gossip. Until
         then, the engine could not load a prefix that it has just saved.
         """
-        if (connection := self.connection) is None:
-            return
         relayed = (each for page, each in reversed(self._shared_pages.items()) if page not in self._changes)
-        newest, deadline = list(itertools.islice(relayed, NEWEST_PAGES)), time.monotonic() + INDEX_WAIT_S
-        for layout in self.layouts:
-            keys = [key for _, _, group, key in newest if group == layout.group]
-            if layout.rank and keys and not _wait_for_keys(connection, layout, keys, deadline):
-                log.warning(
-                    "p2pkv: the agent of shard %d did not announce its newest blocks within %g s of a cache reset; "
-                    "their prompts are recomputed until it does",
-                    layout.rank,
-                    INDEX_WAIT_S,
-                )
-                return
+        newest = list(itertools.islice(relayed, NEWEST_PAGES))
+        wait_until_announced(self.connection, [layout for layout in self.layouts if layout.rank], newest)
 
     def take_update(self, uses: list[PageUse]) -> PoolUpdate | None:
         """Return the changes since the last call, if any. The caller must deliver them to every worker."""
@@ -293,6 +297,25 @@ class RelayedPool(SharedPool):
         """Return the other shards that save late, or that may have begun to since their last report."""
         shards = self._saves_by_shard.values()
         return [saves for saves in shards if saves.is_reporting or saves.applied_update < self._started_in]
+
+
+def wait_until_announced(
+    connection: Connection | None, layouts: Sequence[Layout], pages: Sequence[tuple[int, int, int, bytes]]
+) -> None:
+    """Wait until an agent knows other shards' blocks of some filled pages, for at most :data:`INDEX_WAIT_S`."""
+    if connection is None:
+        return
+    deadline = time.monotonic() + INDEX_WAIT_S
+    for layout in layouts:
+        keys = [key for _, _, group, key in pages if group == layout.group]
+        if keys and not _wait_for_keys(connection, layout, keys, deadline):
+            log.warning(
+                "p2pkv: the agent of shard %d did not announce its newest blocks within %g s of a cache reset; "
+                "their prompts are recomputed until it does",
+                layout.rank,
+                INDEX_WAIT_S,
+            )
+            return
 
 
 def _wait_for_keys(connection: Connection, layout: Layout, keys: list[bytes], deadline: float) -> bool:

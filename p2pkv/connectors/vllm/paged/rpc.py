@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.step_order import worker_connectors
+from p2pkv.connectors.vllm.paged.division import ShardBlocks
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
-from p2pkv.connectors.vllm.paged.tensors import BlockShape
 from p2pkv.connectors.vllm.paged.worker import WorkerSide
 from p2pkv.errors import P2PKVError
 from p2pkv.types import Layout
@@ -55,15 +56,15 @@ def digest_pages(worker: Any, pages: Mapping[int, int]) -> tuple[int, dict[str, 
     return side.info.rank, side.single_head_layers.digest(pages)
 
 
-def attach(worker: Any, shards: Sequence[Shard], head_slices: Mapping[str, int]) -> tuple[int, dict[int, BlockShape]]:
-    """Connect the worker to its node's agent. Return its rank, and its shard's block shapes by KV cache group."""
+def attach(worker: Any, shards: Sequence[Shard], head_slices: Mapping[str, int]) -> tuple[int, ShardBlocks]:
+    """Connect the worker to its node's agent. Return its rank, and the blocks of its shard."""
     side = _worker_side()
     return side.info.rank, side.attach(shards, head_slices, worker)
 
 
-def mirror_pool(worker: Any, layouts: Sequence[Layout], can_save_late: bool) -> None:
+def mirror_pool(worker: Any, layouts: Sequence[Layout], groups: Sequence[PoolGroups], can_save_late: bool) -> None:
     """Make the worker apply each step's pool update before it runs the step."""
-    _worker_side().start_mirror(worker, layouts, can_save_late=can_save_late)
+    _worker_side().start_mirror(worker, layouts, groups, can_save_late=can_save_late)
 
 
 def detach(worker: Any) -> None:

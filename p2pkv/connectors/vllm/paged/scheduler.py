@@ -34,6 +34,7 @@ from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.answer_windows import AnswerWindows
 from p2pkv.connectors.vllm.paged.block_pool import GroupRules, PoolWatch
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
+from p2pkv.connectors.vllm.paged.division import ShardBlocks, pool_groups_of
 from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
 from p2pkv.connectors.vllm.paged.late_saves import LateSaves
 from p2pkv.connectors.vllm.paged.limits import Limits, limits_of
@@ -55,7 +56,6 @@ from p2pkv.connectors.vllm.paged.support import (
     require_recompute_policy,
 )
 from p2pkv.connectors.vllm.paged.tails import TailReports
-from p2pkv.connectors.vllm.paged.tensors import BlockShape
 from p2pkv.connectors.vllm.paged.worker import host_id
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
@@ -91,8 +91,8 @@ def _call_checked(workers: EngineWorkers, function: Callable[..., Any], *argumen
 
 def _attach_workers(
     config: VllmConfig, workers: EngineWorkers, head_slices: Mapping[str, int]
-) -> tuple[list[Shard], list[dict[int, BlockShape]]]:
-    """Connect each worker to its node's agent. Return the shards, and each one's block shapes by KV cache group."""
+) -> tuple[list[Shard], list[ShardBlocks]]:
+    """Connect each worker to its node's agent. Return the shards, and the blocks that each stores and loads."""
     described = _call_checked(workers, rpc.describe)
     if sorted(each.rank for each in described) != list(range(config.parallel_config.world_size)):
         raise ConfigError("P2PKVConnector cannot reach all of this engine's workers", hint=USE_OFFLOADING)
@@ -190,7 +190,9 @@ class SchedulerSide:
         self._common = CommonFields(config, self._workers, options.model, options.revision, options.tenant)
         common = self._common.fields
         self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
-        shards, shapes = _attach_workers(config, self._workers, head_slices)
+        shards, blocks = _attach_workers(config, self._workers, head_slices)
+        shapes_by_rank = [each.stored for each in blocks if each.stored]
+        pool_groups = pool_groups_of(blocks)
         dtype = config.cache_config.cache_dtype
         self._group_layouts = [
             checked(
@@ -203,13 +205,13 @@ class SchedulerSide:
                     hash_block_tokens=pool.hash_block_size,
                     window_tokens=window_tokens(cache, number),
                     group=number,
-                    rank=shard.number,
-                    world=len(shards),
+                    rank=rank,
+                    world=len(shapes_by_rank),
                     **common,
                 )
             )
-            for shard in shards
-            for number, shape in shapes[shard.number].items()
+            for rank, shapes in enumerate(shapes_by_rank)
+            for number, shape in shapes.items()
         ]
         self._layouts = as_one_cache(self._group_layouts)
         rules = {layout.group: _group_rules(config, layout) for layout in self._layouts}
@@ -222,9 +224,9 @@ class SchedulerSide:
         self._reconnect_deadline = 0.0
         self._released_at_step = 0
         name = f"vllm {config.kv_transfer_config.engine_id}"
-        self._agents = ShardAgents(shards) if len(shards) > 1 else None
+        self._agents = ShardAgents(shards, pool_groups) if len(shards) > 1 else None
         can_save_late = options.save and _can_save_late(self._manager, self._eager_saves)
-        _call_checked(self._workers, rpc.mirror_pool, self._layouts, can_save_late)
+        _call_checked(self._workers, rpc.mirror_pool, self._layouts, pool_groups, can_save_late)
         pool_class = SharedPool if self._agents is None else RelayedPool
         self.pool = pool_class(
             options.socket,
@@ -232,6 +234,7 @@ class SchedulerSide:
             self._layouts,
             shards[0].names,
             pages=cache.num_blocks,
+            groups=pool_groups[0],
             save=options.save,
             can_save_late=can_save_late,
             reuse_order=self._reuse_order,
@@ -239,7 +242,7 @@ class SchedulerSide:
             has_stop_signal=self._core.has_stop_signal,
         )
         self._has_finished_saves = False
-        watch_class = RelayedWatch if can_save_late and self._agents is not None else PoolWatch
+        watch_class = RelayedWatch if can_save_late and len(shapes_by_rank) > 1 else PoolWatch
         self.watch = watch_class(
             pool,
             self.pool,
@@ -516,7 +519,8 @@ class SchedulerSide:
     def take_stats(self) -> ConnectorStats | None:
         """Return the statistics for metrics if anything has changed since the last call, and None otherwise."""
         connection, layout = self.pool.connection, self._layouts[0]
-        node = 0 if connection is None else connection.ready.node
+        lacks_other_agent = self._agents is not None and self._agents.lacks_other_agent
+        node = 0 if connection is None or lacks_other_agent else connection.ready.node
         counters = {
             "found": self.lookups.answered_blocks,
             "loaded": self.requests.loaded_blocks,
@@ -524,7 +528,7 @@ class SchedulerSide:
             "unanswered": self.lookups.unanswered_blocks,
             "slow": self._slow_copies,
         }
-        shard_nodes = [] if self._agents is None else self._agents.nodes
+        shard_nodes = [] if self._agents is None else self._agents.storing_nodes
         state = (node, *shard_nodes, self._notice.check, self._weights_name)
         if state == self._reported and not any(counters.values()):
             return None

@@ -1,12 +1,12 @@
 """Divides an engine's workers into shards. This module performs no I/O and does not depend on vLLM.
 
-A *shard* is the part of the KV cache that the workers of one pipeline stage hold on one host. Each shard has its own
-layouts, and is stored and loaded through the agent of its own node. Most engines have a single shard.
+A *shard* is the part of the KV cache that the workers of one pipeline stage hold on one host. Each shard is stored and
+loaded through the agent of its own node. Most engines have a single shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 
@@ -31,6 +31,12 @@ class Parallelism(NamedTuple):
             return rank, 0
         return rank // (self.tp // min(self.tp, head_slices or self.tp)), rank % self.dcp
 
+    def slices_held(
+        self, ranks: Sequence[int], head_slices: Iterable[int | None]
+    ) -> tuple[tuple[tuple[int, int], ...], ...]:
+        """Return the distinct slices that some workers hold of each layer, in the order of their ranks."""
+        return tuple(tuple(dict.fromkeys(self.slice_of(rank, slices) for rank in ranks)) for slices in head_slices)
+
 
 class WorkerInfo(NamedTuple):
     """A worker's description of itself for the scheduler."""
@@ -45,7 +51,7 @@ class WorkerInfo(NamedTuple):
 
 
 class Shard(NamedTuple):
-    """A shard's number, which is the ``rank`` of its layouts, and its workers in rank order."""
+    """A shard's number, and its workers in rank order."""
 
     number: int
     workers: list[WorkerInfo]

@@ -2,7 +2,8 @@
 
 A shard's KV block is the concatenation of the layers in its KV cache group, and each layer is the concatenation of the
 distinct pages of the shard's workers. If every page stores whole attention heads one after another, the block's bytes
-do not depend on the tensor-parallel size.
+do not depend on the tensor-parallel size. Otherwise they depend only on the number of distinct pages, which is the same
+for all sizes from the number of KV heads on.
 """
 
 from __future__ import annotations
@@ -29,14 +30,13 @@ class BlockShape(NamedTuple):
 class GroupParts(NamedTuple):
     """The byte ranges of a KV block that one worker holds, for one KV cache group.
 
-    ``parts`` lists all of the worker's ranges. ``saved`` lists only the ranges that this worker copies to the host
-    cache. A range that is replicated on several ranks is saved only by the lowest of those ranks. ``layers`` has the
-    tensor of each of ``parts``, indexed by page.
+    For each of ``parts``, ``head_slices`` has the argument of :meth:`Parallelism.slice_of`, and ``layers`` has the
+    tensor, indexed by page.
     """
 
     shape: BlockShape
     parts: list[PagePart]
-    saved: list[PagePart]
+    head_slices: list[int | None]
     layers: list[torch.Tensor]
 
 
@@ -61,7 +61,10 @@ def group_of(
     """
     parts: dict[int, PagePart] = {}
     layers: list[object] = []
-    saved, views, offset, any_ranks = [], [], 0, True
+    views = []
+    slices_by_part = []
+    offset = 0
+    fixed_slices = 0  # the most pages of any layer whose bytes depend on their number
     for name in group.layer_names:
         tensor, spec = tensors[name], layer_spec(group, name)
         if tensor.data_ptr() in parts:  # this layer shares an earlier layer's cache
@@ -70,34 +73,38 @@ def group_of(
         page = paged[0]
         if 1 + sum((size - 1) * step for size, step in zip(page.shape, page.stride(), strict=True)) != page.numel():
             raise ConfigError("a KV page of this engine is not contiguous", hint="Set VLLM_KV_CACHE_LAYOUT=LBHNC.")
-        slices = head_slices.get(name) or getattr(spec, "max_tp_shards", None)
-        first_holders: dict[tuple[int, int], int] = {}  # the lowest rank that holds each slice
-        for each in ranks:
-            first_holders.setdefault(parallelism.slice_of(each, slices), each)
-        own = parallelism.slice_of(rank, slices)
-        start, layer_bytes = offset + list(first_holders).index(own) * page.nbytes, len(first_holders) * page.nbytes
+        stated_slices = getattr(spec, "max_tp_shards", None)
+        slices = head_slices.get(name) or stated_slices
+        (held,) = parallelism.slices_held(ranks, [slices])
+        start = offset + held.index(parallelism.slice_of(rank, slices)) * page.nbytes
+        layer_bytes = len(held) * page.nbytes
         part = PagePart(start, page.nbytes, tensor.data_ptr(), paged.stride(0) * tensor.itemsize)
         parts[part.address] = part
         views.append(paged)
-        if first_holders[own] == rank:
-            saved.append(part)
+        slices_by_part.append(slices)
         offset += layer_bytes
         layers.append((name, layer_bytes, str(tensor.dtype), len(page), page.is_contiguous()))
-        if isinstance(spec, MambaSpec):  # the tensor is raw bytes, whose meaning depends on the states' shapes
+        is_state = isinstance(spec, MambaSpec)
+        if is_state:  # the tensor is raw bytes, whose meaning depends on the states' shapes
             layers.append((spec.shapes, spec.dtypes))
-            any_ranks = False
-        else:
-            any_ranks &= slices == 1 or _by_heads(page, spec)
-    order = f"{_slicing(ranks, parallelism, any_ranks=any_ranks)}/layers:{_digest(layers)}"
-    return GroupParts(BlockShape(offset, order), [*parts.values()], saved, views)
+        # A proven single head does not count here: an engine with one rank has no proof, and must get the same name.
+        if is_state or not (stated_slices == 1 or _by_heads(page, spec)):
+            fixed_slices = max(fixed_slices, len(held))
+    order = f"{_slicing(ranks, parallelism, slices_by_part, fixed_slices)}/layers:{_digest(layers)}"
+    return GroupParts(BlockShape(offset, order), [*parts.values()], slices_by_part, views)
 
 
-def _slicing(ranks: Sequence[int], parallelism: Parallelism, *, any_ranks: bool) -> str:
+def _slicing(
+    ranks: Sequence[int], parallelism: Parallelism, head_slices: Sequence[int | None], fixed_slices: int
+) -> str:
     """Return a string that identifies which heads and tokens a shard's block holds, and in which order."""
     tp, pcp, dcp = parallelism
-    if len(ranks) == tp and pcp == dcp == 1:
-        return "any-tp" if any_ranks else f"tp{tp}"
-    return f"tp{tp}.pcp{pcp}.dcp{dcp}/ranks:{','.join(str(rank % parallelism.stage_ranks) for rank in ranks)}"
+    stage = range(parallelism.stage_ranks)
+    in_stage = [rank % len(stage) for rank in ranks]
+    has_all_slices = parallelism.slices_held(in_stage, head_slices) == parallelism.slices_held(stage, head_slices)
+    if has_all_slices and pcp == dcp == 1:
+        return f"tp{fixed_slices}" if fixed_slices else "any-tp"
+    return f"tp{tp}.pcp{pcp}.dcp{dcp}/ranks:{','.join(map(str, stage if has_all_slices else in_stage))}"
 
 
 def _digest(value: object) -> str:

@@ -26,6 +26,7 @@ from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import Device, HostDevice
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.generations import Generations
+from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.checks import CheckFailed
@@ -34,6 +35,7 @@ from p2pkv.connectors.vllm.common.step_order import call_before_steps
 from p2pkv.connectors.vllm.common.workers import inspect_worker
 from p2pkv.connectors.vllm.paged.copy_check import check_copies
 from p2pkv.connectors.vllm.paged.cuda import VllmCuda
+from p2pkv.connectors.vllm.paged.division import ShardBlocks, divide
 from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.mirror import PoolMirror
@@ -41,7 +43,7 @@ from p2pkv.connectors.vllm.paged.replicated_heads import SingleHeadLayers
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.connectors.vllm.paged.support import parallelism_of
-from p2pkv.connectors.vllm.paged.tensors import BlockShape, group_of
+from p2pkv.connectors.vllm.paged.tensors import group_of
 from p2pkv.connectors.vllm.paged.use_order import UseOrder
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
@@ -112,6 +114,7 @@ class WorkerSide:
         self._generations = Generations.create(cache.num_blocks)
         self.info = WorkerInfo(rank, uuid.uuid4().hex, host_id(), self._generations.path, bool(self._groups))
         self._shard: Shard | None = None
+        self._loaded: Sequence[tuple[int, int]] = ()  # see PoolGroups
         self._pages: PageWorker | None = None
         self._mirror: PoolMirror | None = None
         self._spare_memory: SpareMemory | None = None
@@ -132,10 +135,8 @@ class WorkerSide:
         self._unsafe: list[int] = []
         self._late: dict[tuple[threading.Event, ...], list[int]] = {}
 
-    def attach(
-        self, shards: Sequence[Shard], head_slices: Mapping[str, int], worker: Any = None
-    ) -> dict[int, BlockShape]:
-        """Register this worker's pages with its node's agent, and return its shard's block shapes by KV cache group.
+    def attach(self, shards: Sequence[Shard], head_slices: Mapping[str, int], worker: Any = None) -> ShardBlocks:
+        """Register this worker's pages with its node's agent, and return the blocks that its shard stores and loads.
         ``head_slices`` has the number of distinct heads of each layer that is proven to have equal ranks. ``worker`` is
         vLLM's worker object; without it, the spare GPU memory is estimated.
 
@@ -144,7 +145,7 @@ class WorkerSide:
         """
         self._shard = shard = next((each for each in shards if self._rank in each.ranks), None)
         if shard is None:
-            return {}
+            return ShardBlocks({}, [])
         pages, device, parallelism = len(self._generations.by_page), self._device, parallelism_of(self._config)
         groups = {
             number: group_of(
@@ -163,26 +164,34 @@ class WorkerSide:
             self._spare_memory = SpareMemory(worker, device.index, device.budget)
         for group in groups.values():
             self._threads.submit(check_copies, device, group).result()
-        parts = [group.parts for group in groups.values()]
+        shard_blocks, parts, saved = divide(groups, self._rank, shard, shards, parallelism)
         storages = [tensor.untyped_storage() for tensor in self._tensors.values()]
         self._pages = PageWorker(
             self._options.socket,
             self._client_name,
             device,
             WorkerPages(self.info.name, shard.ranks.index(self._rank), pages, device.memory, device.index, parts),
-            saved=[group.saved for group in groups.values()],
+            saved=saved,
             allocations=sorted({(each.data_ptr(), each.nbytes()) for each in storages if self._options.direct}),
-            group_ids=list(groups),
+            group_index=lambda layout: self._loaded.index((layout.group, layout.rank)),
+            shard_ranks=len(shard.ranks),
             scheduler_counts_hits=True,
             hang_timeout_s=self._options.hang_timeout_s,
         )
-        return {number: group.shape for number, group in groups.items()}
+        return shard_blocks
 
-    def start_mirror(self, worker: Any, layouts: Sequence[Layout], *, can_save_late: bool) -> None:
+    def start_mirror(
+        self, worker: Any, layouts: Sequence[Layout], groups: Sequence[PoolGroups], *, can_save_late: bool
+    ) -> None:
         """Start mirroring the scheduler's pool, unless this is the first shard, which the scheduler publishes.
-        ``worker`` is vLLM's worker object.
+        ``worker`` is vLLM's worker object. ``groups`` says which of the layouts each shard uses.
         """
-        if (shard := self._shard) is None or shard.number == 0:
+        shard = self._shard
+        if shard is None:
+            return
+        own = groups[shard.number]
+        self._loaded = own.loaded
+        if shard.number == 0:
             return
         self._runner_patched = call_before_steps(worker, Step, self._update_mirror)
         options = self._options
@@ -190,19 +199,20 @@ class WorkerSide:
         use_order = UseOrder()
         generations = Generations.open(shard.workers[0].generations_path)
         if self._rank == shard.ranks[0]:
-            own = [layout for layout in layouts if layout.rank == shard.number]
+            saves = options.save and own.stored_rank is not None
             publisher = PoolPublisher(
                 options.socket,
                 self._client_name,
-                own,
+                own.select(layouts),
                 shard.names,
                 generations,
-                save=options.save,
-                can_save_late=can_save_late and options.save,
+                groups=own,
+                save=saves,
+                can_save_late=can_save_late and saves,
                 reuse_order=use_order.pages,
                 pages_in_use=use_order.pages_in_use,
             )
-        self._mirror = PoolMirror(shard.number, generations, publisher, use_order, options.lookup_deadline_ms / 1000)
+        self._mirror = PoolMirror(generations, publisher, use_order, options.lookup_deadline_ms / 1000)
 
     def flush_saves(self) -> None:
         """Wait briefly for the pending saves of a shard that this worker publishes."""
@@ -260,9 +270,9 @@ class WorkerSide:
                 )
                 self._mirror.close()
                 self._mirror = None
-        shard = None if self._shard is None else self._shard.number
         for whole in sorted(step.loads, key=lambda load: load.priority):
-            load = whole._replace(groups=[group for group in whole.groups if group.layout.rank == shard])
+            own = [each for each in whole.groups if (each.layout.group, each.layout.rank) in self._loaded]
+            load = whole._replace(groups=own)
             # A pipeline stage commits an earlier step's recurrent state after this point, also to pages freed since.
             if load.busy_pages and self._config.parallel_config.pipeline_parallel_size > 1:
                 self._held_loads.append(load)
