@@ -10,6 +10,7 @@
 * ``loads`` and ``offloads`` run the linker's copies, each on a ``copy_thread``.
 * ``device_pools`` copies KV pages between the GPU and host memory for ``linker``, with ``direct_copies``.
 * ``pool_groups`` describes the GPU pools of each kind of model for ``linker``.
+* ``replicated_heads`` derives which ranks hold the same pages. ``equal_ranks`` confirms that, and divides their saves.
 * ``ranks`` identifies a rank's shard, and lets the linkers of a replica agree on a prefix.
 * ``pools`` derives the KV block layouts for both connectors, with their ``windows``.
 * ``prompt_reports`` counts prompts for the hit rate.

@@ -60,6 +60,14 @@ class DevicePool:
         else:
             self._direct.save(self._runs(self._buffers, rows, addresses)[:, (1, 0, 2)], blocks)
 
+    def sample(self, rows: Numbers) -> list[bytes]:
+        """Return, for each buffer, the bytes of the few pages that start at ``rows``. This needs no agent."""
+        samples = []
+        for at in self._buffers:
+            buffer = _bytes(self._entry.kv_buffer[at])
+            samples.append(b"".join(buffer[row : row + self._span].cpu().numpy().tobytes() for row in rows.tolist()))
+        return samples
+
     def prepare_load(self, rows: Numbers, addresses: Numbers, connection: Connection) -> LayerLoad:
         """Prepare to copy blocks in ``connection.arena`` to the pages that start at ``rows``."""
         if self._direct is None:

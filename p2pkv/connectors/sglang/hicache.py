@@ -119,6 +119,7 @@ class P2PKVStorage(HiCacheStorage, metaclass=_IdleIfUnsupported):  # type: ignor
             config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.tp_rank, config.tp_size
         )
         self._pools = RankPools(parse_options(StoreOptions, given, "storage backend"), place)
+        self._tp_size = place.tp_size
         pass_prefixes_to_backend(P2PKVStorage)
         # MLA pages that also hold a draft model's heads differ between ranks.
         self._replicated: bool = getattr(config, "is_rank_replicated", config.is_mla_model)
@@ -159,7 +160,7 @@ class P2PKVStorage(HiCacheStorage, metaclass=_IdleIfUnsupported):  # type: ignor
         keyed_like = self.registered_pools.get(PoolName.KV, host_pool) if window_tokens else host_pool
         self._pools.add(
             host_pool_name,
-            replicated=self._replicated and not sharded,
+            equal_ranks=self._tp_size if self._replicated and not sharded else 1,
             dtype=host_pool.dtype,
             page_tokens=keyed_like.page_size,
             page_bytes=sum(first[1]),

@@ -18,6 +18,7 @@ from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.direct_copies import direct_copies
+from p2pkv.connectors.sglang.equal_ranks import EqualRanks
 from p2pkv.connectors.sglang.fetches import Query
 from p2pkv.connectors.sglang.idle_linker import idle_linker_class
 from p2pkv.connectors.sglang.interfaces import INTERFACE_ERRORS
@@ -29,6 +30,7 @@ from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_linker
 from p2pkv.connectors.sglang.probe import probe_arguments
 from p2pkv.connectors.sglang.ranks import AttentionGroup
+from p2pkv.connectors.sglang.replicated_heads import find_replication
 from p2pkv.connectors.sglang.scheduler_hooks import pass_scheduler_events
 from p2pkv.connectors.sglang.startup_checks import check_sglang
 from p2pkv.connectors.sglang.windows import linker_windows
@@ -83,7 +85,7 @@ class _IdleIfUnsupported(ABCMeta):
             problem = f"{type(error).__name__}: {error}"
         else:
             return linker
-        for name in ("_copies", "_cell"):
+        for name in ("_equal_ranks", "_copies", "_cell"):
             opened = getattr(linker, name, None)
             if opened is not None:
                 opened.close()
@@ -117,27 +119,19 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         _linked.add(params.token_to_kv_pool_allocator)
         self.forward_stream = forward_stream
         self._ranks = AttentionGroup(params)
-        self._group, plain = pool_group(params, components)
-        place = self._ranks.rank
+        group, self._is_plain = pool_group(params, components)
+        replication = find_replication(group, params, self._ranks)
+        self._group = replication.group
         options = parse_options(StoreOptions, extra_config or {}, "linker")
-        self._cell = RankPools(options, place)
+        self._cell = RankPools(options, self._ranks.rank)
         self.pools = self._group.entry_map
         self._copies = direct_copies(next(iter(self.pools.values())).kv_buffer[0].device, self._cell)
         self._devices = {name: DevicePool(entry, self._copies) for name, entry in self.pools.items()}
-        windows = linker_windows(params)
-        for name, entry in self.pools.items():
-            shapes = digest([(tuple(buffer.shape[1:]), buffer.dtype) for buffer in entry.kv_buffer])
-            spans_ranks = place.dcp_size > 1 and entry.indices_from_pool == PoolName.KV
-            window_tokens = windows.get(entry.indices_from_pool, 0)
-            self._cell.add(
-                name,
-                replicated=self._group.rank_replicated,
-                dtype=entry.kv_buffer[0].dtype,
-                page_tokens=params.page_size if spans_ranks or window_tokens else entry.page_size,
-                page_bytes=self._devices[name].page_bytes,
-                order=f"{LAYER_MAJOR if plain else shapes}/from {getattr(entry.device_pool, 'start_layer', 0)}",
-                window_tokens=window_tokens,
-            )
+        self._windows = linker_windows(params)
+        self._page_tokens: int = params.page_size
+        for name, equal_ranks in replication.equal_ranks.items():
+            self._register(name, equal_ranks)
+        self._equal_ranks = EqualRanks(replication, self._ranks, self._devices, self._cell, self._register)
         if not self._ranks.all(self._cell.loads):  # a check may fail on one node only
             self._cell.loads = False
             self._cell.store.withdraw()
@@ -146,11 +140,9 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         # SGLang 1.0 has no such method, and waits for the layer of a recurrent state by itself.
         if PoolName.MAMBA in self.pools and hasattr(params.req_to_token_pool, "register_layer_transfer_counter"):
             params.req_to_token_pool.register_layer_transfer_counter(self.layer_done_counter)
-        is_writer = place.shard(replicated=self._group.rank_replicated).tp_rank == place.tp_rank
-        self._offloads = Offloads(self._cell, self._devices, is_writer=is_writer)
+        self._offloads = Offloads(self._cell, self._devices, self._equal_ranks)
         self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
         self.path_slots: Callable[[], Any] | None = None
-        self._page_tokens: int = params.page_size
         self.lookups = Lookups(
             self._cell, self._ranks, self._query_of, page_tokens=params.page_size, deadline_s=options.deadline_ms / 1000
         )
@@ -159,6 +151,22 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         self._probed: list[Query] | None = None
         self._unannounced: _UnannouncedRequest | None = None
         pass_prefixes_to_linker(P2PKVLinker)
+
+    def _register(self, name: str, equal_ranks: int) -> None:
+        """Give a pool the layout that so many ranks share."""
+        entry = self.pools[name]
+        shapes = digest([(tuple(buffer.shape[1:]), buffer.dtype) for buffer in entry.kv_buffer])
+        spans_ranks = self._ranks.rank.dcp_size > 1 and entry.indices_from_pool == PoolName.KV
+        window_tokens = self._windows.get(entry.indices_from_pool, 0)
+        self._cell.add(
+            name,
+            equal_ranks=equal_ranks,
+            dtype=entry.kv_buffer[0].dtype,
+            page_tokens=self._page_tokens if spans_ranks or window_tokens else entry.page_size,
+            page_bytes=self._devices[name].page_bytes,
+            order=f"{LAYER_MAJOR if self._is_plain else shapes}/from {getattr(entry.device_pool, 'start_layer', 0)}",
+            window_tokens=window_tokens,
+        )
 
     def set_prefix(self, page: str, prefix: list[str]) -> None:
         """Record the keys of the pages before the one with which a lookup or an offload will start."""
@@ -176,7 +184,16 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         """Start to fetch the pages of a request that SGLang has queued."""
         self._wrapper = wrapper
         if self._cell.loads:
+            self._equal_ranks.on_request()
             self.lookups.enqueue(request)
+
+    def is_ready(self, rid: str) -> bool:
+        """Return whether the scheduler may admit a request.
+
+        Pages are compared only here, because SGLang may queue a request while it has released its GPU memory.
+        """
+        self._equal_ranks.compare_first_pages(self._ready_events)
+        return self.lookups.is_ready(rid)
 
     def _query_of(self, request: Any) -> Query | None:
         """Let SGLang match a request with its radix tree, and return what it would look up."""
@@ -201,6 +218,8 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         """
         pools = self._group.resolve_transfers(transfers)
         if not pools or not self._cell.loads:  # pinned blocks may be those of earlier weights
+            return []
+        if not self._equal_ranks.are_known:  # the lookup is repeated if they become known before the request's turn
             return []
         keys = next(list(each.keys) for each in transfers if each.name == PoolName.KV)
         query = Query(keys, self._prefix_of(keys), pools)
@@ -251,16 +270,17 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
             return False
         kv_keys = next((list(each.keys) for each in transfers if each.name == PoolName.KV), [])
         prefix = self._prefix_of(kv_keys)
-        checks_prefix = self._offloads.should_check_prefix(prefix, kv_keys)
-        prefix_pools = self._transfers_of_prefix(prefix, kv_keys) if checks_prefix else []
+        self._equal_ranks.compare_offloaded(pools, self._ready_events)
+        checked = self._offloads.prefix_to_check(prefix, kv_keys)
+        prefix_pools = self._transfers_of_prefix(checked, len(prefix) + len(kv_keys)) if checked else []
         return self._offloads.start(Node(pools, kv_keys, prefix, prefix_pools), self._ready_events())
 
-    def _transfers_of_prefix(self, prefix: list[str], kv_keys: list[str]) -> list[PoolTransfer]:
-        """Describe the full-attention pages before a node. SGLang's lock on the node covers them too."""
+    def _transfers_of_prefix(self, prefix: list[str], path_pages: int) -> list[PoolTransfer]:
+        """Describe the first full-attention pages of the path to a node. SGLang's lock on the node covers them too."""
         if self.path_slots is None:
             return []
         path_slots = self.path_slots()
-        if len(path_slots) != (len(prefix) + len(kv_keys)) * self._page_tokens:
+        if len(path_slots) != path_pages * self._page_tokens:
             return []
         slots = path_slots[: len(prefix) * self._page_tokens].long()
         pages = PoolTransfer(name=PoolName.KV, device_indices=slots, keys=prefix)
@@ -289,6 +309,7 @@ class P2PKVLinker(UnifiedCacheLinker, metaclass=_IdleIfUnsupported):  # type: ig
         self.lookups.close()
         self._loads.close()
         self._offloads.close()
+        self._equal_ranks.close()
         if self._copies is not None:
             self._copies.close()
         self._cell.close()

@@ -7,7 +7,7 @@ import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -15,6 +15,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.device_pools import DevicePool, Numbers
+from p2pkv.connectors.sglang.equal_ranks import EqualRanks
 from p2pkv.connectors.sglang.known_faults import storable_pages
 from p2pkv.connectors.sglang.pools import RankPools, keys_of
 from p2pkv.connectors.store import log
@@ -55,18 +56,16 @@ class Node(NamedTuple):
 class _Offload(NamedTuple):
     future: Future[bool]
     locks_state: bool
+    first_key: str
 
 
 class Offloads:
-    """The offloads of one rank, which complete in the order in which they start.
+    """The offloads of one rank, which complete in the order in which they start."""
 
-    ``is_writer`` is false on the ranks whose pages are copies of another rank's.
-    """
-
-    def __init__(self, cell: RankPools, devices: Mapping[str, DevicePool], *, is_writer: bool) -> None:
+    def __init__(self, cell: RankPools, devices: Mapping[str, DevicePool], equal_ranks: EqualRanks) -> None:
         self._cell = cell
         self._devices = devices
-        self._is_writer = is_writer
+        self._equal_ranks = equal_ranks
         self._started: deque[_Offload] = deque()
         state_slots = devices[PoolName.MAMBA].slots if PoolName.MAMBA in devices else 0
         self._locked_states_max = max(LOCKED_STATES_MIN, state_slots // STATE_SLOTS_SHARE)
@@ -78,16 +77,18 @@ class Offloads:
         self._loaded: dict[tuple[str, str], None] = {}  # by pool and key, oldest first; only the thread uses it
         self._thread = CopyThread("p2pkv-offload", next(iter(devices.values())).device)
 
-    def should_check_prefix(self, prefix: list[str], keys: list[str]) -> bool:
-        """Return whether a node's offload should look for lost pages before it. Call this once per node."""
+    def prefix_to_check(self, prefix: list[str], keys: list[str]) -> list[str]:
+        """Return the first pages of a node's prefix, among which its offload looks for lost ones. Call this once."""
         now = time.monotonic()
         continues_previous = prefix[-1:] == self._previous_end
         self._previous_end = keys[-1:]
         was_just_checked = continues_previous and now - self._prefix_checked_at < PREFIX_CHECK_INTERVAL_S
-        if was_just_checked or now < self._checks_resume_at or not (self._is_writer and self._cell.stores):
-            return False
+        if was_just_checked or now < self._checks_resume_at or not self._cell.stores:
+            return []
         self._prefix_checked_at = now
-        return bool(prefix)
+        # An equal rank may still be storing the pages of an earlier offload.
+        in_flight = {offload.first_key for offload in self._started}
+        return list(itertools.takewhile(lambda key: key not in in_flight, prefix))
 
     def start(self, node: Node, ready_events: list[Any]) -> bool:
         """Start to store one node.
@@ -99,10 +100,13 @@ class Offloads:
             self._warn_of_backlog()
             return False
         self._locked_states += locks_state
+        own_pools = {each.name for each in node.pools if self._equal_ranks.take_turn(each.name, len(each.keys))}
+        # One rank stores all lost pages, or several would find the same ones.
+        prefix_pools = [each for each in node.prefix_pools if self._equal_ranks.is_first(each.name)]
         # SGLang pairs the offloads of all ranks, so a rank that stores nothing must complete one too.
-        stored = node if self._is_writer and self._cell.stores else Node([], [], [], [])
-        future = self._thread.submit(self._store, stored, ready_events)
-        self._started.append(_Offload(future, locks_state))
+        stored = node._replace(prefix_pools=prefix_pools) if self._cell.stores else Node([], [], [], [])
+        future = self._thread.submit(self._store, stored, own_pools, ready_events)
+        self._started.append(_Offload(future, locks_state, node.keys[0] if node.keys else ""))
         return True
 
     def _warn_of_backlog(self) -> None:
@@ -114,8 +118,7 @@ class Offloads:
 
     def on_loaded(self, pools: list[PoolTransfer]) -> None:
         """Note the pages of a load. SGLang offloads them later, as if the request had computed them."""
-        if self._is_writer:
-            self._thread.submit(self._note_loaded, pools)
+        self._thread.submit(self._note_loaded, pools)
 
     def _note_loaded(self, pools: list[PoolTransfer]) -> None:
         for each in pools:
@@ -123,13 +126,16 @@ class Offloads:
         for page in list(itertools.islice(self._loaded, max(0, len(self._loaded) - LOADED_PAGES_MAX))):
             del self._loaded[page]
 
-    def _store(self, node: Node, ready_events: list[Any]) -> bool:
+    def _store(self, node: Node, own_pools: Collection[str], ready_events: list[Any]) -> bool:
         path = node.prefix[-1:] + node.keys
         with self._thread.copying_after(ready_events):
             self._restore_prefix(node)
             for transfer in node.pools:
+                were_loaded = self._take_loaded(transfer)
+                if transfer.name not in own_pools or not transfer.keys:
+                    continue
                 before = path[: -len(transfer.keys)][-1:]  # each pool's pages end where the node ends
-                if transfer.keys and not self._store_pages(transfer, self._uncached(transfer), before):
+                if not self._store_pages(transfer, self._uncached(transfer, were_loaded), before):
                     return False
         return True
 
@@ -166,7 +172,15 @@ class Offloads:
                 return False
         return True
 
-    def _uncached(self, transfer: PoolTransfer) -> Ranges:
+    def _take_loaded(self, transfer: PoolTransfer) -> list[bool]:
+        """Return whether each page has been loaded since its last offload, and forget that."""
+        pages = [(transfer.name, key) for key in transfer.keys]
+        were_loaded = [page in self._loaded for page in pages]
+        for page in pages:
+            self._loaded.pop(page, None)
+        return were_loaded
+
+    def _uncached(self, transfer: PoolTransfer, were_loaded: list[bool]) -> Ranges:
         """Return the indices of the pages to store.
 
         The index may be stale, and SGLang offloads a page only once. A copy outside the arena therefore counts only if
@@ -174,9 +188,7 @@ class Offloads:
         """
         places = self._cell.store.locate(self._cell.layouts[transfer.name], keys_of(transfer.keys))
         is_cached = bytearray()
-        for key, place in zip(transfer.keys, places, strict=True):
-            was_loaded = (transfer.name, key) in self._loaded
-            self._loaded.pop((transfer.name, key), None)
+        for was_loaded, place in zip(were_loaded, places, strict=True):
             is_cached.append(place == "local" or (was_loaded and place is not None))
         return Ranges.where(is_cached, 0)
 

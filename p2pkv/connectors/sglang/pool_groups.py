@@ -49,7 +49,7 @@ def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[Devi
     try:
         entries = _entries(cache, params, components)
         if entries:
-            is_plain = len(entries) == 1 and not _draft_pools(params)
+            is_plain = len(entries) == 1 and not draft_pools(params)
             return _group_of(entries, cache, params), is_plain
         group = linker_pool_assembler.resolve_hybrid_device_pool_group(
             kvcache=cache, page_size=params.page_size, params=params, components=components
@@ -63,7 +63,7 @@ def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[Devi
 
 
 def _group_of(entries: Sequence[DevicePoolEntry], cache: Any, params: Any) -> DevicePoolGroup:
-    is_replicated = all(type(pool).__name__ in LATENT_POOLS for pool in (cache, *_draft_pools(params)))
+    is_replicated = all(type(pool).__name__ in LATENT_POOLS for pool in (cache, *draft_pools(params)))
     layer_count = 1 + max(layer for entry in entries for layer in entry.layer_mapping)
     if type(cache).__name__ in SPARSE_POOLS:  # a rank also waits for the layers that other ranks hold
         layer_count = cache.layer_num
@@ -99,7 +99,8 @@ def _entries(cache: Any, params: Any, components: Collection[ComponentType]) -> 
     return []
 
 
-def _draft_pools(params: Any) -> list[Any]:
+def draft_pools(params: Any) -> list[Any]:
+    """Return the pools of all draft models."""
     return [*params.mtp_draft_device_pools, *params.sidecar_draft_device_pools]
 
 
@@ -109,7 +110,7 @@ def _drafts_by_slots(cache: Any, params: Any) -> dict[PoolName, list[Any]] | Non
     SGLang passes no pool for a draft model that keeps nothing per token, such as DFlash with a ring per request.
     """
     found: list[tuple[bool, Any]] = []
-    for draft in _draft_pools(params):
+    for draft in draft_pools(params):
         kind = type(draft).__name__
         if kind in RECURRENT_POOLS:
             # SGLang names the recurrent state of no other draft model.
@@ -149,7 +150,7 @@ def _recurrent_entries(cache: Any, params: Any, drafts: Sequence[Any]) -> list[D
     return entries
 
 
-def _state_entry(state: Any, start_layer: int, draft_pools: Sequence[Any]) -> DevicePoolEntry:
+def _state_entry(state: Any, start_layer: int, draft_states: Sequence[Any]) -> DevicePoolEntry:
     """Describe the recurrent state, together with the short convolution and n-gram context that share its slots."""
     side_buffers = list(state.short_conv_pool.conv_state) if state.short_conv_pool.enabled else []
     if state.ngram_pool.enabled:
@@ -160,10 +161,10 @@ def _state_entry(state: Any, start_layer: int, draft_pools: Sequence[Any]) -> De
         pool=state.pool, layer_map=state.layer_map, ckpt_pool=state.ckpt_pool, short_conv_pool=disabled,
         ngram_pool=disabled,
     )  # fmt: skip
-    main = linker_pool_assembler._mamba_device_pool_entry(main_state, start_layer, draft_pools)
+    main = linker_pool_assembler._mamba_device_pool_entry(main_state, start_layer, draft_states)
     if not side_buffers:
         return main
-    if draft_pools:
+    if draft_states:
         raise ValueError("a draft model with its own recurrent state cannot be combined with side states")
     buffers, layer_mapping = _by_layer(main.components, main.layer_mapping, side_buffers)
     if min(layer_mapping) > 0:

@@ -163,23 +163,23 @@ class RankPools:
         self,
         name: str,
         *,
-        replicated: bool,
+        equal_ranks: int,
         dtype: object,
         page_tokens: int,
         page_bytes: int,
         order: str,
         window_tokens: int = 0,
     ) -> None:
-        """Register the block layout of one SGLang KV pool with the agent.
+        """Register the block layout of one SGLang KV pool with the agent, in place of the pool's earlier one.
 
-        ``replicated`` means that all tensor-parallel ranks hold identical data for the pool, unless DCP gives them
-        different tokens. ``page_tokens`` is the number of tokens that a key covers. ``window_tokens`` is the number of
-        tokens at a prefix's end whose pages a hit needs, or 0 for all.
+        ``equal_ranks`` is the number of tensor-parallel ranks that hold the same pages of the pool. ``page_tokens`` is
+        the number of tokens that a key covers. ``window_tokens`` is the number of tokens at a prefix's end whose pages
+        a hit needs, or 0 for all.
 
         Raises:
             InvalidArgument: the agent rejects the layout.
         """
-        at = self._place.shard(replicated=replicated)
+        at = self._place.shard(equal_ranks)
         layout = Layout(
             engine="sglang",
             engine_format=f"sglang-{__version__}/{at.sizes}",
@@ -197,6 +197,8 @@ class RankPools:
         )
         if self._identity is not None:
             layout = self._identity.completed(layout)
+        if name in self.layouts:
+            self.store.forget(self.layouts[name])
         # DeepSeek-V4 has no KV pool. Routers look for the recipe in all pools of an engine.
         if layout.rank == 0 and (name == PoolName.KV or not self.layouts):
             self.store.describe(layout, key_recipe(page_tokens))

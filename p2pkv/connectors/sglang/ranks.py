@@ -26,9 +26,19 @@ class ParallelRank(NamedTuple):
     dcp_size: int = 1
     """Number of consecutive tensor-parallel ranks that divide the tokens of a page (decode context parallelism)."""
 
-    def shard(self, *, replicated: bool) -> ParallelRank:
-        """Return the rank whose blocks this rank uses. ``replicated`` means that the pool is not split by heads."""
-        return self._replace(tp_rank=self.tp_rank % self.dcp_size, tp_size=self.dcp_size) if replicated else self
+    def shard(self, equal_ranks: int) -> ParallelRank:
+        """Return the rank that holds this rank's pages in a replica that has no equal ranks.
+
+        ``equal_ranks`` consecutive ranks, or groups of DCP ranks, hold the same pages of the pool.
+        """
+        group, dcp_rank = divmod(self.tp_rank, self.dcp_size)
+        tp_rank = group // equal_ranks * self.dcp_size + dcp_rank
+        return self._replace(tp_rank=tp_rank, tp_size=self.tp_size // equal_ranks)
+
+    def equal_to(self, equal_ranks: int) -> list[int]:
+        """Return the tensor-parallel ranks that have this rank's :meth:`shard`, including itself."""
+        own = self.shard(equal_ranks)
+        return [rank for rank in range(self.tp_size) if self._replace(tp_rank=rank).shard(equal_ranks) == own]
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -71,6 +81,14 @@ class AttentionGroup:
         joined = np.array([value for vote in votes for value in vote], np.int64)
         values = iter(self._reduce(joined).tolist())
         return [list(itertools.islice(values, len(vote))) for vote in votes]
+
+    def gather(self, values: Sequence[int]) -> list[list[int]]:
+        """Return the values of each tensor-parallel rank in this rank's context-parallel shard."""
+        place = self.rank
+        table = np.full((place.cp_size, place.tp_size, len(values)), np.iinfo(np.int64).max)
+        table[place.cp_rank, place.tp_rank] = values
+        gathered: list[list[int]] = self._reduce(table)[place.cp_rank].tolist()
+        return gathered
 
     def intersect(self, mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
         """Return the elements that are set on every rank."""

@@ -50,7 +50,7 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
 
     def on_admission(original: Hook, tree: Any, request: Any) -> Any:
         linker = linker_of(tree.linker)
-        return original(tree, request) if linker is None else linker.lookups.is_ready(request.rid)
+        return original(tree, request) if linker is None else linker.is_ready(request.rid)
 
     def on_abort(original: Hook, wrapper: Any, request: Any) -> Any:
         linker = linker_of(wrapper)
@@ -60,7 +60,7 @@ def pass_scheduler_events(linker_class: type[Any]) -> None:
 
     def on_preemption(original: Hook, adder: Any, request: Any, *arguments: Any, **named: Any) -> Any:
         linker = linker_of(getattr(adder.tree_cache, "linker", None))
-        if linker is not None and not linker.lookups.is_ready(request.rid):
+        if linker is not None and not linker.is_ready(request.rid):
             return False  # SGLang would retract a running request, and only then skip this one
         return original(adder, request, *arguments, **named)
 

@@ -260,7 +260,7 @@ def test_linker_rejects_a_pool_description_that_ignores_dcp(start, monkeypatch):
 
 
 def test_mla_ranks_share_a_shard_with_the_same_position_in_other_dcp_groups():
-    shards = [ParallelRank(0, 1, 0, 1, rank, 4, dcp_size=2).shard(replicated=True) for rank in range(4)]
+    shards = [ParallelRank(0, 1, 0, 1, rank, 4, dcp_size=2).shard(equal_ranks=2) for rank in range(4)]
     assert shards == [ParallelRank(0, 1, 0, 1, rank, 2, dcp_size=2) for rank in (0, 1, 0, 1)]
 
 

@@ -23,8 +23,13 @@ MOONCAKE = ROOT / ".venv-mooncake"
 
 
 @pytest.fixture
-def model(tmp_path):
-    return write_model(tmp_path / tmp_path.name)  # the folder's name keeps the tests' blocks apart
+def kv_heads():
+    return 2
+
+
+@pytest.fixture
+def model(tmp_path, kv_heads):
+    return write_model(tmp_path / tmp_path.name, kv_heads)  # the folder's name keeps the tests' blocks apart
 
 
 @pytest.fixture
@@ -84,6 +89,27 @@ def test_the_ranks_of_dp_attention_share_with_each_other(cell, serve, model):
     tokens, second = server.generate(PROMPT, routed_dp_rank=1)
     assert (first["dp_rank"], second["dp_rank"]) == (0, 1)
     assert (tokens, second["cached_tokens"]) == (expected, TOKENS)
+
+
+@pytest.mark.parametrize("kv_heads", [1])
+def test_two_ranks_store_one_head_once_and_share_it_with_one_rank(cell, serve):
+    one_rank = serve(cell.a)
+    two_ranks = serve(cell.b, "--tp-size=2", env={"SGLANG_CPU_OMP_THREADS_BIND": "0|0"})
+    two_ranks.ready().generate([10, 11, 12])  # SGLang's warm-up request, which these servers skip
+    one_rank.ready()
+    for seed, (agent, writer, reader) in enumerate([(cell.a, one_rank, two_ranks), (cell.b, two_ranks, one_rank)]):
+        prompt = prompt_of(seed, TOKENS + 8)
+        before = metric(agent, "p2pkv_blocks")
+        with storing(cell, agent, PAGES):
+            expected_tokens, expected = writer.generate(prompt, return_logprob=True)
+        tokens, loaded = reader.generate(prompt, return_logprob=True)
+        assert (tokens, loaded["cached_tokens"]) == (expected_tokens, TOKENS)
+        assert logprobs_of(loaded) == pytest.approx(logprobs_of(expected), abs=1e-4)
+        assert metric(agent, "p2pkv_blocks") - before == PAGES
+
+
+def logprobs_of(info):
+    return [entry[0] for entry in info["output_token_logprobs"]]
 
 
 @pytest.mark.skipif(not MOONCAKE.exists(), reason="needs Mooncake's transfer engine: run `make bench-setup`")

@@ -9,7 +9,7 @@ import requests
 from p2pkv.testing.cell import metric, wait_until
 from tests.conformance.replicas import sglang_turns
 from tests.conformance.replicas.sglang import BEFORE_1_0
-from tests.conformance.replicas.sglang_ranks import PAGE, RANKS, WINDOW, Rank, Replica
+from tests.conformance.replicas.sglang_ranks import LAYERS, PAGE, RANKS, WINDOW, Rank, Replica
 from tests.conformance.replicas.tensors import model_folder
 
 # isort: split
@@ -28,13 +28,15 @@ def launch(cell, tmp_path):
     """Start replicas of a model that no other test uses. ``nodes`` names each rank's agent."""
     folder, replicas = model_folder(uuid.uuid4().hex, "1"), []
 
-    def launched(connector, model, nodes, dcp=1, tenant="", deadlines_ms=(20_000, 20_000)):
+    def launched(connector, model, nodes, dcp=1, tenant="", deadlines_ms=(20_000, 20_000), warms_up=True):
         options = [
             {"socket": getattr(cell, node).socket, "tenant": tenant, "deadline_ms": deadline_ms}
             for node, deadline_ms in zip(nodes, deadlines_ms, strict=True)
         ]
         replicas.append(Replica(tmp_path / str(len(replicas)), connector, model, folder, options, dcp))
         replicas[-1].call(Rank.layouts)  # waits for the start
+        if warms_up:
+            replicas[-1].call(Rank.warm_up)
         return replicas[-1]
 
     yield launched
@@ -86,19 +88,86 @@ def test_every_rank_restores_every_pool_through_its_own_agent(cell, launch, comp
 @pytest.mark.parametrize(
     ("model", "shards"),
     [
-        ("mla/mha", RANKS),
-        ("mha+swa/swa", RANKS),
-        pytest.param("mla/mla", 1, marks=pytest.mark.long),
-        pytest.param("mha/mha", RANKS, marks=pytest.mark.long),
-        pytest.param("dsa/mha", RANKS, marks=pytest.mark.long),
-        pytest.param("mha+mamba/hybrid", RANKS, marks=pytest.mark.long),
+        ("mla/mha", {"kv": 1, "drafter_kv": RANKS}),
+        ("mha+swa/swa", {"kv": RANKS, "swa": RANKS}),
+        pytest.param("mla/mla", {"kv": 1}, marks=pytest.mark.long),
+        pytest.param("mha/mha", {"kv": RANKS}, marks=pytest.mark.long),
+        pytest.param("mqa/mqa", {"kv": 1}, marks=pytest.mark.long),
+        pytest.param("gqa/mqa", {"kv": RANKS, "drafter_kv": 1}, marks=pytest.mark.long),
+        pytest.param("dsa/mha", {"kv": 1, "drafter_kv": RANKS, "indexer": 1}, marks=pytest.mark.long),
+        pytest.param("mha+mamba/hybrid", {"kv": RANKS, "mamba": RANKS}, marks=pytest.mark.long),
+        pytest.param(
+            "mqa+swa/swa", {"kv": 1, "swa": 1, "drafter_kv": RANKS, "drafter_swa": RANKS}, marks=pytest.mark.long
+        ),
     ],
 )
 def test_linker_restores_each_ranks_drafter(launch, computed, model, shards):
     computed("linker", model, "ab")
     reader = launch("linker", model, "ba")
     assert reader.cached_tokens(PROMPT) == END
-    assert reader.call(Rank.layouts)[0]["kv"].world == shards
+    assert shards_of(reader) == shards
+
+
+def shards_of(replica):
+    (shards,) = {tuple((name, each.world) for name, each in layouts.items()) for layouts in replica.call(Rank.layouts)}
+    return dict(shards)
+
+
+def stored_blocks(cell):
+    return sum(metric(agent, "p2pkv_blocks") for agent in (cell.a, cell.b))
+
+
+def reports_kept_copies(agent):
+    return "once for each rank" in requests.get(f"{agent.http}/v1/status", timeout=60).text
+
+
+@pytest.mark.parametrize(
+    ("model", "further_blocks"),
+    [("mqa+mamba", 2 * RANKS), pytest.param("mqa+swa", END // PAGE, marks=pytest.mark.long), ("mla+mamba", 2 * RANKS)],
+)
+def test_equal_ranks_on_two_nodes_store_each_head_once(cell, launch, computed, model, further_blocks):
+    before = stored_blocks(cell)
+    computed("linker", model, "ab", warms_up=False)
+    assert stored_blocks(cell) - before == END // PAGE + further_blocks
+    assert launch("linker", model, "ba").cached_tokens(PROMPT) == END
+
+
+@pytest.mark.parametrize("model", ["mqa", "mla"])
+def test_equal_ranks_of_a_node_divide_their_saves(launch, model):
+    """All nodes of the prompt are offloaded at once, so no rank may take another's pending pages for lost."""
+    writer = launch("linker", model, "aa")
+    assert writer.call(sglang_turns.count_saved_pages, PROMPT, [3 * PAGE, 4 * PAGE, 6 * PAGE, END]) == [5, 3]
+    assert launch("linker", model, "aa").cached_tokens(PROMPT) == END
+
+
+@pytest.mark.parametrize("warms_up", [True, False])
+def test_ranks_that_differ_in_one_layer_keep_their_copies_and_say_so(cell, launch, warms_up):
+    writer = launch("linker", "irregular", "ab", warms_up=warms_up)
+    assert writer.cached_tokens(PROMPT) == 0
+    writer.call(Rank.compute, PROMPT, [END])
+    cell.wait_for_gossip()
+    assert launch("linker", "irregular", "ba").cached_tokens(PROMPT) == END
+    assert shards_of(writer) == {"kv": RANKS}
+    wait_until(lambda: reports_kept_copies(cell.a), "the status does not show the copies")
+
+
+def test_ranks_load_no_shared_head_until_every_layer_has_been_compared(launch, computed):
+    computed("linker", "mqa", "ab")
+    reader = launch("linker", "irregular", "ab", warms_up=False)
+    reader.call(Rank.warm_up, range(LAYERS - 1))
+    assert reader.cached_tokens(PROMPT) == 0
+
+
+def test_a_rank_that_cannot_read_its_pages_leaves_no_other_waiting(launch):
+    replica = launch("linker", "mqa", "ab")
+    replica.call(sglang_turns.fail_samples_on, 1)
+    assert replica.cached_tokens(PROMPT) == 0
+    replica.call(Rank.compute, PROMPT, [END])
+    assert shards_of(replica) == {"kv": RANKS}
+
+
+def test_equal_pages_alone_do_not_make_ranks_equal(computed):
+    assert shards_of(computed("linker", "dummy", "ab")) == {"kv": RANKS}
 
 
 @both

@@ -36,6 +36,7 @@ from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
+from p2pkv.connectors.sglang import replicated_heads
 from p2pkv.connectors.sglang.pools import keys_of
 from p2pkv.connectors.sglang.probe import probe_arguments
 
@@ -47,6 +48,21 @@ else:
 RANKS, PAGE, LAYERS, PATIENCE_S = 2, 64, 4, 100
 SLOTS, WINDOW, DTYPE = 32 * PAGE, 2 * PAGE, torch.bfloat16
 FULL_LAYERS, OTHER_LAYERS = [1, 3], [0, 2]  # of a hybrid model
+
+
+class OneHead(NamedTuple):
+    """A model with one KV head per rank: its number of heads, and the layers whose KV differs between the ranks."""
+
+    total_heads: int
+    differing_layers: tuple[int, ...] = ()
+
+
+ONE_HEAD = {
+    "mqa": OneHead(1),
+    "gqa": OneHead(RANKS, tuple(range(LAYERS))),
+    "dummy": OneHead(RANKS),  # as with dummy weights
+    "irregular": OneHead(1, (LAYERS - 1,)),  # the configuration does not describe its last layer
+}
 
 # SGLang initializes these on first use. Doing so before the ranks are forked halves the time of a test.
 with get_context().override_server_args(device="cpu"):
@@ -63,9 +79,9 @@ class Part(NamedTuple):
 
 
 class Rank:
-    """One rank. ``model`` is "mha", "mla" or "dsa", optionally followed by "+mamba" or "+swa".
+    """One rank. ``model`` is "mha", "mla", "dsa" or in ``ONE_HEAD``, optionally followed by "+mamba" or "+swa".
 
-    A drafter follows after a slash: "mha", "mla", "hybrid" as Qwen3.5's, or "swa" with one layer of each kind.
+    A drafter follows after a slash: "mha", "mqa", "mla", "hybrid" as Qwen3.5's, or "swa" with one layer of each kind.
     """
 
     def __init__(self, rank, connector, model, folder, options, dcp=1):
@@ -89,6 +105,10 @@ class Rank:
         if self.attention == "dsa":
             config = {"architectures": ["DeepseekV3ForCausalLM"], "index_topk": 1}
             flags["_model_config"] = SimpleNamespace(hf_config=config)
+        self.heads = 1 if self.attention in ONE_HEAD else 2
+        if self.heads == 1:
+            flags["_model_config"] = _config_with(ONE_HEAD[self.attention].total_heads)
+        replicated_heads._draft_config = lambda: _config_with(1 if drafter == "mqa" else RANKS)
         arguments = get_context().override_server_args(device="cpu", _mamba_cache_chunk_size=PAGE, **flags).install()
         self._for_life = contextlib.ExitStack()
         self._for_life.enter_context(
@@ -102,7 +122,7 @@ class Rank:
     def _build_pools(self):
         self.requests = memory_pool.ReqToTokenPool(4, SLOTS, "cpu", False)
         if self.second == "swa":
-            self.pool = SWAKVPool(SLOTS, SLOTS, PAGE, DTYPE, 2, 16, OTHER_LAYERS, FULL_LAYERS, "cpu")
+            self.pool = SWAKVPool(SLOTS, SLOTS, PAGE, DTYPE, self.heads, 16, OTHER_LAYERS, FULL_LAYERS, "cpu")
             self.allocator = SWATokenToKVPoolAllocator(SLOTS, SLOTS, PAGE, DTYPE, "cpu", self.pool, False)
             return
         if self.second == "mamba":
@@ -116,7 +136,7 @@ class Rank:
                 enable_mamba_extra_buffer=True, **{"max_context_len" if BEFORE_1_0 else "row_width": SLOTS},
             )  # fmt: skip
             self.pool = memory_pool.HybridLinearKVPool(
-                SLOTS, DTYPE, PAGE, 2, 16, FULL_LAYERS, "cpu", self.requests.mamba_pool,
+                SLOTS, DTYPE, PAGE, self.heads, 16, FULL_LAYERS, "cpu", self.requests.mamba_pool,
                 use_mla=self.attention == "mla", kv_lora_rank=48, qk_rope_head_dim=16,
             )  # fmt: skip
         elif self.attention == "dsa":
@@ -124,7 +144,7 @@ class Rank:
         elif self.attention == "mla":
             self.pool = memory_pool.MLATokenToKVPool(SLOTS, PAGE, DTYPE, 48, 16, LAYERS, "cpu", False)
         else:
-            self.pool = memory_pool.MHATokenToKVPool(SLOTS, PAGE, DTYPE, 2, 16, LAYERS, "cpu", False)
+            self.pool = memory_pool.MHATokenToKVPool(SLOTS, PAGE, DTYPE, self.heads, 16, LAYERS, "cpu", False)
         self.allocator = PagedTokenToKVPoolAllocator(SLOTS * self.dcp, self.page, DTYPE, "cpu", self.pool, False)
         if self.second == "mamba" and not BEFORE_1_0:
             self.allocator.state = self.requests.state
@@ -144,7 +164,7 @@ class Rank:
             self.parts += [Part("swa", last, each, self.rank) for each in pool.get_kv_buffer(1)]
         else:
             pool = memory_pool.MHATokenToKVPool(SLOTS, PAGE, DTYPE, 1, 32, 1, "cpu", False)
-        self.parts += [Part("kv", last, each, self.rank) for each in pool.get_kv_buffer(0)]
+        self.parts += [Part("kv", last, each, 0 if kind == "mqa" else self.rank) for each in pool.get_kv_buffer(0)]
         return {"sidecar_draft_device_pools" if kind == "mha" else "mtp_draft_device_pools": (pool,)}
 
     def _parts(self):
@@ -155,6 +175,9 @@ class Rank:
                 yield from (Part(pool, layer, each[at], self.rank) for each in (state.temporal, *state.conv))
             elif self.attention == "mha":
                 yield from (Part(pool, layer, each, self.rank) for each in self.pool.get_kv_buffer(layer))
+            elif self.attention in ONE_HEAD:
+                shard = self.rank if layer in ONE_HEAD[self.attention].differing_layers else 0
+                yield from (Part(pool, layer, each, shard) for each in self.pool.get_kv_buffer(layer))
             else:
                 yield Part(pool, layer, self.pool.get_key_buffer(layer), 0)
             if self.attention == "dsa":
@@ -191,6 +214,13 @@ class Rank:
             chance = torch.Generator().manual_seed(zlib.crc32(repr((tokens[:PAGE], number, part.shard)).encode()))
             shape = (len(tokens), *part.buffer.view(torch.uint8).shape[1:])
             yield part, rows.long(), torch.randint(1, 127, shape, generator=chance, dtype=torch.uint8)[positions]
+
+    def warm_up(self, layers=range(LAYERS)):
+        """Write a few tokens to the first free page of each pool, as SGLang's warm-up request does."""
+        for number, part in enumerate(self.parts):
+            if part.pool != "mamba" and part.layer in layers:
+                rows = slice(1, 2) if part.pool == "indexer" else slice(PAGE, PAGE + 6)
+                part.buffer.view(torch.uint8)[rows] = 1 + RANKS * number + part.shard
 
     def compute(self, tokens, ends):
         """Insert a prompt into the tree with a checkpoint at each of ``ends``, and wait until it is stored."""
@@ -287,6 +317,13 @@ class Rank:
         keys = get_storage_hash_str(RadixKey(array("q", tokens[:-1])), None, page_size=self.page)
         found = {pool: dict(zip(keys, self.p2pkv.present(pool, keys), strict=True)) for pool in self.p2pkv.layouts}
         self.p2pkv.present = lambda pool, some, prefix, **options: [found[pool][key] for key in some]
+
+
+def _config_with(total_heads):
+    def heads_of_rank(ranks):
+        return max(1, total_heads // ranks)
+
+    return SimpleNamespace(get_num_kv_heads=heads_of_rank, get_swa_num_kv_heads=heads_of_rank)
 
 
 def _serve(pipe, rendezvous, rank, *arguments):

@@ -53,9 +53,9 @@ def is_installed(version=NEWEST):
     return PYTHON.exists() and all((folder / ".stamp").exists() for folder in PACKAGES[version])
 
 
-def write_model(folder):
+def write_model(folder, kv_heads=2):
     """Write a random Llama of two layers with a tokenizer, and return its folder."""
-    shape = ["--layers=2", "--hidden=256", "--intermediate=512", "--heads=4", "--kv-heads=2"]
+    shape = ["--layers=2", "--hidden=256", "--intermediate=512", "--heads=4", f"--kv-heads={kv_heads}"]
     subprocess.run([PYTHON, "-m", "p2pkv.demo.tiny_model", folder, *shape], check=True, timeout=TIMEOUT_S)
     return folder
 

@@ -1,5 +1,6 @@
 """Turns of conversations on a rank of :mod:`sglang_ranks`. The GPU forgets each turn, so only the agents have hits."""
 
+import threading
 from array import array
 
 from tests.conformance.replicas import sglang_ranks
@@ -60,6 +61,40 @@ def insert_unfinished(rank, prompts):
 
 def collect_offloads(rank):
     rank._step_until(rank._is_stored)
+
+
+def count_saved_pages(rank, tokens, ends):
+    """Offload a prompt's chunks before any of them is stored, and return the number of pages that this rank copies."""
+    linker = rank.tree.linker.cache_linker
+    device = linker._devices["kv"]
+    read = device.read
+    copied = []
+    all_started = threading.Event()
+
+    def counted_read(rows, blocks):
+        copied.extend(rows)
+        read(rows, blocks)
+
+    device.read = counted_read
+    if rank.rank:  # the first rank then finds that the other's pages are missing
+        linker._offloads._thread.submit(all_started.wait)
+    slots = rank.allocator.alloc(ends[-1])
+    for part, rows, values in rank._expected(tokens, slots, None):
+        part.buffer.view(values.dtype)[rows] = values
+    for start, end in zip([0, *ends], ends, strict=False):
+        linker._offloads._prefix_checked_at = float("-inf")
+        rank.tree.insert(InsertParams(RadixKey(array("q", tokens[:end])), slots[:end], prev_prefix_len=start))
+    if not rank.rank:
+        linker.drain_offloads()
+    sglang_ranks.dist.barrier()
+    all_started.set()
+    rank._step_until(rank._is_stored)
+    return len(copied)
+
+
+def fail_samples_on(rank, failing_rank):
+    if rank.rank == failing_rank:
+        rank.tree.linker.cache_linker._devices["kv"].sample = lambda rows: 1 / 0
 
 
 def turn(rank, prompt, answer=(), chunk_tokens=1 << 20):
