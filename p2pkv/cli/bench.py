@@ -109,8 +109,8 @@ def fleet(
         Kind,
         typer.Option(
             case_sensitive=False,
-            help="For capacity and counts: the simulated model has only full attention, sliding windows or recurrent "
-            "state.",
+            help="For capacity and counts: the simulated model has only full attention, sliding windows, recurrent "
+            "state, or two ranks per KV head.",
         ),
     ] = Kind.DENSE,
     connector: Annotated[

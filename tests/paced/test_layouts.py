@@ -1,7 +1,5 @@
 """Paced engines with sliding windows or recurrent state: each cache's hits are right, and wrong ones are detected."""
 
-import asyncio
-import contextlib
 import os
 
 import pytest
@@ -9,9 +7,8 @@ import pytest
 from p2pkv.bench.harness import netns
 from p2pkv.bench.paced import caches, client, engines, kv
 from p2pkv.bench.paced.layouts import FULL_SIZE, Kind
-from p2pkv.bench.paced.nodes import Nodes, NodeSpec
-from p2pkv.launch import metrics
 from p2pkv.launch.engine import Connector
+from tests.paced.single_node import OUTPUT_TOKENS, PROMPT_TOKENS, ask, count, evict_from_gpu, one_node, send
 
 pytestmark = [
     pytest.mark.e2e,
@@ -21,10 +18,6 @@ pytestmark = [
     pytest.mark.skipif(not os.path.exists(".venv-mooncake"), reason="needs make bench-setup"),
 ]
 
-PROMPT_TOKENS = 4_096
-GPU_TOKENS = 32_000
-HOST_TOKENS = 300_000
-OUTPUT_TOKENS = 8
 each_hybrid = pytest.mark.parametrize("kind", [Kind.WINDOW, Kind.STATE], ids=lambda kind: kind.value)
 
 
@@ -35,50 +28,8 @@ def launcher(tmp_path_factory):
         yield started
 
 
-@contextlib.contextmanager
-def one_node(launcher, logs, cache, layout, gpu_tokens=GPU_TOKENS, hosts=1, **fields):
-    engine = engines.EngineSizes(5_000, gpu_tokens, 1_024, layout.block_tokens, layout=layout, hosts=hosts)
-    spec = NodeSpec(cache, engine, HOST_TOKENS, to_scale=True, **fields)
-    with (
-        netns.Network(hosts + 1) as network,
-        netns.inside(network.names[-1]),
-        contextlib.closing(Nodes(launcher, spec, network, [0], logs)) as nodes,
-    ):
-        nodes.start()
-        yield nodes
-
-
-def send(nodes, prompts, output_tokens=OUTPUT_TOKENS):
-    frontend = client.Frontend([nodes.url(0)], engines.MODEL_NAME)
-    bodies = [client.request_body(frontend, prompt, output_tokens, stream=True) for prompt in prompts]
-
-    async def send_all():
-        async with client.connect(frontend) as http:
-            requests = [client.complete(http, nodes.url(0), body, output_tokens, "") for body in bodies]
-            return await asyncio.gather(*requests)
-
-    responses = asyncio.run(send_all())
-    assert not any(response.error for response in responses), responses
-    return responses
-
-
-def ask(nodes, prompt, output_tokens=OUTPUT_TOKENS):
-    (response,) = send(nodes, [prompt], output_tokens)
-    assert response.output == kv.right_output(prompt, output_tokens)
-    return response
-
-
 def next_turn(prompt, response):
     return prompt + bytes(map(kv.WORDS.index, response.output)) + client.random_prompt("turn", 100)
-
-
-def evict_from_gpu(nodes):
-    for number in range(GPU_TOKENS // PROMPT_TOKENS + 2):
-        ask(nodes, client.random_prompt(f"other {number}", PROMPT_TOKENS), 1)
-
-
-def count(nodes, metric):
-    return sum(metrics.scrape(nodes.url(0), metric).values())
 
 
 @each_hybrid

@@ -98,7 +98,7 @@ def with_defaults(
 ) -> Sizing:
     """Return the sizing for a longest prompt, with proportional defaults for the values that are None."""
     scale = prompt_tokens / FULL_TOKENS
-    host_prompts = HOST_PROMPTS * (1 if layout is Kind.DENSE else HYBRID_MEMORY_FACTOR)
+    host_prompts = HOST_PROMPTS * (HYBRID_MEMORY_FACTOR if FULL_SIZE[layout].checkpoint_groups else 1)
     return Sizing(
         prompt_tokens=prompt_tokens,
         host_tokens=host_tokens or round(host_prompts * prompt_tokens * gpus),

@@ -153,7 +153,7 @@ def _staging_bytes(engine: EngineSizes) -> int:
     groups = _group_sizes(engine)
     blocks = sizes.blocks_per_chunk(groups)
     chunks = sizes.pool_chunks(groups, blocks, prompt_tokens=engine.context_tokens, step_tokens=engine.step_tokens)
-    return chunks * blocks * engine.block_tokens * engine.token_bytes
+    return chunks * blocks * engine.block_tokens * engine.token_bytes * engine.layout.ranks_per_head
 
 
 def _extent_bytes(node: Node, capacity_bytes: int) -> int:
@@ -161,7 +161,8 @@ def _extent_bytes(node: Node, capacity_bytes: int) -> int:
     engine = node.engine
     extent_bytes_max = round(EXTENT_BYTES_MAX * pace.scale(engine.dense_token_bytes))
     wanted_bytes = min(extent_bytes_max, capacity_bytes // EXTENTS_WANTED)
-    slot_bytes = engine.block_tokens * engine.host_token_bytes
+    # Some connectors and releases store each rank's copy of a head.
+    slot_bytes = engine.block_tokens * engine.host_token_bytes * engine.layout.ranks_per_head
     if node.connector is Connector.TIER:
         slot_bytes *= sizes.blocks_per_chunk(_group_sizes(engine))
     return max(1, wanted_bytes // slot_bytes) * slot_bytes
@@ -180,8 +181,13 @@ def _require_one_host(node: Node, name: str, reason: str) -> None:
 def _offload(node: Node) -> Setup:
     if node.ssd:
         _require_one_host(node, "vLLM's offloading to an SSD", "only the scheduler's host would write its part")
-    # vLLM's own copy worker needs a GPU. p2pkv's spec replaces only that worker.
-    spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
+    spec: dict[str, object]
+    if node.engine.layout.ranks_per_head > 1:
+        # vLLM stores a replicated head once only with both of these.
+        spec = {"spec_name": "TieringOffloadingSpec", "canonical_layout": True}
+    else:
+        # vLLM's own copy worker needs a GPU. p2pkv's spec replaces only that worker.
+        spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
     options = {**spec, "cpu_bytes_to_use": node.engine_memory_bytes, "self_describing_kv_events": True}
     variables = {}
     if node.ssd:
@@ -191,7 +197,9 @@ def _offload(node: Node) -> Setup:
 
 
 def _lazy_offload(node: Node) -> Setup:
-    """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory."""
+    """Save a page shortly before the GPU reuses it. This connector cannot use an SSD in addition to host memory, and
+    it stores each rank's copy of a replicated head.
+    """
     options = {"cpu_bytes_to_use": node.engine_memory_bytes, "lazy_offload": True}
     config = _connector("SimpleCPUOffloadConnector", options)
     # It saves two batches ahead, and a longer load overwrites unsaved pages. A larger batch extends that lead to the

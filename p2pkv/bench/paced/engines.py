@@ -67,7 +67,7 @@ class EngineSizes(NamedTuple):
         gpu_tokens: the capacity of the engine's own KV cache.
         step_tokens: the most tokens that one step computes.
         token_bytes: the KV of one token in one group, on all hosts: 256, 512, 1,024 or 2,048 bytes.
-        hosts: the hosts that the engine spans. Each has one rank, with an equal part of every token's KV.
+        hosts: the hosts that the engine spans. Each has one KV head, which is an equal part of every token's KV.
     """
 
     context_tokens: int
@@ -87,6 +87,11 @@ class EngineSizes(NamedTuple):
     def host_token_bytes(self) -> int:
         """One host's part of a token's KV."""
         return self.token_bytes // self.hosts
+
+    @property
+    def ranks(self) -> int:
+        """The tensor-parallel size."""
+        return self.hosts * self.layout.ranks_per_head
 
     def with_whole_heads(self) -> EngineSizes:
         """Return these sizes, with tokens that are large enough for an attention head on each host. Devices are scaled
@@ -150,6 +155,8 @@ class Launcher(NamedTuple):
             "--stream-interval", STREAM_TOKENS, "--shutdown-timeout", DRAIN_S, "--enable-prompt-tokens-details",
             "--enable-scale-out", "--disable-uvicorn-access-log", *launch.arguments,
         ]  # fmt: skip
+        if sizes.ranks > 1:
+            arguments += ["--tensor-parallel-size", sizes.ranks]
         if sizes.layout.state_tokens:
             arguments += ["--mamba-block-size", sizes.block_tokens]
         return PacedEngine(name, self.server, msgspec.structs.replace(launch, arguments=list(map(str, arguments))))
@@ -187,12 +194,14 @@ def launcher(
 
 def write_model(directory: Path, sizes: EngineSizes) -> Path:
     """Write a one-layer Llama whose weights are zero and whose tokens are ``WORDS``, and return ``directory``."""
-    width, vocabulary = sizes.token_bytes // 8, [*(f"<{number}>" for number in range(FIRST_ID)), *WORDS]
+    kv_width = sizes.token_bytes // 8
+    width = kv_width * sizes.layout.ranks_per_head
+    vocabulary = [*(f"<{number}>" for number in range(FIRST_ID)), *WORDS]
     files = {
         "config.json": {
             "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 1,
-            "hidden_size": width, "intermediate_size": width, "num_attention_heads": sizes.hosts,
-            "tie_word_embeddings": True,
+            "hidden_size": width, "intermediate_size": width, "num_attention_heads": sizes.ranks,
+            "num_key_value_heads": sizes.hosts, "tie_word_embeddings": True,
             "vocab_size": len(vocabulary), "max_position_embeddings": sizes.context_tokens,
             "paced_layout": msgspec.to_builtins(sizes.layout),
         },
@@ -205,8 +214,9 @@ def write_model(directory: Path, sizes: EngineSizes) -> Path:
     directory.mkdir()
     for name, content in files.items():
         (directory / name).write_text(json.dumps(content))
-    matrices = [*(f"self_attn.{each}" for each in "qkvo"), "mlp.gate", "mlp.up", "mlp.down"]
+    matrices = [*(f"self_attn.{each}" for each in "qo"), "mlp.gate", "mlp.up", "mlp.down"]
     shapes = {f"layers.0.{name}_proj": [width, width] for name in matrices} | {"embed_tokens": [len(vocabulary), width]}
+    shapes |= {f"layers.0.self_attn.{name}_proj": [kv_width, width] for name in "kv"}
     shapes |= {name: [width] for name in ("norm", "layers.0.input_layernorm", "layers.0.post_attention_layernorm")}
     (directory / "model.safetensors").write_bytes(_zero_weights(shapes))
     return directory

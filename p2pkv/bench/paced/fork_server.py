@@ -82,7 +82,7 @@ class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
 
 
 def _run_engine(arguments: Sequence[str]) -> None:
-    if "--nnodes" in arguments:
+    if "--tensor-parallel-size" in arguments:
         from p2pkv.bench.paced import multi_host  # only the newest vLLM can import it
 
         multi_host.avoid_busy_waits()

@@ -37,6 +37,7 @@ class HostLink:
             patch.object(device, "copy_on_host", self.copy).start()
         elif connector in ("OffloadingConnector", "P2PKVOffloadingConnector"):
             patch("p2pkv.connectors.vllm_cpu.copy_on_host", self.copy).start()
+            patch("p2pkv.bench.paced.canonical_offload.copy_on_host", self.copy).start()
         elif connector == "MooncakeStoreConnector":
             from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.store_service import MooncakeStoreService
 

@@ -64,12 +64,12 @@ class Context:
 
 
 class Pages:
-    """A rank's KV cache of shape (pages, tokens per page, words per token). A token's bytes differ between ranks."""
+    """A rank's KV cache of shape (pages, tokens per page, words per token). A token's bytes differ between heads."""
 
-    def __init__(self, words: Words, rank: int = 0) -> None:
+    def __init__(self, words: Words, head: int = 0) -> None:
         self._words, self._block_tokens = words, words.shape[1]
         # A token's KV is its hash times `_spread`. The dot product of the two vectors is 1, so `_fold` undoes that.
-        self._fold = _odd_numbers(rank * words.shape[2], words.shape[2])
+        self._fold = _odd_numbers(head * words.shape[2], words.shape[2])
         self._fold[0] = 1
         self._spread = self._fold * _ODD
         self._spread[0] = (1 - int(self._spread[1:] @ self._fold[1:])) & _MASK

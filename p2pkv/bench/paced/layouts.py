@@ -12,11 +12,12 @@ BLOCK_TOKENS_MIN: Final = 64
 
 
 class Kind(enum.Enum):
-    """What a model has beside its full attention."""
+    """What a model has beside its full attention. ``REPLICATED`` is dense, with more ranks than KV heads."""
 
     DENSE = "dense"
     WINDOW = "window"
     STATE = "state"
+    REPLICATED = "replicated"
 
 
 class Layout(NamedTuple):
@@ -27,6 +28,7 @@ class Layout(NamedTuple):
         window_tokens: the length of a sliding window, or 0.
         state_tokens: the tokens of full attention whose KV is as large as one group's state, or 0.
         real_token_bytes: the KV of one token in the real model's layers with full attention.
+        ranks_per_head: the tensor-parallel ranks that compute the same KV. Sizes count only one of their copies.
     """
 
     kind: Kind
@@ -34,6 +36,7 @@ class Layout(NamedTuple):
     window_tokens: int = 0
     state_tokens: int = 0
     real_token_bytes: int = pace.TOKEN_BYTES
+    ranks_per_head: int = 1
 
     @property
     def block_tokens(self) -> int:
@@ -72,4 +75,6 @@ FULL_SIZE: Final = {
     # Qwen3.5-35B-A3B: 30 recurrent layers, and 10 with full attention of 2 KiB per token each. A state in bfloat16 is
     # as large as 536 tokens. In float32, which is the model's default, it is twice that.
     Kind.STATE: Layout(Kind.STATE, checkpoint_groups=3, state_tokens=512, real_token_bytes=20 << 10),
+    # Qwen3-235B on eight GPUs: 94 layers with four KV heads of 512 bytes per token each.
+    Kind.REPLICATED: Layout(Kind.REPLICATED, real_token_bytes=188 << 10, ranks_per_head=2),
 }

@@ -1,4 +1,4 @@
-"""Runs one host's part of a paced engine that spans several. Runs in vLLM's environment."""
+"""Runs one host's part of a paced engine that has several ranks. Runs in vLLM's environment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Joins the hosts of a replica into one engine, which has a tensor-parallel rank on each.
+"""Joins the hosts of a replica into one engine, which has tensor-parallel ranks on each.
 
 The ranks have a network of their own, without a rate limit. A host's link is scaled down for the KV, and would delay
 their messages, which have their real size.
@@ -30,9 +30,9 @@ def connect(namespaces: Sequence[str]) -> None:
 
 
 def arguments(rank: int, hosts: int) -> list[str]:
-    """Return vLLM's arguments for one rank."""
+    """Return vLLM's arguments for the host with this rank."""
     flags = [
-        "--tensor-parallel-size", str(hosts), "--nnodes", str(hosts), "--node-rank", str(rank),
+        "--nnodes", str(hosts), "--node-rank", str(rank),
         "--master-addr", _address(0), "--master-port", str(RENDEZVOUS_PORT),
     ]  # fmt: skip
     if rank > 0:

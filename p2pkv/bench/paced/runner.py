@@ -92,6 +92,7 @@ class PacedSteps:
     kv_caches: Any
     kv_connector: Any
     cache_config: Any
+    model_config: Any
     parallel_config: Any
 
     def __init__(self, *arguments: Any) -> None:
@@ -112,7 +113,8 @@ class PacedSteps:
 
     @functools.cached_property
     def _pages(self) -> Pages:
-        return Pages(self._words, self.parallel_config.rank)
+        head = self.parallel_config.rank // layout_of(self.model_config).ranks_per_head
+        return Pages(self._words, head)
 
     def execute_model(self, step: SchedulerOutput, *_: Any) -> ModelRunnerOutput | None:
         """Launch a step. Return its output only if it computes nothing."""

@@ -19,7 +19,7 @@ from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu.kv_connector import get_kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from p2pkv.bench.paced import pace, simple_offload
+from p2pkv.bench.paced import canonical_offload, pace, simple_offload
 from p2pkv.bench.paced.checkpoints import CheckpointPages, StatePages, Tables, WindowPages
 from p2pkv.bench.paced.host_link import HostLink
 from p2pkv.bench.paced.kv import Context
@@ -186,8 +186,9 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
 
     def init_device(self) -> None:
         """Create the runner. ``P2PKVConnector`` then waits for its steps and times them, as it does on a GPU."""
-        runners = {Kind.DENSE: PacedRunner, Kind.WINDOW: WindowRunner, Kind.STATE: StateRunner}
-        runner = runners[layout_of(self.model_config).kind]
+        hybrid_runners = {Kind.WINDOW: WindowRunner, Kind.STATE: StateRunner}
+        runner = hybrid_runners.get(layout_of(self.model_config).kind, PacedRunner)
+        canonical_offload.register()
         with (
             patch.object(standalone_model_runner, "StandaloneCPUModelRunner", runner),
             one_process_group(self.parallel_config.world_size),
