@@ -8,6 +8,7 @@ from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.paged.division import pool_groups_of
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step
 from p2pkv.connectors.vllm.paged.shards import Shard
 from p2pkv.connectors.vllm.paged.worker import WorkerSide
@@ -40,7 +41,9 @@ class Rank:
         tensors = dict(zip(names, self.memory, strict=True))
         self.worker = size_cache()
         self.side = WorkerSide(config, kv.KVCacheConfig(pages, [], [group]), ConnectorOptions(socket=socket), tensors)
-        self.side.attach([Shard(0, [self.side.info._replace(rank=rank) for rank in range(RANKS)])], self.worker)
+        shard = Shard(0, [self.side.info._replace(rank=rank) for rank in range(RANKS)])
+        blocks = self.side.attach([shard], {}, self.worker)
+        self.side.start_mirror(self.worker, [LAYOUT], pool_groups_of([blocks]), can_save_late=False)
         self.pages, self._steps = self.side._pages, 0
 
     def load(self, pages):

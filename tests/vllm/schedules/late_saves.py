@@ -58,7 +58,7 @@ class LateSavesProbe:
         """Return whether a host's publisher knows its agent's new state. If not, make it ask at once."""
         publisher = self._publishers[host]
         publisher.poll_saves()
-        if publisher.is_memory_short == is_short:
+        if publisher.is_memory_short == is_short or publisher.groups.stored_rank is None:
             return True
         _ask_agent(publisher)
         return False
