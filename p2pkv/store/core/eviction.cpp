@@ -27,6 +27,10 @@ constexpr size_t kSecondChances = 64;
 // the KV groups of a hybrid model would trade extents, and each trade copies blocks.
 constexpr size_t kSurplusKeptOneIn = 64;
 
+// Repacking copies one block for this many that are evicted. It evicts in advance to make room for the copies, so it also
+// takes at most one in this many blocks of a slot size at once.
+constexpr size_t kRepackedOneIn = 4;
+
 bool queued(const Block& block) { return block.chosen || block.unneeded; }
 
 // Return whether the policy has queued nearly all evictable blocks of a slot size, as when its model has lost its traffic.
@@ -55,6 +59,7 @@ Block* Store::next_victim(SizeClass& size, double now) {
 }
 
 bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
+    if (options_.evict && moves_are_cheap(moves) && plan_repacking(size, *moves)) return true;
     Block* own = victim_or_returned(size, next_victim(size, now), fitting());
     if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
@@ -75,9 +80,9 @@ void Store::evict(Block& block) {
     unlist(block);
 }
 
-// Return how many slots the donor loses if it gives up the room for a slot of `size`.
+// Return how many slots the donor loses if it gives up the room for an extent of `size`.
 uint64_t Store::window_slots(const SizeClass& donor, const SizeClass& size) const {
-    const uint64_t extents = (size.slots.units_min + donor.slots.units - 1) / donor.slots.units;
+    const uint64_t extents = (size.slots.units + donor.slots.units - 1) / donor.slots.units;
     return extents * (donor.slots.units * slots_.extent_bytes() / donor.slots.slot_bytes);
 }
 
@@ -95,7 +100,9 @@ SizeClass* Store::surplus_donor(const SizeClass& size, const Block* own) const {
         if (!yields_chosen && own->unneeded) continue;
         const uint64_t surplus = other->slots.free + lru.unneeded_surplus() + (yields_chosen ? lru.chosen() : lru.chosen_ahead());
         const uint64_t kept = yields_chosen ? 0 : lru.size() / kSurplusKeptOneIn;
-        if (surplus < kept + window_slots(*other, size) || surplus * other->slots.slot_bytes <= most_bytes) continue;
+        // The last blocks of a model that has left may be fewer than a window holds.
+        const uint64_t wanted = std::min(window_slots(*other, size), other->slots.free + lru.size());
+        if (surplus < kept + wanted || surplus * other->slots.slot_bytes <= most_bytes) continue;
         most_bytes = surplus * other->slots.slot_bytes;
         donor = other.get();
     }
@@ -108,9 +115,9 @@ bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, do
     const uint64_t pool_bytes = slots_.pool_bytes();
     while (slots_.free_slots(donor.slots) < window_slots(donor, size)) {
         Block* victim = next_victim(donor, now);
-        if (victim == nullptr || (only_queued && !queued(*victim))) return false;
+        if (victim == nullptr || (only_queued && !queued(*victim))) return slots_.can_assign(size.slots);
         evict(*victim);
-        if (size.slots.units_min == 1 && slots_.pool_bytes() != pool_bytes) {
+        if (size.slots.units == 1 && slots_.pool_bytes() != pool_bytes) {
             ++counters_.extents_reclaimed;
             return true;
         }
@@ -124,12 +131,12 @@ bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, do
         if (!is_worth_copying) evict(*block);
         return !is_worth_copying;
     });
-    return vacate(window, size, moves);
+    return vacate(window, moves);
 }
 
-// Plan to move all blocks of a window, unless there is room for a slot of `size` already.
-bool Store::vacate(const Window& window, const SizeClass& size, Moves& moves) {
-    const bool is_vacated = slots_.can_assign(size.slots) || plan_moves(window, moves, true);
+// Plan to move the blocks that are left in a window.
+bool Store::vacate(const Window& window, Moves& moves) {
+    const bool is_vacated = window.blocks.empty() || plan_moves(window, moves, true);
     counters_.extents_reclaimed += is_vacated;
     return is_vacated;
 }
@@ -153,7 +160,7 @@ bool Store::take_surplus(SizeClass& donor, const SizeClass& size, double now, Mo
         if (!is_copied) evict(*block);
         return !is_copied;
     });
-    return vacate(window, size, moves);
+    return vacate(window, moves);
 }
 
 // Take an extent from another slot size that has a surplus, or else from the one with the coldest block, if that block is
@@ -171,6 +178,11 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves*
     if (own != nullptr && queued(*own) && size.lru.chosen_ahead() != 0) return false;  // it has blocks that it does not need
     SizeClass* with_surplus = moves == nullptr ? nullptr : surplus_donor(size, own);
     if (with_surplus != nullptr && take_surplus(*with_surplus, size, now, *moves)) return true;
+    if (with_surplus != nullptr && abandoned(*with_surplus)) {
+        // Its last extents may be too short for a slot, or have nowhere to move. Once they are empty, they can be repacked.
+        if (Block* victim = next_victim(*with_surplus, now); victim != nullptr && queued(*victim)) evict(*victim);
+        if (slots_.can_assign(size.slots)) return true;
+    }
     const bool own_is_exempt = own != nullptr && is_exempt(*own, fitting());
     // The size that is being written evicts its excess itself, so its own victim's segment is not exempt elsewhere either.
     const bool own_is_excess = own != nullptr && !own_is_exempt && is_exempt(*own, nearly_fitting());
@@ -231,10 +243,10 @@ bool Store::reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves) 
 // Return enough adjacent units for a slot around one of the donor's coldest blocks; without blocks if that is impossible.
 Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, bool with_moves) {
     Window window;
-    std::unordered_set<uint64_t> tried;
+    std::unordered_set<uint32_t> tried;
     const auto try_window_at = [&](const Block& victim) {
-        const uint64_t at = victim.offset / slots_.extent_bytes();
-        if (tried.insert(at).second) window = window_at(at, size, with_moves);
+        const uint32_t unit = slots_.extent_of(victim).first;
+        if (tried.insert(unit).second) window = window_at(unit, donor, size, with_moves);
         return !window.blocks.empty();
     };
     const auto stays = [this](const Block& block) { return !evictable(block); };
@@ -251,25 +263,51 @@ Store::Window Store::emptiest_window(const SizeClass& donor, const SizeClass& si
         extents.push_back(each);
     std::ranges::stable_sort(extents, {}, [](const Extent* each) { return each->occupants.size() - each->free.size(); });
     for (const Extent* extent : extents)
-        if (Window window = window_at(extent->unit, size, true); !window.blocks.empty()) return window;
+        if (Window window = window_at(extent->unit, donor, size, true); !window.blocks.empty()) return window;
     return {};
 }
 
+// Return the best window around one of the donor's extents. It includes other sizes only if the donor's have no room for a slot.
 // A window `with_moves` has no blocks of `size`, so its moves never evict the victim that the requester has picked.
-Store::Window Store::window_at(uint64_t at, const SizeClass& size, bool with_moves) const {
-    Window window;
-    const uint64_t units = size.slots.units_min;
-    const auto collect = [&](Block& block) {
-        if (block.state.load(std::memory_order_relaxed) != State::live || held(block) || block.fenced) return false;
-        if (with_moves ? &block.home->size == &size : must_move(block)) return false;
+Store::Window Store::window_at(uint32_t unit, const SizeClass& donor, const SizeClass& size, bool with_moves) const {
+    const auto is_donors = [&](const Extent& extent) { return extent.size == &donor.slots && can_vacate(extent, with_moves); };
+    const auto is_any = [&](const Extent& extent) {
+        return !(with_moves && extent.size == &size.slots) && can_vacate(extent, with_moves);
+    };
+    Run run = slots_.best_run(unit, size.slots, is_donors);
+    if (run.units() == 0) run = slots_.best_run(unit, size.slots, is_any);
+    return window_of(run);
+}
+
+Store::Window Store::window_of(Run run) const {
+    Window window{run, {}};
+    slots_.each(run.first, run.end, [&](Block& block) {
         window.blocks.push_back(&block);
         return true;
-    };
-    for (uint64_t unit = at + 1 > units ? at + 1 - units : 0; unit <= std::min(at, slots_.units() - units); ++unit) {
-        window = {unit, unit + units, {}};
-        if (slots_.each(static_cast<uint32_t>(unit), static_cast<uint32_t>(window.end), collect)) return window;
+    });
+    return window;
+}
+
+bool Store::can_vacate(const Extent& extent, bool with_moves) const {
+    return slots_.each(extent.unit, extent.unit + extent.units, [&](Block& block) {
+        if (block.state.load(std::memory_order_relaxed) != State::live || held(block) || block.fenced) return false;
+        return with_moves || !must_move(block);
+    });
+}
+
+// Plan to vacate adjacent extents of this size and pool units, if they hold more slots together than apart. Such pieces
+// are left where leases or other sizes were in the way, and by earlier releases.
+bool Store::plan_repacking(SizeClass& size, Moves& moves) {
+    if (size.repacking_pause != 0) {
+        --size.repacking_pause;
+        return false;
     }
-    return {};
+    const Run run = slots_.next_to_repack(size.slots, [this](const Extent& extent) { return can_vacate(extent, true); });
+    if (run.units() == 0) return false;
+    const Window window = window_of(run);
+    if (kRepackedOneIn * window.blocks.size() > size.lru.size()) return false;
+    size.repacking_pause = kRepackedOneIn * window.blocks.size();
+    return plan_moves(window, moves, true);
 }
 
 // Plan to vacate an extent that has only blocks that must move, if the other extents of its size have free slots for them.
@@ -284,7 +322,7 @@ bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
         for (const Extent* extent = other->slots.last; extent != nullptr && tries-- != 0; extent = extent->before) {
             if (!std::ranges::all_of(extent->occupants, free_or_moved)) continue;
             if (slots_.free_slots(other->slots) < uint64_t{extent->slots} * size.slots.units_min) break;
-            const Window window = window_at(extent->unit, size, true);
+            const Window window = window_at(extent->unit, *other, size, true);
             if (!window.blocks.empty() && std::ranges::all_of(window.blocks, free_or_moved)) return plan_moves(window, moves);
         }
     }
@@ -296,7 +334,7 @@ bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
 bool Store::plan_moves(const Window& window, Moves& moves, bool moves_all) {
     const auto inside = [&](const Block& block) {
         const auto [unit, units] = slots_.extent_of(block);
-        return unit < window.end && window.first < uint64_t{unit} + units;
+        return unit < window.run.end && window.run.first < unit + units;
     };
     Blocks unused;  // the window's own free slots, which stay taken so that the allocator offers others
     std::unordered_map<SizeClass*, Block*> cursors;

@@ -69,7 +69,7 @@ bool Store::evict_exempt(SizeClass& size, double now, Moves* moves) {
 bool Store::can_spare_extent(const SizeClass& donor, const SizeClass& size, Exempt exempt) const {
     if (exempt == kNoneExempt || donor.lru.count_from(exempt) == 0) return true;
     const uint64_t spare_slots = donor.lru.size() - donor.lru.count_from(exempt) + slots_.free_slots(donor.slots);
-    const uint64_t window_bytes = std::max(donor.slots.units, size.slots.units_min) * slots_.extent_bytes();
+    const uint64_t window_bytes = std::max(donor.slots.units, size.slots.units) * slots_.extent_bytes();
     return spare_slots >= window_bytes / donor.slots.slot_bytes;
 }
 

@@ -10,6 +10,19 @@ namespace {
 // How many extent lengths above the shortest possible one are compared for a slot size that packs badly into units.
 constexpr uint32_t kUnitsTried = 16;
 
+// An extent is one unit longer only if that saves this share of it. A long extent takes long to move to another slot size.
+constexpr double kCostPerUnit = 1.0 / 128;
+// In an arena of few units, an extent that takes all of them must save this share. It leaves nothing for another size.
+constexpr double kCostOfArena = 1.0 / 4;
+
+// To save a slot, an extent may take one in this many of the arena's units, or just under twice its preferred length.
+constexpr uint32_t kLongestOneIn = 16;
+
+// A run is repacked only if more than this share of it becomes usable, and only if it is less than this many units
+// longer than one slot needs. Its blocks are copied at once.
+constexpr double kRepackingGainMin = 1.0 / 32;
+constexpr uint32_t kUnitsRepacked = 8;
+
 uint32_t count_units(uint64_t capacity_bytes, uint64_t extent_bytes) {
     if (extent_bytes < kPageBytes || extent_bytes % kPageBytes != 0)
         throw std::invalid_argument("extent_bytes must be a positive multiple of 4096");
@@ -34,16 +47,11 @@ SlotSize* Slots::open(uint64_t slot_bytes) {
         throw std::invalid_argument("slot_bytes must be a positive multiple of 4096");
     const uint64_t units_min = (slot_bytes + extent_bytes_ - 1) / extent_bytes_;
     if (units_min > units_) return nullptr;
-    // A 40 MiB slot wastes 24 MiB of a 64 MiB unit but only 8 MiB of two: take the shortest extent that comes within
-    // 1/16 of the most slots that an empty arena can hold.
-    const auto slots = [&](uint64_t units) { return units_ / units * (units * extent_bytes_ / slot_bytes); };
+    SlotSize size{slot_bytes, static_cast<uint32_t>(units_min), static_cast<uint32_t>(units_min)};
     const uint64_t end = std::min<uint64_t>(units_min + kUnitsTried, uint64_t{units_} + 1);
-    uint64_t most = 0;
-    for (uint64_t units = units_min; units < end; ++units) most = std::max(most, slots(units));
-    uint64_t units = units_min;
-    while (16 * slots(units) < 15 * most) ++units;
-    sizes_.push_back(std::make_unique<SlotSize>(
-        SlotSize{slot_bytes, static_cast<uint32_t>(units), static_cast<uint32_t>(units_min)}));
+    for (uint32_t units = size.units_min; units < end; ++units)
+        if (cost(units, size) < cost(size.units, size)) size.units = units;
+    sizes_.push_back(std::make_unique<SlotSize>(size));
     return sizes_.back().get();
 }
 
@@ -96,33 +104,103 @@ BlockRef Slots::occupant(const Block& block) const {
 }
 
 uint64_t Slots::free_slots(const SlotSize& size) const {
-    const uint64_t in_pool = pool_units_ / size.units * (size.units * extent_bytes_ / size.slot_bytes);
+    const uint64_t in_pool = pool_units_ / size.units * slots_in(size.units, size);
     return in_pool + size.free;
 }
 
-// Allocate single units from the low end and longer runs from the high end, so small sizes do not fragment large ones.
-int64_t Slots::find_run(uint32_t units) const {
-    if (units == 1) {
-        const auto at = std::find(by_unit_.begin(), by_unit_.end(), nullptr);
-        return at == by_unit_.end() ? -1 : at - by_unit_.begin();
-    }
-    uint32_t run = 0;
-    for (int64_t unit = int64_t{units_} - 1; unit >= 0; --unit) {
-        run = by_unit_[static_cast<size_t>(unit)] == nullptr ? run + 1 : 0;
-        if (run == units) return unit;
-    }
-    return -1;
+double Slots::wasted_share(uint32_t units, const SlotSize& size) const {
+    const uint64_t bytes = units * extent_bytes_;
+    return static_cast<double>(bytes % size.slot_bytes) / static_cast<double>(bytes);
 }
 
-// Assign a run of free units to this slot size. If the pool is fragmented, the run may be shorter than preferred.
-Extent* Slots::assign(SlotSize& size) {
-    if (pool_units_ < size.units_min) return nullptr;  // the common case in a full arena
-    for (uint32_t units = size.units; units >= size.units_min; --units) {
-        const int64_t at = find_run(units);
-        if (at < 0) continue;
-        return assign_at(size, static_cast<uint32_t>(at), units);
+// Return how badly an extent of this length suits a slot size. Only the lengths from `units_min` on may be compared.
+double Slots::cost(uint32_t units, const SlotSize& size) const {
+    const double cost_per_unit = std::max(kCostPerUnit, kCostOfArena / units_);
+    return wasted_share(units, size) + cost_per_unit * (units - size.units_min);
+}
+
+// Return the extent that contains a unit, or the unit itself if it is in the pool.
+Run Slots::span_at(uint32_t unit) const {
+    const Extent* extent = by_unit_[unit];
+    return extent == nullptr ? Run{unit, unit + 1} : Run{extent->unit, extent->unit + extent->units};
+}
+
+// Return the runs of whole extents and pool units that contain a unit and hold a slot.
+std::vector<Run> Slots::runs_around(uint32_t unit, const SlotSize& size, const MayTake& may_take) const {
+    const auto is_available = [&](uint32_t at) { return by_unit_[at] == nullptr || may_take(*by_unit_[at]); };
+    if (!is_available(unit)) return {};
+    const Run middle = span_at(unit);
+    const uint32_t reach = 2 * size.units - 1;  // a run of this length is not extended
+    std::vector<uint32_t> firsts{middle.first};
+    while (middle.end - firsts.back() < reach && firsts.back() != 0 && is_available(firsts.back() - 1))
+        firsts.push_back(span_at(firsts.back() - 1).first);
+    std::vector<uint32_t> ends{middle.end};
+    while (ends.back() - middle.first < reach && ends.back() != units_ && is_available(ends.back()))
+        ends.push_back(span_at(ends.back()).end);
+    std::vector<Run> runs;
+    for (const uint32_t first : firsts)
+        for (const uint32_t end : ends)
+            if (end - first >= size.units_min) runs.push_back({first, end});
+    return runs;
+}
+
+Run Slots::best_run(uint32_t unit, const SlotSize& size, const MayTake& may_take) const {
+    // Runs that are aligned like those of an empty arena leave no gaps between them that are too short for another one.
+    const auto rank = [&](Run run) { return std::pair(cost(run.units(), size), run.first % size.units); };
+    const std::vector<Run> runs = runs_around(unit, size, may_take);
+    return runs.empty() ? Run{} : std::ranges::min(runs, {}, rank);
+}
+
+// Return the share of a run of this size's extents and pool units that becomes usable if it is assigned again.
+double Slots::gained_share(Run run, const SlotSize& size) const {
+    uint64_t gained_slots = slots_in(run.units(), size);
+    for (uint32_t unit = run.first; unit < run.end; unit = span_at(unit).end)
+        gained_slots -= by_unit_[unit] == nullptr ? 0 : by_unit_[unit]->slots;
+    return static_cast<double>(gained_slots * size.slot_bytes) / static_cast<double>(run.units() * extent_bytes_);
+}
+
+Run Slots::next_to_repack(SlotSize& size, const MayTake& may_take) {
+    const uint32_t unit = size.next_checked;
+    size.next_checked = span_at(unit).end % units_;
+    const Extent* extent = by_unit_[unit];
+    const bool packs_well = extent != nullptr && wasted_share(extent->units, size) <= kRepackingGainMin;
+    if (packs_well) return {};
+    const auto is_own = [&](const Extent& each) { return each.size == &size && may_take(each); };
+    std::vector<Run> runs = runs_around(unit, size, is_own);
+    std::erase_if(runs, [&](Run run) {
+        return run.units() >= size.units_min + kUnitsRepacked || gained_share(run, size) <= kRepackingGainMin;
+    });
+    return runs.empty() ? Run{} : std::ranges::min(runs, {}, [&](Run run) { return cost(run.units(), size); });
+}
+
+// Return the units for a new extent, or an empty run. If the pool is fragmented, the run may be shorter than preferred.
+// Low units go first, because those are faulted in first, and are left if a disk's capacity is lowered.
+Run Slots::best_pool_run(const SlotSize& size) const {
+    if (pool_units_ < size.units_min) return {};  // the common case in a full arena
+    Run longest;
+    for (Run run; run.end != units_ && longest.units() < size.units;) {
+        run.first = static_cast<uint32_t>(std::find(by_unit_.begin() + run.end, by_unit_.end(), nullptr) - by_unit_.begin());
+        run.end = run.first;
+        while (run.end != units_ && by_unit_[run.end] == nullptr && run.units() < size.units + kUnitsTried) ++run.end;
+        if (run.units() > longest.units()) longest = run;
     }
-    return nullptr;
+    if (longest.units() < size.units_min) return {};
+    return {longest.first, longest.first + units_to_assign(longest.units(), size)};
+}
+
+// Return how many of the adjacent pool units an extent takes. If possible, the last few are divided without losing a slot.
+uint32_t Slots::units_to_assign(uint32_t available, const SlotSize& size) const {
+    if (size.units == 1 || available >= size.units + kUnitsTried) return size.units;
+    const uint32_t shortest = std::min(size.units, available);
+    const uint32_t longest = std::min(available, std::max(2 * size.units - 1, units_ / kLongestOneIn));
+    for (uint32_t units = shortest; units <= longest; ++units)
+        if (slots_in(units, size) + slots_in(available - units, size) == slots_in(available, size)) return units;
+    return shortest;
+}
+
+Extent* Slots::assign(SlotSize& size) {
+    const Run run = best_pool_run(size);
+    return run.units() == 0 ? nullptr : assign_at(size, run.first, run.units());
 }
 
 Extent* Slots::assign_at(SlotSize& size, uint32_t unit, uint32_t units) {

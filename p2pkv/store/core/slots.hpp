@@ -4,6 +4,9 @@
 // with that slot size. When its last slot is freed, an extent returns to the pool, where any size may take it. (This is
 // the slab allocator of Bonwick 1994, with pages that move between classes as in memcached.)
 //
+// The bytes behind an extent's last slot are wasted: a quarter of one 64 MiB unit for slots of 23.5 MiB, but 2 % of three.
+// An extent's length is therefore chosen for its slot size, also when its units come from another size.
+//
 // 1. Allocated slots never overlap. A slot lies within one extent, and an extent within the arena.
 // 2. Slots are reused while cache-warm: within an extent, the most recently freed first and never-used ones last.
 // 3. A single counter numbers all allocations, so a slot's generation increases at each reuse, across size changes too.
@@ -12,6 +15,7 @@
 #pragma once
 #include <algorithm>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <string>
 #include <utility>
@@ -48,6 +52,13 @@ struct SlotSize {
     uint32_t units_min;
     Extent* last = nullptr;  // the tail of that list, which allocations use first
     uint64_t free = 0;       // the free slots in that list's extents
+    uint32_t next_checked = 0;  // the unit that `next_to_repack` looks at next
+};
+
+// The units [first, end).
+struct Run {
+    uint32_t first = 0, end = 0;
+    uint32_t units() const { return end - first; }
 };
 
 class Slots {
@@ -95,12 +106,20 @@ class Slots {
         return true;
     }
 
+    // Return the run around a unit that suits a slot size best, or an empty run if none holds a slot. It consists of pool
+    // units and of whole extents that `may_take` accepts.
+    using MayTake = std::function<bool(const Extent&)>;
+    Run best_run(uint32_t unit, const SlotSize& size, const MayTake& may_take) const;
+    // Return such a run of this size's extents that would hold clearly more slots if it were assigned again, or an empty run.
+    // Each call looks only around the next extent or pool unit in turn.
+    Run next_to_repack(SlotSize& size, const MayTake& may_take);
+
     uint64_t extent_bytes() const { return extent_bytes_; }
     uint32_t units() const { return units_; }
     // The number of slots of this size that can be allocated without evicting.
     uint64_t free_slots(const SlotSize& size) const;
     // Whether the pool has enough adjacent units for a slot of this size.
-    bool can_assign(const SlotSize& size) const { return pool_units_ >= size.units_min && find_run(size.units_min) >= 0; }
+    bool can_assign(const SlotSize& size) const { return best_pool_run(size).units() != 0; }
     uint64_t pool_bytes() const { return pool_units_ * extent_bytes_; }
     uint64_t free_slot_bytes() const { return free_slot_bytes_; }
 
@@ -113,7 +132,14 @@ class Slots {
     void unassign(Extent& extent);
     static void append(Extent& extent);
     static void remove(Extent& extent);
-    int64_t find_run(uint32_t units) const;
+    uint64_t slots_in(uint64_t units, const SlotSize& size) const { return units * extent_bytes_ / size.slot_bytes; }
+    double wasted_share(uint32_t units, const SlotSize& size) const;
+    double cost(uint32_t units, const SlotSize& size) const;
+    Run span_at(uint32_t unit) const;
+    std::vector<Run> runs_around(uint32_t unit, const SlotSize& size, const MayTake& may_take) const;
+    double gained_share(Run run, const SlotSize& size) const;
+    Run best_pool_run(const SlotSize& size) const;
+    uint32_t units_to_assign(uint32_t available, const SlotSize& size) const;
 
     const uint64_t extent_bytes_;
     const uint32_t units_;

@@ -38,6 +38,7 @@ struct SizeClass {
     size_t retained = 0;   // live blocks that are exempt from eviction
     double horizon_s = 0;  // the longest idle time among the blocks evicted recently
     bool has_policy = false;  // whether an eviction policy queues its victims, also those that it does not track
+    size_t repacking_pause = 0;  // in evictions
 };
 
 // A namespace, with its committed blocks and its reservations.
@@ -448,15 +449,18 @@ class Store {
     bool take_surplus(SizeClass& donor, const SizeClass& size, double now, Moves& moves);
     bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
     bool reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves);
-    // The units [first, end), and the blocks of the extents that overlap them.
+    // A run of whole extents and pool units, and its blocks.
     struct Window {
-        uint64_t first = 0, end = 0;
+        Run run;
         std::vector<Block*> blocks;
     };
     Window coldest_window(SizeClass& donor, const SizeClass& size, bool with_moves);
     Window emptiest_window(const SizeClass& donor, const SizeClass& size) const;
-    Window window_at(uint64_t unit, const SizeClass& size, bool with_moves) const;
-    bool vacate(const Window& window, const SizeClass& size, Moves& moves);
+    Window window_at(uint32_t unit, const SizeClass& donor, const SizeClass& size, bool with_moves) const;
+    Window window_of(Run run) const;
+    bool can_vacate(const Extent& extent, bool with_moves) const;
+    bool vacate(const Window& window, Moves& moves);
+    bool plan_repacking(SizeClass& size, Moves& moves);
     bool plan_compaction(const SizeClass& size, Moves& moves);
     bool plan_moves(const Window& window, Moves& moves, bool moves_all = false);
 

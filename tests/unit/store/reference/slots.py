@@ -15,7 +15,8 @@ Memory: 8 bytes per slot that was ever used since its extent was assigned, 40 mo
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import itertools
+from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
 from p2pkv.errors import InvalidArgument, LocalProtocolError, OutOfSpace
@@ -25,6 +26,12 @@ T = TypeVar("T")
 
 UNITS_TRIED: Final = 16
 """How many extent lengths above the shortest possible one are compared for a slot size that packs badly into units."""
+COST_PER_UNIT: Final = 1 / 128
+"""An extent is one unit longer only if that saves this share of it."""
+COST_OF_ARENA: Final = 1 / 4
+"""In an arena of few units, an extent that takes all of them must save this share."""
+LONGEST_ONE_IN: Final = 16
+"""To save a slot, an extent may take one in this many of the arena's units."""
 
 
 class _Extent(Generic[T]):
@@ -114,11 +121,8 @@ class SlotAllocator(Generic[T]):
                 slot_bytes=slot_bytes,
                 arena_bytes=self.units * self.extent_bytes,
             )
-        # A 40 MiB slot wastes 24 MiB of a 64 MiB unit but only 8 MiB of two: take the shortest extent that comes
-        # within 1/16 of the most slots that an empty arena can hold.
         choices = range(units_min, min(units_min + UNITS_TRIED, self.units + 1))
-        slots = [self.units // n * (n * self.extent_bytes // slot_bytes) for n in choices]
-        units = next(n for n, count in zip(choices, slots, strict=True) if 16 * count >= 15 * max(slots))
+        units = min(choices, key=lambda each: self._cost(each, slot_bytes))
         self._sizes[slot_bytes] = _SlotSize(units, units_min)
 
     def take(self, slot_bytes: int, occupant: T) -> int | None:
@@ -171,16 +175,52 @@ class SlotAllocator(Generic[T]):
         else:
             partial[extent] = None  # an extent that was full goes last, so that this warm slot is the next to be taken
 
-    def windows(self, offset: int, slot_bytes: int) -> Iterator[Iterator[T]]:
-        """Yield the options for freeing a slot of ``slot_bytes`` around ``offset``, each as the occupants to evict.
+    def window(self, offset: int, slot_bytes: int, may_evict: Callable[[T], bool]) -> list[T]:
+        """Return the occupants of the best run of whole extents around ``offset`` for slots of ``slot_bytes``, if any.
 
-        Each window is the shortest run of units that such a slot needs and contains the unit of ``offset``. Once
-        all its occupants are freed, ``take`` succeeds. Free nothing before the iteration is over.
+        Once they are freed, ``take`` succeeds.
         """
-        units = self._sizes[slot_bytes].units_min
-        at = offset // self.extent_bytes
-        for first in range(max(0, at - units + 1), min(at, self.units - units) + 1):
-            yield self._occupants(first, first + units)
+        size = self._sizes[slot_bytes]
+
+        def span(unit: int) -> tuple[int, int]:
+            extent = self._by_unit[unit]
+            return (unit, unit + 1) if extent is None else (extent.unit, extent.unit + extent.units)
+
+        def is_available(unit: int) -> bool:
+            return 0 <= unit < self.units and all(map(may_evict, self._occupants(unit, unit + 1)))
+
+        def rank(run: tuple[int, int]) -> tuple[float, int]:
+            return self._cost(run[1] - run[0], slot_bytes), run[0] % size.units
+
+        first, end = span(offset // self.extent_bytes)
+        if not is_available(first):
+            return []
+        reach = 2 * size.units - 1
+        firsts = [first]
+        while end - firsts[-1] < reach and is_available(firsts[-1] - 1):
+            firsts.append(span(firsts[-1] - 1)[0])
+        ends = [end]
+        while ends[-1] - first < reach and is_available(ends[-1]):
+            ends.append(span(ends[-1])[1])
+        runs = [run for run in itertools.product(firsts, ends) if run[1] - run[0] >= size.units_min]
+        return list(self._occupants(*min(runs, key=rank))) if runs else []
+
+    def _cost(self, units: int, slot_bytes: int) -> float:
+        extent_bytes = units * self.extent_bytes
+        units_min = -(-slot_bytes // self.extent_bytes)
+        cost_per_unit = max(COST_PER_UNIT, COST_OF_ARENA / self.units)
+        return extent_bytes % slot_bytes / extent_bytes + cost_per_unit * (units - units_min)
+
+    def _units_to_assign(self, available: int, slot_bytes: int) -> int:
+        """Return how many adjacent pool units an extent takes. If possible, the last few lose no slot."""
+        preferred = self._sizes[slot_bytes].units
+        if preferred == 1 or available >= preferred + UNITS_TRIED:
+            return preferred
+        slots = [units * self.extent_bytes // slot_bytes for units in range(available + 1)]
+        shortest = min(preferred, available)
+        longest = min(available, max(2 * preferred - 1, self.units // LONGEST_ONE_IN))
+        lengths = range(shortest, longest + 1)
+        return next((each for each in lengths if slots[each] + slots[available - each] == slots[available]), shortest)
 
     def occupants(self) -> Iterator[T]:
         """Yield all occupants in offset order."""
@@ -201,12 +241,13 @@ class SlotAllocator(Generic[T]):
         if self._pool_units < size.units_min:
             return None  # the common case in a full arena
         for units in range(size.units, size.units_min - 1, -1):
-            # Single units come from the low end and runs from the high end, so small sizes do not fragment large ones.
-            at = self._pool.find(1) if units == 1 else self._pool.rfind(b"\x01" * units)
+            at = self._pool.find(b"\x01" * units)
             if at >= 0:
                 break
         else:
             return None
+        end = (self._pool + b"\x00").find(0, at)
+        units = self._units_to_assign(end - at, slot_bytes)
         extent: _Extent[T] = _Extent(at, units, self.extent_bytes, slot_bytes)
         self._pool[at : at + units] = bytes(units)
         self._pool_units -= units

@@ -495,18 +495,15 @@ class ReferenceStore:
 
     def _empty_window(self, donor: _SizeClass, size: _SizeClass) -> list[Block]:
         """Return the blocks to evict to free adjacent units around one of the donor's coldest blocks, if possible."""
-        tried: set[int] = set()
+
+        def is_evictable(block: Block) -> bool:
+            return block.state is LIVE and not self._held(block)
+
+        def is_donors(block: Block) -> bool:
+            return is_evictable(block) and slot_bytes_for(block.length) == donor.slot_bytes
+
         for victim in islice(donor.policy.victims(self._held), RECLAIM_VICTIMS_TRIED):
-            unit = victim.offset // self._slots.extent_bytes
-            if unit in tried:
-                continue
-            tried.add(unit)
-            for occupants in self._slots.windows(victim.offset, size.slot_bytes):
-                window: list[Block] = []
-                for block in occupants:
-                    if block.state is not LIVE or self._held(block):
-                        break
-                    window.append(block)
-                else:
+            for may_evict in (is_donors, is_evictable):
+                if window := self._slots.window(victim.offset, size.slot_bytes, may_evict):
                     return window
         return []
