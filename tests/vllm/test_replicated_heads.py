@@ -190,5 +190,5 @@ def test_seeds_with_replicated_heads_pass(cell, count):
 def test_seeds_find_ranks_that_are_wrongly_taken_for_equal(cell, monkeypatch):
     monkeypatch.setattr(EqualRanks, "_are_equal", lambda *_: True)
     with pytest.raises(SeedFailed, match="WrongKV"):
-        for seed in seeds_with_replicated_heads(5, lambda settings: settings.unequal and settings.save):
+        for seed in seeds_with_replicated_heads(5, lambda settings: 0 in settings.unequal and len(settings.ranks) == 1):
             check_seed(cell, seed, shrink_s=0)
