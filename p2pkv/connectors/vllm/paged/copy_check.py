@@ -19,7 +19,7 @@ from p2pkv.connectors.pages.cuda import GATHER_RUNS_MIN
 from p2pkv.connectors.pages.device import Device
 from p2pkv.connectors.pages.runs import Runs, in_arena, runs_of
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
-from p2pkv.connectors.vllm.paged.tensors import GroupParts
+from p2pkv.connectors.vllm.paged.division import GroupParts
 
 REGISTER_S: Final = 10.0
 """Maximum wait for the host buffer to be registered for DMA. After that, the check covers the staged path instead."""

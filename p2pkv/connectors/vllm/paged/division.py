@@ -11,15 +11,37 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.vllm.paged.shards import Parallelism, Shard
-from p2pkv.connectors.vllm.paged.tensors import BlockShape, GroupParts
 from p2pkv.wire.pages import GROUPS_MAX, PagePart
+
+if TYPE_CHECKING:
+    import torch
 
 ALIGNMENT_BYTES: Final = 256
 """Bytes are divided at multiples of this, which keeps the copies as aligned as CUDA's allocations are."""
+
+
+class BlockShape(NamedTuple):
+    """The size and memory layout of one KV-cache group's blocks. All workers of a shard have identical values."""
+
+    block_bytes: int
+    order: str
+
+
+class GroupParts(NamedTuple):
+    """The byte ranges of a KV block that one worker holds, for one KV cache group.
+
+    For each of ``parts``, ``head_slices`` has the argument of :meth:`Parallelism.slice_of`, and ``layers`` has the
+    tensor, indexed by page.
+    """
+
+    shape: BlockShape
+    parts: list[PagePart]
+    head_slices: list[int | None]
+    layers: list[torch.Tensor]
 
 
 class ShardBlocks(NamedTuple):

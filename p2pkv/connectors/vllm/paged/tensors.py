@@ -10,34 +10,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from vllm.v1.kv_cache_interface import MambaSpec
 
+from p2pkv.connectors.vllm.paged.division import BlockShape, GroupParts
 from p2pkv.connectors.vllm.paged.shards import Parallelism
 from p2pkv.errors import ConfigError
 from p2pkv.wire.pages import PagePart
-
-
-class BlockShape(NamedTuple):
-    """The size and memory layout of one KV-cache group's blocks. All workers of a shard have identical values."""
-
-    block_bytes: int
-    order: str
-
-
-class GroupParts(NamedTuple):
-    """The byte ranges of a KV block that one worker holds, for one KV cache group.
-
-    For each of ``parts``, ``head_slices`` has the argument of :meth:`Parallelism.slice_of`, and ``layers`` has the
-    tensor, indexed by page.
-    """
-
-    shape: BlockShape
-    parts: list[PagePart]
-    head_slices: list[int | None]
-    layers: list[torch.Tensor]
 
 
 def group_of(
