@@ -18,6 +18,9 @@ constexpr double kCostOfArena = 1.0 / 4;
 // To save a slot, an extent may take one in this many of the arena's units, or just under twice its preferred length.
 constexpr uint32_t kLongestOneIn = 16;
 
+// How many units above the preferred length are compared for a run of whole extents, whose lengths may not add up to it.
+constexpr uint32_t kUnitsSearched = 8;
+
 // A run is repacked only if more than this share of it becomes usable, and only if it is less than this many units
 // longer than one slot needs. Its blocks are copied at once.
 constexpr double kRepackingGainMin = 1.0 / 32;
@@ -130,7 +133,8 @@ std::vector<Run> Slots::runs_around(uint32_t unit, const SlotSize& size, const M
     const auto is_available = [&](uint32_t at) { return by_unit_[at] == nullptr || may_take(*by_unit_[at]); };
     if (!is_available(unit)) return {};
     const Run middle = span_at(unit);
-    const uint32_t reach = 2 * size.units - 1;  // a run of this length is not extended
+    // A run of this length is not extended. Every length suits a size that prefers single units.
+    const uint32_t reach = size.units == 1 ? 1 : size.units + kUnitsSearched;
     std::vector<uint32_t> firsts{middle.first};
     while (middle.end - firsts.back() < reach && firsts.back() != 0 && is_available(firsts.back() - 1))
         firsts.push_back(span_at(firsts.back() - 1).first);
@@ -153,18 +157,23 @@ Run Slots::best_run(uint32_t unit, const SlotSize& size, const MayTake& may_take
 
 // Return the share of a run of this size's extents and pool units that becomes usable if it is assigned again.
 double Slots::gained_share(Run run, const SlotSize& size) const {
-    uint64_t gained_slots = slots_in(run.units(), size);
+    double gained_slots = 0;
+    for (uint32_t left = run.units(); left >= size.units_min;) {
+        const uint32_t units = units_to_assign(left, size);
+        gained_slots += static_cast<double>(slots_in(units, size));
+        left -= units;
+    }
     for (uint32_t unit = run.first; unit < run.end; unit = span_at(unit).end)
         gained_slots -= by_unit_[unit] == nullptr ? 0 : by_unit_[unit]->slots;
-    return static_cast<double>(gained_slots * size.slot_bytes) / static_cast<double>(run.units() * extent_bytes_);
+    return gained_slots * static_cast<double>(size.slot_bytes) / static_cast<double>(run.units() * extent_bytes_);
 }
 
 Run Slots::next_to_repack(SlotSize& size, const MayTake& may_take) {
     const uint32_t unit = size.next_checked;
     size.next_checked = span_at(unit).end % units_;
     const Extent* extent = by_unit_[unit];
-    const bool packs_well = extent != nullptr && wasted_share(extent->units, size) <= kRepackingGainMin;
-    if (packs_well) return {};
+    const double usual_waste = std::max(kRepackingGainMin, wasted_share(size.units, size));
+    if (extent != nullptr && (extent->size != &size || wasted_share(extent->units, size) <= usual_waste)) return {};
     const auto is_own = [&](const Extent& each) { return each.size == &size && may_take(each); };
     std::vector<Run> runs = runs_around(unit, size, is_own);
     std::erase_if(runs, [&](Run run) {

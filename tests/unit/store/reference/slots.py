@@ -30,6 +30,8 @@ COST_PER_UNIT: Final = 1 / 128
 """An extent is one unit longer only if that saves this share of it."""
 COST_OF_ARENA: Final = 1 / 4
 """In an arena of few units, an extent that takes all of them must save this share."""
+UNITS_SEARCHED: Final = 8
+"""How many units above the preferred length are compared for a run of whole extents."""
 LONGEST_ONE_IN: Final = 16
 """To save a slot, an extent may take one in this many of the arena's units."""
 
@@ -195,7 +197,7 @@ class SlotAllocator(Generic[T]):
         first, end = span(offset // self.extent_bytes)
         if not is_available(first):
             return []
-        reach = 2 * size.units - 1
+        reach = 1 if size.units == 1 else size.units + UNITS_SEARCHED
         firsts = [first]
         while end - firsts[-1] < reach and is_available(firsts[-1] - 1):
             firsts.append(span(firsts[-1] - 1)[0])
