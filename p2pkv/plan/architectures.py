@@ -176,7 +176,7 @@ def _sparse_latent(config: ModelConfig, serving: Serving) -> KvSizes:
     indexers = total
     if config.has("indexer_types") or config.has("index_topk_freq"):
         indexers = _count(config.entries("indexer_types"), ("full", "shared"))["full"]
-    indexer = serving.latent(layers.indexer_bytes(config))
+    indexer = serving.ranks.hold_latent(layers.indexer_bytes(config))
     return KvSizes(token=layers.sparse_latent_attention(config, serving) * total + indexer * indexers)
 
 
@@ -198,7 +198,7 @@ def _deepseek_v4(config: ModelConfig, serving: Serving) -> KvSizes:
     overlapping_state = 8 * 2 * (head_size + config.number("index_head_dim")) * channel_bytes
     plain_state = 128 * head_size * channel_bytes
     checkpoint = windows + ratios["4"] * overlapping_state + ratios["128"] * plain_state
-    return KvSizes(serving.latent(token), serving.latent(checkpoint))
+    return KvSizes(serving.ranks.hold_latent(token), serving.ranks.hold_latent(checkpoint))
 
 
 def _qwen_hybrid(config: ModelConfig, serving: Serving) -> KvSizes:

@@ -63,8 +63,11 @@ class Fleet:
     def ranks_per_token(self) -> Ranks:
         """The tensor-parallel ranks that hold a token's KV. Decode context parallelism spreads the tokens."""
         count = self.tp // self.dcp
-        hosts = math.ceil(self.tp / self.node.gpus)
-        return Ranks(count, min(hosts, count))
+        hosts = min(math.ceil(self.tp / self.node.gpus), count)
+        if self.engine is Engine.SGLANG:
+            return Ranks(count, hosts, stores_host_copies=True)
+        # Data-parallel ranks cannot run the trial request that proves heads equal.
+        return Ranks(count, hosts, stores_head_copies=self.dp > 1)
 
     @property
     def engines(self) -> int:

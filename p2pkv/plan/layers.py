@@ -42,16 +42,12 @@ class Serving:
         if heads % ranks and ranks % heads:
             raise InvalidArgument("--tp does not fit the model's heads", tp=ranks, heads=heads)
 
-    def latent(self, size_bytes: int) -> Bytes:
-        """Return KV of which every rank has a copy."""
-        return self.ranks.hold(size_bytes, heads=1)
-
 
 def attention(config: ModelConfig, serving: Serving) -> Bytes:
     """Return a token's keys and values."""
     heads = config.number("num_key_value_heads" if config.has("num_key_value_heads") else "num_attention_heads")
     serving.require_fit(heads)
-    return serving.ranks.hold(2 * heads * _head_size(config) * serving.value_bytes, heads)
+    return serving.ranks.hold_heads(2 * heads * _head_size(config) * serving.value_bytes, heads)
 
 
 def _head_size(config: ModelConfig) -> int:
@@ -64,14 +60,15 @@ def _head_size(config: ModelConfig) -> int:
 def latent_attention(config: ModelConfig, serving: Serving) -> Bytes:
     """Return a token's latent vector and its positional part."""
     values = config.number("kv_lora_rank") + config.number("qk_rope_head_dim")
-    return serving.latent(values * serving.value_bytes)
+    return serving.ranks.hold_latent(values * serving.value_bytes)
 
 
 def sparse_latent_attention(config: ModelConfig, serving: Serving) -> Bytes:
     """Return a token's latent vector under sparse attention, whose fp8 format keeps 16 bits for the positional part."""
     if serving.value_bytes != FP8:
         return latent_attention(config, serving)
-    return serving.latent(_scaled_fp8(config.number("kv_lora_rank")) + config.number("qk_rope_head_dim") * HALF)
+    size_bytes = _scaled_fp8(config.number("kv_lora_rank")) + config.number("qk_rope_head_dim") * HALF
+    return serving.ranks.hold_latent(size_bytes)
 
 
 def indexer_bytes(config: ModelConfig) -> int:

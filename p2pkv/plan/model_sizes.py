@@ -13,6 +13,8 @@ from p2pkv.plan.kv_sizes import Bytes, KvSizes, Ranks
 from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture, UnknownSizes
 from p2pkv.plan.quantities import format_size
 
+EXCESS_MIN: Final = 1.1
+"""A smaller ratio between the logged and the stored size of a token comes from rounding."""
 _NO_CHECKPOINTS: Final = "The plan has no checkpoints. With sliding windows or recurrent layers, fewer sessions fit."
 
 
@@ -113,14 +115,17 @@ def _note_on_copies(model: ModelConfig, logged_bytes: int, ranks: Ranks) -> list
     of an unknown architecture may differ in their heads.
     """
     heads = architectures.kv_heads(model)
-    if heads is None or ranks.count <= max(heads, ranks.hosts):
+    if heads is None:
         return []
-    distinct_bytes = logged_bytes * heads // ranks.count
-    excess = ranks.count / max(heads, ranks.hosts)
+    distinct_bytes = logged_bytes * min(heads, ranks.count) // ranks.count
+    stored_bytes = _given_token(distinct_bytes, model, ranks).stored
+    if not 0 < stored_bytes * EXCESS_MIN <= logged_bytes:
+        return []
+    excess = logged_bytes / stored_bytes
     is_latent = architectures.has_latent_tokens(model)
     condition = "the engine logs an MLA backend" if is_latent else f"every layer has num_key_value_heads = {heads}"
     return [
-        f"If {condition}, this plan is {excess:g} times too large: "
+        f"If {condition}, this plan is {excess:.3g} times too large: "
         f"a node's ranks share one copy of {format_size(distinct_bytes)} per token. "
         f"Then also pass --bytes-per-token {distinct_bytes}."
     ]
@@ -131,10 +136,20 @@ def _override(found: ModelSizes, model: ModelConfig, options: SizeOptions, ranks
     sizes = found.sizes
     source = found.source
     if options.token_bytes:
-        heads = architectures.kv_heads(model) or ranks.count
-        sizes = replace(sizes, token=ranks.hold(options.token_bytes, heads))
+        sizes = replace(sizes, token=_given_token(options.token_bytes, model, ranks))
         source = "--bytes-per-token"
     if options.checkpoint_bytes:
-        heads = 1 if architectures.has_latent_checkpoints(model) else ranks.count
-        sizes = replace(sizes, checkpoint=ranks.hold(options.checkpoint_bytes, heads))
+        sizes = replace(sizes, checkpoint=_given_checkpoint(options.checkpoint_bytes, model, ranks))
     return replace(found, sizes=sizes, source=source)
+
+
+def _given_token(size_bytes: int, model: ModelConfig, ranks: Ranks) -> Bytes:
+    if architectures.has_latent_tokens(model):
+        return ranks.hold_latent(size_bytes)
+    return ranks.hold_heads(size_bytes, architectures.kv_heads(model) or ranks.count)
+
+
+def _given_checkpoint(size_bytes: int, model: ModelConfig, ranks: Ranks) -> Bytes:
+    if architectures.has_latent_checkpoints(model):
+        return ranks.hold_latent(size_bytes)
+    return Bytes.without_copies(size_bytes)

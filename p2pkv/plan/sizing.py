@@ -72,7 +72,7 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
     added = gpu_caches * ADDED_GPU_SHARE if saves_late else 0
     # The arena takes over the GPUs' caches when engines stop, but never needs room for more than all sessions.
     room_for_gpu_caches = min(demand, gpu_caches if saves_late else 2 * gpu_caches)
-    room_for_prompts = SESSIONS_PER_ARENA_MIN * session_bytes / fleet.nodes_per_engine
+    room_for_prompts = SESSIONS_PER_ARENA_MIN * session.on_hosts / fleet.nodes_per_engine
 
     arena_wanted = _round_up(max(demand - added, room_for_gpu_caches, room_for_prompts))
     arena = min(arena_wanted, _largest_arena(fleet.node))
@@ -84,7 +84,7 @@ def make_plan(sizes: KvSizes, fleet: Fleet, load: Load, engine_cache_bytes: int)
     disk = _disk_tier(fleet.node, disk_wanted)
 
     prefill_rate = load.prefill_tokens_per_s or REFERENCE_TOKENS_PER_S
-    engine_speed = session_bytes * prefill_rate / load.tokens
+    engine_speed = session.on_hosts * prefill_rate / load.tokens
     overhead = AGENT_BYTES + _round_up(arena * fleet.node.gpus * HOST_SHARE)
     return Plan(
         bytes_per_token=sizes.token.stored,

@@ -64,7 +64,10 @@ def test_latent_kv_is_on_every_rank_but_once_in_an_arena(capsys: Capture) -> Non
     )
     assert tensor["bytes_per_token"] == data["bytes_per_token"] == context["bytes_per_token"]
     assert [plan["sessions_without_p2pkv"] for plan in (tensor, data, context)] == [80, 640, 648]
-    assert answer(capsys, f"{fleet} --tp 16")["bytes_per_token"] == 2 * tensor["bytes_per_token"]
+    two_hosts = answer(capsys, f"{fleet} --tp 16")
+    assert two_hosts["bytes_per_token"] == tensor["bytes_per_token"]
+    assert two_hosts["break_even_bytes_per_s"] == tensor["break_even_bytes_per_s"]  # each host fetches all of it
+    assert answer(capsys, f"{fleet} --tp 16 --engine sglang")["bytes_per_token"] == 2 * tensor["bytes_per_token"]
 
 
 def test_a_replicated_head_is_on_several_ranks_but_once_in_an_arena(capsys: Capture) -> None:
@@ -73,6 +76,7 @@ def test_a_replicated_head_is_on_several_ranks_but_once_in_an_arena(capsys: Capt
     plans = [answer(capsys, f"{fleet} {each}") for each in ("--tp 4", "--tp 8", "--tp 8 --dcp 2", "--tp 16")]
     assert [plan["bytes_per_token"] for plan in plans] == [188 << 10] * 4
     assert [plan["sessions_without_p2pkv"] for plan in plans] == [256, 128, 256, 64]
+    assert answer(capsys, f"{fleet} --tp 8 --dp 2")["bytes_per_token"] == 376 << 10
 
 
 def test_disks_hold_what_memory_cannot(capsys: Capture) -> None:
