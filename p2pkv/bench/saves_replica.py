@@ -25,6 +25,7 @@ from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.runs import Runs
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
+from p2pkv.connectors.vllm.paged.shards import Parallelism, Shard, WorkerInfo
 from p2pkv.errors import AgentUnavailable, DeadlineExceeded
 from p2pkv.query.kv_groups import needed_range
 from p2pkv.types import Layout
@@ -38,6 +39,8 @@ PAGES_ADDRESS: Final = 1 << 40
 """The pages do not exist, because no device of this replica accesses memory."""
 PREFILL: Final = PrefillRate(1_000_000)
 """With a rate, the agent runs its cost model. With one this slow, it decides to fetch on any link."""
+STORES_HEADS_ONCE: Final = hasattr(Parallelism, "slices_held")
+"""False for a baseline of up to 1.5.0, which knows only that all ranks are equal in latent attention."""
 
 
 class Group(NamedTuple):
@@ -111,7 +114,7 @@ class Model(NamedTuple):
 
     def parts(self, group: Group, rank: int, pages: int) -> list[PagePart]:
         """Return where a rank holds its part of a group's blocks."""
-        own_slice = rank * group.slices // self.ranks
+        own_slice, _ = Parallelism(self.ranks).slice_of(rank, group.slices)
         parts = []
         offset = 0
         address = PAGES_ADDRESS
@@ -123,9 +126,26 @@ class Model(NamedTuple):
             address += padded if self.is_packed else pages * padded
         return parts
 
-    def is_saved_by(self, group: Group, rank: int) -> bool:
-        """Return whether a rank is the first that holds its part of a group's blocks."""
-        return rank % (self.ranks // group.slices) == 0
+    def as_stored(self) -> Model:
+        """Return the model with the slices that the imported connector tells apart."""
+        if STORES_HEADS_ONCE:
+            return self
+        groups = [group if group.slices == 1 else group._replace(slices=self.ranks) for group in self.groups]
+        return self._replace(groups=groups)
+
+    def saved_parts(self, rank: int, pages: int) -> list[list[PagePart]]:
+        """Return the byte ranges that the connector makes a rank save, by group."""
+        parts = [self.parts(group, rank, pages) for group in self.groups]
+        if not STORES_HEADS_ONCE:
+            return [parts[at] if group.slices > 1 or rank == 0 else [] for at, group in enumerate(self.groups)]
+        from p2pkv.connectors.vllm.paged.division import BlockShape, GroupParts, divide
+
+        groups = {
+            at: GroupParts(BlockShape(group.block_bytes, ""), parts[at], [group.slices] * len(parts[at]), [])
+            for at, group in enumerate(self.groups)
+        }
+        shard = Shard(0, [WorkerInfo(each, "", "", "", has_pages=True) for each in range(self.ranks)])
+        return divide(groups, rank, shard, [shard], Parallelism(self.ranks)).saved
 
     def _padded(self, size_bytes: int) -> int:
         return size_bytes + -size_bytes % self.alignment_bytes
@@ -176,6 +196,7 @@ class Replica:
     def __init__(
         self, socket: str, model: Model, *, pages: int, save: bool = True, gpus: Sequence[CountingDevice] = ()
     ) -> None:
+        model = model.as_stored()
         self.device = CountingDevice()
         self._devices = gpus or [self.device]
         self._due_bytes = 0
@@ -188,7 +209,7 @@ class Replica:
         allocations = [(PAGES_ADDRESS, pages * model.page_bytes)] if gpus else []
         for rank, name in enumerate(names):
             parts = [model.parts(group, rank, pages) for group in model.groups]
-            saved = [parts[at] if model.is_saved_by(group, rank) else [] for at, group in enumerate(model.groups)]
+            saved = model.saved_parts(rank, pages)
             own = WorkerPages(name, rank, pages, "DRAM", 0, parts)
             device = gpus[rank] if gpus else self.device
             self._workers.append(PageWorker(socket, "bench worker", device, own, saved=saved, allocations=allocations))

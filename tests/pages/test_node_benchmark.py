@@ -9,7 +9,7 @@ import pytest
 
 from p2pkv.bench.harness import goals
 from p2pkv.bench.node import run
-from p2pkv.bench.node.cases import CASES, FULL_SIZE, SOURCES, Measured
+from p2pkv.bench.node.cases import CASES, FULL_SIZE, POD, SOURCES, Measured
 from p2pkv.bench.node.simulated import preload
 from p2pkv.bench.node.simulated.hardware import Channel
 from p2pkv.errors import InvalidArgument, Unavailable
@@ -92,13 +92,15 @@ def test_a_hybrid_hit_has_all_attention_blocks_and_one_checkpoint():
         ("window.peer", 49, set()),
         ("window.peer", 51, {"node.hybrid.hit"}),
         ("state.peer", 60, set()),
-        ("state.peer", 70, {"node.hybrid.hit"}),
+        ("state.peer", 80, {"node.hybrid.hit"}),
         ("window.prefill", 240, set()),
         ("window.prefill", 260, {"node.hybrid.save"}),
     ],
 )
 def test_a_hybrid_row_may_add_a_fixed_time_or_a_share_to_its_device(name, added_ms, missed):
     case = HYBRID[name]
+    if name == "state.peer":
+        case = case._replace(hardware=POD)  # on this link, the share exceeds the fixed time
     size_bytes = case.replicas * case.prompt(FULL_SIZE).arena_bytes
     seconds = size_bytes / case.bottleneck()[1] + added_ms / 1000
     runs = run.Runs(real_time=Measured(gb_s=[size_bytes / seconds / 1e9], from_source=1))
@@ -134,3 +136,13 @@ def test_a_missing_client_library_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "obstore", None)
     with pytest.raises(Unavailable, match=r"need obstore.*pip install"):
         run.run()
+
+
+def test_equal_ranks_each_save_a_share_and_together_every_byte_once():
+    model = HYBRID["state.prefill"].model
+    saved_by_rank = [model.saved_parts(rank, pages=1) for rank in range(model.ranks)]
+    for at, group in enumerate(model.groups):
+        shares = [sum(part.length for part in saved[at]) for saved in saved_by_rank]
+        assert shares == [group.block_bytes // model.ranks] * model.ranks
+        parts = sorted((part.offset, part.offset + part.length) for saved in saved_by_rank for part in saved[at])
+        assert [start for start, _ in parts] == [0, *(end for _, end in parts[:-1])]

@@ -30,15 +30,18 @@ def deepseek_v4_flash(ranks: int) -> Model:
 
 QWEN3_5_397B: Final = Model(
     "Qwen3.5-397B",
-    (*[Group(1_088, (533_504,) * 15, slices=8, window_tokens=1)] * 3, Group(1_088, (557_056,) * 15, slices=8)),
+    (*[Group(1_088, (533_504,) * 15, slices=8, window_tokens=1)] * 3, Group(1_088, (557_056,) * 15, slices=2)),
     ranks=8,
     alignment_bytes=557_056,
 )
-"""A model with recurrent state. vLLM does not report that its two KV heads are replicated, so every rank saves one."""
+"""A model with recurrent state. Four ranks hold each of its two KV heads, and every rank has a state of its own."""
 
 
 class PromptSize(NamedTuple):
-    """The size of a prompt's KV. ``rank_bytes`` is the part that each rank loads."""
+    """The size of a prompt's KV. ``rank_bytes`` is the part that each rank loads.
+
+    ``arena_bytes`` counts each distinct byte once, also for a baseline that stores copies, so that times compare.
+    """
 
     tokens: int
     blocks: int
