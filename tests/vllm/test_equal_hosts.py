@@ -60,12 +60,20 @@ def test_equal_hosts_of_each_pipeline_stage_share_with_one_host_per_stage(fleet)
     assert stats_of(a)["shards"] == [nodes[0], nodes[2]]
 
 
-@pytest.mark.parametrize("kinds", [("mla",), HYBRID], ids=str)
-def test_each_byte_is_saved_once_and_the_other_hosts_copy_is_spare(tmp_path, monkeypatch, kinds):
+@pytest.mark.parametrize(
+    ("kinds", "written"), [(("mla",), [10, 0]), pytest.param(HYBRID, [11, 11], marks=pytest.mark.long)], ids=str
+)
+def test_each_byte_is_written_once_and_the_other_hosts_copy_is_spare(tmp_path, monkeypatch, kinds, written):
     monkeypatch.setattr("p2pkv.connectors.pages.pool.FLUSH_S", 9.0)
     monkeypatch.setattr("p2pkv.connectors.vllm.paged.relay.INDEX_WAIT_S", 30.0)
+    agents = []
     with Cluster() as cluster:
-        fleet = Fleet(cluster.start(2, settings={"peer.hold_ms": 1000}), tmp_path)
+        for host in range(2):
+            disk = {"disk.path": tmp_path / f"disk{host}", "disk.capacity": "256MiB", "disk.write": "through"}
+            agents += cluster.start(
+                seeds=tuple(each.address for each in agents), settings={"peer.hold_ms": 1000} | disk
+            )
+        fleet = Fleet(agents, tmp_path)
         cluster.connected()
         with contextlib.closing(fleet.start([0, 0, 1, 1], SAVED, kinds=kinds)) as engine:
             request = engine.add(prompt := prompt_of())
@@ -79,8 +87,11 @@ def test_each_byte_is_saved_once_and_the_other_hosts_copy_is_spare(tmp_path, mon
             slot_bytes = slot_bytes_for(attention[0].block_bytes)
             spare = [10 * slot_bytes * sum(each.rank != host for each in attention) for host in (0, 1)]
             eventually(lambda: [each.metric("p2pkv_pool_borrowed_bytes") for each in fleet.agents] == spare)
+            eventually(lambda: not fleet.total("p2pkv_disk_waiting_blocks"))
+            eventually(lambda: [each.metric("p2pkv_disk_blocks") for each in fleet.agents] == written)
 
 
+@pytest.mark.long
 def test_engine_reports_no_agent_and_loads_nothing_while_an_equal_host_has_none(tmp_path):
     with Cluster() as cluster:
         fleet = Fleet(cluster.start(2), tmp_path)

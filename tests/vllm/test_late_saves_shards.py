@@ -394,6 +394,26 @@ def test_all_shards_are_saved_before_an_idle_engine_core_leaves_its_loop(hosts, 
     assert hosts.saved_blocks(engine, request) == [PROMPT_BLOCKS] * 2
 
 
+@pytest.mark.parametrize("kinds", [("mla",), ("window", "mla")], ids=["equal hosts", "an equal group"])
+def test_bytes_that_both_hosts_hold_are_saved_late_and_for_a_stop_by_one(hosts, kinds):
+    switched_agent.set_short(hosts.agents[0].socket, True)
+    engine = hosts.start(kinds=kinds, blocks=84)
+    storing = publishers(engine)[: len(kinds)]
+    switched_agent.set_short(hosts.agents[1].socket, True)
+    eventually(lambda: engine.step() or all(each.poll_saves() and each._expiry.is_reporting for each in storing))
+    request = compute(engine)
+    attention = [layout for layout in side_of(engine).pool.layouts if not layout.window_tokens]
+
+    def saved():
+        keys = request.block_hashes[:PROMPT_BLOCKS]
+        return [[sum(in_arena(agent.open(layout), keys)) for agent in hosts.agents] for layout in attention]
+
+    assert saved() == [[0, 0]] * len(kinds)
+    engine.shutdown_state = EngineShutdownState.REQUESTED
+    assert not engine._handle_shutdown()
+    assert saved() == [[PROMPT_BLOCKS, 0], [0, PROMPT_BLOCKS]][: len(kinds)]
+
+
 @pytest.mark.parametrize("first_to_exit", [2, 3])
 def test_stop_of_all_hosts_together_saves_all_shards(hosts, monkeypatch, first_to_exit):
     """The other host's workers exit without answering, so the scheduler is stuck in a step or its call times out."""
