@@ -43,7 +43,7 @@ class SingleHeadLayers:
         if not self._specs:
             return {}
         modules = worker.vllm_config.compilation_config.static_forward_context
-        owners = {}
+        owners: dict[int, Any] = {}
         for model in models_of(worker):
             owners |= {id(child): module for module in model.modules() for child in module.children()}
         counts: dict[str, int | None] = {}
