@@ -19,7 +19,7 @@ with warnings.catch_warnings():
     from tests.vllm.schedules import worker as worker_module
     from tests.vllm.schedules.cell import Cell
     from tests.vllm.schedules.generate import FIRST_SEED_WITH_REPLICATED_HEADS, generate
-    from tests.vllm.schedules.oracle import WrongKV
+    from tests.vllm.schedules.oracle import Oracle, WrongKV
     from tests.vllm.schedules.pages import Pages
     from tests.vllm.schedules.replica import Replica
     from tests.vllm.schedules.run import run
@@ -114,6 +114,18 @@ def test_ranks_that_differ_give_wrong_kv_only_without_the_comparison(cell, monke
     monkeypatch.setattr(EqualRanks, "_are_equal", lambda *_: True)
     with pytest.raises(WrongKV):
         run(cell, scenario)
+
+
+def test_ranks_that_differ_only_in_decoding_keep_their_copies(cell, monkeypatch):
+    write = Pages.write
+
+    def write_own_answer(pages, group, table, first, values, stamp):
+        write(pages, group, table, first, values if first == 0 else [id(pages)] * len(values), stamp)
+
+    monkeypatch.setattr(Pages, "write", write_own_answer)
+    monkeypatch.setattr(Oracle, "read", lambda oracle, query, version, tokens, pages, *at: pages.read(*at)[0])
+    with start(cell, Settings(ranks=(2,), heads=1)) as replica:
+        assert pages_per_block(replica) == [2]
 
 
 def test_equal_pages_prove_nothing_if_the_model_states_other_heads(cell, monkeypatch):

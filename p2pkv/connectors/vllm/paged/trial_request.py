@@ -12,16 +12,18 @@ from vllm.v1.request import Request, RequestStatus
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 
 REQUEST_ID: Final = "p2pkv-trial"
-PROMPT_TOKENS: Final = 15
-"""Fewer tokens than a block usually has, so that no connector stores them."""
+PROMPT_TOKENS: Final = 12
+"""With the output, fewer tokens than a block usually has, so that no connector stores them."""
+OUTPUT_TOKENS: Final = 3
+"""Decoding writes KV through other kernels than a prefill."""
 STEPS_MAX: Final = 256
-"""One step normally suffices. A small batch takes more, and another connector's lookup may delay the request."""
+"""A few steps normally suffice. A small batch takes more, and another connector's lookup may delay the request."""
 
 
 def run_trial_request(
     scheduler: Any, executor: Any, before_forward: Callable[[dict[int, int]], object]
 ) -> dict[int, int]:
-    """Compute a short prompt, and return its first page by KV cache group. The pages keep their contents until the next
+    """Serve a short prompt, and return its first page by KV cache group. The pages keep their contents until the next
     request runs. ``before_forward`` gets the same pages before the model writes to them.
 
     Raises:
@@ -58,12 +60,13 @@ def _request(config: Any, hash_block_tokens: int) -> Request:
     parallel = config.parallel_config
     # Context-parallel ranks take turns, and each of them must get some of the tokens.
     other_ranks_tokens = (parallel.decode_context_parallel_size - 1) * parallel.cp_kv_cache_interleave_size
-    token_count = min(PROMPT_TOKENS + other_ranks_tokens, config.model_config.max_model_len - 1)
+    token_count = min(PROMPT_TOKENS + other_ranks_tokens, config.model_config.max_model_len - OUTPUT_TOKENS)
     vocabulary_size = config.model_config.get_vocab_size()
     prompt = [(1 + position) % vocabulary_size for position in range(token_count)]
-    params = SamplingParams(max_tokens=1, temperature=0)  # greedy, so that it leaves the random state as it is
+    params = SamplingParams(max_tokens=OUTPUT_TOKENS, temperature=0)  # greedy, which leaves the random state as it is
     request = Request(request_id=REQUEST_ID, prompt_token_ids=prompt, sampling_params=params, pooling_params=None)
-    request.block_hashes = [os.urandom(32) for _ in range((token_count + 1) // hash_block_tokens)]  # so nothing hits
+    hash_count = (token_count + OUTPUT_TOKENS) // hash_block_tokens
+    request.block_hashes = [os.urandom(32) for _ in range(hash_count)]  # which no other request can hit
     return request
 
 
