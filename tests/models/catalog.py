@@ -68,6 +68,10 @@ _DEEPSEEK_V4: Final = _config(
     "DeepseekV4ForCausalLM", "deepseek_v4", 1_048_576, compress_ratios=[0, 0, *[4, 128] * 20, 4, 0],
     quantization_config=_FP8 | {"scale_fmt": "ue8m0"},
 )  # fmt: skip
+_QWEN35_397B: Final = _config(
+    "Qwen3_5MoeForCausalLM", "qwen3_5_moe_text", 262_144, hidden_size=4096, num_hidden_layers=60,
+    num_attention_heads=32, linear_num_value_heads=64, mamba_ssm_dtype="float32",
+)  # fmt: skip
 _NEMOTRON_H: Final = _config(
     "NemotronHForCausalLM", "nemotron_h", 131_072,
     hybrid_override_pattern="M-M-M-M*-M-M-M-M-M*-M-M-M-M-M*-M-M-M-M-M*-M-M-M-M-M-",
@@ -149,5 +153,6 @@ MODELS: Final = [
     Model("DeepSeek-V4-Flash", _DEEPSEEK_V4, 4, "--kv-cache-dtype fp8"),
     Model("Qwen3-Next-80B", _config("Qwen3NextForCausalLM", "qwen3_next", 262_144), 4),
     Model("Qwen3.5-35B-A3B", _config("Qwen3_5MoeForCausalLM", "qwen3_5_moe_text", 262_144), 1),
+    Model("Qwen3.5-397B-A17B", _QWEN35_397B, 8),
     Model("Nemotron-H-8B", _NEMOTRON_H, 1),
 ]

@@ -5,9 +5,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
+from tests.models import stored_ratio
 from tests.models.recipes import AGENTX, LLM_D, RUNS, Engine, Recipe
 
 NO_PREFIX_CACHE: Final = (
@@ -38,6 +39,8 @@ A configuration counts only if all its commands do. The last column excludes tho
   prompt's tokens it loads.
 * **Saves late:** while memory is [short](placement.md#late-saves), a prompt is not saved until another is about to overwrite its
   pages. It then loads just as far. Only a partly filled attention page is saved at once.
+* **Stored ÷ needed:** the arena's bytes for a prompt of 100,000 tokens, or of the command's `--max-model-len`, divided by
+  [those that it needs](models.md#stored-bytes). Above 1.05, the cell gives what each [cause](#excess-bytes) adds.
 
 ## AgentX
 
@@ -46,6 +49,17 @@ A configuration counts only if all its commands do. The last column excludes tho
 ## llm-d
 
 {llm_d}
+
+## Excess bytes
+
+The ratio counts the blocks that the connector publishes at the model's real size. For the short prompt, the same count must equal a real
+agent's bytes. It leaves out the superseded checkpoints of earlier turns, and the spare copies that hosts fetch from each other.
+
+| Cause | What is stored |
+|---|---|
+| Further checkpoints | With DeepSeek-V4, the windows at every 32,768 tokens, as the recipe's `--prefix-cache-retention-interval` asks. With a match unit, the state at the last block boundary, beside the one at the prompt's end. |
+| Partial block | With a match unit, the prompt's last attention block, whole. Under DCP it has 12,288 tokens, of which this prompt fills 1,664. |
+| vLLM's page format | A recurrent state's room for draft tokens |
 
 ## Dynamo and vLLM 0.31
 
@@ -83,6 +97,7 @@ class Outcome:
     prompt_tokens: int = 0
     shared_tokens: int = 0
     late_tokens: int = 0
+    excess: Mapping[str, float] = field(default_factory=dict)
     error: str = ""
 
     @property
@@ -126,12 +141,12 @@ def _counts(source: str, recipes: Sequence[Recipe], outcomes: Mapping[str, Outco
 
 def _table(recipes: Sequence[Recipe], outcomes: Mapping[str, Outcome]) -> str:
     rows = [
-        "| Configuration | Command | KV groups and their blocks, in tokens | Starts | Shares | Saves late |",
-        "|---|---|---|---|---|---|",
+        "| Configuration | Command | KV groups and their blocks, in tokens | Starts | Shares | Saves late | Stored ÷ needed |",
+        "|---|---|---|---|---|---|---|",
     ]
     for recipe in recipes:
         if not recipe.commands:
-            rows.append(_row(f"`{recipe.name}`", recipe.gpu, "", "unknown", f"**no.** {NO_TPU}", "**no**"))
+            rows.append(_row(f"`{recipe.name}`", recipe.gpu, "", "unknown", f"**no.** {NO_TPU}", "**no**", ""))
         for at, engine in enumerate(recipe.engines):
             outcome = outcomes[engine.run_key]
             shares = f"{outcome.shared_tokens:,} of {outcome.prompt_tokens:,}"
@@ -143,6 +158,7 @@ def _table(recipes: Sequence[Recipe], outcomes: Mapping[str, Outcome]) -> str:
                     "yes" if outcome.starts else "**no**",
                     shares if engine.has_prefix_cache else f"**no.** {NO_PREFIX_CACHE}",
                     "yes" if outcome.saves_late else "**no**",
+                    stored_ratio.describe(outcome.excess) if outcome.shares else "",
                 )
             )
     return "\n".join(rows)

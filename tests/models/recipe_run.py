@@ -1,4 +1,4 @@
-"""Runs one command of a recipe: starts it at its real size, shares a prompt, and saves one late."""
+"""Runs a recipe's command: starts it at its real size, counts a session's bytes, shares a prompt, saves one late."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, eventually, in_arena
 from tests.models.recipes import Engine
 from tests.models.replica import BuiltModel, Replica
+from tests.models.session_bytes import check_arena, published_blocks, session_excess
 
 KV_BYTES: Final = 100 << 30
 SCALED_KV_BYTES: Final = 2 << 30
@@ -64,12 +65,13 @@ class _NixlWorker:
 class Run:
     """Fills ``findings`` step by step, so that they survive a failure. Needs a process of its own."""
 
-    def __init__(self, engine: Engine, folder: Path, socket: str) -> None:
+    def __init__(self, engine: Engine, folder: Path, socket: str, http_port: int) -> None:
         self.findings: dict[str, Any] = {}
         self._engine = engine
         self._folder = folder
         self._checked_shapes: set[Any] = set()
         self._socket = socket
+        self._http_port = http_port
         self._request_options = {"do_remote_decode": True} if engine.role == "prefill" else {}
 
     def run(self) -> None:
@@ -81,24 +83,28 @@ class Run:
         model = BuiltModel([*self._engine.write(self._folder), *self._connectors({})])
         worker.check_copies = lambda *_: None  # it would move gigabytes
         config = model.config()
-        with Replica(config, KV_BYTES) as real:
+        with Replica(model, config, KV_BYTES) as real:
             self.findings["starts"] = True
             groups = _groups(real)
             self.findings["groups"] = groups
             self._wait_until_sharing(real)
             layers = real.model_executor.one_layer_of_each_kind()
+            self.findings["excess"] = session_excess(real, _connector(real)._scheduler.pool, **self._request_options)
 
         prompt_tokens = max(PROMPT_TOKENS_MIN, max(size for _, size in groups) * 5 // 2 + 100)
         shared, postponed, other = ([first, *range(10, 9 + prompt_tokens)] for first in (1, 2, 3))
         worker.check_copies = self._check_copies_once
         longest = max(prompt_tokens + 100, config.scheduler_config.long_prefill_token_threshold)  # as vLLM requires
         scaled = [*self._connectors(PATIENT), "--max-model-len", str(longest)]
-        with Replica(model.config(*scaled), SCALED_KV_BYTES, layers) as first:
+        with Replica(model, model.config(*scaled), SCALED_KV_BYTES, layers) as first:
             assert _groups(first) == groups, f"the scaled model has other KV cache groups: {_groups(first)}"
             self._wait_until_sharing(first)
-            assert self._loaded_tokens(first, shared) == 0
-            assert all(publisher.flush() for publisher in _publishers(first))
-        with Replica(model.config(*scaled), SCALED_KV_BYTES, layers) as second:
+            first_pool = _connector(first)._scheduler.pool
+            with published_blocks(first, first_pool, passes_on=True) as blocks:
+                assert self._loaded_tokens(first, shared) == 0
+            assert all(publisher.flush() for publisher in _saving_publishers(first))
+            check_arena(self._http_port, first_pool.layouts, blocks)
+        with Replica(model, model.config(*scaled), SCALED_KV_BYTES, layers) as second:
             self._wait_until_sharing(second)
             self.findings["prompt_tokens"] = prompt_tokens
             self.findings["shared_tokens"] = self._loaded_tokens(second, shared)
@@ -147,7 +153,7 @@ class Run:
 
         def is_reporting() -> bool:
             replica.step()
-            return all(publisher.poll_saves() and publisher.is_reporting for publisher in _publishers(replica))
+            return all(publisher.poll_saves() and publisher.is_reporting for publisher in _saving_publishers(replica))
 
         eventually(is_reporting, DEADLINE_S, why="all shards save late")
         # A real step takes long enough for the saves of the pages that the next steps overwrite.
@@ -188,8 +194,14 @@ def _publishers(replica: Replica) -> Iterator[Any]:
             yield mirror._publisher
 
 
+def _saving_publishers(replica: Replica) -> list[Any]:
+    """Leave out the shards that equal an earlier one, and only load its blocks."""
+    return [each for each in _publishers(replica) if each.groups.stored_rank is not None]
+
+
 def _wait_for_saves(replica: Replica) -> None:
-    eventually(lambda: all(each.poll_saves() and each._has_reported_all() for each in _publishers(replica)), DEADLINE_S)
+    publishers = _saving_publishers(replica)
+    eventually(lambda: all(each.poll_saves() and each._has_reported_all() for each in publishers), DEADLINE_S)
 
 
 def _groups(replica: Replica) -> list[tuple[str, int]]:

@@ -28,9 +28,9 @@ RUN_S_MAX: Final = 240
 _seen_modules: set[str] = set()
 
 
-def _run(key: str, folder: Path, socket: str) -> None:
+def _run(key: str, folder: Path, socket: str, http_port: int) -> None:
     signal.alarm(RUN_S_MAX)
-    run = Run(RUNS[key], folder, socket)
+    run = Run(RUNS[key], folder, socket, http_port)
     try:
         run.run()
     except BaseException:
@@ -38,12 +38,12 @@ def _run(key: str, folder: Path, socket: str) -> None:
     (folder / "findings.json").write_text(json.dumps([run.findings, list(sys.modules)]))
 
 
-def _fork(key: str, folder: Path, socket: str) -> dict[str, Any]:
+def _fork(key: str, folder: Path, socket: str, http_port: int) -> dict[str, Any]:
     gc.freeze()  # each replica makes enough objects to set off collections of all that vLLM has imported
     child = os.fork()
     if child == 0:
         try:
-            _run(key, folder, socket)
+            _run(key, folder, socket, http_port)
         finally:
             os._exit(0)
     _, status = os.waitpid(child, 0)
@@ -63,8 +63,8 @@ def main() -> None:
     check_private_names("paged")  # parses much of vLLM, once
     with open(int(sys.argv[1]), "w", buffering=1) as responses:
         for line in sys.stdin:
-            key, folder, socket = json.loads(line)
-            print(json.dumps(_fork(key, Path(folder), socket)), file=responses)
+            key, folder, socket, http_port = json.loads(line)
+            print(json.dumps(_fork(key, Path(folder), socket, http_port)), file=responses)
 
 
 if __name__ == "__main__":

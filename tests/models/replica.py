@@ -1,8 +1,8 @@
 """One vLLM replica in this process: vLLM's own model code, KV-cache planner, scheduler and connector calls.
 
 The workers keep their KV cache in host memory. In place of a forward pass they fill each page with a number derived
-from its prompt, layer, shard and position, and before a request's first step they check every page that it would
-read. Prompts differ if their first tokens do.
+from its prompt, layer, slice and position, and before a request's first step they check every page that it would
+read. Prompts differ if their first tokens do. Ranks have the same slice if they load the same weights for its keys.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ from vllm.v1.worker.worker_base import WorkerBase
 from p2pkv.connectors.vllm.common.workers import inspect_worker
 from p2pkv.connectors.vllm.paged import worker as paged_worker
 from tests.models import gpus
+from tests.models.key_slices import key_slices
 
 MAP_NORESERVE: Final = 0x4000
 DEADLINE_S: Final = 100.0
@@ -88,11 +89,12 @@ class _DrafterBuilt(Exception):
     """Ends vLLM's loading of a drafter before it needs weights."""
 
 
-def _build_drafter(config: VllmConfig, target: Any) -> None:
-    """Add the drafter's layers, with the attention backend and the KV dtype that vLLM gives them."""
+def _build_drafter(config: VllmConfig, target: Any) -> torch.nn.Module:
+    """Build the drafter, with the attention backend and the KV dtype that vLLM gives its layers."""
+    built = []
 
     def build(vllm_config: VllmConfig, model_config: Any, **_: Any) -> None:
-        initialize_model(vllm_config, model_config=model_config)
+        built.append(initialize_model(vllm_config, model_config=model_config))
         raise _DrafterBuilt
 
     layers = config.compilation_config.static_forward_context
@@ -103,6 +105,7 @@ def _build_drafter(config: VllmConfig, target: Any) -> None:
         load(target, config)
     for name in layers.keys() - target_layers:
         layers[name].is_draft_layer = True
+    return built[0]
 
 
 class BuiltModel:
@@ -112,10 +115,12 @@ class BuiltModel:
         self._arguments = arguments
         self._config = config = resolve([*arguments, "--enforce-eager"])
         with building(config):
-            target = initialize_model(config)
-            if config.speculative_config is not None:
-                _build_drafter(config, target)
+            self.target = initialize_model(config)
+            self.drafter = None if config.speculative_config is None else _build_drafter(config, self.target)
             current_platform.update_block_size_for_backend(config)
+        layers = config.compilation_config.static_forward_context
+        models = [each for each in (self.target, self.drafter) if each is not None]
+        self.key_slices = key_slices(models, layers, config.parallel_config.tensor_parallel_size)
 
     def config(self, *more: str) -> VllmConfig:
         """Resolve the configuration with more arguments, as it is once the model is loaded."""
@@ -139,9 +144,13 @@ class Executor:
     """All workers of a replica. ``layers``: the only ones that have a KV cache, if given."""
 
     is_sleeping = False
+    scheduler: Scheduler
 
-    def __init__(self, config: VllmConfig, memory_bytes: int, layers: Collection[str] | None) -> None:
+    def __init__(
+        self, model: BuiltModel, config: VllmConfig, memory_bytes: int, layers: Collection[str] | None
+    ) -> None:
         self.vllm_config = config
+        self._model = model
         self.workers: list[Any] = []
         self.pages: list[dict[str, np.ndarray]] = []  # by rank and layer: (blocks, words)
         self._caches: Sequence[Any] = []  # by rank
@@ -222,6 +231,7 @@ class Executor:
         return []
 
     set_mamba_block_size = set_kv_cache_layout = compile_or_warm_up_model = _ignore
+    get_kv_connector_handshake_metadata = _ignore
 
     def collective_rpc(self, method: Any, args: Sequence[Any] = ()) -> list[Any]:
         if method is inspect_worker or isinstance(method, str):
@@ -229,13 +239,20 @@ class Executor:
         answers = []
         for worker in self.workers:
             runner = SimpleNamespace(kv_connector=worker)  # whose handle_preemptions comes first in a step
+            process = SimpleNamespace(
+                vllm_config=self.vllm_config,
+                model_runner=runner,
+                get_model=lambda: self._model.target,
+                get_draft_model=lambda: self._model.drafter,
+            )
             with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker):
-                answers.append(method(SimpleNamespace(vllm_config=self.vllm_config, model_runner=runner), *args))
+                answers.append(method(process, *args))
         return answers
 
     # --- steps
 
-    def execute_model(self, planned: Any, scheduler: Scheduler) -> ModelRunnerOutput:
+    def execute_model(self, planned: Any) -> ModelRunnerOutput:
+        scheduler = self.scheduler
         for worker in self.workers:
             worker.bind_connector_metadata(metadata := copy.copy(planned.kv_connector_metadata))
             worker.handle_preemptions(metadata)
@@ -249,7 +266,7 @@ class Executor:
             end = request.num_computed_tokens
             self._forward(request, end - new, end, scheduler.kv_cache_manager)
             self._export_checkpoints(request, end - new, planned.mamba_prefill_checkpoints or {})
-            sampled.append([7] if end == request.num_tokens else [])
+            sampled.append([7] if end >= request.num_tokens else [])  # with drafts, which are all rejected
         outputs = []
         for worker in self.workers:
             worker.wait_for_save()
@@ -293,14 +310,33 @@ class Executor:
 
     def _layers_of(self, request: Request, group: int) -> Iterator[_Layer]:
         """Yield each rank's part of each layer of a KV cache group."""
-        context_ranks = self.vllm_config.parallel_config.decode_context_parallel_size
         for rank, (cache, pages) in enumerate(zip(self._caches, self.pages, strict=True)):
             for name, spec in cache.kv_cache_groups[group].kv_cache_specs.items():
-                shards = min(self._stage_ranks, getattr(spec, "max_tp_shards", None) or self._stage_ranks)
-                heads = rank % self._stage_ranks * shards // self._stage_ranks
-                tokens = rank % context_ranks if spec.dcp_sharded else 0
-                salt = zlib.crc32(f"{request.prompt_token_ids[0]}/{name}/{heads}/{tokens}".encode())
+                salt = zlib.crc32(f"{request.prompt_token_ids[0]}/{name}/{self._slice_of(rank, name, spec)}".encode())
                 yield _Layer(name, pages[name], np.uint32(salt), isinstance(spec, MambaSpec))
+
+    def _slice_of(self, rank: int, name: str, spec: Any) -> tuple[int, int]:
+        """Identify the heads and the tokens of a layer that a rank holds."""
+        in_stage = rank % self._stage_ranks
+        if name in self._model.key_slices:
+            heads = self._model.key_slices[name][in_stage]
+        else:
+            shards = min(self._stage_ranks, getattr(spec, "max_tp_shards", None) or self._stage_ranks)
+            heads = in_stage * shards // self._stage_ranks
+        context_ranks = self.vllm_config.parallel_config.decode_context_parallel_size
+        return heads, rank % context_ranks if spec.dcp_sharded else 0
+
+    def distinct_page_bytes(self, group: int) -> int:
+        """Return the bytes of a group's page on all ranks, with equal slices counted once."""
+        sizes = {}
+        for rank, (cache, pages) in enumerate(zip(self._caches, self.pages, strict=True)):
+            for name, spec in cache.kv_cache_groups[group].kv_cache_specs.items():
+                sizes[name, self._slice_of(rank, name, spec)] = pages[name][0].nbytes
+        return sum(sizes.values())
+
+    def without_kv(self) -> contextlib.AbstractContextManager[Any]:
+        """Return a context in which steps neither write nor check pages."""
+        return patch.object(self, "_layers_of", return_value=())
 
     def close(self) -> None:
         with ThreadPoolExecutor(self._ranks) as threads:  # each waits for a thread that polls
@@ -326,15 +362,19 @@ def _words(tensor: torch.Tensor, spec: Any, pages: int) -> np.ndarray:
 class Replica:
     """The engine core. A context manager. ``memory_bytes``: for the KV cache of each rank."""
 
-    def __init__(self, config: VllmConfig, memory_bytes: int, layers: Collection[str] | None = None) -> None:
+    def __init__(
+        self, model: BuiltModel, config: VllmConfig, memory_bytes: int, layers: Collection[str] | None = None
+    ) -> None:
         self.after_step: Callable[[], None] = lambda: None
         self._names = (f"request {number}" for number in itertools.count())
-        self.model_executor = Executor(config, memory_bytes, layers)
+        self.model_executor = Executor(model, config, memory_bytes, layers)
         self.collective_rpc = self.model_executor.collective_rpc
         try:
             self.cache = EngineCore._initialize_kv_caches(self, config)
             block, hashed = kv_cache_utils.resolve_kv_cache_block_sizes(self.cache, config)
             self.scheduler = Scheduler(config, self.cache, StructuredOutputManager(config), block, hashed)
+            self.model_executor.scheduler = self.scheduler
+            self.model_executor.get_kv_connector_handshake_metadata()  # before which a trial request may run
         except BaseException:
             self.model_executor.close()
             raise
@@ -357,10 +397,15 @@ class Replica:
         assert request.num_output_tokens == 1
         return computed
 
+    def cached_tokens(self, prompt: list[int]) -> int:
+        """Return the length of a prompt's hit in vLLM's own cache."""
+        request = Request("probe", prompt, SamplingParams(max_tokens=1), None, block_hasher=self._hasher)
+        return self.scheduler.kv_cache_manager.get_computed_blocks(request)[1]
+
     def step(self) -> int:
         """Schedule and run one step. Returns the number of its tokens."""
         planned = self.scheduler.schedule()
-        self.scheduler.update_from_output(planned, self.model_executor.execute_model(planned, self.scheduler))
+        self.scheduler.update_from_output(planned, self.model_executor.execute_model(planned))
         self.after_step()
         return planned.total_num_scheduled_tokens
 

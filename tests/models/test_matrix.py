@@ -24,7 +24,8 @@ from unittest.mock import patch
 import pytest
 
 from p2pkv.client import AgentClient
-from tests.cluster.agents import COMMAND, Cluster, eventually
+from tests.cluster.agents import COMMAND, AgentProcess, Cluster, eventually
+from tests.models import stored_ratio
 from tests.unit.docs.transfer_configs import ROOT, transfer_configs
 from tests.vllm.whole_config import unintended_differences
 
@@ -45,6 +46,7 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm_cpu import CpuTieringOffloadingSpec
     from tests.models.catalog import MODELS, Model
     from tests.models.replica import BuiltModel, Replica, resolve
+    from tests.models.session_bytes import check_arena, published_blocks, session_excess
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -65,6 +67,7 @@ class Row:
     groups: str = ""
     chunk: str = ""
     pool: str = ""
+    stored: str = ""
     results: dict[str, str] = field(default_factory=dict)
 
 
@@ -86,15 +89,15 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return build
 
 
-def start_agent(cluster: Cluster) -> str:
-    return cluster.launch(capacity="1536MiB", program=COMMAND, settings={"store.eviction": "lru"}).ready().socket
+def start_agent(cluster: Cluster) -> AgentProcess:
+    return cluster.launch(capacity="1536MiB", program=COMMAND, settings={"store.eviction": "lru"}).ready()
 
 
 @pytest.fixture(scope="module")
 def real() -> Iterator[str]:
     """The socket of the agent for models at their real size. It would refuse their scaled layouts beside those."""
     with Cluster() as cluster:
-        yield start_agent(cluster)
+        yield start_agent(cluster).socket
 
 
 def documented_line(connector: str) -> list[str]:
@@ -112,13 +115,13 @@ def test_a_connector_changes_nothing_else_in_the_configuration(model: Model, tmp
         assert unintended_differences(plain, resolve([*arguments, *documented_line(connector)])) == {}
 
 
-def start_at_real_size(config: Any) -> Replica:
+def start_at_real_size(model: BuiltModel, config: Any) -> Replica:
     """vLLM's offloading pool is created but never touched: its workers, which would pin all of it, get no tensors."""
     with (
         patch.object(shutil, "disk_usage", return_value=shutil.disk_usage("/dev/shm")._replace(free=1 << 40)),
         patch.object(OffloadingConnectorWorker, "register_kv_caches"),
     ):
-        return Replica(config, KV_BYTES)
+        return Replica(model, config, KV_BYTES)
 
 
 def kinds_of(replica: Replica) -> Counter[tuple[str, int]]:
@@ -153,6 +156,15 @@ def wait_until_saved(replica: Replica, socket: str) -> None:
             eventually(lambda c=cache, k=keys: c.match(k).local == len(k), 60, why="all pages are saved")
 
 
+def prefill_and_count(replica: Replica, agent: AgentProcess) -> None:
+    """Prefill the prompt, and check that the agent stores the bytes that the table's method counts."""
+    pool = replica.scheduler.connector._scheduler.pool
+    with published_blocks(replica, pool, passes_on=True) as blocks:
+        assert replica.prefill(PROMPT) == len(PROMPT)
+    wait_until_saved(replica, agent.socket)
+    check_arena(agent.http_port, pool.layouts, blocks)
+
+
 @pytest.mark.parametrize("connector", [OFFLOADING, PAGES])
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
 def test_the_documented_line_shares_a_128k_prompt(
@@ -165,26 +177,33 @@ def test_the_documented_line_shares_a_128k_prompt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     row, line = rows[model.name], documented_line(connector)
-    config = built(model.name).config(*line)
+    loaded = built(model.name)
+    config = loaded.config(*line)
     monkeypatch.setenv("P2PKV_SOCKET", real)
-    with start_at_real_size(config) as replica:
+    with start_at_real_size(loaded, config) as replica:
         kinds = kinds_of(replica)
         layers = replica.model_executor.one_layer_of_each_kind()
         assert failed_check(replica, connector) == ""
         if connector == OFFLOADING:
             describe_pool(replica, row, config.model_config.max_model_len)
+        else:
+            excess = session_excess(replica, replica.scheduler.connector._scheduler.pool)
+            assert stored_ratio.COPIES not in excess
+            row.stored = stored_ratio.describe(excess)
 
     # An empty arena: blocks of another size yield memory only once they have been idle twice as long as this prompt's,
     # so after a slow prefill the previous test's blocks would stay and part of this prompt would be evicted.
-    monkeypatch.setenv("P2PKV_SOCKET", scaled := start_agent(cluster))
+    scaled = start_agent(cluster)
+    monkeypatch.setenv("P2PKV_SOCKET", scaled.socket)
     monkeypatch.setattr(TieringOffloadingSpec, "get_worker", CpuTieringOffloadingSpec.get_worker)  # memcpy for DMA
     shorter = [*line, "--max-model-len", "131072"]
-    with Replica(built(model.name).config(*shorter), (3 << 30) // model.ranks, layers) as first:
+    with Replica(loaded, loaded.config(*shorter), (3 << 30) // model.ranks, layers) as first:
         assert kinds_of(first).keys() == kinds.keys()
-        assert first.prefill(PROMPT) == len(PROMPT)
         if connector == PAGES:
-            wait_until_saved(first, scaled)
-    with Replica(built(model.name).config(*shorter), (4 << 30) // model.ranks, layers) as second:  # more memory
+            prefill_and_count(first, scaled)
+        else:
+            assert first.prefill(PROMPT) == len(PROMPT)
+    with Replica(loaded, loaded.config(*shorter), (4 << 30) // model.ranks, layers) as second:  # more memory
         scanned = set()
         for name in ("lookup", "peek"):
             call = getattr(P2PKVTier, name)
@@ -201,12 +220,14 @@ def test_the_support_table_is_current(rows: dict[str, Row]) -> None:
     if any(len(row.results) < 2 for row in rows.values()):
         pytest.skip("the table needs the results of all models")
     lines = [
-        f"| model | TP | KV groups and their blocks, in tokens | chunk | pool | `{OFFLOADING}` | `{PAGES}` |",
-        "|---|---|---|---|---|---|---|",
+        f"| model | TP | KV groups and their blocks, in tokens | chunk | pool | `{OFFLOADING}` | `{PAGES}` "
+        "| stored ÷ needed |",
+        "|---|---|---|---|---|---|---|---|",
     ]
     for model in MODELS:
         row = rows[model.name]
         cells = [model.name, model.ranks, row.groups, row.chunk, row.pool, row.results[OFFLOADING], row.results[PAGES]]
+        cells.append(row.stored)
         lines.append(f"| {' | '.join(map(str, cells))} |")
     current = TABLE.sub("\n".join(lines) + "\n", text := PAGE.read_text(), count=1)
     assert TABLE.search(text)

@@ -15,7 +15,8 @@ from typing import IO, Final
 import pytest
 
 from tests.cluster import switched_agent
-from tests.cluster.agents import Cluster
+from tests.cluster.agents import AgentProcess, Cluster
+from tests.models.stored_ratio import COPIES
 from tests.unit.docs.transfer_configs import ROOT
 
 _vllm = importlib.util.find_spec("vllm")
@@ -37,12 +38,12 @@ class Servers:
         self._stack = stack
         self._pipes: dict[str, tuple[IO[str], IO[str]]] = {}
 
-    def run(self, engine: Engine, folder: Path, socket: str) -> Outcome:
+    def run(self, engine: Engine, folder: Path, agent: AgentProcess) -> Outcome:
         gpu = SIMULATED_GPU[engine.gpu]
         if gpu not in self._pipes:
             self._pipes[gpu] = self._start(gpu)
         requests, responses = self._pipes[gpu]
-        print(json.dumps([engine.run_key, str(folder), socket]), file=requests, flush=True)
+        print(json.dumps([engine.run_key, str(folder), agent.socket, agent.http_port]), file=requests, flush=True)
         return Outcome(**json.loads(responses.readline()))
 
     def _start(self, gpu: str) -> tuple[IO[str], IO[str]]:
@@ -76,8 +77,8 @@ def name_of(engine: Engine) -> str:
 def test_a_command_starts_shares_and_saves_late(
     engine: Engine, servers: Servers, outcomes: dict[str, Outcome], cluster: Cluster, tmp_path: Path
 ) -> None:
-    agent = cluster.launch(capacity="4GiB", http_on=False, program=switched_agent.PROGRAM).ready()
-    outcome = servers.run(engine, tmp_path, agent.socket)
+    agent = cluster.launch(capacity="4GiB", program=switched_agent.PROGRAM).ready()
+    outcome = servers.run(engine, tmp_path, agent)
     assert outcome.starts, outcome.error
     if not engine.has_prefix_cache:
         assert "--no-enable-prefix-caching" in outcome.error
@@ -85,6 +86,7 @@ def test_a_command_starts_shares_and_saves_late(
         assert not outcome.error
         assert outcome.shares, outcome
         assert outcome.saves_late, outcome
+        assert COPIES not in outcome.excess
     if "--prefix-match-unit=128" in engine.flags:
         assert outcome.prompt_tokens - outcome.shared_tokens <= 128
     outcomes[engine.run_key] = outcome
