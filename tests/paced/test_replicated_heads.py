@@ -62,11 +62,3 @@ def test_a_cache_stores_as_few_copies_as_it_can_and_loads_them_on_both_ranks(lau
         evict_from_gpu(nodes)
         assert ask(nodes, PROMPT).cached_tokens == PROMPT_TOKENS
         assert count(nodes, "vllm:external_prefix_cache_hits_total") == PROMPT_TOKENS
-
-
-@pytest.mark.parametrize("cache", ["offload", "mooncake", "p2pkv"])
-def test_a_replica_of_two_hosts_has_two_heads(launcher, tmp_path, cache):
-    with one_node(launcher, tmp_path, cache, LAYOUT, hosts=2) as nodes:
-        ask(nodes, PROMPT)
-        evict_from_gpu(nodes)
-        assert ask(nodes, PROMPT).cached_tokens == PROMPT_TOKENS

@@ -51,6 +51,9 @@ class Sizing:
     def __post_init__(self) -> None:
         if not 0 < self.decode_per_s < math.inf:
             raise InvalidArgument("--decode-speed must be a positive number")
+        if self.layout is Kind.REPLICATED and self.hosts_per_replica > 1:
+            reason = "vLLM's CPU platform assumes one rank per host when a replica spans hosts"
+            raise InvalidArgument("--layout replicated cannot be combined with --hosts-per-replica", reason=reason)
 
     @property
     def scale(self) -> float:

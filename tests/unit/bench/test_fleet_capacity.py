@@ -394,3 +394,8 @@ def test_counts_pool_their_runs_and_tolerate_busy_cpus():
     assert (row.usable, tier.percent) == (1.1, {"needed": 75, "ended": 25})
     assert all(map(results.is_conclusive, points))
     assert not list(targets.targets(points, SIZING))
+
+
+def test_replicated_heads_are_refused_on_several_hosts():
+    with pytest.raises(InvalidArgument, match="--hosts-per-replica"):
+        dataclasses.replace(SIZING, layout=Kind.REPLICATED, hosts_per_replica=2)
