@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from tests.conformance.replicas.sglang import LAYERS, PAGE, Linker
+from tests.conformance.replicas.tensors import bytes_of
 
 # isort: split
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
@@ -131,6 +132,15 @@ def host_copies(monkeypatch):
     copy_runs = Mock(wraps=_native.copy_runs)
     monkeypatch.setattr(_native, "copy_runs", copy_runs)
     return copy_runs
+
+
+def test_ranks_compare_their_pages_after_the_forward_pass(start):
+    replica = start(GpuLinker, "a")
+    linker = replica.linker
+    computed = replica.random_kv()
+    replica.forward(computed)
+    samples = linker._equal_ranks._sample(PoolName.KV, tokens([5, 2]), linker._ready_events)
+    assert samples == [bytes_of(each[tokens([5, 2])]) for each in computed]
 
 
 @pytest.mark.parametrize("case", ["mha", "mla", "strided", "old_driver", "full_gpu"])

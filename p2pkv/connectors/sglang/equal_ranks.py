@@ -123,23 +123,24 @@ class EqualRanks:
                 page_tokens = self._group.entry_map[name].page_size
                 self._compare(name, transfer.host_indices[-COMPARED_PAGES * page_tokens :], ready_events)
             if name in self._unconfirmed:
-                self._keep_copies(name, "a layer's pages are all zeros or cannot be read")
+                self._keep_copies(name, "a layer's computed pages are all zeros")
 
     def _compare(self, name: str, slots: torch.Tensor, ready_events: ReadyEvents) -> None:
-        """Decide on a pool's layout, unless a buffer has only zeros in these slots."""
+        """Decide on a pool's layout, unless the ranks are equal but a buffer has only zeros in these slots."""
         samples = self._sample(name, slots, ready_events)
-        is_written = bool(samples) and all(np.frombuffer(sample, np.uint8).any() for sample in samples)
+        is_written = all(np.frombuffer(sample, np.uint8).any() for sample in samples)
         digests = self._ranks.gather(_digest(samples))
         place = self._ranks.rank
-        is_equal = all(digests[rank] == digests[place.tp_rank] for rank in place.equal_to(self._counts[name]))
-        ((are_all_written, are_all_equal),) = self._ranks.minimum([is_written, is_equal])
-        if not are_all_written:
-            return
-        if not are_all_equal:
+        count = self._counts[name]
+        is_equal = all(digests[rank] == digests[place.tp_rank] for rank in place.equal_to(count))
+        ((were_all_read, are_all_equal, are_all_written),) = self._ranks.minimum([bool(samples), is_equal, is_written])
+        if not were_all_read:
+            self._keep_copies(name, "a rank cannot read its pages")
+        elif not are_all_equal:
             self._keep_copies(name, "ranks that should hold the same KV head have different pages")
-            return
-        self._unconfirmed.remove(name)
-        log.info("p2pkv: %d ranks hold the same pages of the pool %s, and store them once", self._counts[name], name)
+        elif are_all_written:
+            self._unconfirmed.remove(name)
+            log.info("p2pkv: %d ranks hold the same pages of the pool %s, and store them once", count, name)
 
     def _sample(self, name: str, slots: torch.Tensor, ready_events: ReadyEvents) -> list[bytes]:
         """Return each buffer's bytes in some slots, or nothing after an error."""

@@ -20,6 +20,9 @@ PAGE, PAGES = 64, 8
 TOKENS = PAGES * PAGE
 PROMPT = prompt_of(1, TOKENS + 8)
 MOONCAKE = ROOT / ".venv-mooncake"
+TWO_RANKS = {"SGLANG_CPU_OMP_THREADS_BIND": "0|0"}
+WARM_UP = [10, 11, 12]
+"""The prompt of SGLang's warm-up request, which these servers skip."""
 
 
 @pytest.fixture
@@ -83,7 +86,7 @@ def test_the_ranks_of_dp_attention_share_with_each_other(cell, serve, model):
     norms = {f"model.layers.{at}.self_attn.{part}_norm.weight": torch.ones(64) for at in (0, 1) for part in "qk"}
     # SGLang's Llama has no DP attention.
     rewrite(model, weights | norms, architectures=["Qwen3ForCausalLM"], model_type="qwen3", head_dim=64)
-    server = serve(cell.a, "--tp-size=2", "--attn-dp-size=2", env={"SGLANG_CPU_OMP_THREADS_BIND": "0|0"}).ready()
+    server = serve(cell.a, "--tp-size=2", "--attn-dp-size=2", env=TWO_RANKS).ready()
     with storing(cell, cell.a, PAGES):
         expected, first = server.generate(PROMPT, routed_dp_rank=0)
     tokens, second = server.generate(PROMPT, routed_dp_rank=1)
@@ -94,8 +97,8 @@ def test_the_ranks_of_dp_attention_share_with_each_other(cell, serve, model):
 @pytest.mark.parametrize("kv_heads", [1])
 def test_two_ranks_store_one_head_once_and_share_it_with_one_rank(cell, serve):
     one_rank = serve(cell.a)
-    two_ranks = serve(cell.b, "--tp-size=2", env={"SGLANG_CPU_OMP_THREADS_BIND": "0|0"})
-    two_ranks.ready().generate([10, 11, 12])  # SGLang's warm-up request, which these servers skip
+    two_ranks = serve(cell.b, "--tp-size=2", env=TWO_RANKS | {"TEST_REPLICATE_HEADS": "1"})
+    two_ranks.ready().generate(WARM_UP)
     one_rank.ready()
     for seed, (agent, writer, reader) in enumerate([(cell.a, one_rank, two_ranks), (cell.b, two_ranks, one_rank)]):
         prompt = prompt_of(seed, TOKENS + 8)
@@ -106,6 +109,19 @@ def test_two_ranks_store_one_head_once_and_share_it_with_one_rank(cell, serve):
         assert (tokens, loaded["cached_tokens"]) == (expected_tokens, TOKENS)
         assert logprobs_of(loaded) == pytest.approx(logprobs_of(expected), abs=1e-4)
         assert metric(agent, "p2pkv_blocks") - before == PAGES
+
+
+@pytest.mark.parametrize("kv_heads", [1])
+def test_ranks_whose_heads_sglang_has_padded_are_not_taken_for_equal(cell, serve):
+    """The model has one head for two ranks, but on CPUs, SGLang gives the second rank zeros."""
+    server = serve(cell.a, "--tp-size=2", env=TWO_RANKS).ready()
+    server.generate(WARM_UP)
+    with storing(cell, cell.a, 2 * PAGES):
+        expected, _ = server.generate(PROMPT)
+    server.post("/flush_cache?timeout=30")
+    tokens, info = server.generate(PROMPT)
+    assert (tokens, info["cached_tokens"]) == (expected, TOKENS)
+    assert server.log.read_text().count("have different pages") == 1
 
 
 def logprobs_of(info):

@@ -3,6 +3,7 @@
 Attention and sampling are SGLang's own in torch. Only HiCache's copy between device and host is replaced.
 """
 
+import os
 import sys
 from importlib.machinery import ModuleSpec
 from importlib.metadata import version
@@ -61,6 +62,12 @@ if __name__ == "__mp_main__" and "--attn-dp-size=2" in sys.argv:
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
 
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1  # for padding, as in its backend for AMX
+
+if __name__ == "__mp_main__" and os.environ.get("TEST_REPLICATE_HEADS"):
+    from sglang.srt.model_executor import model_runner
+
+    # Only on CPUs, SGLang gives further ranks a head of zeros instead of a copy.
+    model_runner.adjust_config_with_unaligned_cpu_tp = lambda config, *_: config
 
 
 def _read_windows_from_their_own_slots(backend, name):
