@@ -1,5 +1,5 @@
 """Two real vLLM replicas with ``P2PKVConnector``, each on two nodes. Every node has its own agent, and the second node
-of each replica has its own ``/dev/shm``. The model is the tiny Qwen3-Next, except in the test of late saves.
+of each replica has its own ``/dev/shm``. The model is the tiny Qwen3-Next, unless a test makes its own.
 """
 
 import itertools
@@ -11,12 +11,13 @@ import pytest
 
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import Connector
+from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
 from p2pkv.launch.model import make_model
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
 from tests.cluster import agents, switched_agent
 from tests.cluster.agents import eventually
+from tests.e2e import test_replicated_heads as one_head
 from tests.e2e.hybrid_settings import FLAGS, PREFIX_TOKENS
 from tests.e2e.pair import (
     agent_metric,
@@ -143,6 +144,32 @@ def test_late_saves_lose_no_shard_to_reuse_or_a_stop(
         eventually(lambda: not any(agent.metric("p2pkv_hbm_bytes") for agent in nodes), 60)
         assert [agent.metric("p2pkv_blocks") for agent in nodes] == [4 * len(prompts)] * 2
         eventually(lambda: all(cached_tokens(prompt) == prompt_tokens for prompt in prompts), 30)
+
+
+def test_hosts_with_the_same_head_store_it_once_and_share_with_one_rank(vllm_python, tmp_path, monkeypatch, request):
+    model = make_model(vllm_python, tmp_path / "model", arguments=one_head.SHAPE)
+    options = {"threads": 1, "gpu": False, "connector": Connector.PAGES, "cost_aware": False}
+    set_environment(monkeypatch, "tp")
+    with TwoNodeReplicas(vllm_python, model, "tcp", "256MiB", **options) as cluster:
+        request.node.clusters = [cluster]
+        cluster.start_agents(2)
+        two = cluster.start_on(*cluster.agents, "two hosts", PARALLELISM["tp"])
+        one = cluster.start_replica(cluster.agents[0], name="one rank", variables=IN_PROCESS_WORKER)
+        cluster.wait_for(one, two)
+
+        def live_bytes():
+            return [agent_metric(agent, "p2pkv_arena_used_bytes", use="live") for agent in cluster.agents]
+
+        for count, (writer, reader) in enumerate([(two, one), (one, two)], 1):
+            prompt = prompt_of(next(_seeds), one_head.TOKENS + 6)
+            _, computed = one_head.answer(writer, prompt)
+            eventually(lambda own=count * one_head.PROMPT_BYTES: live_bytes() == [own, 0], 60)
+            reset_caches(writer)
+            eventually(lambda own=prompt: matched_tokens(cluster.agents[1], model.name, own) == one_head.TOKENS, 30)
+            cached_tokens, loaded = one_head.answer(reader, prompt)
+            assert cached_tokens == one_head.TOKENS
+            assert loaded == pytest.approx(computed, abs=one_head.ROUNDING)
+        assert agent_metric(cluster.agents[1], "p2pkv_pool_borrowed_bytes") == one_head.PROMPT_BYTES
 
 
 def test_each_node_loads_its_own_shard(fleet):
