@@ -45,6 +45,8 @@ from sglang.srt.speculative.base_spec_worker import BaseSpecWorker
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 from sglang.srt.utils import device as device_probes
 
+from p2pkv.connectors.sglang import linker
+
 PLATFORMS: Final = {
     "H200": {"is_cuda": True, "is_sm90": True, "is_hopper_with_cuda_12_3": True, "device_capability": (9, 0)},
     "B200": {
@@ -140,10 +142,13 @@ class Rank:
         self.unused_paths = [
             f"pools[0].index_key_cache.buffer[{at}]" for at, kind in enumerate(indexer_types) if kind == "shared"
         ]
+        self.configs = list(configs.values())
         self._requests = target.req_to_token_pool
         self._allocator = target.token_to_kv_pool_allocator
-        with process_starts(), model_role_scope(ModelRole.TARGET):
+        with process_starts(), model_role_scope(ModelRole.TARGET), _recorded_pool_groups() as pool_groups:
             self._tree = self._build_tree(target, drafts)
+        self.params = pool_groups.call_args.args[0]
+        self.group = self._tree.linker.cache_linker._group
         self.page_tokens = self._tree.page_size
         self.layouts = dict(self._tree.linker.cache_linker._cell.layouts)
         self.page_counts = {"kv": target.max_total_num_tokens // self.page_tokens}
@@ -292,6 +297,10 @@ class Rank:
 
     def _step_until(self, condition: Any) -> None:
         wait_until(lambda: self._tree.check_hicache_events() or condition(), "SGLang's transfers do not end")
+
+
+def _recorded_pool_groups() -> Any:
+    return patch.object(linker, "pool_group", wraps=linker.pool_group)
 
 
 def _field_names(value: Any) -> Iterable[str]:

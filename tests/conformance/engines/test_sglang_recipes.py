@@ -19,6 +19,7 @@ from tests.models import catalog
 from tests.models.sglang_recipe_page import PROMPT_TOKENS, Outcome, render
 from tests.models.sglang_recipes import MODELS, SERVERS, Command
 from tests.models.sglang_replica import UNIT_TOKENS, Capacity, Rank, paged_buffers, resolve, simulated
+from tests.models.sglang_session_bytes import session_excess
 
 pytestmark = pytest.mark.timeout(300)
 PAGE = ROOT / "docs" / "sglang-recipes.md"
@@ -90,6 +91,7 @@ def test_a_model_shares_with_its_drafter(cell, models, command):
         first_pages = dict.fromkeys(writer.page_counts, torch.tensor([1]))
         needed_bytes = sum(writer.rows(buffer, first_pages)[0].nbytes for buffer in buffers)
         assert sum(layout.block_bytes for layout in writer.layouts.values()) == needed_bytes
+        assert "copies of ranks" not in session_excess(writer, buffers)
 
 
 @pytest.mark.long
