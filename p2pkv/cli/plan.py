@@ -64,7 +64,7 @@ def plan(
         _text("SIZE", "In place of the log: each GPU's KV cache, such as 50GiB, or vLLM's KV cache size in tokens."),
     ] = "",
     bytes_per_token: Annotated[
-        str, _text("SIZE", "A token's KV, with each head and latent (MLA) KV counted once.")
+        str, _text("SIZE", "A token's KV on all ranks, with latent (MLA) KV counted once.")
     ] = "",
     bytes_per_checkpoint: Annotated[str, _text("SIZE", "A checkpoint's size on all ranks, to override it.")] = "",
     reserve: Annotated[str, _text("SIZE", "Host memory to leave to the engines and the system.")] = "25%",

@@ -65,7 +65,7 @@ class Fleet:
         count = self.tp // self.dcp
         hosts = min(math.ceil(self.tp / self.node.gpus), count)
         if self.engine is Engine.SGLANG:
-            return Ranks(count, hosts, stores_host_copies=True)
+            return Ranks(count, hosts, stores_host_copies=True, stores_head_copies=self.dcp > 1)
         # Data-parallel ranks cannot run the trial request that proves heads equal.
         return Ranks(count, hosts, stores_head_copies=self.dp > 1)
 

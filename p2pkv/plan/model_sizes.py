@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -14,7 +15,7 @@ from p2pkv.plan.model_config import ModelConfig, UnknownArchitecture, UnknownSiz
 from p2pkv.plan.quantities import format_size
 
 EXCESS_MIN: Final = 1.1
-"""A smaller ratio between the logged and the stored size of a token comes from rounding."""
+"""A smaller ratio between the sizes with and without the ranks' copies is not worth a note."""
 _NO_CHECKPOINTS: Final = "The plan has no checkpoints. With sliding windows or recurrent layers, fewer sessions fit."
 
 
@@ -55,7 +56,19 @@ def find(
             raise
     else:
         found = ModelSizes(sizes, "the model's configuration")
-    return _override(found, model, options, fleet.ranks_per_token)
+    found = _override(found, model, options, fleet.ranks_per_token)
+    session = found.sizes.session(options.session_tokens)
+    return replace(found, notes=(*found.notes, *_note_on_other_connectors(model, session)))
+
+
+def _note_on_other_connectors(model: ModelConfig, session: Bytes) -> list[str]:
+    factor = session.on_gpus / session.stored
+    if architectures.has_latent_tokens(model) or factor < EXCESS_MIN:
+        return []
+    return [
+        "Only P2PKVConnector and SGLang's linker store a KV head once for all ranks. "
+        f"With another connector, multiply --sessions by {factor:.2g}."
+    ]
 
 
 def _drafter_sizes(drafter: ModelConfig, options: SizeOptions, fleet: Fleet) -> KvSizes:
@@ -74,8 +87,8 @@ def _from_options(model: ModelConfig, options: SizeOptions) -> ModelSizes:
     notes = []
     if lacks_checkpoints:
         notes.append(_NO_CHECKPOINTS)
-    if architectures.kv_heads(model) is None:
-        notes.append("The model's KV heads are unknown. If several ranks have the same head, the GPUs hold less.")
+    if not architectures.has_latent_tokens(model):
+        notes.append("--bytes-per-token must include each rank's copy of a head.")
     return ModelSizes(KvSizes(), "--bytes-per-token", tuple(notes), may_lack_checkpoints=lacks_checkpoints)
 
 
@@ -109,7 +122,7 @@ def _from_log(model: ModelConfig, options: SizeOptions, fleet: Fleet, logged: Gp
 
 
 def _note_on_copies(model: ModelConfig, logged_bytes: int, ranks: Ranks) -> list[str]:
-    """Advise a smaller size if the log's seems to count heads several times.
+    """Advise the option that removes the copies, if the log's seems to count heads several times.
 
     It is only a note, because vLLM serves some models that have a kv_lora_rank with ordinary attention, and the layers
     of an unknown architecture may differ in their heads.
@@ -117,17 +130,18 @@ def _note_on_copies(model: ModelConfig, logged_bytes: int, ranks: Ranks) -> list
     heads = architectures.kv_heads(model)
     if heads is None:
         return []
-    distinct_bytes = logged_bytes * min(heads, ranks.count) // ranks.count
-    stored_bytes = _given_token(distinct_bytes, model, ranks).stored
+    is_latent = architectures.has_latent_tokens(model)
+    distinct_bytes = _without_copies(logged_bytes, heads, ranks)
+    option_bytes = distinct_bytes if is_latent else logged_bytes
+    stored_bytes = _given_token(option_bytes, model, ranks).stored
     if not 0 < stored_bytes * EXCESS_MIN <= logged_bytes:
         return []
     excess = logged_bytes / stored_bytes
-    is_latent = architectures.has_latent_tokens(model)
     condition = "the engine logs an MLA backend" if is_latent else f"every layer has num_key_value_heads = {heads}"
     return [
         f"If {condition}, this plan is {excess:.3g} times too large: "
         f"a node's ranks share one copy of {format_size(distinct_bytes)} per token. "
-        f"Then also pass --bytes-per-token {distinct_bytes}."
+        f"Then also pass --bytes-per-token {option_bytes}."
     ]
 
 
@@ -146,7 +160,12 @@ def _override(found: ModelSizes, model: ModelConfig, options: SizeOptions, ranks
 def _given_token(size_bytes: int, model: ModelConfig, ranks: Ranks) -> Bytes:
     if architectures.has_latent_tokens(model):
         return ranks.hold_latent(size_bytes)
-    return ranks.hold_heads(size_bytes, architectures.kv_heads(model) or ranks.count)
+    heads = architectures.kv_heads(model) or ranks.count
+    return ranks.hold_heads(_without_copies(size_bytes, heads, ranks), heads)
+
+
+def _without_copies(bytes_on_all_ranks: int, heads: int, ranks: Ranks) -> int:
+    return math.ceil(bytes_on_all_ranks * min(heads, ranks.count) / ranks.count)
 
 
 def _given_checkpoint(size_bytes: int, model: ModelConfig, ranks: Ranks) -> Bytes:

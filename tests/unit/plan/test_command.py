@@ -76,7 +76,15 @@ def test_a_replicated_head_is_on_several_ranks_but_once_in_an_arena(capsys: Capt
     plans = [answer(capsys, f"{fleet} {each}") for each in ("--tp 4", "--tp 8", "--tp 8 --dcp 2", "--tp 16")]
     assert [plan["bytes_per_token"] for plan in plans] == [188 << 10] * 4
     assert [plan["sessions_without_p2pkv"] for plan in plans] == [256, 128, 256, 64]
-    assert answer(capsys, f"{fleet} --tp 8 --dp 2")["bytes_per_token"] == 376 << 10
+    for keeps_copies in ("--tp 8 --dp 2", "--tp 16 --dcp 2 --engine sglang"):
+        assert answer(capsys, f"{fleet} {keeps_copies}")["bytes_per_token"] == 376 << 10
+
+
+def test_the_plan_says_what_other_connectors_need_for_replicated_heads(capsys: Capture) -> None:
+    write_config(Path("four-heads"), MODELS["Qwen3-235B-A22B"]["config"])
+    assert "multiply --sessions by 2." in str(answer(capsys, f"four-heads {FLEET} --tp 8")["notes"])
+    for without_copies in (f"four-heads {FLEET}", f"deepseek {FLEET} --tp 8"):
+        assert "multiply --sessions" not in str(answer(capsys, without_copies)["notes"])
 
 
 def test_disks_hold_what_memory_cannot(capsys: Capture) -> None:
@@ -170,10 +178,10 @@ def test_an_unknown_data_type_needs_a_figure(capsys: Capture) -> None:
 
 
 def test_given_sizes_keep_the_models_copies_and_checkpoints(capsys: Capture) -> None:
-    for model in ("deepseek", "qwen", "llama"):
+    for model, head_copies in (("deepseek", 1), ("qwen", 4), ("llama", 1)):
         fleet = f"{model} {FLEET} --tp 8 --gpu-cache 40GiB"
         derived = answer(capsys, fleet)
-        given = answer(capsys, f"{fleet} --bytes-per-token {derived['bytes_per_token']}")
+        given = answer(capsys, f"{fleet} --bytes-per-token {derived['bytes_per_token'] * head_copies}")
         assert given == derived | {"sizes_from": "--bytes-per-token"}
 
 

@@ -73,7 +73,7 @@ def test_a_log_can_confirm_the_default_of_tp(capsys: Capture) -> None:
 
 def test_a_hybrid_model_may_take_more_than_planned_but_not_less(capsys: Capture) -> None:
     plan = answer(capsys, f"qwen {FLEET}")
-    assert "The log implies" in plan["notes"][0]
+    assert "The log implies" in " ".join(plan["notes"])
     assert plan["little_gain"][0].startswith("Unless the log's size of a token applies")
     Path("vllm.log").write_text(LOG.replace("50.0 GiB", "5.0 GiB"))
     assert "it implies" in answer(capsys, f"qwen {FLEET}", code=2)["message"]
@@ -127,4 +127,5 @@ def test_the_advised_figure_counts_an_unknown_models_heads_once(capsys: Capture)
     notes = " ".join(answer(capsys, f"novel {fleet}")["notes"])
     assert "2 times too large" in notes
     (option,) = re.findall(r"--bytes-per-token \d+", notes)
+    assert option == f"--bytes-per-token {376 << 10}"  # on all ranks
     assert answer(capsys, f"novel {fleet} {option}")["arena_bytes"] == answer(capsys, f"known {fleet}")["arena_bytes"]
