@@ -54,10 +54,14 @@ def checkpoint_pools(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
     # The connectors of p2pkv 1.4 publish no windows, and their layouts outlive them.
     windowed_groups = {each.group for each in windowed}
     full = [each for each in pools if each.group not in windowed_groups]
-    anchor = _anchor_of(layout, full) if layout.window_tokens else layout
+    anchor = _anchor_of(layout, full, windowed) if layout.window_tokens else layout
     if anchor is None:
         return [layout]
-    return [anchor, *(each for each in windowed if _anchor_of(each, full) == anchor)]
+    anchored = [each for each in windowed if _anchor_of(each, full, windowed) == anchor]
+    # Engines with different numbers of ranks may share the anchors. Only the newest one's checkpoints are followed.
+    newest_worlds = {each.group: each.world for each in anchored}
+    found = [anchor, *(each for each in anchored if each.world == newest_worlds[each.group])]
+    return found if layout in found else [layout]
 
 
 def is_checkpoint_pool(layout: Layout | None) -> bool:
@@ -73,7 +77,7 @@ def _engine_of(pool: Layout) -> tuple[object, ...]:
     return pool.model, is_linked, *sglang_fields(pool)
 
 
-def _anchor_of(windowed: Layout, full: Sequence[Layout]) -> Layout | None:
+def _anchor_of(windowed: Layout, full: Sequence[Layout], all_windowed: Sequence[Layout]) -> Layout | None:
     """Return the first full-attention pool of a windowed pool's rank. For DeepSeek-V4, that is a compressed pool.
 
     The layouts of stopped engines stay, so the newest of equally good ones is chosen. ``full`` has the oldest first.
@@ -83,12 +87,15 @@ def _anchor_of(windowed: Layout, full: Sequence[Layout]) -> Layout | None:
     most_divided = min(of_rank, key=lambda each: (each.group, -each.world), default=None)
     if most_divided is None:
         return None
-    # With replicated heads, fewer shards of the same size hold the same pages.
-    return next(each for each in of_rank if _page_format(each) == _page_format(most_divided))
+    worlds = {each.world for each in all_windowed if each.group == windowed.group}
 
+    def may_be_shared_by_ranks(pool: Layout) -> bool:
+        # Its pages differ if a drafter has left them for a pool of its own.
+        is_of_smaller_engine = pool.world in worlds
+        has_same_pages = (pool.block_bytes, pool.order) == (most_divided.block_bytes, most_divided.order)
+        return pool.group == most_divided.group and (has_same_pages or not is_of_smaller_engine)
 
-def _page_format(pool: Layout) -> tuple[object, ...]:
-    return pool.group, pool.block_bytes, pool.order
+    return next(filter(may_be_shared_by_ranks, of_rank))
 
 
 def _serves_rank_of(full: Layout, windowed: Layout) -> bool:

@@ -37,10 +37,32 @@ def test_shared_heads_take_the_anchors_from_a_stopped_engine_that_kept_each_rank
     assert groups_of(states[1], [KV, *states, *copies]) == [copies[1], states[1]]
 
 
+def test_shared_heads_keep_their_checkpoints_beside_a_stopped_engine_that_kept_each_ranks_window():
+    window = STATE.replace(group=2, window_tokens=128)
+    copies = [pool.replace(rank=rank, world=2) for rank in range(2) for pool in (KV, window)]
+    layouts = [*copies, KV, window]
+    assert groups_of(KV, layouts) == groups_of(window, layouts) == [KV, window]
+
+
+def test_shared_heads_anchor_the_states_of_the_newest_number_of_ranks():
+    halves = [STATE.replace(rank=rank, world=2) for rank in range(2)]
+    quarters = [STATE.replace(rank=rank, world=4, block_bytes=4096) for rank in range(4)]
+    layouts = [KV, *halves, *quarters]
+    assert groups_of(KV, layouts) == [KV, *quarters]
+    assert groups_of(halves[0], layouts) == [halves[0]]
+
+
+def test_shared_heads_take_the_anchors_from_a_stopped_engine_whose_pages_included_the_drafter():
+    copies = [KV.replace(rank=rank, world=2, block_bytes=6144, order="both/from 0") for rank in range(2)]
+    states = [STATE.replace(rank=rank, world=2) for rank in range(2)]
+    drafter = [KV.replace(rank=rank, world=2, group=99, block_bytes=2048) for rank in range(2)]
+    assert groups_of(KV, [*copies, *states, KV, *drafter]) == [KV, *states]
+
+
 def test_states_keep_their_anchors_beside_a_newer_engine_with_fewer_ranks():
     halves = [KV.replace(rank=rank, world=2, block_bytes=2048) for rank in range(2)]
     state = STATE.replace(rank=1, world=2)
-    assert groups_of(state, [*halves, state, KV]) == [halves[1], state]
+    assert groups_of(state, [*halves, state, KV, STATE]) == [halves[1], state]
 
 
 @pytest.mark.parametrize(
