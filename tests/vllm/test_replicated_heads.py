@@ -9,6 +9,7 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    import torch
     from vllm.v1.engine.core import EngineCore as VllmEngineCore
 
     from p2pkv.connectors.vllm.paged.equal_ranks import EqualRanks
@@ -128,6 +129,24 @@ def test_ranks_that_differ_only_in_decoding_keep_their_copies(cell, monkeypatch)
         assert pages_per_block(replica) == [2]
 
 
+@pytest.mark.parametrize(("factor", "pages"), [(1 + 2**-7, [1]), (2, [2])])
+def test_layout_does_not_depend_on_how_the_ranks_round(cell, monkeypatch, factor, pages):
+    layer = Pages.layer
+    read = SingleHeadLayers.read
+    factors = iter([1, factor])
+
+    def read_computed_values(layers, trial_pages):
+        page = layers._page("model.layers.0.attn", trial_pages)
+        page.fill_(1)
+        page.view(-1)[0] = next(factors)
+        return read(layers, trial_pages)
+
+    monkeypatch.setattr(Pages, "layer", lambda *arguments: layer(*arguments).view(torch.bfloat16))
+    monkeypatch.setattr(SingleHeadLayers, "read", read_computed_values)
+    with start(cell, Settings(ranks=(2,), heads=1)) as replica:
+        assert pages_per_block(replica) == pages
+
+
 def test_equal_pages_prove_nothing_if_the_model_states_other_heads(cell, monkeypatch):
     monkeypatch.setattr(worker_module, "_heads_of", lambda parallel, settings: [0])
     with start(cell, Settings(ranks=(4,), heads=2)) as replica:
@@ -175,7 +194,7 @@ def test_no_trial_runs_where_it_could_hang_or_would_prove_nothing(cell, monkeypa
         eventually(lambda: reason in status(cell))
 
 
-@pytest.mark.parametrize("method", ["count_heads", "clear", "digest"])
+@pytest.mark.parametrize("method", ["count_heads", "clear", "read"])
 def test_engine_shares_its_copies_if_a_worker_fails_in_the_proof(cell, monkeypatch, method):
     def fail(*_):
         raise AttributeError("renamed")

@@ -1,13 +1,12 @@
 """Proves for each layer which tensor-parallel ranks hold the same KV head, so that the head is stored once.
 
-The model's modules say which ranks should be equal. A trial request must then leave the same bytes in their pages.
+The model's modules say which ranks should be equal. A trial request must then leave the same KV in their pages.
 Neither suffices alone: a model may compute otherwise than its attributes suggest, and pages may be equal by chance. A
 layer without both keeps each rank's copy, which is always right.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -18,6 +17,7 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.internals import EngineCore
+from p2pkv.connectors.vllm.paged.page_contents import PageContents, differ_only_by_rounding
 from p2pkv.connectors.vllm.paged.support import parallelism_of
 from p2pkv.connectors.vllm.paged.trial_request import run_trial_request
 
@@ -80,19 +80,25 @@ class EqualRanks:
     def _confirm(self) -> dict[str, int]:
         core = self._core
         pages = run_trial_request(core.scheduler, core.executor, lambda own: self._call(rpc.clear_pages, own))
-        digests = self._call(rpc.digest_pages, pages)
-        unconfirmed = [layer for layer in self._derived if not self._are_equal(layer, digests)]
+        contents = self._call(rpc.read_pages, pages)
+        unconfirmed = [layer for layer in self._derived if not self._are_equal(layer, contents)]
         if unconfirmed:
             self._problems.append(f"a trial request did not leave equal KV on the ranks of {_named(unconfirmed)}")
         return {layer: heads for layer, heads in self._derived.items() if layer not in unconfirmed}
 
-    def _are_equal(self, layer: str, digests: Mapping[int, Mapping[str, bytes | None]]) -> bool:
-        """Return whether all ranks that should hold the same slice of a layer have written the same bytes."""
-        by_slice = defaultdict(set)
-        for rank, own in digests.items():
-            if layer in own:  # the other ranks belong to other pipeline stages
-                by_slice[self._parallelism.slice_of(rank, self._derived[layer])].add(own[layer])
-        return all(len(found) == 1 and None not in found for found in by_slice.values())
+    def _are_equal(self, layer: str, contents: Mapping[int, Mapping[str, PageContents | None]]) -> bool:
+        """Return whether all ranks that should hold the same slice of a layer have written the same KV."""
+        first_by_slice: dict[tuple[int, int], PageContents] = {}
+        for rank, own in contents.items():
+            if layer not in own:  # the rank belongs to another pipeline stage
+                continue
+            page = own[layer]
+            if page is None:
+                return False
+            first = first_by_slice.setdefault(self._parallelism.slice_of(rank, self._derived[layer]), page)
+            if not differ_only_by_rounding(first, page):
+                return False
+        return True
 
     def _call(self, function: Callable[..., Any], *arguments: Any) -> dict[int, Any]:
         """Run a function of :mod:`.rpc` in every worker, and return the results by rank."""

@@ -100,7 +100,7 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
     """Whether pages are waiting to be shared. This implies that the engine is awake."""
     pool_update: PoolUpdate | None = None
     lookups: list[tuple[int, MatchKeys]] = field(default_factory=list)
-    """The scheduler's lookups of other shards' blocks, each with its shard."""
+    """The scheduler's lookups of other shards' blocks, each with the rank of its layout."""
     awaits_load: bool = False
     """Whether the engine has nothing to do until this step's load ends."""
     report_optional: bool = False

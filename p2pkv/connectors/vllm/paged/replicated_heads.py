@@ -6,7 +6,6 @@ latent attention, as ``max_tp_shards``. :mod:`.equal_ranks` compares the evidenc
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -14,6 +13,7 @@ import torch
 from vllm.v1.kv_cache_interface import AttentionSpec, MLAAttentionSpec
 
 from p2pkv.connectors.vllm.common.model_state import models_of
+from p2pkv.connectors.vllm.paged.page_contents import PageContents
 from p2pkv.connectors.vllm.paged.tensors import layer_spec
 
 
@@ -61,17 +61,29 @@ class SingleHeadLayers:
             for name in self._specs:
                 self._page(name, pages).zero_()
 
-    def digest(self, pages: Mapping[int, int]) -> dict[str, bytes | None]:
-        """Return the digest of the same page in each layer, or None if it is still zero."""
-        digests: dict[str, bytes | None] = {}
-        for name in self._specs:
-            contents = self._page(name, pages).cpu().contiguous().view(torch.uint8).numpy()
-            digests[name] = hashlib.blake2b(contents).digest() if contents.any() else None
-        return digests
+    def read(self, pages: Mapping[int, int]) -> dict[str, PageContents | None]:
+        """Return the contents of the same page in each layer, or None if it is still zero."""
+        contents = {}
+        for name, spec in self._specs.items():
+            page = self._page(name, pages)
+            contents[name] = PageContents.of(page, _rounded_to(spec, page))
+        return contents
 
     def _page(self, name: str, pages: Mapping[int, int]) -> torch.Tensor:
         paged: torch.Tensor = self._tensors[name].unflatten(0, (self._page_count, -1))
         return paged[pages[self._group_of[name]]]
+
+
+def _rounded_to(spec: Any, page: torch.Tensor) -> torch.dtype | None:
+    """Return the type to which kernels round their float32 sums in a page, or None if it may hold anything else."""
+    is_packed = spec.num_head_slots is not None or spec.state_content_bytes is not None
+    if is_packed:
+        return None
+    if spec.kv_quant_mode.name == "NONE" and page.dtype in (torch.bfloat16, torch.float16):
+        return page.dtype
+    if spec.kv_quant_mode.name == "FP8_PER_TENSOR" and page.itemsize == 1:
+        return torch.float8_e4m3fn  # neighboring values have neighboring bytes in all fp8 formats
+    return None
 
 
 def _total_heads(module: Any) -> int | None:

@@ -14,6 +14,7 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.step_order import worker_connectors
 from p2pkv.connectors.vllm.paged.division import ShardBlocks
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate
+from p2pkv.connectors.vllm.paged.page_contents import PageContents
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.worker import WorkerSide
 from p2pkv.errors import P2PKVError
@@ -50,10 +51,10 @@ def clear_pages(worker: Any, pages: Mapping[int, int]) -> tuple[int, None]:
     return side.info.rank, None
 
 
-def digest_pages(worker: Any, pages: Mapping[int, int]) -> tuple[int, dict[str, bytes | None]]:
-    """Return the worker's rank, and the digest of one page in each of those layers."""
+def read_pages(worker: Any, pages: Mapping[int, int]) -> tuple[int, dict[str, PageContents | None]]:
+    """Return the worker's rank, and the contents of one page in each of those layers."""
     side = _worker_side()
-    return side.info.rank, side.single_head_layers.digest(pages)
+    return side.info.rank, side.single_head_layers.read(pages)
 
 
 def attach(worker: Any, shards: Sequence[Shard], head_slices: Mapping[str, int]) -> tuple[int, ShardBlocks]:
