@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from tests.models import stored_ratio
 from tests.models.sglang_recipes import AGENTX, DYNAMO, Command, Recipe
 
 PROMPT_TOKENS: Final = 770
@@ -28,6 +29,9 @@ peer. The test compares every tensor that grows with the target's or the drafter
 
 **Leave the linker out of decoders.** None of the published ones keeps a prefix cache, and SGLang then rejects a linker. The tables
 therefore list only prefillers and servers without a role. A decoder [stores nothing](sglang.md#cache-compatibility) in any case.
+
+*Stored ÷ needed* is calculated from the pools' sizes, for all ranks and 100,000 tokens. A session needs one checkpoint, but SGLang
+offloads one per chunk, here of 16,384 tokens. The agent evicts those [first](placement.md#checkpoints).
 
 ## AgentX
 
@@ -61,6 +65,8 @@ class Outcome(NamedTuple):
     pools: Sequence[str]
     page_tokens: int
     shared_tokens: int
+    buffers: Sequence[object]
+    excess: Mapping[str, float]
 
 
 def render(outcomes: Mapping[Command, Outcome]) -> str:
@@ -77,17 +83,17 @@ def render(outcomes: Mapping[Command, Outcome]) -> str:
 def _table(recipes: Sequence[Recipe], outcomes: Mapping[Command, Outcome]) -> str:
     rows = [
         f"All {len(recipes)} configurations start and share.\n",
-        "| Configuration | Command | Pools | Page, in tokens | Loaded tokens |",
-        "|---|---|---|---|---|",
+        "| Configuration | Command | Pools | Page, in tokens | Loaded tokens | Stored ÷ needed |",
+        "|---|---|---|---|---|---|",
     ]
     for recipe in recipes:
         for at, command in enumerate(server for server in recipe.servers if not server.is_decoder):
             outcome = outcomes[command]
             name = "" if at else f"`{recipe.name}`"
             pools = ", ".join(POOL_NAMES[pool] for pool in outcome.pools)
-            rows.append(
-                f"| {name} | {_describe(command)} | {pools} | {outcome.page_tokens} | {outcome.shared_tokens} |"
-            )
+            ratio = stored_ratio.describe(outcome.excess)
+            cells = [name, _describe(command), pools, outcome.page_tokens, outcome.shared_tokens, ratio]
+            rows.append(f"| {' | '.join(map(str, cells))} |")
     return "\n".join(rows)
 
 

@@ -14,6 +14,7 @@ from typing import Final
 import torch
 
 from p2pkv.store.base import slot_bytes_for
+from tests.models import catalog
 from tests.models.sglang_replica import Buffer, Rank
 from tests.models.stored_ratio import SESSION_TOKENS
 
@@ -36,6 +37,8 @@ def session_excess(rank: Rank, buffers: Sequence[Buffer]) -> dict[str, float]:
     """
     tp_size = get_parallel().attn_tp_size
     cp_size = get_parallel().attn_cp_size
+    if type(rank.group.entries[0].device_pool).__name__ == "LayerSplitDSATokenToKVPool":
+        return _layer_split_excess(rank, buffers, cp_size)
     ranks = SimpleNamespace(rank=ParallelRank(0, 1, 0, cp_size, 0, tp_size), all=bool)
     replication = find_replication(rank.group, rank.params, ranks)
     assert not replication.problem
@@ -63,6 +66,20 @@ def session_excess(rank: Rank, buffers: Sequence[Buffer]) -> dict[str, float]:
         excess["copies of CP ranks" if cp_size > 1 else "copies of ranks"] += count * (stored[pool] - page_bytes)
         excess["arena slots"] += count * (in_slots[pool] - stored[pool])
     return {cause: size / needed_bytes for cause, size in excess.items() if size}
+
+
+def _layer_split_excess(rank: Rank, buffers: Sequence[Buffer], cp_size: int) -> dict[str, float]:
+    """Count all layers of GLM-5.2, because one rank's layers say little about the others'. Each has the drafter."""
+    first_pages = {"kv": torch.tensor([1])}
+    drafters = [buffer for buffer in buffers if buffer.path.startswith("pools[1]")]
+    index_bytes, latent_bytes = sorted(rank.rows(buffer, first_pages)[0].nbytes for buffer in drafters)
+    indexers = catalog.GLM_52["indexer_types"]
+    drafter_bytes = latent_bytes + index_bytes
+    needed_bytes = len(indexers) * latent_bytes + indexers.count("full") * index_bytes + drafter_bytes
+    return {
+        "unused indexer keys": indexers.count("shared") * index_bytes / needed_bytes,
+        "copies of the drafter": (cp_size - 1) * drafter_bytes / needed_bytes,
+    }
 
 
 def _distinct_parts(rank: Rank, buffer: Buffer, tp_size: int) -> int:

@@ -63,6 +63,8 @@ class EqualRanks:
         self._notice = KeptCopiesNotice(cell.socket, cell.name)
         if replication.problem:
             self._report(replication.problem)
+        elif ranks.rank.cp_size > 1 and not _is_split_by_layers(self._group):
+            self._report("context-parallel ranks are not compared with each other")
 
     @property
     def are_known(self) -> bool:
@@ -165,6 +167,11 @@ class EqualRanks:
         place = self._ranks.rank
         if not (place.cp_rank or place.tp_rank):
             self._notice.report(problem)
+
+
+def _is_split_by_layers(group: Any) -> bool:
+    """Return whether each context-parallel rank holds other layers. Otherwise they all hold the whole context."""
+    return any(type(entry.device_pool).__name__ == "LayerSplitDSATokenToKVPool" for entry in group.entries)
 
 
 def _digest(parts: Sequence[bytes]) -> list[int]:

@@ -21,6 +21,9 @@ from tests.models.sglang_recipes import MODELS, SERVERS, Command
 from tests.models.sglang_replica import UNIT_TOKENS, Capacity, Rank, paged_buffers, resolve, simulated
 from tests.models.sglang_session_bytes import session_excess
 
+# isort: split
+from p2pkv.connectors.sglang.equal_ranks import EqualRanks
+
 pytestmark = pytest.mark.timeout(300)
 PAGE = ROOT / "docs" / "sglang-recipes.md"
 SMALL, LARGE = Capacity(kv=12, swa=8, mamba=12), Capacity(kv=12 + 7, swa=8 + 5, mamba=12 + 3)
@@ -95,6 +98,16 @@ def test_a_model_shares_with_its_drafter(cell, models, command):
 
 
 @pytest.mark.long
+def test_context_parallel_ranks_report_their_copies(cell, models, monkeypatch):
+    problems = []
+    monkeypatch.setattr(EqualRanks, "_report", lambda _, problem: problems.append(problem))  # only the first rank logs
+    command = GLM.but(PREFILL, "--enable-prefill-cp --cp-strategy=interleave --attn-cp-size=8")
+    for flags in ("", "--enable-dsa-cache-layer-split"):
+        with simulated(command.but(flags)), start(command.but(flags), models, cell.a, SMALL):
+            assert problems == ["context-parallel ranks are not compared with each other"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("command", CACHING, ids=lambda command: f"{command.model}-{command.gpu}")
 def test_a_published_command_shares(cell, models, outcomes, command):
     """Of the commands whose pools have equal shapes, only the first passes a pattern."""
@@ -102,12 +115,14 @@ def test_a_published_command_shares(cell, models, outcomes, command):
         shape = (command.model, shape_of(writer))
         known = [outcome for outcome in outcomes.values() if outcome.shape == shape]
         if known:
-            outcomes[command] = known[0]
+            outcomes[command] = known[0]._replace(excess=session_excess(writer, known[0].buffers))
             return
         with start(command, models, cell.b, LARGE) as reader:
             tokens = share(cell, writer, reader)
+            buffers = paged_buffers(writer, reader)
+            excess = session_excess(writer, buffers)
     assert tokens >= 2 * UNIT_TOKENS
-    outcomes[command] = Outcome(shape, list(writer.page_counts), writer.page_tokens, tokens)
+    outcomes[command] = Outcome(shape, list(writer.page_counts), writer.page_tokens, tokens, buffers, excess)
 
 
 @pytest.mark.long
