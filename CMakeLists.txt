@@ -69,7 +69,8 @@ endfunction()
 include_directories(SYSTEM third_party/xxhash)
 include_directories(p2pkv/native p2pkv/store/core p2pkv/index/core p2pkv/gossip/core p2pkv/gossip/simulator)
 
-file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/native/disk/*.cpp p2pkv/store/core/*.cpp)
+file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/native/disk/*.cpp p2pkv/native/gpu/*.cpp
+     p2pkv/store/core/*.cpp)
 list(APPEND NATIVE_SOURCES p2pkv/index/core/index_key.cpp)
 add_extension(_native p2pkv ${NATIVE_SOURCES})
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")

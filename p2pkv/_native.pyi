@@ -57,6 +57,35 @@ class Mapping:
     def __len__(self) -> int: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
+class GpuCopier:
+    """Copies pages in one direction between host memory and a GPU. ``native/gpu/copier.hpp`` describes the arguments.
+
+    Buffers hold packed 64-bit words."""
+
+    def __init__(
+        self,
+        is_load: bool,
+        functions: Buffer,
+        kernel: int,
+        thread_blocks: int,
+        slots: Buffer,
+        batch_bytes: int,
+        direct_bytes_min: int,
+        buffered_bytes_min: int,
+    ) -> None: ...
+    def copy(
+        self, parts: Buffer, pages: Buffer, blocks: Buffer, address: int, chunk_bytes: int, registered: bytes
+    ) -> int:
+        """Copy without the GIL, and return the number of batches that used unregistered memory.
+
+        Raises:
+            RuntimeError: CUDA reported an error.
+            MemoryError: the host cannot back the destination."""
+
+    @staticmethod
+    def table_bytes(batch_bytes: int) -> int:
+        """Return the size of a slot's tables."""
+
 class JournalFile:
     """The open file of a disk's journal, to which native threads append too. Thread-safe."""
 

@@ -6,6 +6,7 @@ import argparse
 import gc
 import itertools
 import math
+import subprocess
 import sys
 import tempfile
 import time
@@ -16,18 +17,19 @@ from typing import Final
 import msgspec
 
 from benchmarks.gpu import hits, sessions, steps, throughput
-from benchmarks.gpu.engines import vllm_python
+from benchmarks.gpu.engines import ROOT, has_gpu, vllm_python
 from benchmarks.gpu.group import SYSTEMS, Group, Run
-from benchmarks.gpu.rows import P2PKV, PLAIN, AnyResult, Result, SlowCopies, targets
+from benchmarks.gpu.rows import P2PKV, PLAIN, AnyResult, Copies, Result, SlowCopies, targets
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import make_report, write_tables
 from p2pkv.launch.child import Child
 
 GPU_TOKENS: Final = 114_688
+COPIES_S: Final = 300
 LOADING_PARTS: Final = ("hits", "busy", "decoding")
 SHARED_PARTS: Final = (*LOADING_PARTS, "throughput", "registration")
 """The parts that share their engines, in the order in which they run."""
-PARTS: Final = (*SHARED_PARTS, "sessions", "steps")
+PARTS: Final = ("copies", *SHARED_PARTS, "sessions", "steps")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -100,11 +102,21 @@ def run_shared_parts(group: Group, systems: Sequence[str], parts: Sequence[str])
         run_part(group, part, measures[part])
 
 
+def run_copies(run: Run) -> None:
+    """Measure the copies in a process of their own, whose CUDA context then leaves the GPU."""
+    command = [vllm_python(), "-m", "benchmarks.gpu.copies"]
+    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=COPIES_S).stdout
+    for row in msgspec.json.Decoder(Copies).decode_lines(output):
+        run.add_row(row)
+
+
 def run_all(run: Run, arguments: argparse.Namespace) -> None:
     """Run the selected parts for each model and page size. Each group of engines has the GPU to itself."""
     shared_parts = [part for part in SHARED_PARTS if part in arguments.parts]
     eager_systems = [system for system in arguments.systems if system != "lazy"]
     caches = [system for system in arguments.systems if system != PLAIN]
+    if "copies" in arguments.parts and has_gpu():
+        run_copies(run)
     for model, page in itertools.product(arguments.models, arguments.pages):
         if shared_parts and eager_systems:
             with Group(run, model, page) as group:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import time
 from typing import Final
@@ -12,18 +13,29 @@ COPY_BYTES: Final = 512 << 20
 REPEATS: Final = 8
 
 
-def main() -> None:
-    """Report the fastest of several copies. Without a GPU, they stay in host memory."""
+@functools.cache
+def _buffers() -> tuple[torch.Tensor, torch.Tensor]:
     has_gpu = torch.cuda.is_available()
     source = torch.ones(COPY_BYTES, dtype=torch.uint8, pin_memory=has_gpu)
-    target = torch.empty_like(source, device="cuda" if has_gpu else "cpu")
+    return source, torch.empty_like(source, device="cuda" if has_gpu else "cpu")
+
+
+def contiguous_rate() -> float:
+    """Return the bytes per second of the fastest of several copies. Without a GPU, they stay in host memory."""
+    source, target = _buffers()
+    times_s = []
+    for _ in range(REPEATS):
+        began_s = time.perf_counter()
+        target.copy_(source)  # returns once the copy is complete
+        times_s.append(time.perf_counter() - began_s)
+    return COPY_BYTES / min(times_s)
+
+
+def main() -> None:
+    """Allocate the buffers at once, and measure on request."""
+    _buffers()
     for _ in sys.stdin:
-        times_s = []
-        for _ in range(REPEATS):
-            began_s = time.perf_counter()
-            target.copy_(source)  # returns once the copy is complete
-            times_s.append(time.perf_counter() - began_s)
-        print(COPY_BYTES / min(times_s), flush=True)
+        print(contiguous_rate(), flush=True)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from p2pkv.bench.harness.report import Row, Target, at_most, ratio
 PLAIN: Final = "plain"
 P2PKV: Final = "p2pkv"
 HIT_OVERHEAD_SHARE: Final = 0.5
+COPY_SHARE: Final = Goal(">=", 0.9, "x", tolerance=0)
 THROUGHPUT_LOSS: Final = Goal("<=", 1.5, "%", tolerance=0)
 MEAN_GAP: Final = Goal("<=", 1.0, "x", tolerance=0)
 LONGEST_GAP: Final = Goal("<=", 50, "ms", tolerance=0)
@@ -32,6 +33,14 @@ class Failure(Result, frozen=True, kw_only=True):
     """A part that a system did not complete. Standard error has the whole message."""
 
     error: str
+
+
+class Copies(Result, frozen=True, kw_only=True):
+    """The rate of saves or loads through the agent, beside a contiguous copy's. ``page_bytes`` is per layer."""
+
+    page_bytes: int
+    gb_s: float
+    copy_gb_s: float
 
 
 class Hit(Result, frozen=True, kw_only=True):
@@ -102,7 +111,7 @@ class SlowCopies(Result, frozen=True, kw_only=True):
     copies: int
 
 
-AnyResult = Failure | Hit | Gaps | Throughput | Turns | Step | SlowCopies
+AnyResult = Failure | Copies | Hit | Gaps | Throughput | Turns | Step | SlowCopies
 R = TypeVar("R", bound=Result)
 
 
@@ -126,7 +135,9 @@ def _row_targets(row: Result, rows: Sequence[Result]) -> Iterator[Target]:
         yield STEP_ERROR.check(id_, error_percent, f"{where}: the simulated GPU's error")
     if row.system != P2PKV:
         return
-    if isinstance(row, Hit):
+    if isinstance(row, Copies):
+        yield COPY_SHARE.check(id_, ratio(row.gb_s, row.copy_gb_s), f"{where}: the rate, over a contiguous copy's")
+    elif isinstance(row, Hit):
         overheads_ms = rivals(row, rows, lambda other: other.overhead_ms)
         if overheads_ms:
             goal = Goal("<=", round(HIT_OVERHEAD_SHARE * min(overheads_ms), 2), "ms", tolerance=0)

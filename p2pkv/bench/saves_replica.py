@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from p2pkv.bench.harness.agents import wait_until
 from p2pkv.client.channel import Inbox
@@ -22,7 +22,6 @@ from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.pages.runs import Runs
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
 from p2pkv.connectors.vllm.paged.shards import Parallelism, Shard, WorkerInfo
@@ -167,6 +166,13 @@ def new_keys(count: int) -> list[bytes]:
     return [drawn[at : at + KEY_BYTES] for at in range(0, len(drawn), KEY_BYTES)]
 
 
+def bytes_of(copy: Any) -> int:
+    """Return the size of a ``PageCopy``, or of the byte ranges that a baseline of 1.5.0 passes instead."""
+    if hasattr(copy, "parts"):
+        return len(copy.pages) * sum(int(part.length) for part in copy.parts)
+    return int(copy[:, 2].sum())
+
+
 class CountingDevice(HostDevice):
     """A stub GPU device that counts the copies it is asked for, without copying any data."""
 
@@ -174,11 +180,11 @@ class CountingDevice(HostDevice):
         self.orders = self.copied_bytes = 0
         self._lock = threading.Lock()
 
-    def copy(self, runs: Runs) -> None:
+    def copy(self, copy: Any) -> None:
         """Count one copy request and its bytes."""
         with self._lock:
             self.orders += 1
-            self.copied_bytes += int(runs[:, 2].sum())
+            self.copied_bytes += bytes_of(copy)
 
 
 class Replica:

@@ -110,8 +110,8 @@ class Store(Section, frozen=True):
     leases_max: Annotated[int, number(16, 10_000_000)] = 65_536
     """Maximum number of concurrent leases. Further lease requests are rejected."""
     copy_threads: Annotated[int, number(0, 64)] = 0
-    """Number of threads that [checksum and copy blocks](gpu.md#cores). 0: a quarter of the host's CPUs, but two
-    fewer than the agent's CPU limit; at least 2 and at most 32."""
+    """Number of threads that [checksum and copy blocks](gpu.md#cores). 0: a quarter of the host's CPUs or 6, but
+    two fewer than the agent's CPU limit; at least 2 and at most 32."""
 
 
 class Pool(Section, frozen=True):

@@ -17,5 +17,5 @@ The remaining modules are shared between connectors:
 * ``agent_metric`` tells routers which agent an engine uses.
 * ``pages`` shares GPU KV pages directly with peers.
 * ``cuda_runtime`` makes CUDA calls from background threads. ``registration_budget`` limits the memory that it
-  registers. ``cuda_driver`` calls the driver's batched copy.
+  registers. ``cuda_driver`` finds the driver's batched copy, and compiles kernels.
 """

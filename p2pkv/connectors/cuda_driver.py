@@ -1,83 +1,83 @@
-"""Calls the CUDA driver's batched copy, which PyTorch does not expose."""
+"""Uses the parts of NVIDIA's driver that PyTorch does not expose: the batched copy, and kernels of our own."""
 
 from __future__ import annotations
 
 import ctypes
-from typing import Final
+import functools
+from pathlib import Path
+from typing import Any, Final
 
-import numpy as np
-import numpy.typing as npt
 import torch
 
-_API_VERSION: Final = 12080
+_BATCH_API_VERSION: Final = 12080
 """Selects the signature of CUDA 12.8, which later drivers also provide."""
-_SOURCE_ACCESS_IN_STREAM_ORDER: Final = 1
-
-_BatchFunction = ctypes.CFUNCTYPE(
-    ctypes.c_int,
-    ctypes.c_void_p,  # dsts
-    ctypes.c_void_p,  # srcs
-    ctypes.c_void_p,  # sizes
-    ctypes.c_size_t,  # count
-    ctypes.c_void_p,  # attrs
-    ctypes.c_void_p,  # attrsIdxs
-    ctypes.c_size_t,  # numAttrs
-    ctypes.c_void_p,  # failIdx
-    ctypes.c_void_p,  # hStream
-)
 
 
-class _Attributes(ctypes.Structure):
-    """The driver's ``CUmemcpyAttributes``."""
-
-    _fields_ = (
-        ("source_access_order", ctypes.c_int),
-        ("source_location_hint", ctypes.c_int * 2),
-        ("destination_location_hint", ctypes.c_int * 2),
-        ("flags", ctypes.c_uint),
-    )
+class KernelUnavailable(Exception):
+    """A kernel cannot be compiled or loaded."""
 
 
-class BatchCopy:
-    """Enqueues DMA copies with ``cuMemcpyBatchAsync``. Thread-safe.
+@functools.cache
+def _driver() -> ctypes.CDLL:
+    return ctypes.CDLL("libcuda.so.1")
+
+
+def address_of(function: Any) -> int:
+    """Return the address of a library's function."""
+    return ctypes.cast(function, ctypes.c_void_p).value or 0
+
+
+def batched_copy_address() -> int:
+    """Return the address of ``cuMemcpyBatchAsync``, or 0 on ROCm and with a driver before CUDA 12.8."""
+    if torch.version.hip:
+        return 0
+    address = ctypes.c_void_p()
+    status = ctypes.c_int()
+    flags = ctypes.c_uint64(0)
+    name = b"cuMemcpyBatchAsync"
+    _driver().cuGetProcAddress_v2(name, ctypes.byref(address), _BATCH_API_VERSION, flags, ctypes.byref(status))
+    return address.value or 0
+
+
+def launch_address() -> int:
+    """Return the address of ``cuLaunchKernel``."""
+    return address_of(_driver().cuLaunchKernel)
+
+
+def load_kernel(source: Path, name: str, device: int) -> int:
+    """Compile a kernel for the calling thread's GPU, and return its handle. It stays loaded until the process exits.
 
     Raises:
-        OSError: the driver does not have this function.
+        KernelUnavailable: the GPU is not NVIDIA's, NVRTC is missing, or the driver rejects the kernel.
     """
+    if torch.version.hip:
+        raise KernelUnavailable("it needs an NVIDIA GPU")
+    try:
+        binary = _compile(source, *torch.cuda.get_device_capability(device))
+    except (ImportError, RuntimeError) as error:  # cuda-bindings raises the latter if it cannot load NVRTC
+        raise KernelUnavailable(f"NVRTC cannot compile it: {error}") from error
+    module = ctypes.c_void_p()
+    kernel = ctypes.c_void_p()
+    status = _driver().cuModuleLoadData(ctypes.byref(module), binary)
+    status = status or _driver().cuModuleGetFunction(ctypes.byref(kernel), module, name.encode())
+    if status or not kernel.value:
+        raise KernelUnavailable(f"loading it failed with CUDA error {status}")
+    return kernel.value
 
-    def __init__(self) -> None:
-        look_up = getattr(ctypes.CDLL("libcuda.so.1"), "cuGetProcAddress_v2", None)
-        address = ctypes.c_void_p()
-        if look_up is not None:
-            status = ctypes.c_int()
-            flags = ctypes.c_uint64(0)
-            look_up(b"cuMemcpyBatchAsync", ctypes.byref(address), _API_VERSION, flags, ctypes.byref(status))
-        if not address.value:
-            raise OSError("the NVIDIA driver is older than CUDA 12.8, and lacks cuMemcpyBatchAsync")
-        self._function = _BatchFunction(address.value)
 
-    def __call__(self, runs: npt.NDArray[np.int64]) -> None:
-        """Enqueue one or more rows of (destination address, source address, length) on the current stream.
+def _compile(source: Path, major: int, minor: int) -> bytes:
+    from cuda.bindings import nvrtc  # PyTorch's CUDA builds depend on this package
 
-        That must not be the default stream, and the thread must have made a CUDA runtime call that binds its context.
+    def checked(result: tuple[Any, ...]) -> Any:
+        if result[0] != nvrtc.nvrtcResult.NVRTC_SUCCESS:
+            raise RuntimeError(result[0].name)
+        return result[-1]
 
-        Raises:
-            RuntimeError: the driver rejects the copies.
-        """
-        destinations, sources, lengths = np.ascontiguousarray(runs.T, np.int64)
-        attributes = _Attributes(_SOURCE_ACCESS_IN_STREAM_ORDER)
-        attributes_start = ctypes.c_size_t(0)
-        failed_index = ctypes.c_size_t(0)
-        error = self._function(
-            destinations.ctypes.data,
-            sources.ctypes.data,
-            lengths.ctypes.data,
-            len(runs),
-            ctypes.byref(attributes),
-            ctypes.byref(attributes_start),
-            1,
-            ctypes.byref(failed_index),
-            torch.cuda.current_stream().cuda_stream,
-        )
-        if error:
-            raise RuntimeError(f"cuMemcpyBatchAsync failed with CUDA error {error}")
+    program = checked(nvrtc.nvrtcCreateProgram(source.read_bytes(), source.name.encode(), 0, [], []))
+    try:
+        checked(nvrtc.nvrtcCompileProgram(program, 1, [f"--gpu-architecture=sm_{major}{minor}".encode()]))
+        binary = bytearray(checked(nvrtc.nvrtcGetCUBINSize(program)))
+        checked(nvrtc.nvrtcGetCUBIN(program, binary))
+    finally:
+        nvrtc.nvrtcDestroyProgram(program)
+    return bytes(binary)

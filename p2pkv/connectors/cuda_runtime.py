@@ -17,7 +17,6 @@ from collections import deque
 from typing import Any, Final
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from p2pkv.connectors.registration_budget import RegistrationBudget
@@ -49,6 +48,10 @@ RETRY_S: Final = 1.0
 """Interval at which a registration that has run out of budget tries to continue."""
 READ_ONLY: Final = 8
 """The CUDA flag ``cudaHostRegisterReadOnly``."""
+CAN_REGISTER_READ_ONLY: Final = 113
+"""The attribute ``cudaDevAttrHostRegisterReadOnlySupported``."""
+CAN_USE_HOST_ADDRESSES: Final = 91
+"""The attribute ``cudaDevAttrCanUseHostPointerForRegisteredMem``."""
 _CAPTURE_MODE_RELAXED: Final = 2
 _MADV_POPULATE_READ: Final = 22
 _MADV_POPULATE_WRITE: Final = 23
@@ -68,11 +71,19 @@ def _stop_registering() -> None:
         _registering.release()
 
 
-def _runtime_function(name: str) -> Any:
+def runtime_function(name: str) -> Any:
     """Look up a CUDA or HIP runtime function that PyTorch does not expose, in the runtime library that PyTorch
     loaded."""
     symbol = ("hip" if torch.version.hip else "cuda") + name
     return getattr(ctypes.CDLL(None), symbol, None) or getattr(ctypes.CDLL(torch._C.__file__), symbol)
+
+
+def has_attribute(device: int, attribute: int) -> bool:
+    """Return whether an NVIDIA GPU has the capability that a ``cudaDeviceAttr`` names."""
+    value = ctypes.c_int()
+    if not torch.version.hip:  # HIP numbers its attributes differently
+        runtime_function("DeviceGetAttribute")(ctypes.byref(value), attribute, device)
+    return bool(value.value)
 
 
 def enter_device(device: int) -> None:
@@ -84,7 +95,7 @@ def enter_device(device: int) -> None:
     graph that another thread is capturing.
     """
     torch.cuda.set_device(device)
-    _runtime_function("ThreadExchangeStreamCaptureMode")(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
+    runtime_function("ThreadExchangeStreamCaptureMode")(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
 
 
 def side_stream() -> Any:
@@ -197,11 +208,10 @@ class HostRegistration:
         padding = -self.length % self.chunk_bytes if self._registered[-1] else 0
         return int(np.count_nonzero(self._registered)) * self.chunk_bytes - padding
 
-    def covers(self, addresses: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-        """Return a boolean mask that is True for each address that is already registered with CUDA. All addresses must
-        lie within the host memory that this object manages.
-        """
-        return self._registered[(addresses - self.address) // self.chunk_bytes]
+    @property
+    def registered_chunks(self) -> bytes:
+        """One byte for each chunk, which is 1 if the chunk is registered."""
+        return self._registered.tobytes()
 
     def require(self, address: int, length: int) -> bool:
         """Register a range of host memory with CUDA on the caller's thread, without waiting for the background thread
@@ -276,7 +286,7 @@ class HostRegistration:
             error = self._pin(self.address + chunk * self.chunk_bytes, length)
             if error.value:
                 self._failed = True
-                _runtime_function("GetLastError")()  # or this thread's next kernel launch would raise it
+                runtime_function("GetLastError")()  # or this thread's next kernel launch would raise it
                 self._report(f"cudaHostRegister failed: {torch.cuda.cudart().cudaGetErrorString(error)}.")
                 return False
             self._registered[chunk] = True

@@ -98,10 +98,11 @@ class GpuMemory:
     def __init__(self, index: int, sizes: Sequence[int]) -> None:
         import torch
 
-        from p2pkv.connectors.vllm.paged.cuda import VllmCuda
+        from p2pkv.connectors.pages.cuda import Cuda
 
         self._torch = torch
-        self.device: Device = VllmCuda(index)
+        gpu = Cuda(index)
+        self.device: Device = gpu
         self.name: str = torch.cuda.get_device_name(index)
         # Querying CUDA creates a context, which could use up the last free memory of a running engine.
         free = _free_bytes(self.device.pci_address)
@@ -113,7 +114,7 @@ class GpuMemory:
                 f"too little free GPU memory: {free >> 20} MiB, and the test needs {needed >> 20} MiB",
                 hint="Stop the engine on this GPU, choose other GPUs with --devices, or lower --size.",
             )
-        self.device.enter()
+        gpu.start()
         *self._buffers, self._tiny = (torch.empty(n, dtype=torch.uint8, device=f"cuda:{index}") for n in (*sizes, 64))
         self._tiny_host = torch.empty(64, dtype=torch.uint8, pin_memory=True)
         self.addresses: list[int] = [each.data_ptr() for each in self._buffers]
@@ -148,7 +149,7 @@ def gpu_environment() -> Environment:
     """Return the versions of PyTorch and vLLM, and the number of GPUs.
 
     Raises:
-        SelfTestFailed: PyTorch, vLLM or a GPU is missing.
+        SelfTestFailed: PyTorch or a GPU is missing.
     """
     try:
         import torch
@@ -160,9 +161,8 @@ def gpu_environment() -> Environment:
     if not torch.cuda.is_available():
         hint = "Check nvidia-smi and CUDA_VISIBLE_DEVICES, and that the container was given the GPUs."
         raise SelfTestFailed(f"PyTorch {torch.__version__} finds no GPU", hint=hint)
-    if importlib.util.find_spec("vllm") is None:
-        raise SelfTestFailed("vLLM is not installed, and the connector uses its copy kernels", hint=ENVIRONMENT_HINT)
-    return Environment(str(torch.__version__), torch.version.cuda or "", version_of("vllm"), torch.cuda.device_count())
+    vllm = version_of("vllm") if importlib.util.find_spec("vllm") else ""
+    return Environment(str(torch.__version__), torch.version.cuda or "", vllm, torch.cuda.device_count())
 
 
 def version_of(distribution: str) -> str:

@@ -25,7 +25,7 @@ import numpy as np
 from p2pkv import _native
 from p2pkv.client import AgentClient
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.runs import in_arena, runs_of
+from p2pkv.connectors.pages.device import PageCopy
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import P2PKVError
 from p2pkv.selftest import messages
@@ -213,15 +213,14 @@ class Rank:
         for number, key in enumerate(command.keys):
             buffer[number * size : (number + 1) * size] = self._content(command, key).tobytes()
         address = _native.address_of(buffer)
-        runs = runs_of(
-            in_arena(self._parts(command.group, 0, 1), address), group.target_pages, range(0, count * size, size)
-        )
+        parts = self._parts(command.group, 0, 1)
+        load = PageCopy.load(parts, group.target_pages[:count], address, range(0, count * size, size))
         registration, times = device.pin(address, len(buffer), owner=buffer), []
         try:
             registration.wait(LOAD_S)
-            for _ in range(COPY_ROUNDS):  # the first one may compile a kernel
+            for _ in range(COPY_ROUNDS):
                 began = time.perf_counter()
-                device.copy(runs)
+                device.copy(load)
                 times.append(time.perf_counter() - began)
         finally:
             registration.release()

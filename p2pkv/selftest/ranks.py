@@ -18,7 +18,7 @@ from p2pkv.selftest.messages import ENVIRONMENT_HINT, Failure, Message, SelfTest
 
 REPLY_S: Final = 300.0
 """Timeout in seconds for a reply from a self-test rank process. The timeout is long because eight processes can take
-minutes to import PyTorch and vLLM from a cold network mount.
+minutes to import PyTorch from a cold network mount.
 """
 EXIT_S: Final = 10.0
 

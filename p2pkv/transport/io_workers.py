@@ -41,16 +41,20 @@ One thread moves about 3 GB/s over TCP, so this many threads saturate a 400 Gb/s
 """
 COPY_THREADS_MAX: Final = 32
 """Maximum default number of copy threads. One checksums about 14 GB/s, so these keep up with eight 400 Gb/s links."""
+LINK_COPY_THREADS: Final = 6
+"""The copy threads that keep up with one GPU's saves. Four checksum 48 GB/s, less than PCIe 5 carries."""
 OTHER_CPUS: Final = 2
 """CPUs that the copy threads leave to the event loop and the NIXL process."""
 
 
 def copy_thread_count(host_cpus: int, usable_cpus: float) -> int:
-    """Return the default number of threads that copy and checksum blocks: a quarter of the host's CPUs.
+    """Return the default number of threads that copy and checksum blocks: a quarter of the host's CPUs, or as
+    many as one GPU needs.
 
     They stay within the agent's ``usable_cpus``, because exceeding a CPU quota also suspends the event loop.
     """
-    return max(2, min(COPY_THREADS_MAX, host_cpus // 4, int(usable_cpus) - OTHER_CPUS))
+    wanted = max(LINK_COPY_THREADS, host_cpus // 4)
+    return max(2, min(COPY_THREADS_MAX, wanted, int(usable_cpus) - OTHER_CPUS))
 
 
 def default_thread_count() -> int:

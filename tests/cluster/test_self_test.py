@@ -22,8 +22,9 @@ import ctypes, threading
 from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 right = HostDevice.copy
-def faulty(self, runs):
-    right(self, runs)
+def faulty(self, copy):
+    right(self, copy)
+    runs = copy.runs()
     if {condition}:
         ctypes.c_uint8.from_address(int(runs[-1, 0] + runs[-1, 2] - 1)).value ^= 1
 HostDevice.copy = faulty

@@ -15,7 +15,7 @@ from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 from p2pkv.connectors import plugin, registration_budget
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
-from p2pkv.connectors.vllm.paged.cuda import VllmCuda
+from p2pkv.connectors.pages.cuda import Cuda
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.gpu_costs import ALLOWANCE_BYTES
 from p2pkv.store.memory import AvailableMemory
@@ -126,7 +126,7 @@ def test_an_engine_keeps_its_margin_beside_a_large_arena(cluster, size_cache, ca
 def test_a_busy_engine_registers_a_new_arena_as_far_as_it_has_withheld_memory(cluster, size_cache):
     (agent,) = cluster.start(capacity="256GiB", program=LARGE_AGENT)
     worker = size_cache(agent)
-    device = VllmCuda(RANK)
+    device = Cuda(RANK)
     SpareMemory(worker, RANK, device.budget)
     free_after_largest_batch(worker)  # PyTorch keeps this memory
     cache = worker.model_runner.extensible_kv_cache
@@ -161,7 +161,7 @@ def test_an_engine_keeps_its_margin_if_the_agent_starts_later(cluster, size_cach
 
 
 def test_a_new_arena_gets_only_the_old_ones_budget_while_the_engine_sleeps(size_cache):
-    worker, device = size_cache(), VllmCuda(RANK)  # without SpareMemory, as in AIBrix
+    worker, device = size_cache(), Cuda(RANK)  # without SpareMemory, as in AIBrix
     old = device.pin(UNMAPPED, 64 * GIB)
     assert old.wait(100)
     worker.model_runner.extensible_kv_cache.release_physical()

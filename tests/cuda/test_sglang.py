@@ -118,8 +118,8 @@ def unregisters_everything():
 
 
 @pytest.fixture
-def old_driver(monkeypatch):
-    monkeypatch.setattr(direct_copies, "BatchCopy", Mock(side_effect=OSError("the driver is too old")))
+def failed_start(monkeypatch):
+    monkeypatch.setattr(direct_copies.Cuda, "start", Mock(side_effect=RuntimeError("a test pattern was wrong")))
 
 
 @pytest.fixture
@@ -143,13 +143,13 @@ def test_ranks_compare_their_pages_after_the_forward_pass(start):
     assert samples == [bytes_of(each[tokens([5, 2])]) for each in computed]
 
 
-@pytest.mark.parametrize("case", ["mha", "mla", "strided", "old_driver", "full_gpu"])
+@pytest.mark.parametrize("case", ["mha", "mla", "strided", "failed_start", "full_gpu"])
 def test_pages_are_saved_after_the_forward_pass_and_each_layer_is_there_when_it_is_announced(
     start, case, monkeypatch, request
 ):
     monkeypatch.setattr(device_pools, "STAGING_BYTES", 128 << 10)  # several batches
     a = start(GpuLinker, "a", mla=case == "mla")  # so that all ways of copying must agree on the byte order
-    if case in ("old_driver", "full_gpu"):
+    if case in ("failed_start", "full_gpu"):
         request.getfixturevalue(case)
     b = start(GpuLinker, "a", mla=case == "mla", is_strided=case == "strided")
     there, here = (np.random.default_rng(seed).permutation(range(1, 256))[:PAGES].tolist() for seed in (1, 2))
@@ -176,9 +176,8 @@ def test_pages_are_saved_after_the_forward_pass_and_each_layer_is_there_when_it_
     assert a.holds(there, computed), "WRONG KV"
 
 
-@pytest.mark.parametrize("page_count", [2, PAGES], ids=["dma", "gather"])
-def test_the_gpu_copies_each_byte_once_and_the_cpu_none(start, host_copies, page_count):
-    replica, pages = start(GpuLinker, "a"), list(range(1, 1 + page_count))
+def test_the_gpu_copies_each_byte_once_and_the_cpu_none(start, host_copies):
+    replica, pages = start(GpuLinker, "a"), list(range(1, 1 + PAGES))
     assert replica.registration().wait(60)
     assert replica.registration()._flags == cuda_runtime.READ_ONLY, "CUDA rejects a read-only mapping otherwise"
     size = sum(each[tokens(pages)].nbytes for each in replica.random_kv())
@@ -186,8 +185,21 @@ def test_the_gpu_copies_each_byte_once_and_the_cpu_none(start, host_copies, page
         standin.reset()
         copy(pages)
         counters = standin.counters()
-        assert (counters.dma_bytes, counters.kernel_bytes) == ((size, 0) if page_count == 2 else (0, size))
+        assert (counters.kernel_bytes, counters.pageable_bytes) == (size, 0)
     assert not host_copies.called
+
+
+def test_a_gpu_without_read_only_registration_registers_a_writable_arena(start, monkeypatch):
+    monkeypatch.setattr(direct_copies, "has_attribute", lambda *_: False)
+    replica = start(GpuLinker, "a")
+    assert replica.registration().wait(60)
+    assert replica.registration()._flags == 0
+    assert not memoryview(replica.registration()._owner).readonly
+    computed = replica.compute([1, 2])
+    standin.reset()
+    assert replica.load([3, 4])
+    assert not standin.counters().pageable_bytes
+    assert replica.holds([3, 4], computed)
 
 
 def test_a_batch_of_requests_takes_one_launch_per_layer(start):
@@ -211,8 +223,7 @@ def test_a_full_gpu_registers_nothing_and_says_what_to_do(start, full_gpu):
     assert not standin.counters().registered_bytes
 
 
-def test_pytorch_copies_the_pages_if_dma_fails_its_test(start, monkeypatch, caplog):
-    monkeypatch.setattr(direct_copies.BatchCopy, "__call__", lambda self, runs: None)
+def test_pytorch_copies_the_pages_if_dma_fails_its_test(start, failed_start, caplog):
     replica = start(GpuLinker, "a")
     computed = replica.compute([1, 2])
     assert replica.load([3, 4]) and replica.holds([3, 4], computed)
@@ -240,7 +251,7 @@ def test_one_batch_loads_blocks_that_were_pinned_before_and_after_a_restart(star
 
     standin.reset()
     assert replica.finish_loads()
-    assert not standin.counters().pageable_bytes
+    assert bool(standin.counters().pageable_bytes) != keeper
     assert replica.holds([3, 4], old) and replica.holds([5, 6], new)
     eventually(lambda: not agent.metric(FENCED), 60, why="the quarantine ends")
 
@@ -268,7 +279,7 @@ def test_a_replaced_offload_buffer_is_unregistered(start):
     assert replica.finish_loads() and replica.holds([3, 4], computed)
 
 
-def test_a_failed_load_writes_nothing_later(start, old_driver, host_copies):
+def test_a_failed_load_writes_nothing_later(start, failed_start, host_copies):
     replica = start(GpuLinker, "a")
     replica.compute([1, 2])
     host_copies.side_effect = [DEFAULT, False]

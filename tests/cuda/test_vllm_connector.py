@@ -2,10 +2,11 @@
 
 import threading
 from functools import partial, reduce
+from unittest.mock import Mock
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
-from vllm import _custom_ops
 
+from p2pkv.connectors.pages.cuda import Cuda
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from tests.cluster.agents import eventually
@@ -22,7 +23,7 @@ def saved_at_b(fleet):
     return prompt
 
 
-def test_small_pages_are_loaded_by_the_gather_kernel(fleet):
+def test_small_pages_are_loaded_by_the_kernel(fleet):
     prompt = saved_at_b(fleet)
     b = fleet.start(B)
     standin.reset()
@@ -30,9 +31,9 @@ def test_small_pages_are_loaded_by_the_gather_kernel(fleet):
     assert standin.counters().kernel_bytes == 10 * 2 * 4096
 
 
-def test_an_engine_whose_dma_operator_has_changed_serves_without_sharing(fleet, monkeypatch):
-    prompt, copy = fleet.computed_by(fleet.start(A)), _custom_ops.swap_blocks_batch
-    monkeypatch.setattr(_custom_ops, "swap_blocks_batch", lambda source, to, lengths: copy(to, source, lengths))
+def test_an_engine_whose_gpu_cannot_copy_pages_serves_without_sharing(fleet, monkeypatch):
+    prompt = fleet.computed_by(fleet.start(A))
+    monkeypatch.setattr(Cuda, "start", Mock(side_effect=RuntimeError("a test pattern was wrong")))
     b = fleet.start(B)
     assert b.scheduler.connector._notice.check == "page_copy"
     assert b.computes(prompt) == len(prompt)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pkv.connectors.pages.cuda import DMA_BYTES_MIN
+from p2pkv.connectors.pages.copiers import BATCH_BYTES
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step
@@ -32,7 +32,7 @@ def test_a_load_creates_no_context_on_another_gpu(cluster, start):
     (agent,) = cluster.start(capacity="1GiB")
     store(agent)
     before, rank, pages = standin.devices_with_a_context(), start(agent), list(range(len(KEYS)))
-    assert rank.pages.wait_registered(100)  # earlier loads use the staging buffer, which has its own wait
+    assert rank.pages.wait_registered(100)
     assert rank.load(pages)
     rank.verify(pages)
     assert standin.devices_with_a_context() == before
@@ -58,7 +58,7 @@ def test_threads_that_call_nixl_have_selected_their_gpu(cluster, start, monkeypa
     assert devices == [RANK, RANK]
 
 
-def test_a_128k_load_takes_few_launches_and_no_small_dma_copies(cluster, start):
+def test_a_128k_load_takes_full_batches(cluster, start):
     (agent,) = cluster.start(capacity="256GiB", program=["-m", "tests.cuda.large_agent"])
     store(agent)
     rank, pages = start(agent, 8192), np.random.default_rng(0).permutation(8192).tolist()
@@ -67,8 +67,8 @@ def test_a_128k_load_takes_few_launches_and_no_small_dma_copies(cluster, start):
     assert rank.load(pages)
     counters = standin.counters()
     assert counters.kernel_bytes == 8192 * LAYERS * PAGE_BYTES
-    assert counters.dma_bytes >= counters.dma_copies * DMA_BYTES_MIN
-    assert counters.launches <= 32
+    assert counters.dma_copies < counters.kernel_copies / 8
+    assert counters.launches <= 1.1 * counters.kernel_bytes / BATCH_BYTES
     rank.verify(pages)
 
 

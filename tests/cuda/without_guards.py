@@ -33,7 +33,6 @@ BUSY_PAGES = "test_vllm_connector.py::test_a_load_waits_for_a_step_that_still_us
 NIXL_THREADS = "test_worker.py::test_threads_that_call_nixl_have_selected_their_gpu"
 REQUIRE = "test_device.py::test_any_thread_can_have_a_block_registered_ahead_of_its_turn"
 LATE_AGENT = "test_gpu_memory.py::test_an_engine_keeps_its_margin_if_the_agent_starts_later"
-STAGED = "test_device.py::test_runs_of_any_size_and_alignment_arrive_in_both_directions[1048576-4096-not registered]"
 GUARDS = [
     Guard("cuda_runtime", "self._budget.refusal(length)", "''", f"{LATE_AGENT}[None]", "margin is used"),
     Guard("vllm.paged.worker", "self._spare_memory.before_step()", "pass", f"{LATE_AGENT}[0.97]", "margin is used"),
@@ -62,15 +61,6 @@ GUARDS = [
         "test_vllm_connector.py::test_pages_are_not_shared_until_the_device_has_written_them",
         "",
     ),
-    Guard(
-        "pages.cuda",
-        "finally:\n            self._thread.stream.synchronize()",
-        "finally:\n            pass",
-        LOAD,
-        "the check page_copy failed",
-    ),
-    Guard("pages.cuda", "buffer.transferred.synchronize()  #", "#", STAGED, "array_equal"),
-    Guard("pages.cuda", "buffer.transferred.synchronize()\n", "\n", STAGED, "array_equal"),
     Guard("pages.worker", "self._device.enter()\n        try", "try", NIXL_THREADS, "[3, 0]"),
     Guard("pages.worker", "self._device.enter()\n        self._register", "self._register", NIXL_THREADS, "[0, 3]"),
     Guard("sglang.copy_thread", "enter_device(self._device.index)", "pass", f"{LINKER}[mha]", CONTEXT),

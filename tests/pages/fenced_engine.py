@@ -19,7 +19,7 @@ from collections import Counter
 import numpy as np
 
 from p2pkv.client import AgentClient, Layout
-from p2pkv.connectors.pages.device import HostDevice
+from p2pkv.connectors.pages.device import HostDevice, copy_on_host
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import P2PKVError
@@ -45,11 +45,12 @@ class Device(HostDevice):
         self.registrations += 1
         return super().pin(address, length, owner=owner)
 
-    def copy(self, runs):
+    def copy(self, copy):
+        runs = copy if isinstance(copy, np.ndarray) else copy.runs()  # 1.5.0 passes the former
         if len(runs):
-            super().copy(runs[: len(runs) // 2])
+            copy_on_host(runs[: len(runs) // 2])
             self._midway("load" if 0 <= runs[0, 0] - self._memory.ctypes.data < self._memory.nbytes else "save")
-            super().copy(runs[len(runs) // 2 :])
+            copy_on_host(runs[len(runs) // 2 :])
 
 
 class Engine:

@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.connectors.pages.runs import in_arena, overlaps, runs_of
+from p2pkv.connectors.pages.device import PageCopy
+from p2pkv.connectors.pages.runs import overlaps, runs_of
 from p2pkv.errors import LayoutMismatch
 from p2pkv.wire.pages import PagePart
 
@@ -71,7 +72,7 @@ def test_fewer_readers_take_equally_many_bytes_from_each_equal_rank(readers):
 def test_runs_are_sorted_and_adjacent_layers_of_a_page_are_merged(stride):
     layer_distance = 8 if stride == 32 else 1_000
     parts = [PagePart(8 * layer, 8, layer * layer_distance, stride) for layer in (1, 0)]
-    runs = runs_of(in_arena(parts, 5_000), [3, 1], [0, 100]).tolist()
+    runs = PageCopy.load(parts, [3, 1], 5_000, [0, 100]).runs().tolist()
     if stride == 32:
         assert runs == [[32, 5_100, 16], [96, 5_000, 16]]
     else:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import os
+import queue
 import socket
 import sys
 import tempfile
@@ -72,7 +73,7 @@ def generations(pages):
 
 @pytest.mark.parametrize(
     ("rank_bytes", "sizes"),
-    [((5 << 20) // 8, [1024, 476]), (2 << 20, [512, 512, 476]), (512 << 20, [2] * 750), (2 << 30, [1] * 1500)],
+    [(160 << 10, [1024, 476]), (512 << 10, [512, 512, 476]), (128 << 20, [2] * 750), (2 << 30, [1] * 1500)],
 )
 def test_an_order_is_sized_by_what_one_rank_copies(rank_bytes, sizes):
     async def split():
@@ -215,6 +216,33 @@ def test_a_stalled_worker_gets_no_more_orders_and_delays_no_other_engine(cluster
     gate.opened.set()
     saved(a, 14)
     assert a.metric(dropped("timeout")) == 0
+
+
+def test_the_slots_of_two_late_orders_stay_in_quarantine_until_both_have_ended(cluster, start, monkeypatch):
+    (a,) = cluster.start(program=["-m", "tests.pages.small_orders_agent"])
+    engine = start(a, save=True)
+    copy = engine.device.copy
+    begun = queue.SimpleQueue()
+    may_end = threading.Semaphore(0)
+
+    def held_copy(pages):
+        begun.put(pages)
+        assert may_end.acquire(timeout=PATIENCE_S)
+        copy(pages)
+
+    monkeypatch.setattr(engine.device, "copy", held_copy)
+    keys = new_keys(5)
+    engine.compute(keys, range(5))
+    eventually(lambda: a.metric("p2pkv_quarantines_total") == 2, PATIENCE_S)
+    may_end.release()
+    for _ in range(2):
+        begun.get(timeout=PATIENCE_S)
+    assert a.metric('p2pkv_arena_used_bytes{use="quarantined"}') >= 2 * LAYOUT.block_bytes
+    may_end.release(100)
+    saved(a, 5)
+    eventually(lambda: not a.metric('p2pkv_arena_used_bytes{use="quarantined"}'))
+    engine.pool.clear()
+    assert engine.load(keys, range(10, 15))
 
 
 def test_a_save_that_times_out_repeatedly_is_dropped_and_counted(cluster, start, monkeypatch):

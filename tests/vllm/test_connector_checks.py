@@ -70,7 +70,8 @@ def wrong_copy(number, change):
     def fault(patch):
         calls = []
 
-        def copy(self, runs):
+        def copy(self, pages):
+            runs = pages.runs()
             calls.append(runs)
             copy_on_host(change(runs) if len(calls) == number else runs)
 

@@ -12,26 +12,27 @@ import time
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import partial
+from dataclasses import dataclass, field
 from typing import Final
 
 from p2pkv.agent.hbm.pools import LocatedPages, Pools
 from p2pkv.agent.hbm.workers import PendingCopy
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
-from p2pkv.ranges import Ranges
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.base import BlockRange
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import CopyOperation, IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX, SavePages
 
-ORDER_BYTES: Final = 1 << 30
-"""Maximum number of bytes that one rank copies from GPU memory per copy command.
+ORDER_BYTES: Final = 256 << 20
+"""Maximum number of bytes that one rank copies from GPU memory per copy command, which takes 5 ms.
 
-A command of this size occupies the engine worker for 20 ms, or 280 ms with 4 KiB host pages. Each command also costs
-the agent several event loop wake-ups. To keep the number of commands low, the limit fits the KV data of a prefill step
-of 8,192 tokens.
+The checksums of one command's blocks are computed while the next command is copied. Smaller commands would overlap
+more, but each takes the worker's GIL and costs the agent several event loop wake-ups.
 """
+ORDERS_IN_FLIGHT: Final = 2
+"""Number of one pull's commands that a worker has at a time, so that it need not wait for the agent between them."""
 
 
 def split_into_orders(found: LocatedPages, group: int) -> list[LocatedPages]:
@@ -46,6 +47,20 @@ def split_into_orders(found: LocatedPages, group: int) -> list[LocatedPages]:
 def _as_ranges(ascending: Sequence[int]) -> Ranges:
     span = range(ascending[0], ascending[-1] + 1)
     return Ranges.of(span if len(span) == len(ascending) else ascending)
+
+
+@dataclass
+class _Pull:
+    """The state that the copy commands of one pull share."""
+
+    request: PullRequest
+    statuses: bytearray
+    began: float = field(default_factory=time.monotonic)
+    window: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ORDERS_IN_FLIGHT))
+    moved_bytes: int = 0
+    waited_s: float = 0.0
+    timed_out: dict[PendingCopy, Ranges] = field(default_factory=dict)
+    """The commands that a worker did not finish in time, with the positions of their blocks."""
 
 
 class PagesTransport:
@@ -66,39 +81,59 @@ class PagesTransport:
         """Have the engine workers copy KV blocks from GPU pages into reserved arena slots, then verify and commit the
         blocks.
         """
-        began, moved, waited_s, ok = time.monotonic(), 0, 0.0, Status.OK
-        statuses = bytearray([Status.MISS]) * len(request.hashes)
-        if not statuses:
-            return PullResult(b"", 0, waited_s=time.monotonic() - began)
-        for found in self._orders(request):
-            if request.cancel.cancelled or any(each.busy or not each.is_connected() for each in found.workers):
-                continue
-            positions = _as_ranges(found.positions)
-            slots = request.slots.select(positions.flags(len(statuses)))
-            order = SavePages(found.pool.groups[request.namespace], found.pages, array("Q", slots.offsets()).tolist())
-            ended = asyncio.Event()
-            copy = PendingCopy(len(found.workers), ended.set)
-            request.cancel.on_cancel(ended.set)
-            timer = asyncio.get_running_loop().call_later(began + request.deadline_s - time.monotonic(), ended.set)
-            for worker in found.workers:
-                worker.save(order, copy)
-            await ended.wait()
-            timer.cancel()
+        pull = _Pull(request, bytearray([Status.MISS]) * len(request.hashes))
+        if request.hashes:
+            await asyncio.gather(*(self._save(pull, found) for found in self._orders(request)))
+        statuses = bytes(pull.statuses)
+        unfinished = {copy: positions for copy, positions in pull.timed_out.items() if copy.pending}
+        if not unfinished:
+            return PullResult(statuses, pull.moved_bytes, waited_s=pull.waited_s or time.monotonic() - pull.began)
+        token = next(self._tokens)
+        all_copies = PendingCopy(len(unfinished), lambda: self._local_blocks.clear_quarantine((self.name, token)))
+        unsafe = EMPTY
+        for copy, positions in unfinished.items():
+            copy.on_done = lambda: all_copies.finish(True)
+            unsafe |= positions
+        return PullResult(statuses, pull.moved_bytes, "a worker timed out", unsafe, token, pull.waited_s)
+
+    async def _save(self, pull: _Pull, found: LocatedPages) -> None:
+        """Have the pages of one command copied, and commit those that the engine has not reused meanwhile."""
+        request = pull.request
+        positions = _as_ranges(found.positions)
+        slots = request.slots.select(positions.flags(len(pull.statuses)))
+        async with pull.window:
+            has_ended = request.cancel.cancelled or bool(pull.timed_out)
+            if has_ended or any(each.busy or not each.is_connected() for each in found.workers):
+                return
+            copy = await self._copy(pull, found, slots)
             if copy.pending:
-                token = next(self._tokens)
-                copy.on_done = partial(self._local_blocks.clear_quarantine, (self.name, token))
-                return PullResult(bytes(statuses), moved, "a worker timed out", positions, token, waited_s)
-            if copy.failed:
-                continue
-            waited_s = waited_s or time.monotonic() - began
-            intact = found.intact()
-            self.blocks["intact"] += intact.count(1)
-            self.blocks["overwritten"] += intact.count(0)
-            if good := positions.having(intact):
-                moved += await self._commit(slots.select(intact))
-                good.fill(statuses, ok)
-                request.on_progress(good, bytes([ok]) * len(good), bytes(len(good)), moved)
-        return PullResult(bytes(statuses), moved, waited_s=waited_s or time.monotonic() - began)
+                pull.timed_out[copy] = positions
+        if copy.pending or copy.failed:
+            return
+        pull.waited_s = pull.waited_s or time.monotonic() - pull.began
+        intact = found.intact()
+        self.blocks["intact"] += intact.count(1)
+        self.blocks["overwritten"] += intact.count(0)
+        good = positions.having(intact)
+        if good:
+            committed_bytes = await self._commit(slots.select(intact))
+            pull.moved_bytes += committed_bytes
+            good.fill(pull.statuses, Status.OK)
+            request.on_progress(good, bytes([Status.OK]) * len(good), bytes(len(good)), pull.moved_bytes)
+
+    async def _copy(self, pull: _Pull, found: LocatedPages, slots: BlockRange) -> PendingCopy:
+        """Send a command to all workers, and wait until they have executed it or the pull has ended."""
+        request = pull.request
+        order = SavePages(found.pool.groups[request.namespace], found.pages, array("Q", slots.offsets()).tolist())
+        ended = asyncio.Event()
+        copy = PendingCopy(len(found.workers), ended.set)
+        request.cancel.on_cancel(ended.set)
+        timer = asyncio.get_running_loop().call_later(pull.began + request.deadline_s - time.monotonic(), ended.set)
+        for worker in found.workers:
+            worker.save(order, copy)
+        await ended.wait()
+        timer.cancel()
+        return copy
 
     def _orders(self, request: PullRequest) -> Iterator[LocatedPages]:
         for found in self.pools.find(request.namespace, request.hashes):

@@ -24,8 +24,8 @@ SETTLE_S: Final = 5.0
 may close before the GPU completes its last copy.
 """
 ORDERS_MAX: Final = 256
-"""Maximum number of pending copy commands per engine worker. Background saves have at most one command pending. Each
-load request or peer that reads the worker's GPU pages adds one more command.
+"""Maximum number of pending copy commands per engine worker. Background saves have at most two commands pending, and
+so has each load request or peer that reads the worker's GPU pages.
 """
 STALLED_S: Final = 2.0
 """Time in seconds that an engine worker may spend on one copy command before it is considered stalled.

@@ -5,13 +5,44 @@ pages in host memory.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pkv import _native
-from p2pkv.connectors.pages.runs import Runs
-from p2pkv.wire.pages import Memory
+from p2pkv.connectors.pages.runs import Overlap, Runs, runs_of
+from p2pkv.wire.pages import Memory, PagePart
+
+
+class PageCopy(NamedTuple):
+    """A copy between a worker's parts of some pages and the corresponding blocks, which lie in one mapping.
+
+    ``blocks`` has the address of each page's block in host memory.
+    """
+
+    is_load: bool
+    parts: Sequence[PagePart]
+    pages: npt.NDArray[np.int64]
+    blocks: npt.NDArray[np.int64]
+
+    @classmethod
+    def load(cls, parts: Sequence[PagePart], pages: npt.ArrayLike, base: int, offsets: npt.ArrayLike) -> PageCopy:
+        """Return the copy into pages from the blocks at ``offsets`` from the address ``base``."""
+        return cls(True, parts, np.ascontiguousarray(pages, np.int64), base + np.asarray(offsets, np.int64))
+
+    @classmethod
+    def save(cls, parts: Sequence[PagePart], pages: npt.ArrayLike, base: int, offsets: npt.ArrayLike) -> PageCopy:
+        """Return the opposite of :meth:`load`."""
+        return cls.load(parts, pages, base, offsets)._replace(is_load=False)
+
+    def runs(self) -> Runs:
+        """Return the byte ranges, as rows of (destination address, source address, length)."""
+        # With a stride of 1, a block's address serves as its page number.
+        shared = [Overlap(part.length, part.address, part.stride, part.offset, 1) for part in self.parts]
+        runs = runs_of(shared, self.pages, self.blocks)
+        return runs if self.is_load else runs[:, (1, 0, 2)]
 
 
 class Registration(Protocol):
@@ -54,13 +85,8 @@ class Device(Protocol):
         unregistered.
         """
 
-    def copy(self, runs: Runs) -> None:
-        """Copy byte ranges between host memory and the device. Each row of ``runs`` is (destination address, source
-        address, length).
-
-        The copy is synchronous: no memory is written after this call returns or raises. All ranges must be copied in
-        the same direction, and their host addresses must lie in a single memory mapping.
-        """
+    def copy(self, copy: PageCopy) -> None:
+        """Copy pages between host memory and the device. No memory is written after this call returns or raises."""
 
     def take_slow_copies(self) -> Counter[str]:
         """Return and reset the number of copies that fell back to a slower method, keyed by the reason for the
@@ -93,9 +119,9 @@ class HostDevice:
         """Return a no-op registration, because CPU copies do not require memory to be registered for DMA."""
         return _NoRegistration(length)
 
-    def copy(self, runs: Runs) -> None:
-        """Copy byte ranges within host memory, without holding the GIL."""
-        copy_on_host(runs)
+    def copy(self, copy: PageCopy) -> None:
+        """Copy pages within host memory, without holding the GIL."""
+        copy_on_host(copy.runs())
 
     def take_slow_copies(self) -> Counter[str]:
         """Return an empty counter, because host copies have no slow path."""

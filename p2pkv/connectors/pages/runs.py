@@ -19,6 +19,7 @@ import numpy.typing as npt
 from p2pkv.errors import LayoutMismatch
 from p2pkv.wire.pages import PagePart
 
+Pages: TypeAlias = Sequence[int] | npt.NDArray[np.int64]
 Runs: TypeAlias = npt.NDArray[np.int64]
 """An array of byte ranges to copy. Each row is (address in this worker's KV pages, address in the peer or arena,
 length).
@@ -78,38 +79,14 @@ def overlaps(
     return dict(found)
 
 
-def in_arena(parts: Sequence[PagePart], base: int) -> list[Overlap]:
-    """Return the byte ranges for copying between a worker's shard of a KV page and a complete KV block in the agent's
-    arena. ``base`` is the arena's start address.
-
-    An address in a range is computed as ``address + page_number * stride``. The arena's stride is set to 1, so callers
-    pass a block's byte offset in the arena as the page number.
-    """
-    return [Overlap(part.length, part.address, part.stride, base + part.offset, 1) for part in parts]
-
-
-def split(runs: Runs, column: int, base: int, chunk_bytes: int) -> Runs:
-    """Split byte ranges so that no range crosses a chunk boundary. Boundaries lie at multiples of ``chunk_bytes`` from
-    the address ``base``.
-
-    Each row of ``runs`` holds two addresses and a length. ``column`` (0 or 1) selects the address that is compared with
-    the boundaries.
-    """
-    finished = []
-    while (crossing := runs[:, 2] > (remaining := chunk_bytes - (runs[:, column] - base) % chunk_bytes)).any():
-        finished.append(np.column_stack((runs[:, :2], np.minimum(runs[:, 2], remaining))))
-        runs = runs[crossing] + remaining[crossing, None] * (1, 1, -1)
-    return np.concatenate([*finished, runs]) if finished else runs
-
-
-def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequence[int]) -> Runs:
+def runs_of(shared: Sequence[Overlap], pages: Pages, other_pages: Pages) -> Runs:
     """Return the byte ranges to copy between this worker's KV pages (``pages``) and the corresponding pages of a peer
     or the arena (``other_pages``).
 
     The ranges are sorted by local address. Ranges that are contiguous in both the source and the destination are
     merged.
     """
-    if not shared or not pages:
+    if not shared or not len(pages):
         return np.empty((0, 3), np.int64)
     runs = _unmerged_runs(shared, pages, other_pages)
     if (runs[1:, 0] < runs[:-1, 0]).any():
@@ -124,7 +101,7 @@ def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequen
     return np.column_stack((local[starts], remote[starts], np.add.reduceat(lengths, starts)))
 
 
-def _unmerged_runs(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequence[int]) -> Runs:
+def _unmerged_runs(shared: Sequence[Overlap], pages: Pages, other_pages: Pages) -> Runs:
     """Return a byte range for each page and overlap. They need no sorting if each layer has a tensor of its own, or if
     the layers of a page are contiguous.
     """

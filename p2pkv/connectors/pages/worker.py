@@ -22,25 +22,24 @@ from typing import Final
 import msgspec
 
 from p2pkv.client.connection import Connection
-from p2pkv.client.descriptors import receive_descriptors
 from p2pkv.client.gets import PinnedPart, get_through_agent
 from p2pkv.client.tracing import report_read
 from p2pkv.connectors.notice import SlowCopiesNotice
-from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
-from p2pkv.connectors.pages.device import Device, Registration
+from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
+from p2pkv.connectors.pages.device import Device, PageCopy, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.group_loads import GroupLoads
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
-from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
+from p2pkv.connectors.pages.writable_arena import attach_worker
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
-from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
+from p2pkv.errors import P2PKVError, RemoteProtocolError
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.nixl import environment
 from p2pkv.transport.rails import usable_ports
 from p2pkv.types import Layout, Status
 from p2pkv.wire import pages as wire
-from p2pkv.wire.engine import Ok, Open, Opened
+from p2pkv.wire.engine import Open, Opened
 from p2pkv.wire.fields import PACKED_READS, pack_hashes
 from p2pkv.wire.frame import FrameDecoder
 from p2pkv.wire.legacy_reads import from_pages_leased
@@ -346,7 +345,7 @@ class PageWorker:
         destinations: list[int] = []
         for run in part.runs:
             destinations += pages[run.start : run.stop]
-        self._device.copy(runs_of(in_arena(parts, agent.arena.address), destinations, part.offsets))
+        self._device.copy(PageCopy.load(parts, destinations, agent.arena.address, part.offsets))
         return ()
 
     # --- orders
@@ -356,18 +355,12 @@ class PageWorker:
         self._register(connection.request(wire.AskFabric(), wire.Fabric, deadline=request_deadline()))
         direct = None if self._direct is None or self._direct.abandoned else self._direct
         own = msgspec.structs.replace(self._own, nixl=direct.metadata if direct else b"")
-        orders, agent_end = socket.socketpair()
+        orders, arena_fd = attach_worker(connection, wire.AttachWorker(own, self._scheduler_counts_hits))
         with orders:  # only this thread closes it, so never during a copy into the arena
-            with agent_end:
-                attach = wire.AttachWorker(own, self._scheduler_counts_hits)
-                connection.request(attach, Ok, deadline=request_deadline(), fds=(agent_end.fileno(),))
-            orders.settimeout(REQUEST_TIMEOUT_S)
-            if not (fds := receive_descriptors(orders, 1, 1)[1]):
-                raise AgentUnavailable("the agent did not send the arena's file descriptor")
             try:
-                self._agent = _Agent(connection, self._registrar.get(connection, partial(os.dup, fds[0])))
+                self._agent = _Agent(connection, self._registrar.get(connection, partial(os.dup, arena_fd)))
             finally:
-                os.close(fds[0])
+                os.close(arena_fd)
             try:
                 self._reconnect.ready()
                 self._execute_orders(self._agent, orders, direct)
@@ -406,10 +399,10 @@ class PageWorker:
             worked = direct is not None and direct.progress()
 
     def _save(self, agent: _Agent, order: wire.SavePages) -> None:
-        arena = agent.arena
-        runs = runs_of(in_arena(self._saved[order.group], arena.address), order.pages, order.offsets)
-        if max(order.pages) >= self._own.pages or (runs[:, 1] + runs[:, 2] > arena.address + len(arena)).any():
+        parts = self._saved[order.group]
+        parts_end = max((part.offset + part.length for part in parts), default=0)
+        if max(order.pages) >= self._own.pages or max(order.offsets) + parts_end > len(agent.arena):
             raise RemoteProtocolError("the agent's save request names a KV page or an arena slot that does not exist")
         with self._saving:
             if not self._saves_paused:
-                self._device.copy(runs[:, (1, 0, 2)])
+                self._device.copy(PageCopy.save(parts, order.pages, agent.arena.address, order.offsets))

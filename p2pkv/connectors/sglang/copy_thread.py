@@ -29,7 +29,6 @@ class CopyThread(ThreadPoolExecutor):
         if self._device.type == "cuda":
             enter_device(self._device.index)
             self._stream = side_stream()
-            self._stream.synchronize()  # binds the context, which the driver's batched copy does not do itself
         else:
             module.set_device(self._device)
             self._stream = module.Stream()

@@ -14,9 +14,10 @@ from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import DevicePoolEn
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.pages.device import copy_on_host
+from p2pkv.connectors.pages.device import PageCopy, copy_on_host
 from p2pkv.connectors.pages.runs import Runs
 from p2pkv.connectors.sglang.direct_copies import DirectCopies
+from p2pkv.wire.pages import PagePart
 
 STAGING_BYTES: Final = 32 << 20
 """Maximum number of bytes that PyTorch gathers or scatters at once. This bounds its temporary GPU memory."""
@@ -58,7 +59,7 @@ class DevicePool:
         if self._direct is None:
             self._read_staged(self._all_rows(rows), addresses)
         else:
-            self._direct.save(self._runs(self._buffers, rows, addresses)[:, (1, 0, 2)], blocks)
+            self._direct.save(PageCopy.save(self._parts(self._buffers), rows, 0, addresses), blocks)
 
     def sample(self, rows: Numbers) -> list[bytes]:
         """Return, for each buffer, the bytes of the few pages that start at ``rows``. This needs no agent."""
@@ -81,18 +82,14 @@ class DevicePool:
         pairs = itertools.product(component_starts, [mapped] if isinstance(mapped, int) else mapped)
         return [start + index for start, index in pairs if self._sizes[start + index]]
 
-    def _runs(self, buffers: list[int], rows: Numbers, addresses: Numbers) -> Runs:
-        """Return the pool address, the block address and the length of each page in each of some buffers."""
-        runs = np.empty((len(buffers), len(rows), 3), np.int64)
-        for of_buffer, at in zip(runs, buffers, strict=True):
-            of_buffer[:, 0] = self._bases[at] + self._strides[at] * rows
-            of_buffer[:, 1] = addresses + self._offsets[at]
-            of_buffer[:, 2] = self._sizes[at]
-        return runs.reshape(-1, 3)
+    def _parts(self, buffers: list[int]) -> list[PagePart]:
+        """Return where some buffers are in a block and in the pool. A page's number is that of its first row."""
+        table = np.column_stack((self._offsets, self._sizes, self._bases, self._strides))
+        return [PagePart(*row) for row in table[buffers].tolist()]
 
-    def _write(self, copy: Callable[[Runs], None], rows: Numbers, addresses: Numbers, layer: int) -> None:
+    def _write(self, copy: Callable[[PageCopy], None], rows: Numbers, addresses: Numbers, layer: int) -> None:
         if buffers := self._layer_buffers.get(layer):
-            copy(self._runs(buffers, rows, addresses))
+            copy(PageCopy.load(self._parts(buffers), rows, 0, addresses))
 
     # --- through PyTorch
 

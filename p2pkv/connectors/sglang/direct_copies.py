@@ -1,4 +1,4 @@
-"""Copies byte ranges between SGLang's pools and the agent's shared memory, without temporary GPU memory.
+"""Copies pages between SGLang's pools and the agent's shared memory, without temporary GPU memory.
 
 Loads read the arena. Offloads write the buffers from which the agent stores blocks, because clients cannot write to
 the arena.
@@ -13,38 +13,33 @@ import weakref
 from collections.abc import Callable
 from typing import Final, Protocol
 
-import numpy as np
 import torch
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.cuda_driver import BatchCopy
-from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration
+from p2pkv.connectors.cuda_runtime import CAN_REGISTER_READ_ONLY, READ_ONLY, HostRegistration, has_attribute
 from p2pkv.connectors.notice import SlowCopiesNotice
-from p2pkv.connectors.pages.cuda import DMA_BYTES_MIN, Cuda
-from p2pkv.connectors.pages.device import copy_on_host
+from p2pkv.connectors.pages.cuda import Cuda
+from p2pkv.connectors.pages.device import HostDevice, PageCopy
 from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
-from p2pkv.connectors.pages.runs import Runs
+from p2pkv.connectors.pages.writable_arena import open_writable_arena
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.pools import RankPools
 from p2pkv.connectors.store import log
-from p2pkv.errors import AgentUnavailable
+from p2pkv.errors import P2PKVError
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 """Timeout of the handshake that opens the arena for registration. It is tried again later."""
 
 
 class DirectCopies(Protocol):
-    """Synchronous copies of rows of (destination address, source address, length).
+    """Synchronous copies of pages. One thread loads, and another saves."""
 
-    One thread loads, and another saves.
-    """
-
-    def loader(self, connection: Connection) -> Callable[[Runs], None]:
+    def loader(self, connection: Connection) -> Callable[[PageCopy], None]:
         """Return a function that copies from ``connection.arena``. It works even if the agent has exited."""
 
-    def save(self, runs: Runs, blocks: list[memoryview]) -> None:
+    def save(self, copy: PageCopy, blocks: list[memoryview]) -> None:
         """Copy into ``blocks``, which are one batch of :meth:`Store.put_batches`."""
 
     def close(self) -> None:
@@ -55,7 +50,7 @@ def direct_copies(device: torch.device, cell: RankPools) -> DirectCopies | None:
     """Return the direct copies for a device, or None if PyTorch must copy its pages."""
     if device.type == "cpu":
         return HostCopies()
-    if device.type != "cuda" or torch.version.hip:
+    if device.type != "cuda":
         return None
     try:
         return CudaCopies(device, cell)
@@ -67,61 +62,61 @@ def direct_copies(device: torch.device, cell: RankPools) -> DirectCopies | None:
 class HostCopies:
     """The direct copies of an engine that runs on a CPU."""
 
-    def loader(self, connection: Connection) -> Callable[[Runs], None]:
+    def loader(self, connection: Connection) -> Callable[[PageCopy], None]:
         """Return a function that copies within host memory."""
-        return copy_on_host
+        return HostDevice().copy
 
-    def save(self, runs: Runs, blocks: list[memoryview]) -> None:
+    def save(self, copy: PageCopy, blocks: list[memoryview]) -> None:
         """Copy within host memory."""
-        copy_on_host(runs)
+        HostDevice().copy(copy)
 
     def close(self) -> None:
         """Do nothing, because no memory is registered."""
 
 
 class CudaCopies:
-    """The direct copies of an NVIDIA GPU. A background thread registers each new arena, so no load waits for the agent.
+    """The direct copies of a GPU. A background thread registers each new arena, so no load waits for the agent.
 
     Raises:
-        OSError, RuntimeError: the driver's batched copy is missing or does not work.
+        OSError, RuntimeError: the GPU cannot copy pages correctly.
     """
 
     def __init__(self, device: torch.device, cell: RankPools) -> None:
         self._cell = cell
-        dma = BatchCopy()
-        self._loads = Cuda(device.index, dma)
+        self._loads = Cuda(device.index)
         self._loads.budget.hint = "Lower --mem-fraction-static or store.capacity."
         # The few buffers of offloads have their own budget, because a large arena uses up the other.
-        self._saves = Cuda(device.index, dma, gathers_saves=True)
+        self._saves = Cuda(device.index)
         with CopyThread("p2pkv-warm-up", device) as thread:
-            thread.submit(self._warm_up, device).result()
+            thread.submit(self._loads.start).result()  # now, because SGLang aborts a request if a load fails
         self._buffers: dict[int, HostRegistration] = {}  # by block size
         # The registrar's own lock is held during a handshake, so loads look here.
         self._arenas: weakref.WeakValueDictionary[tuple[int, int], RegisteredArena[HostRegistration]]
         self._arenas = weakref.WeakValueDictionary()
         notice = SlowCopiesNotice(cell.socket, cell.name)
-        self._registrar = ArenaRegistrar(self._pin_arena, notice, writable=False)
+        self._is_read_only = has_attribute(device.index, CAN_REGISTER_READ_ONLY)
+        self._registrar = ArenaRegistrar(self._pin_arena, notice, writable=not self._is_read_only)
         self._closed = threading.Event()
         threading.Thread(target=self._follow_agent, name="p2pkv-follow", daemon=True).start()
 
-    def loader(self, connection: Connection) -> Callable[[Runs], None]:
+    def loader(self, connection: Connection) -> Callable[[PageCopy], None]:
         """Return a function that copies from ``connection.arena``, and keeps that arena registered.
 
         The caller's pins keep up the connection's fence, which the registered mapping lacks.
         """
         arena = self._arenas.get(connection.arena_id)
         if arena is None:
-            return self._loads.load_unregistered
+            return self._loads.copy
         return functools.partial(self._load, arena, _native.address_of(connection.arena))
 
-    def save(self, runs: Runs, blocks: list[memoryview]) -> None:
+    def save(self, copy: PageCopy, blocks: list[memoryview]) -> None:
         """Copy into ``blocks``, and register their buffer first if it is new."""
         previous = self._buffers.get(len(blocks[0]))
         self._buffers[len(blocks[0])] = self._registration_of(memoryview(blocks[0].obj))
         # The client replaces its buffer after a failed request.
         if previous is not None and previous not in self._buffers.values():
             previous.release()
-        self._saves.copy(runs)
+        self._saves.copy(copy)
 
     def close(self) -> None:
         """Start to unregister the arena and the buffers."""
@@ -130,8 +125,8 @@ class CudaCopies:
         while self._buffers:
             self._buffers.popitem()[1].release()
 
-    def _load(self, arena: RegisteredArena[HostRegistration], connection_address: int, runs: Runs) -> None:
-        self._loads.copy(runs + np.array([0, arena.mapping.address - connection_address, 0]))
+    def _load(self, arena: RegisteredArena[HostRegistration], connection_address: int, copy: PageCopy) -> None:
+        self._loads.copy(copy._replace(blocks=copy.blocks + (arena.mapping.address - connection_address)))
 
     def _registration_of(self, buffer: memoryview) -> HostRegistration:
         address = _native.address_of(buffer)
@@ -139,18 +134,19 @@ class CudaCopies:
             if registration.address == address:
                 return registration
         registration = self._saves.pin(address, len(buffer), owner=buffer)
-        registration.require(address, len(buffer))  # if this fails, copies are staged
+        registration.require(address, len(buffer))  # if this fails, the driver stages the copies
         return registration
 
     def _pin_arena(self, mapping: _native.Mapping) -> HostRegistration:
-        return self._loads.pin(mapping.address, len(mapping), owner=mapping, flags=READ_ONLY)
+        flags = READ_ONLY if self._is_read_only else 0
+        return self._loads.pin(mapping.address, len(mapping), owner=mapping, flags=flags)
 
     def _follow_agent(self) -> None:
         is_reported = False
         while not self._closed.is_set():
             try:
                 self._register_arena()
-            except (AgentUnavailable, OSError) as error:
+            except (P2PKVError, OSError) as error:
                 if not (is_reported or self._closed.is_set()):
                     log.warning("p2pkv: loads are slower until the arena can be registered for DMA: %s", error)
                 is_reported = True
@@ -163,20 +159,8 @@ class CudaCopies:
         connection = self._cell.store.client.live
         if connection is None or connection.broken is not None or not self._cell.loads:
             return
-        open_arena = functools.partial(connection.open_arena, time.monotonic() + HANDSHAKE_TIMEOUT_S)
+        if self._is_read_only:
+            open_arena = functools.partial(connection.open_arena, time.monotonic() + HANDSHAKE_TIMEOUT_S)
+        else:
+            open_arena = functools.partial(open_writable_arena, self._cell.socket, self._cell.name)
         self._arenas[connection.arena_id] = self._registrar.get(connection, open_arena)
-
-    def _warm_up(self, device: torch.device) -> None:
-        """Test DMA and compile the gather kernel at startup, because SGLang aborts a request if a load fails."""
-        shape = (2, DMA_BYTES_MIN)
-        pages = torch.empty(shape, dtype=torch.uint8, device=device)
-        sent = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=True)
-        received = torch.zeros(shape, dtype=torch.uint8, device="cpu", pin_memory=True)
-        sent.numpy()[:] = np.random.default_rng(0).integers(1, 256, shape)
-        for copies, destination, source in ((self._loads, pages, sent), (self._saves, received, pages)):
-            pairs = zip(destination, source, strict=True)
-            copies.copy(np.array([(to.data_ptr(), row.data_ptr(), DMA_BYTES_MIN) for to, row in pairs]))
-        if not torch.equal(received, sent):
-            raise RuntimeError("cuMemcpyBatchAsync copied a test pattern incorrectly")
-        self._loads.warm_up()
-        self._saves.warm_up()

@@ -22,6 +22,7 @@ void bind_mapping(nb::module_& m);
 void bind_policy(nb::module_& m);
 void bind_curve(nb::module_& m);
 void bind_page_table(nb::module_& m);
+void bind_gpu(nb::module_& m);
 
 namespace {
 
@@ -181,6 +182,7 @@ NB_MODULE(_native, m) {
     bind_policy(m);
     bind_curve(m);
     bind_page_table(m);
+    bind_gpu(m);
 
     nb::class_<Workers>(m, "Workers")
         .def(nb::init<unsigned>(), "threads"_a)

@@ -12,8 +12,8 @@ which order. It says nothing about speed. Its rules:
 * Each registration and allocation takes a handle. A process has 65,536, which is an eighth of a node's.
 * A DMA copy must not cross the boundary of a registration. A kernel may access only pinned memory and its own device.
 * During a graph capture, a thread that is not in relaxed mode must not allocate, register, or wait.
-* Triton compiles and launches p2pkv's gather kernel, and the stand-in does what that kernel does. No other compiled
-  kernel runs; ``kernels.py`` replaces a few of PyTorch's.
+* NVRTC compiles p2pkv's copy kernel, and the stand-in runs that kernel's source on the CPU. No other compiled kernel
+  runs; ``kernels.py`` replaces a few of PyTorch's.
 """
 
 import contextlib

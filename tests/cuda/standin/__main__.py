@@ -13,6 +13,8 @@ from pathlib import Path
 from p2pkv import gpu_costs
 
 HERE = Path(__file__).parent
+ROOT = HERE.parents[2]
+KERNEL = ROOT / "p2pkv/connectors/pages/copy_ranges.cu"
 LIBRARIES = {"libcuda.so.1": HERE / "cuda.cpp", "libnvidia-ml.so.1": HERE / "nvml.cpp"}
 
 
@@ -20,11 +22,11 @@ def build():
     """Compile the libraries unless they are up to date, and return their directory."""
     if (headers := importlib.util.find_spec("nvidia.cu13") if importlib.util.find_spec("nvidia") else None) is None:
         sys.exit("error: the CUDA headers are not on PYTHONPATH\nhint: `make test-cuda` installs them in .venv-cuda")
-    inputs = [*LIBRARIES.values(), Path(gpu_costs.__file__)]
+    inputs = [*LIBRARIES.values(), Path(gpu_costs.__file__), KERNEL]
     digest = hashlib.sha256(b"".join(each.read_bytes() for each in inputs)).hexdigest()[:16]
-    directory = HERE.parents[2] / ".cache" / "cuda-standin" / digest
+    directory = ROOT / ".cache" / "cuda-standin" / digest
     directory.mkdir(parents=True, exist_ok=True)
-    flags = ["-std=c++20", "-O2", "-Wall", "-shared", "-fPIC"]
+    flags = ["-std=c++20", "-O2", "-Wall", "-shared", "-fPIC", f"-I{ROOT}"]
     flags += [f"-D{name}={getattr(gpu_costs, name)}" for name in ("GPU_SHARE", "REGISTRATION_S_PER_BYTE")]
     flags += [f"-isystem{location}/include" for location in headers.submodule_search_locations]
     for name, source in LIBRARIES.items():

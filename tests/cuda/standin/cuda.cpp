@@ -17,6 +17,12 @@
 #include <utility>
 #include <vector>
 
+// p2pkv's kernel, compiled for the CPU.
+namespace kernel {
+uint3 threadIdx, blockIdx, blockDim, gridDim;
+#include "p2pkv/connectors/pages/copy_ranges.cu"
+}  // namespace kernel
+
 namespace {
 
 constexpr int kDevices = 8;
@@ -25,7 +31,7 @@ constexpr size_t kAddressBytes = 16 * kDeviceBytes;  // of each device; addresse
 constexpr size_t kRegisteredPerTableByte = 1 / GPU_SHARE;
 constexpr size_t kRegistrationBytesMax = (size_t{512} << 30) - 1;
 constexpr size_t kHandles = (size_t{1} << 19) / kDevices;  // one worker's share of the node's
-constexpr char kGatherKernel[] = "_gather_runs";
+constexpr char kCopyKernel[] = "p2pkv_copy_ranges";
 
 using Clock = std::chrono::steady_clock;
 
@@ -333,6 +339,8 @@ cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int) {
         case cudaDevAttrMultiProcessorCount: *value = 132; break;
         case cudaDevAttrWarpSize: *value = 32; break;
         case cudaDevAttrMaxSharedMemoryPerBlockOptin: *value = 227 << 10; break;
+        case cudaDevAttrHostRegisterReadOnlySupported:
+        case cudaDevAttrCanUseHostPointerForRegisteredMem: *value = 1; break;
         default: *value = 0;
     }
     return cudaSuccess;
@@ -441,6 +449,19 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t length, cudaMemcp
     }
     if (const cudaError_t error = enqueue_dma(stream, {{number(to), number(from), length}})) return error;
     return pageable(number(to)) ? wait_for(call, stream, stream->queued) : cudaSuccess;
+}
+
+cudaError_t cudaMemcpy2DAsync(void* to, size_t to_pitch, const void* from, size_t from_pitch, size_t width, size_t rows,
+                              cudaMemcpyKind, cudaStream_t handle) {
+    Call call;
+    if (width > std::min(to_pitch, from_pitch) || std::max(to_pitch, from_pitch) > INT32_MAX) return violate("a pitch is invalid");
+    const auto crosses = [&](const void* first, size_t pitch) { return crosses_registration(number(first), (rows - 1) * pitch + width); };
+    if (crosses(to, to_pitch) || crosses(from, from_pitch)) return violate("a copy crosses the boundary of a registration");
+    std::vector<Copy> copies(rows);
+    for (size_t row = 0; row < rows; ++row) copies[row] = {number(to) + row * to_pitch, number(from) + row * from_pitch, width};
+    const cudaError_t error = enqueue_dma(stream_of(handle), std::move(copies));
+    driver().counters.dma_copies -= rows - 1;
+    return error;
 }
 
 cudaError_t cudaMemsetAsync(void* to, int value, size_t length, cudaStream_t stream) {
@@ -577,7 +598,7 @@ CUresult cuModuleLoadData(CUmodule* module, const void*) {
 CUresult cuModuleUnload(CUmodule) { return CUDA_SUCCESS; }
 
 CUresult cuModuleGetFunction(CUfunction* function, CUmodule module, const char* name) {
-    if (std::strcmp(name, kGatherKernel) != 0) return CUDA_ERROR_NOT_FOUND;
+    if (std::strcmp(name, kCopyKernel) != 0) return CUDA_ERROR_NOT_FOUND;
     return *function = reinterpret_cast<CUfunction>(module), CUDA_SUCCESS;
 }
 
@@ -585,23 +606,28 @@ CUresult cuFuncGetAttribute(int* value, CUfunction_attribute attribute, CUfuncti
     return *value = attribute == CU_FUNC_ATTRIBUTE_MAX_THREADS_PER_BLOCK ? 1024 : 0, CUDA_SUCCESS;
 }
 
-// The gather kernel: a table of (destination, source, length), and its number of rows. It copies 8-byte words.
-CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction function, void** parameters, void**) {
+// Runs p2pkv's kernel on the CPU, thread by thread, once its table has passed the checks.
+CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned, unsigned, unsigned threads, unsigned, unsigned, unsigned,
+                        CUstream handle, void** parameters, void**) {
     Call call;
-    Stream* stream = stream_of(config->hStream);
+    Stream* stream = stream_of(handle);
     if (stream->device != current_device || number(function) != uintptr_t(current_device) + 1)
         return CUresult(violate("a kernel was launched on another device's stream"));
     const auto* table = reinterpret_cast<const Copy*>(contents_of(*static_cast<uintptr_t*>(parameters[0])));
     ++driver().counters.launches;
-    enqueue(stream, [=, count = *static_cast<int32_t*>(parameters[1])] {
-        for (int32_t n = 0; n < count; ++n) {
-            const Copy& run = table[n];
-            if (run.length == 0) continue;
-            if ((run.to | run.from | run.length) % 8) return void(violate("a kernel accessed a misaligned address"));
-            run_in_kernel(stream->device, run);
+    enqueue(stream, [=, count = *static_cast<unsigned*>(parameters[1])] {
+        std::vector<kernel::Range> ranges;
+        for (const Copy& copy : std::vector(table, table + count)) {
+            if (!kernel_can_access(stream->device, copy.to, copy.length) || !kernel_can_access(stream->device, copy.from, copy.length))
+                return void(violate("a kernel accessed pageable memory, or another device's"));
+            ranges.push_back({number(contents_of(copy.to)), number(contents_of(copy.from)), copy.length});
             driver().counters.kernel_copies += 1;
-            driver().counters.kernel_bytes += run.length;
+            driver().counters.kernel_bytes += copy.length;
         }
+        kernel::gridDim.x = blocks;
+        kernel::blockDim.x = threads;
+        for (kernel::blockIdx.x = 0; kernel::blockIdx.x < blocks; ++kernel::blockIdx.x)
+            for (kernel::threadIdx.x = 0; kernel::threadIdx.x < threads; ++kernel::threadIdx.x) kernel::p2pkv_copy_ranges(ranges.data(), count);
     });
     return CUDA_SUCCESS;
 }
@@ -664,6 +690,7 @@ UNSUPPORTED(cuCtxGetLimit)
 UNSUPPORTED(cuCtxSetLimit)
 UNSUPPORTED(cuFuncSetAttribute)
 UNSUPPORTED(cuFuncSetCacheConfig)
+UNSUPPORTED(cuGetExportTable)
 UNSUPPORTED(cuMemExportToShareableHandle)
 UNSUPPORTED(cuMemImportFromShareableHandle)
 UNSUPPORTED(cuTensorMapEncodeTiled)

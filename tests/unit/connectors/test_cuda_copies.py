@@ -1,7 +1,5 @@
-"""Registration and staged copies without PyTorch. ``tests/cuda`` has the same with PyTorch, on a stand-in driver."""
+"""Registration without PyTorch. ``tests/cuda`` has the same with PyTorch, on a stand-in driver."""
 
-import contextlib
-import ctypes
 import importlib.util
 import mmap
 import sys
@@ -15,54 +13,20 @@ from tests.unit.connectors.lockstep import Ranks
 NODE_HANDLES = 1 << 19
 WORKERS = 8
 UNMAPPED = 1 << 60
-STAGING_BYTES = 4096
 SUCCESS = SimpleNamespace(value=0)
-
-
-class Stream:
-    """Runs each copy only when it is waited for, so that a missing wait gives wrong bytes."""
-
-    def __init__(self):
-        self.copies = []
-        self.finished = 0
-
-    def enqueue(self, runs):
-        self.copies += runs.tolist()
-
-    def record_event(self, event):
-        position = len(self.copies)
-        event.synchronize = lambda: self.synchronize(position)
-
-    def synchronize(self, position=None):
-        for copy in self.copies[self.finished : position]:
-            ctypes.memmove(*copy)
-            self.finished += 1
-
-    @property
-    def is_busy(self):
-        return self.finished < len(self.copies)
-
-
-def empty(size, **options):
-    memory = np.zeros(size, np.uint8)
-    return SimpleNamespace(data_ptr=lambda: memory.ctypes.data)
 
 
 @pytest.fixture
 def gpu(monkeypatch):
     """Load private copies of the CUDA modules on a stub of PyTorch."""
-    stream = Stream()
     driver = SimpleNamespace(cudaHostRegister=lambda *arguments: SUCCESS, cudaHostUnregister=lambda address: SUCCESS)
     torch_cuda = SimpleNamespace(
         cudart=lambda: driver,
         mem_get_info=lambda device: (100 << 30, 141 << 30),
         get_device_properties=lambda device: SimpleNamespace(pci_domain_id=0, pci_bus_id=0, pci_device_id=0),
-        Event=lambda: SimpleNamespace(synchronize=lambda: None),
-        Stream=lambda priority: stream,
-        stream=contextlib.nullcontext,
     )
     version = SimpleNamespace(hip=None)
-    torch = SimpleNamespace(cuda=torch_cuda, version=version, uint8=None, empty=empty)
+    torch = SimpleNamespace(cuda=torch_cuda, version=version)
     monkeypatch.setitem(sys.modules, "torch", torch)
 
     def load(name):
@@ -76,21 +40,7 @@ def gpu(monkeypatch):
     runtime = load("cuda_runtime")
     runtime.enter_device = lambda device: None
     runtime.time = SimpleNamespace(monotonic=lambda: 0.0)  # no burst of calls ends
-    return SimpleNamespace(stream=stream, driver=driver, runtime=runtime, cuda=load("pages.cuda"))
-
-
-@pytest.fixture
-def staged(gpu):
-    """Return a device, and host memory of which only the first chunk is registered. A chunk fills two buffers."""
-    gpu.cuda.CHUNK_BYTES = STAGING_BYTES
-    gpu.runtime.CHUNK_BYTES = 2 * STAGING_BYTES
-    host = np.zeros(8 * STAGING_BYTES, np.uint8)
-    device = gpu.cuda.Cuda(0, gpu.stream.enqueue)
-    device.budget.refusal = lambda length: "full." if device.budget.registered_bytes else ""
-    registration = device.pin(host.ctypes.data, len(host))
-    assert not registration.wait(60)
-    yield device, host
-    registration.release()
+    return SimpleNamespace(driver=driver, runtime=runtime)
 
 
 @pytest.mark.parametrize("arena_bytes", [(300 << 30) + 4096, 1 << 40, 3 << 40])
@@ -157,34 +107,6 @@ def test_only_the_first_chunk_is_faulted_in_under_the_drivers_lock(gpu, read_onl
     assert registration.wait(60)
     registration.release()
     assert sum(faults[1:]) < faults[0] / 4
-
-
-@pytest.mark.parametrize("direction", ["load", "save"])
-@pytest.mark.parametrize("failing_batch", [None, 2, 3])
-def test_a_staged_copy_overlaps_dma_and_is_right_even_after_a_failed_one(gpu, staged, direction, failing_batch):
-    device, host = staged
-    pages = np.zeros_like(host)
-    source = host if direction == "load" else pages
-    destination = pages if direction == "load" else host
-    runs = np.array([[destination.ctypes.data + 1, source.ctypes.data + 1, len(host) - 2]])
-    real_copy = gpu.cuda.copy_on_host
-    overlapped = []
-
-    def copy_on_host(batch):
-        overlapped.append(gpu.stream.is_busy)
-        if len(overlapped) == failing_batch:
-            raise MemoryError
-        real_copy(batch)
-
-    gpu.cuda.copy_on_host = copy_on_host
-    if failing_batch:
-        with pytest.raises(MemoryError):
-            device.copy(runs)
-        assert not gpu.stream.is_busy, "DMA continues after the caller has got its memory back"
-    source[1:-1] = np.random.default_rng(0).integers(1, 256, len(host) - 2)
-    device.copy(runs)
-    assert np.array_equal(destination, source)
-    assert overlapped.count(True) >= 5
 
 
 @pytest.mark.parametrize("is_integrated", [False, True])

@@ -93,7 +93,9 @@ async def test_block_whose_place_was_truncated_is_still_committed(bench: Bench) 
     assert proven == VerifyResult(bytes([Status.OK]), bytes([0]))
 
 
-@pytest.mark.parametrize(("host", "usable", "threads"), [(2, 2, 2), (64, 64, 16), (224, 224, 32), (224, 16, 14)])
+@pytest.mark.parametrize(
+    ("host", "usable", "threads"), [(2, 2, 2), (16, 16, 6), (64, 64, 16), (224, 224, 32), (224, 16, 14)]
+)
 def test_copy_threads_follow_the_host_within_the_cpu_limit(host: int, usable: int, threads: int) -> None:
     assert copy_thread_count(host, usable) == threads
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 
 from p2pkv.bench.node.simulated.hardware import Channel, sleep_until
-from p2pkv.bench.saves_replica import CountingDevice
-from p2pkv.connectors.pages.runs import Runs
+from p2pkv.bench.saves_replica import CountingDevice, bytes_of
 
 
 class Gpu(CountingDevice):
@@ -16,8 +16,7 @@ class Gpu(CountingDevice):
         super().__init__()
         self._link = Channel(bytes_per_s)
 
-    def copy(self, runs: Runs) -> None:
+    def copy(self, copy: Any) -> None:
         """Wait for as long as the copies would take."""
-        size_bytes = int(runs[:, 2].sum())
-        sleep_until(self._link.enqueue(size_bytes, time.monotonic()))
-        super().copy(runs)
+        sleep_until(self._link.enqueue(bytes_of(copy), time.monotonic()))
+        super().copy(copy)

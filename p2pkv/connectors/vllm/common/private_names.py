@@ -379,13 +379,6 @@ TABLE: Final = (
         only="paged",
     ),
     Reliance(
-        "copy many pages in one call",
-        [Names("_custom_ops", "swap_blocks_batch")],
-        check="page_copy",
-        upstream="Export the batched copy.",
-        only="paged",
-    ),
-    Reliance(
         "load only the prefix that all KV cache groups can use",
         [
             Names(_OFFLOADING, "_lookup _maximal_prefix_lookup _sliding_window_lookup _events_tracker"),

@@ -15,14 +15,12 @@ import msgspec
 import numpy as np
 import torch
 
-from p2pkv.connectors.pages.cuda import GATHER_RUNS_MIN
-from p2pkv.connectors.pages.device import Device
-from p2pkv.connectors.pages.runs import Runs, in_arena, runs_of
+from p2pkv.connectors.pages.device import Device, PageCopy
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.paged.division import GroupParts
 
 REGISTER_S: Final = 10.0
-"""Maximum wait for the host buffer to be registered for DMA. After that, the check covers the staged path instead."""
+"""Maximum wait for the host buffer to be registered for DMA. After that, the check uses it unregistered."""
 
 
 def check_copies(device: Device, group: GroupParts) -> None:
@@ -32,32 +30,31 @@ def check_copies(device: Device, group: GroupParts) -> None:
         CheckFailed: a copy failed, or moved other bytes than those of its pages.
     """
     with checking("page_copy"), torch.inference_mode():
-        # Adjacent pages would merge into one range, and a load of few ranges would not use the gather kernel.
-        pages = range(len(group.layers[0]) - 1, -1, -2)[: max(2, -(-GATHER_RUNS_MIN // len(group.parts)))]
+        pages = range(len(group.layers[0]) - 1, -1, -2)[:2]  # adjacent pages would merge into one range
         *offsets, page_bytes = itertools.accumulate((part.length for part in group.parts), initial=0)
         parts = [msgspec.structs.replace(part, offset=at) for part, at in zip(group.parts, offsets, strict=True)]
         host = torch.frombuffer(mmap.mmap(-1, len(pages) * page_bytes), dtype=torch.uint8)
-        loads = runs_of(in_arena(parts, host.data_ptr()), pages, range(0, len(host), page_bytes))
+        load = PageCopy.load(parts, pages, host.data_ptr(), range(0, len(host), page_bytes))
         views = [_bytes_of(layer[page]) for page in pages for layer in group.layers]
         original = _read(views)
         registration = device.pin(host.data_ptr(), len(host), owner=host)
         try:
             registration.wait(REGISTER_S)
-            _copy_patterns(device, loads, host, views)
+            _copy_patterns(device, load, host, views)
         finally:
             registration.release()
             _write(views, original)
             device.take_slow_copies()  # the metric counts only the copies of requests
 
 
-def _copy_patterns(device: Device, loads: Runs, host: torch.Tensor, views: Sequence[torch.Tensor]) -> None:
+def _copy_patterns(device: Device, load: PageCopy, host: torch.Tensor, views: Sequence[torch.Tensor]) -> None:
     loaded, saved = torch.from_numpy(np.random.default_rng(0).integers(256, size=(2, len(host)), dtype=np.uint8))
     host.copy_(loaded)
-    device.copy(loads)
+    device.copy(load)
     if not torch.equal(_read(views), loaded):
         raise CheckFailed("page_copy", "a pattern that was copied from host memory did not arrive in its KV pages")
     _write(views, saved)
-    device.copy(loads[:, (1, 0, 2)])
+    device.copy(load._replace(is_load=False))
     if not torch.equal(host, saved):
         raise CheckFailed("page_copy", "a pattern that was copied from KV pages did not arrive in host memory")
 

@@ -23,18 +23,18 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.client.tracing import in_trace
 from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.pages.cuda import Cuda
 from p2pkv.connectors.pages.device import Device, HostDevice
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.step_order import call_before_steps
 from p2pkv.connectors.vllm.common.workers import inspect_worker
 from p2pkv.connectors.vllm.paged.copy_check import check_copies
-from p2pkv.connectors.vllm.paged.cuda import VllmCuda
 from p2pkv.connectors.vllm.paged.division import ShardBlocks, divide
 from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
@@ -104,7 +104,7 @@ class WorkerSide:
                 hint="Use P2PKVOffloadingConnector.",
             )
         self._on_gpu = where.type == "cuda"
-        device: Device = VllmCuda(where.index) if self._on_gpu else HostDevice()
+        device: Device = Cuda(where.index) if self._on_gpu else HostDevice()
         rank = config.parallel_config.rank % config.parallel_config.world_size
         self._config, self._options, self._tensors = config, options, tensors
         self._client_name = f"vllm {config.kv_transfer_config.engine_id} rank {rank}"
@@ -122,8 +122,6 @@ class WorkerSide:
         self._failure: CheckFailed | None = None
         # A new thread is on GPU 0, where its first CUDA call, even a wait for an event, would create a context.
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="p2pkv-load", initializer=device.enter)
-        if isinstance(device, VllmCuda):
-            self._threads.submit(device.warm_up).result()
         self._queue = LoadQueue(self._threads)
         self._loads: dict[Future[bool], Load] = {}
         self._held_loads: list[Load] = []
@@ -160,8 +158,11 @@ class WorkerSide:
             for number, each in self._groups.items()
         }
         self._record_event().synchronize()  # vLLM's warm-up may still be writing to the pages
-        if isinstance(device, VllmCuda) and worker is not None:
-            self._spare_memory = SpareMemory(worker, device.index, device.budget)
+        if isinstance(device, Cuda):
+            with checking("page_copy"):
+                self._threads.submit(device.start).result()
+            if worker is not None:
+                self._spare_memory = SpareMemory(worker, device.index, device.budget)
         for group in groups.values():
             self._threads.submit(check_copies, device, group).result()
         shard_blocks, parts, saved = divide(groups, self._rank, shard, shards, parallelism)
