@@ -16,6 +16,8 @@ GPU_SHARE: Final = 1 / 512
 """The GPU memory of one process's page tables, relative to the registered memory: 8 bytes per page."""
 HOST_SHARE: Final = 1 / 128
 """The same for the driver's host memory: at least 32 bytes per page, by its source. No cgroup is charged for it."""
+COPY_BUFFER_BYTES: Final = 128 << 20
+"""The GPU memory through which one process copies small pages."""
 ALLOWANCE_BYTES: Final = 128 << 20
 """GPU memory that registration may take from an engine that has none to spare. vLLM sets 512 MiB aside for allocations
 outside PyTorch, and by its own measurements uses at most a third of that.

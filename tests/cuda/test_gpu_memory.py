@@ -17,7 +17,7 @@ from p2pkv.connectors import plugin, registration_budget
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
 from p2pkv.connectors.pages.cuda import Cuda
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
-from p2pkv.gpu_costs import ALLOWANCE_BYTES
+from p2pkv.gpu_costs import ALLOWANCE_BYTES, COPY_BUFFER_BYTES
 from p2pkv.store.memory import AvailableMemory
 from tests.cluster.agents import eventually
 from tests.cuda import standin
@@ -117,8 +117,8 @@ def test_an_engine_keeps_its_margin_beside_a_large_arena(cluster, size_cache, ca
         rank.verify(pages)
         assert free_after_largest_batch(rank.worker) >= sizing.KV_CACHE_NON_TORCH_RESERVE_BYTES, "margin is used"
         assert standin.counters().handles <= standin.HANDLES // 4
-        assert (rank.worker.blocks_without_p2pkv - rank.worker.blocks) * BLOCK_BYTES == 2 * GIB
-        assert caplog.text.count("withheld 2048 MiB") == 1
+        assert (rank.worker.blocks_without_p2pkv - rank.worker.blocks) * BLOCK_BYTES == 2 * GIB + COPY_BUFFER_BYTES
+        assert caplog.text.count("withheld 2176 MiB") == 1
     finally:
         rank.side.close()
 
@@ -127,6 +127,7 @@ def test_a_busy_engine_registers_a_new_arena_as_far_as_it_has_withheld_memory(cl
     (agent,) = cluster.start(capacity="256GiB", program=LARGE_AGENT)
     worker = size_cache(agent)
     device = Cuda(RANK)
+    device.start()
     SpareMemory(worker, RANK, device.budget)
     free_after_largest_batch(worker)  # PyTorch keeps this memory
     cache = worker.model_runner.extensible_kv_cache

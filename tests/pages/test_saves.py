@@ -10,6 +10,7 @@ import sys
 import tempfile
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +19,7 @@ from p2pkv._native import PageTable
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.hbm.pools import LocatedPages, Pool
 from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX
-from p2pkv.agent.hbm.saves import split_into_orders
+from p2pkv.agent.hbm.saves import PagesTransport, split_into_orders
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.bench.saves_replica import Model, Replica
 from p2pkv.connectors.pages.attached import request_deadline
@@ -26,6 +27,7 @@ from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import InvalidArgument
+from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import AttachPool, PagePart, WorkerPages
 from tests.cluster.agents import eventually, visible
@@ -243,6 +245,24 @@ def test_the_slots_of_two_late_orders_stay_in_quarantine_until_both_have_ended(c
     eventually(lambda: not a.metric('p2pkv_arena_used_bytes{use="quarantined"}'))
     engine.pool.clear()
     assert engine.load(keys, range(10, 15))
+
+
+async def test_a_pull_outlasts_its_other_orders_if_one_raises(monkeypatch, caplog):
+    ended = []
+
+    async def save(pull, order):
+        if order == "failing":
+            raise OSError("no checksum")
+        for _ in range(10):
+            await asyncio.sleep(0)
+        ended.append(order)
+
+    transport = PagesTransport(None, None, None)
+    monkeypatch.setattr(transport, "_orders", lambda request: ["failing", "slow"])
+    monkeypatch.setattr(transport, "_save", save)
+    result = await transport.pull(SimpleNamespace(hashes=new_keys(2)))
+    assert (ended, result.statuses) == (["slow"], bytes([Status.MISS]) * 2)
+    assert "no checksum" in caplog.text
 
 
 def test_a_save_that_times_out_repeatedly_is_dropped_and_counted(cluster, start, monkeypatch):

@@ -25,7 +25,9 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 BLOCK_TOKENS = 16
 BLOCK_BYTES = 8192
-TABLE_BLOCKS = 32
+TABLE_BLOCKS = 24
+BUFFER_BLOCKS = 8
+WITHHELD_BLOCKS = TABLE_BLOCKS + BUFFER_BLOCKS
 CONTEXT_BLOCKS = 128
 
 
@@ -103,6 +105,7 @@ def engine(agent, tmp_path, monkeypatch):
     cache_sizing._wrap.cache_clear()
     cache_sizing.install.__wrapped__()
     monkeypatch.setattr(cache_sizing, "AGENT_TIMEOUT_S", 60)
+    monkeypatch.setattr(cache_sizing, "COPY_BUFFER_BYTES", BUFFER_BLOCKS * BLOCK_BYTES)
     options = {"socket": agent.socket}
     transfer = {
         "kv_connector": "P2PKVConnector",
@@ -125,8 +128,8 @@ def size(engine, request):
 def test_every_rank_withholds_the_page_tables_and_the_log_has_the_cost(engine, size, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "vllm.p2pkv")
     monkeypatch.setattr(cache_sizing.logger, "handlers", [caplog.handler])
-    assert size(1000) == 1000 - TABLE_BLOCKS
-    assert [withheld_by(worker).bytes for worker in engine.workers] == [TABLE_BLOCKS * BLOCK_BYTES] * 2
+    assert size(1000) == 1000 - WITHHELD_BLOCKS
+    assert [withheld_by(worker).bytes for worker in engine.workers] == [WITHHELD_BLOCKS * BLOCK_BYTES] * 2
     assert "3.2 % of the KV cache" in caplog.text
 
 
@@ -142,7 +145,7 @@ def test_an_engine_that_barely_fits_starts_with_its_whole_context(engine, size, 
 
 @pytest.mark.parametrize(
     ("graphs", "sequences", "withheld_blocks"),
-    [("FULL_DECODE_ONLY", 969, 0), ("FULL_DECODE_ONLY", 968, TABLE_BLOCKS), ("NONE", 969, TABLE_BLOCKS)],
+    [("FULL_DECODE_ONLY", 969, 0), ("FULL_DECODE_ONLY", 968, WITHHELD_BLOCKS), ("NONE", 969, WITHHELD_BLOCKS)],
 )
 def test_a_hybrid_model_keeps_the_blocks_that_its_graphs_need(engine, graphs, sequences, withheld_blocks):
     engine.layers["model.layers.1.mixer"] = state_layer()
@@ -166,16 +169,16 @@ def test_a_small_cache_gives_up_at_most_a_quarter(engine, size):
     assert withheld_by(engine.workers[0]).hint == cache_sizing.CACHE_TOO_SMALL
 
 
-def test_a_hung_or_absent_agent_costs_no_memory(agent, engine, size, monkeypatch):
+def test_a_hung_or_absent_agent_costs_only_the_buffers(agent, engine, size, monkeypatch):
     monkeypatch.setattr(cache_sizing, "AGENT_TIMEOUT_S", 0.05)
     agent.stop_tree()
     try:
-        assert size(1000) == 1000
+        assert size(1000) == 1000 - BUFFER_BLOCKS
     finally:
         agent.continue_tree()
     engine.config.kv_transfer_config.kv_connector_extra_config["socket"] += ".absent"
-    assert size(1000) == 1000
-    assert withheld_by(engine.workers[0]) == Withheld(0, cache_sizing.RESTART)
+    assert size(1000) == 1000 - BUFFER_BLOCKS
+    assert withheld_by(engine.workers[0]) == Withheld(BUFFER_BLOCKS * BLOCK_BYTES, cache_sizing.RESTART)
 
 
 def test_only_engines_with_the_paged_connector_withhold_memory(engine, size):
@@ -188,7 +191,7 @@ def test_only_engines_with_the_paged_connector_withhold_memory(engine, size):
     transfer.kv_connector_extra_config = {"connectors": [child]}
     assert size(1000) == 1000
     child["kv_connector"] = "P2PKVConnector"
-    assert size(1000) == 1000 - TABLE_BLOCKS
+    assert size(1000) == 1000 - WITHHELD_BLOCKS
 
 
 def test_an_error_in_the_patch_does_not_stop_the_engine(size, monkeypatch):

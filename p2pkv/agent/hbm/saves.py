@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import time
 from array import array
 from collections import Counter
@@ -24,6 +25,8 @@ from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import CopyOperation, IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX, SavePages
+
+log = logging.getLogger(__name__)
 
 ORDER_BYTES: Final = 256 << 20
 """Maximum number of bytes that one rank copies from GPU memory per copy command, which takes 5 ms.
@@ -82,8 +85,11 @@ class PagesTransport:
         blocks.
         """
         pull = _Pull(request, bytearray([Status.MISS]) * len(request.hashes))
-        if request.hashes:
-            await asyncio.gather(*(self._save(pull, found) for found in self._orders(request)))
+        orders = self._orders(request) if request.hashes else ()
+        # The caller frees the slots after an exception, so none may escape while another command still writes.
+        errors = await asyncio.gather(*(self._save(pull, found) for found in orders), return_exceptions=True)
+        for error in filter(None, errors):
+            log.error("a save of GPU pages has failed", exc_info=error)
         statuses = bytes(pull.statuses)
         unfinished = {copy: positions for copy, positions in pull.timed_out.items() if copy.pending}
         if not unfinished:

@@ -5,6 +5,7 @@ The resources bypass PyTorch, whose allocator belongs to the model. They last un
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 from array import array
@@ -19,13 +20,14 @@ from p2pkv.connectors import cuda_driver
 from p2pkv.connectors.cuda_runtime import CAN_USE_HOST_ADDRESSES, has_attribute, runtime_function
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import PageCopy
+from p2pkv.gpu_costs import COPY_BUFFER_BYTES
 from p2pkv.wire.pages import PagePart
 
 # The figures are of an H200, whose link copies 55 GB/s.
-BATCH_BYTES: Final = 16 << 20
-"""A batch occupies the link for 0.3 ms. Smaller ones are slower beside a prefill, whose kernels each waits for."""
 BATCHES_IN_FLIGHT: Final = 4
-"""Each has a stream of its own, so that one batch's kernel overlaps with the others' transfers."""
+"""In each direction. Each has a stream of its own, so that one batch's kernel overlaps with the others' transfers."""
+BATCH_BYTES: Final = COPY_BUFFER_BYTES // (2 * BATCHES_IN_FLIGHT)
+"""A batch occupies the link for 0.3 ms. Smaller ones are slower beside a prefill, whose kernels each waits for."""
 DIRECT_BYTES_MIN: Final = 32 << 10
 """Ranges of this size reach 50 GB/s without the kernel, and over 40 beside a prefill. Those of 8 KiB load at 4."""
 BUFFERED_LOAD_BYTES_MIN: Final = 128 << 10
@@ -65,13 +67,16 @@ class Copiers:
     """A GPU's copier for each direction. Without ``kernel``, each range takes a DMA transfer of its own.
 
     Raises:
-        RuntimeError: CUDA cannot provide the resources.
+        RuntimeError: CUDA cannot provide the resources, or a test pattern is copied incorrectly.
     """
 
     def __init__(self, device: int, kernel: int = 0) -> None:
         self.has_kernel = bool(kernel)
-        self._loads = _create_copier(device, kernel, is_load=True)
-        self._saves = _create_copier(device, kernel, is_load=False)
+        with contextlib.ExitStack() as allocations:
+            self._loads = _create_copier(device, kernel, allocations, is_load=True)
+            self._saves = _create_copier(device, kernel, allocations, is_load=False)
+            _test(self, device)
+            allocations.pop_all()
 
     def copy(self, copy: PageCopy, host: HostMemory) -> int:
         """Copy pages, and return the number of batches that used unregistered memory."""
@@ -90,16 +95,13 @@ def copiers_of(device: int) -> Copiers:
         RuntimeError: not even the copiers without the kernel work.
     """
     try:
-        copiers = Copiers(device, cuda_driver.load_kernel(_KERNEL_SOURCE, "p2pkv_copy_ranges", device))
-        _test(copiers, device)
+        return Copiers(device, cuda_driver.load_kernel(_KERNEL_SOURCE, "p2pkv_copy_ranges", device))
     except (cuda_driver.KernelUnavailable, RuntimeError) as error:
         log.warning("p2pkv: the copy kernel cannot run, so copies of small pages are slower: %s", error)
-        copiers = Copiers(device)
-        _test(copiers, device)
-    return copiers
+        return Copiers(device)
 
 
-def _create_copier(device: int, kernel: int, *, is_load: bool) -> _native.GpuCopier:
+def _create_copier(device: int, kernel: int, allocations: contextlib.ExitStack, *, is_load: bool) -> _native.GpuCopier:
     functions = array("Q", [cuda_driver.address_of(runtime_function(name)) for name in _RUNTIME_FUNCTIONS])
     functions.append(cuda_driver.launch_address() if kernel else 0)
     functions.append(cuda_driver.batched_copy_address())
@@ -109,8 +111,8 @@ def _create_copier(device: int, kernel: int, *, is_load: bool) -> _native.GpuCop
     for _ in range(BATCHES_IN_FLIGHT):
         stream = _create("StreamCreateWithPriority", _NON_BLOCKING_STREAM, _HIGH_PRIORITY)
         event = _create("EventCreateWithFlags", _EVENT_WAIT_SLEEPS | _EVENT_WITHOUT_TIMING)
-        buffer = _create("Malloc", ctypes.c_size_t(BATCH_BYTES)) if kernel else 0
-        device_table = _create("Malloc", ctypes.c_size_t(table_bytes)) if kernel else 0
+        buffer = _allocate(BATCH_BYTES, allocations) if kernel else 0
+        device_table = _allocate(table_bytes, allocations) if kernel else 0
         host_table = _create("HostAlloc", ctypes.c_size_t(table_bytes), 0) if kernel else 0
         slots.extend((stream, event, buffer, device_table, host_table))
 
@@ -120,6 +122,13 @@ def _create_copier(device: int, kernel: int, *, is_load: bool) -> _native.GpuCop
     return _native.GpuCopier(
         is_load, functions, kernel, THREAD_BLOCKS, slots, BATCH_BYTES, direct_bytes_min, buffered_bytes_min
     )
+
+
+def _allocate(size_bytes: int, allocations: contextlib.ExitStack) -> int:
+    """Return the address of new GPU memory, which ``allocations`` frees."""
+    address = _create("Malloc", ctypes.c_size_t(size_bytes))
+    allocations.callback(runtime_function("Free"), ctypes.c_void_p(address))
+    return address
 
 
 def _create(function: str, *arguments: Any) -> int:

@@ -8,7 +8,7 @@ from collections import Counter
 import torch
 
 from p2pkv.connectors.cuda_runtime import HostRegistration, enter_device
-from p2pkv.connectors.pages.copiers import PAGEABLE, HostMemory, copiers_of
+from p2pkv.connectors.pages.copiers import DIRECT_BYTES_MIN, PAGEABLE, HostMemory, copiers_of
 from p2pkv.connectors.pages.device import PageCopy
 from p2pkv.connectors.registration_budget import RegistrationBudget
 from p2pkv.wire.pages import Memory
@@ -61,8 +61,9 @@ class Cuda:
         self.enter()
         copiers = copiers_of(self.index)
         unregistered_batches = copiers.copy(copy, self._host_memory(int(copy.blocks[0])))
+        lacks_kernel = not copiers.has_kernel and any(part.length < DIRECT_BYTES_MIN for part in copy.parts)
         with self._counting:
-            self._slow_copies += {"unregistered": unregistered_batches, "no_gather_kernel": not copiers.has_kernel}
+            self._slow_copies += {"unregistered": unregistered_batches, "no_gather_kernel": lacks_kernel}
 
     def take_slow_copies(self) -> Counter[str]:
         """Return and reset the number of copies that used unregistered memory or lacked the kernel, keyed by reason."""

@@ -1,7 +1,7 @@
-"""Copies pages between SGLang's pools and the agent's shared memory, without temporary GPU memory.
+"""Copies pages between SGLang's pools and the agent's shared memory.
 
-Loads read the arena. Offloads write the buffers from which the agent stores blocks, because clients cannot write to
-the arena.
+Loads read the arena. Offloads write the buffers from which the agent stores blocks. The arena is mapped for writing
+only where the GPU cannot register read-only memory.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.pools import RankPools
 from p2pkv.connectors.store import log
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import InvalidArgument, P2PKVError
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 """Timeout of the handshake that opens the arena for registration. It is tried again later."""
@@ -50,7 +50,7 @@ def direct_copies(device: torch.device, cell: RankPools) -> DirectCopies | None:
     """Return the direct copies for a device, or None if PyTorch must copy its pages."""
     if device.type == "cpu":
         return HostCopies()
-    if device.type != "cuda":
+    if device.type != "cuda" or torch.version.hip:  # without the kernel, each page and layer would take a transfer
         return None
     try:
         return CudaCopies(device, cell)
@@ -146,6 +146,9 @@ class CudaCopies:
         while not self._closed.is_set():
             try:
                 self._register_arena()
+            except InvalidArgument as error:  # an agent that separates tenants grants no writable arena
+                log.warning("p2pkv: loads are slower, because this GPU can register only a writable arena: %s", error)
+                return
             except (P2PKVError, OSError) as error:
                 if not (is_reported or self._closed.is_set()):
                     log.warning("p2pkv: loads are slower until the arena can be registered for DMA: %s", error)

@@ -20,7 +20,7 @@ from p2pkv.client.connection import Connection
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_in_callers
 from p2pkv.connectors.vllm.common.options import paged_connector_options
 from p2pkv.errors import P2PKVError
-from p2pkv.gpu_costs import gpu_bytes
+from p2pkv.gpu_costs import COPY_BUFFER_BYTES, gpu_bytes
 from p2pkv.paths import find_socket
 
 logger = logging.getLogger("vllm.p2pkv")
@@ -172,16 +172,16 @@ def _lacks_state_blocks(config: Any, plan: Any) -> bool:
 
 
 def _ask_agent(worker: Any) -> int:
-    """Return the GPU memory that a worker needs to register its node's arena, or 0 if the agent does not answer."""
+    """Return the GPU memory for a worker's copy buffers and, if the agent answers, to register the arena."""
     options = paged_connector_options(worker.vllm_config) or {}
     try:
         path = str(options.get("socket") or find_socket())
         connection = Connection(path, name="vllm (starting)", deadline=time.monotonic() + AGENT_TIMEOUT_S)
     except (P2PKVError, OSError) as error:
         logger.info("p2pkv: the arena's size is unknown, so no GPU memory is withheld to register it: %s", error)
-        return 0
+        return COPY_BUFFER_BYTES
     connection.close()
-    return gpu_bytes(connection.ready.arena_bytes)
+    return COPY_BUFFER_BYTES + gpu_bytes(connection.ready.arena_bytes)
 
 
 def _record(worker: Any, withheld: Withheld) -> None:
@@ -198,7 +198,7 @@ def _within_share(needed_bytes: int, cache_bytes: int) -> Withheld:
 def _log_cost(withheld: Withheld, cache_bytes: int) -> None:
     if withheld.bytes:
         logger.info(
-            "p2pkv: withheld %.0f MiB per GPU, or %.1f %% of the KV cache, to register the arena for DMA",
+            "p2pkv: withheld %.0f MiB per GPU, or %.1f %% of the KV cache, for copy buffers and to register the arena",
             withheld.bytes / 2**20,
             100 * withheld.bytes / cache_bytes,
         )

@@ -9,7 +9,7 @@ import torch
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.registration_budget import RegistrationBudget, estimate_spare_bytes
 from p2pkv.connectors.vllm.common.cache_sizing import withheld_by
-from p2pkv.gpu_costs import gpu_bytes
+from p2pkv.gpu_costs import COPY_BUFFER_BYTES, gpu_bytes
 
 SHARE: Final = 0.5
 """The share of the unneeded memory that registration may use. The operator may have left it free for other purposes."""
@@ -27,17 +27,18 @@ class SpareMemory:
         self._cache: Any = None
         self._taken_bytes = 0
         withheld = withheld_by(worker)
-        budget.withheld_bytes = withheld.bytes
+        withheld_bytes = max(0, withheld.bytes - COPY_BUFFER_BYTES)  # the buffers exist by now
+        budget.withheld_bytes = withheld_bytes
         budget.hint = withheld.hint
         try:
             self._cache = getattr(worker.model_runner, "extensible_kv_cache", None)
             if self._cache is not None and self._cache.torch_memory_limit is not None:
-                self._spare_bytes = int(SHARE * _beyond_margin(self._cache, device, withheld.bytes))
+                self._spare_bytes = int(SHARE * _beyond_margin(self._cache, device, withheld_bytes))
                 self._cache.set_torch_memory_limit(self._cache.torch_memory_limit)  # must not fail first in a step
             else:
                 utilization = worker.vllm_config.cache_config.gpu_memory_utilization or 0
                 unused = (1 - utilization) * torch.cuda.mem_get_info(device)[1]
-                self._spare_bytes = min(int(SHARE * unused), estimate_spare_bytes(device, withheld.bytes))
+                self._spare_bytes = min(int(SHARE * unused), estimate_spare_bytes(device, withheld_bytes))
         except (AttributeError, ImportError, TypeError) as error:
             log.warning("p2pkv: cannot tell how much GPU memory this vLLM can spare, so assuming none: %r", error)
             self._cache = None
