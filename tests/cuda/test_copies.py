@@ -13,8 +13,8 @@ from p2pkv.connectors.pages import copiers
 from p2pkv.connectors.pages.device import PageCopy
 from p2pkv.wire.pages import PagePart
 from tests.cuda import standin
-from tests.gpu.test_copies import *  # noqa: F403
-from tests.gpu.test_copies import SHAPES, Pages
+from tests.gpu.copy_suite import *  # noqa: F403
+from tests.gpu.copy_suite import SHAPES, Pages
 
 
 def counters_of_load(device, register, shape):

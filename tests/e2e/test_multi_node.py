@@ -17,7 +17,7 @@ from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
 from tests.cluster import agents, switched_agent
 from tests.cluster.agents import eventually
-from tests.e2e import test_replicated_heads as one_head
+from tests.e2e import one_head
 from tests.e2e.hybrid_settings import FLAGS, PREFIX_TOKENS
 from tests.e2e.pair import (
     agent_metric,

@@ -1,8 +1,5 @@
 """Real vLLM replicas of a model with one KV head, at tensor-parallel sizes 1 and 2."""
 
-import json
-import urllib.request
-
 import pytest
 
 from p2pkv.launch.cluster import Cluster
@@ -11,28 +8,10 @@ from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
 from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import query_agent
 from tests.cluster.agents import eventually
+from tests.e2e.one_head import PROMPT_BYTES, ROUNDING, SHAPE, TOKENS, answer
 from tests.e2e.pair import agent_metric, engine_metric, reset_caches
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
-
-LAYERS = 2
-HEAD_SIZE = 64
-SHAPE = [f"--layers={LAYERS}", f"--hidden={4 * HEAD_SIZE}", "--intermediate=512", "--heads=4", "--kv-heads=1"]
-TOKENS = 1024
-PROMPT_BYTES = TOKENS * LAYERS * 2 * HEAD_SIZE * 4
-ROUNDING = 1e-3
-"""The largest difference between log probabilities that the order of float32 sums explains."""
-
-
-def answer(replica, prompt):
-    """Return the number of cached tokens, and the log probabilities of the answer's tokens."""
-    body = {"model": "demo", "prompt": prompt, "max_tokens": 8, "temperature": 0, "ignore_eos": True, "logprobs": 0}
-    headers = {"Content-Type": "application/json"}
-    request = urllib.request.Request(replica.url + "/v1/completions", json.dumps(body).encode(), headers)
-    with urllib.request.urlopen(request, timeout=300) as response:
-        completion = json.load(response)
-    details = completion["usage"]["prompt_tokens_details"] or {}
-    return details.get("cached_tokens", 0), completion["choices"][0]["logprobs"]["token_logprobs"]
 
 
 def test_head_is_stored_once_and_shared_between_sizes(vllm_python, tmp_path, monkeypatch, request):
