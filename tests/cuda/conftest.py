@@ -8,7 +8,7 @@ from tests.cuda import standin
 collect_ignore_glob = [] if standin.ACTIVE else ["test_*.py"]
 
 # By default, pytest shows the operands of a failed assertion only in test files.
-pytest.register_assert_rewrite("tests.vllm.connector_suite", "tests.vllm.paged_fleet")
+pytest.register_assert_rewrite("tests.gpu.copy_suite", "tests.vllm.connector_suite", "tests.vllm.paged_fleet")
 
 
 @pytest.fixture(autouse=True)
