@@ -18,7 +18,7 @@ from p2pkv import config, memfd
 from p2pkv._native import PageTable
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.hbm.pools import LocatedPages, Pool
-from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX
+from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX, BATCH_BLOCKS
 from p2pkv.agent.hbm.saves import PagesTransport, split_into_orders
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.bench.saves_replica import Model, Replica
@@ -110,34 +110,38 @@ def hold_timers(patch):
 
 
 def test_a_prefill_step_is_one_order_and_no_python_call_per_block(monkeypatch):
-    calls = 0
+    steps, short_blocks, long_blocks = 4, BATCH_BLOCKS, 1024  # fewer blocks would wait for a timer
+    calls = {short_blocks: 0, long_blocks: 0}
 
-    def count(frame, event, argument):
-        nonlocal calls
-        calls += event == "call"
-
-    def step(replica):
-        replica.step(keys := new_keys(512))
+    def step(replica, blocks):
+        replica.step(keys := new_keys(blocks))
         replica.wait_until_saved(keys[-1])
+
+    async def count_calls(agent, replica, blocks):
+        def count(frame, event, argument):
+            calls[blocks] += event == "call"
+
+        evicted, orders = agent.plane.store.stats().evictions_total, replica.device.orders
+        sys.setprofile(count)
+        for _ in range(steps):
+            await asyncio.to_thread(step, replica, blocks)
+        sys.setprofile(None)
+        assert agent.plane.store.stats().evictions_total - evicted == steps * blocks
+        assert replica.device.orders - orders == steps * SMALL.ranks
 
     async def run(path):
         given = {"state_dir": ":memory:", "engine.socket": path, "store.capacity": "64MiB", "store.prefault": "0"}
         given |= {"peer.port": "0", "http.enabled": "false", "transport.kind": "tcp"}
         agent = Agent(config.load(None, overrides=config.pairs([f"{key}={value}" for key, value in given.items()])))
         await agent.start()
-        replica = await asyncio.to_thread(Replica, path, SMALL, pages=1024)
+        replica = await asyncio.to_thread(Replica, path, SMALL, pages=long_blocks)
         try:
-            await asyncio.to_thread(step, replica)  # may poll until the workers have attached
+            await asyncio.to_thread(step, replica, long_blocks)  # may poll until the workers have attached
             hold_timers(monkeypatch)
-            for _ in range(8):
-                await asyncio.to_thread(step, replica)
-            evicted, orders = agent.plane.store.stats().evictions_total, replica.device.orders
-            sys.setprofile(count)
-            for _ in range(4):
-                await asyncio.to_thread(step, replica)
-            sys.setprofile(None)
-            assert agent.plane.store.stats().evictions_total - evicted == 4 * 512
-            assert replica.device.orders - orders == 4 * SMALL.ranks
+            for _ in range(4):  # fills the arena
+                await asyncio.to_thread(step, replica, long_blocks)
+            for blocks in calls:
+                await count_calls(agent, replica, blocks)
         finally:
             sys.setprofile(None)
             monkeypatch.undo()
@@ -147,7 +151,9 @@ def test_a_prefill_step_is_one_order_and_no_python_call_per_block(monkeypatch):
 
     with tempfile.TemporaryDirectory() as directory:  # a socket's path must be short
         asyncio.run(run(f"{directory}/agent.sock"))
-    assert calls < 4 * 512 * 2, "about 1.3 calls per block, nearly all of them once per step"
+    # The difference leaves out the calls per step, which vary with the number of polls.
+    further_calls = calls[long_blocks] - calls[short_blocks]
+    assert further_calls / (steps * (long_blocks - short_blocks)) < 0.5
 
 
 def test_decode_steps_are_saved_together(cluster, start, monkeypatch):
