@@ -1,6 +1,7 @@
 """Which bytes each worker saves and loads, and which layouts engines get, on real tensors with distinct bytes."""
 
 import ctypes
+import itertools
 import warnings
 from types import SimpleNamespace
 
@@ -12,11 +13,11 @@ with warnings.catch_warnings():
     import torch
     from vllm.v1 import kv_cache_interface as kv
 
-    from p2pkv.connectors.vllm.paged.division import ALIGNMENT_BYTES, divide, pool_groups_of
+    from p2pkv.connectors.vllm.paged.division import ALIGNMENT_BYTES, BlockShape, GroupParts, divide, pool_groups_of
     from p2pkv.connectors.vllm.paged.shards import Parallelism, WorkerInfo, shards_of
     from p2pkv.connectors.vllm.paged.tensors import group_of
 
-from p2pkv.wire.pages import GROUPS_MAX
+from p2pkv.wire.pages import GROUPS_MAX, PagePart
 
 PAGES = 2
 TOKENS = 16
@@ -54,6 +55,7 @@ class Replica:
         blocks = list({number: worker.shard for number, worker in self.workers}.values())
         self.shapes = [each.stored for each in blocks if each.stored]
         self.groups = pool_groups_of(blocks)
+        self.copies_reasons = {each.copies_reason for each in blocks} - {""}
         for tensor in self.tensors if is_empty else ():
             tensor.zero_()
 
@@ -174,16 +176,45 @@ def test_hosts_with_other_tokens_or_without_proof_store_their_own_blocks():
 
 
 @pytest.mark.parametrize(
-    ("hosts", "groups"),
+    ("hosts", "groups", "reason"),
     [
-        ([0, 0, 1, 1, 2, 2, 2, 2], [("plain", 2), ("state", 16)]),
-        (on_hosts(4, 4), [("latent", 1)] * (GROUPS_MAX // 4) + [("state", 4)]),
+        ([0, 0, 1, 1, 2, 2, 2, 2], [("plain", 2), ("state", 16)], "unequal numbers of hosts"),
+        ([0, 0, 0, 1], [("plain", 2)], "only some layers or heads"),
+        (on_hosts(4, 4), [("latent", 1)] * (GROUPS_MAX // 4) + [("state", 4)], "more than 64 byte ranges"),
     ],
-    ids=["only some hosts are equal", "too many ranges"],
+    ids=["only some hosts are equal", "a head spans hosts", "too many ranges"],
 )
-def test_hosts_keep_their_copies_if_their_groups_cannot_be_divided(hosts, groups):
-    assert all(len(each.loaded) == len(groups) for each in Replica(hosts, *groups).groups)
+def test_hosts_keep_their_copies_and_say_why_if_their_groups_cannot_be_divided(hosts, groups, reason):
+    replica = Replica(hosts, *groups)
+    assert all(len(each.loaded) == len(groups) for each in replica.groups)
+    assert [reason in each for each in replica.copies_reasons] == [True]
     assert shares(hosts, hosts, *groups)
+
+
+@pytest.mark.parametrize("page_bytes", [ALIGNMENT_BYTES, HEAD_BYTES])
+@pytest.mark.parametrize(
+    "heads_by_group",
+    [[[1]], [[2]], [[8]], [[1, 8]], [[1, 2]], [[1], [8]], [[2], [8]], [[4], [1]], [[], [8]]],
+    ids=str,
+)
+def test_a_reason_is_given_exactly_if_bytes_are_stored_twice(heads_by_group, page_bytes):
+    """Covers every placement of 8 consecutive ranks on hosts. A group has the number of heads of each layer."""
+    parallelism = Parallelism(8)
+
+    def group_on(shard, heads):
+        block_bytes = page_bytes * sum(map(len, parallelism.slices_held(shard.ranks, heads)))
+        return GroupParts(BlockShape(block_bytes, ""), [PagePart(0, page_bytes, 0, 0) for _ in heads], heads, [])
+
+    for is_next_host in itertools.product((0, 1), repeat=7):
+        hosts = itertools.accumulate(is_next_host, initial=0)
+        shards = shards_of([WorkerInfo(rank, "", str(host), "", True) for rank, host in enumerate(hosts)], parallelism)
+        blocks = []
+        for shard in shards:
+            groups = {number: group_on(shard, heads) for number, heads in enumerate(heads_by_group)}
+            blocks.append(divide(groups, shard.ranks[0], shard, shards, parallelism).shard)
+        stored_bytes = sum(shape.block_bytes for each in blocks for shape in each.stored.values())
+        distinct_bytes = page_bytes * sum(map(sum, heads_by_group))
+        assert any(each.copies_reason for each in blocks) == (stored_bytes > distinct_bytes), is_next_host
 
 
 @pytest.mark.parametrize(

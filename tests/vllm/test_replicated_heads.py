@@ -3,6 +3,7 @@
 import contextlib
 import warnings
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -25,7 +26,9 @@ with warnings.catch_warnings():
     from tests.vllm.schedules.replica import Replica
     from tests.vllm.schedules.run import run
     from tests.vllm.schedules.search import SeedFailed, check_seed
+    from tests.vllm.sharded_fleet import Fleet
 
+from p2pkv.connectors import notice
 from tests.cluster.agents import eventually
 from tests.vllm.schedules.scenario import Ask, Finish, Read, Scenario, Settings
 
@@ -107,6 +110,31 @@ def test_layer_whose_ranks_differ_keeps_its_copies_and_says_so(cell):
         assert pages_per_block(replica) == [1, 2]
         eventually(lambda: "did not leave equal KV on the ranks of model.layers.1.attn" in status(cell))
     eventually(lambda: "heads-duplicated" not in status(cell))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "arguments", "reasons"),
+    [
+        ((0, 1), {"kinds": ("mla", "state")}, []),
+        ((0, 1), {"kinds": ("mla", "state"), "stages": [[0], [1]]}, []),
+        ((0, 0), {"kinds": ("mla",), "pcp": 2, "dcp": 2}, []),
+        ((0, 0), {"kinds": ("mla",), "pcp": 2}, ["context-parallel ranks are not compared"]),
+        ((0, 1), {"kinds": ("mla",) * 32 + ("state",)}, ["more than 64 byte ranges"]),
+        ((0, 0, 1, 1), {"kinds": ("mla",) * 32 + ("full",)}, ["cannot count their model", "64 byte ranges"]),
+    ],
+    ids=["divided", "stages", "pcp and dcp", "pcp", "too many ranges", "two reasons"],
+)
+def test_replica_says_once_why_it_stores_bytes_twice(cell, tmp_path, monkeypatch, hosts, arguments, reasons):
+    eventually(lambda: "heads-duplicated" not in status(cell))
+    monkeypatch.setattr(notice, "log", Mock())
+    with contextlib.closing(Fleet(cell.agents, tmp_path).start(hosts, blocks=256, **arguments)):
+        notice.log.error.assert_not_called()
+        logged = [call.args[1] for call in notice.log.warning.call_args_list if "KV head" in call.args[0]]
+        assert len(logged) == bool(reasons)
+        for reason in reasons:
+            assert reason in logged[0]
+        eventually(lambda: all(reason in status(cell) for reason in reasons))
+        assert ("heads-duplicated" in status(cell)) == bool(reasons)
 
 
 def test_ranks_that_differ_give_wrong_kv_only_without_the_comparison(cell, monkeypatch):

@@ -177,7 +177,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
                 from p2pkv.connectors.vllm.paged.internals import EngineCore
             super().bind_kv_cache_manager(kv_cache_manager)
             core = EngineCore(kv_cache_manager)
-            equal_ranks = EqualRanks(self._vllm_config, core, self._kept_copies)
+            equal_ranks = EqualRanks(self._vllm_config, core)
             if equal_ranks.needs_trial:
                 core.once_scheduler_exists(functools.partial(self._start_sharing, core, equal_ranks))
                 self._awaits_trial = True
@@ -194,6 +194,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
             self._scheduler = SchedulerSide(
                 self._vllm_config, self._kv_cache_config, self._options, core, self._notice, head_slices
             )
+            copies_reasons = [*equal_ranks.problems, *self._scheduler.copies_reasons]
+            if copies_reasons:
+                self._kept_copies.report("; ".join(copies_reasons))
 
     def on_new_request(self, request: Any) -> None:
         """Start tracking a request that the scheduler has just received."""

@@ -5,6 +5,7 @@
   blocks. The engine then has the layouts of one with fewer hosts, and shares with it.
 * Shards that are equal only in some groups each store a byte range of those groups' blocks, and load all ranges. Every
   shard so keeps attention blocks, without which its agent could not tell which checkpoints are worth keeping.
+* Shards whose common bytes cannot be divided each keep their copy, and state the reason.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 
 ALIGNMENT_BYTES: Final = 256
 """Bytes are divided at multiples of this, which keeps the copies as aligned as CUDA's allocations are."""
+
+_Slices = tuple[tuple[tuple[int, int], ...], ...]
+"""The result of :meth:`Parallelism.slices_held` for one KV cache group."""
 
 
 class BlockShape(NamedTuple):
@@ -50,10 +54,12 @@ class ShardBlocks(NamedTuple):
     Attributes:
         stored: the shape of its own blocks, by KV cache group. Empty if an earlier shard stores the same bytes.
         loaded: the KV cache group and the storing shard's number, for each kind of block that it loads.
+        copies_reason: why another shard stores some of the same bytes again, or "" if none does.
     """
 
     stored: dict[int, BlockShape]
     loaded: list[tuple[int, int]]
+    copies_reason: str = ""
 
 
 class WorkerBlocks(NamedTuple):
@@ -68,8 +74,9 @@ def divide(
     groups: Mapping[int, GroupParts], rank: int, shard: Shard, shards: Sequence[Shard], parallelism: Parallelism
 ) -> WorkerBlocks:
     """Return what the worker ``rank`` of ``shard`` loads and saves. ``shards`` are those of the whole engine."""
-    blocks = WorkerBlocks(ShardBlocks({}, []), [], [])
-    for number, storing in _storing_shards(groups, shard, shards, parallelism).items():
+    storing_by_group, copies_reason = _storing_shards(groups, shard, shards, parallelism)
+    blocks = WorkerBlocks(ShardBlocks({}, [], copies_reason), [], [])
+    for number, storing in storing_by_group.items():
         group = groups[number]
         for position, source in enumerate(storing):
             span = _share(group.shape.block_bytes, position, len(storing))
@@ -96,20 +103,21 @@ def pool_groups_of(shards: Sequence[ShardBlocks]) -> list[PoolGroups]:
 
 def _storing_shards(
     groups: Mapping[int, GroupParts], shard: Shard, shards: Sequence[Shard], parallelism: Parallelism
-) -> dict[int, list[int]]:
-    """Return the numbers of the shards that together store a shard's blocks, by KV cache group."""
+) -> tuple[dict[int, list[int]], str]:
+    """Return the shards that together store a shard's blocks, by KV cache group, and why any bytes are stored twice."""
 
-    def contents_of(other: Shard) -> tuple[object, ...]:
+    def contents_of(other: Shard) -> tuple[_Slices, ...]:
         return tuple(parallelism.slices_held(other.ranks, group.head_slices) for group in groups.values())
 
     stage = shard.ranks[0] // parallelism.stage_ranks
-    first_by_contents: dict[tuple[object, ...], int] = {}
+    first_by_contents: dict[tuple[_Slices, ...], int] = {}
     for other in shards:
         if other.ranks[0] // parallelism.stage_ranks == stage:
             first_by_contents.setdefault(contents_of(other), other.number)
     own = contents_of(shard)
     undivided = {number: [first_by_contents[own]] for number in groups}
     storing = dict(undivided)
+    reason = ""
     for at, (number, group) in enumerate(groups.items()):
         equal = [first for contents, first in first_by_contents.items() if contents[at] == own[at]]
         # A direct read finds a peer's ranges by their position, so all shards must have equally many in each group.
@@ -117,7 +125,21 @@ def _storing_shards(
         is_divisible = sum(part.length for part in group.parts) >= ALIGNMENT_BYTES * len(equal)
         if is_uniform and is_divisible:
             storing[number] = equal
-    return storing if sum(map(len, storing.values())) <= GROUPS_MAX else undivided
+        has_undivided_copies = bool(group.parts) and storing[number] != equal
+        if any(_overlap_partly(contents[at], own[at]) for contents in first_by_contents):
+            reason = f"its hosts have only some layers or heads of KV cache group {number} in common"
+        elif has_undivided_copies and not is_uniform:
+            reason = f"the heads of KV cache group {number} are on unequal numbers of hosts"
+        elif has_undivided_copies:
+            reason = f"the blocks of KV cache group {number} are too small to divide among its hosts"
+    if sum(map(len, storing.values())) > GROUPS_MAX and storing != undivided:
+        return undivided, f"dividing its blocks among its hosts would take more than {GROUPS_MAX} byte ranges"
+    return storing, reason
+
+
+def _overlap_partly(first: _Slices, second: _Slices) -> bool:
+    """Return whether two shards' blocks of a KV cache group differ, but have a slice of some layer in common."""
+    return first != second and any(set(one) & set(other) for one, other in zip(first, second, strict=True))
 
 
 def _saved_parts(group: GroupParts, span: range, rank: int, shard: Shard, parallelism: Parallelism) -> list[PagePart]:

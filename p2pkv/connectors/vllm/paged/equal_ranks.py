@@ -12,7 +12,6 @@ from typing import Any
 
 from vllm.config import VllmConfig
 
-from p2pkv.connectors.notice import KeptCopiesNotice
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.paged import rpc
@@ -25,18 +24,18 @@ from p2pkv.connectors.vllm.paged.trial_request import run_trial_request
 class EqualRanks:
     """The proof for one engine. The constructor asks the workers' models, and :meth:`prove` checks their pages."""
 
-    def __init__(self, config: VllmConfig, core: EngineCore, notice: KeptCopiesNotice) -> None:
+    def __init__(self, config: VllmConfig, core: EngineCore) -> None:
         self._config = config
         self._core = core
-        self._notice = notice
         self._parallelism = parallelism_of(config)
-        self._problems: list[str] = []
+        self.problems: list[str] = []
+        """The reasons why ranks that may be equal keep their copies. Complete after :meth:`prove`."""
         self._derived: dict[str, int] = {}
         try:
             with checking("equal_ranks"):
                 self._derived = self._derive()
         except CheckFailed as failure:
-            self._problems.append(f"the workers cannot count their model's KV heads: {failure.detail}")
+            self.problems.append(f"the workers cannot count their model's KV heads: {failure.detail}")
 
     @property
     def needs_trial(self) -> bool:
@@ -44,32 +43,41 @@ class EqualRanks:
         return bool(self._derived)
 
     def prove(self) -> dict[str, int]:
-        """Return the number of distinct heads of each layer that has equal ranks. Report the layers that may have."""
+        """Return the number of distinct heads of each layer that has equal ranks."""
         proven: dict[str, int] = {}
         try:
             with checking("equal_ranks"):
                 proven = self._confirm() if self.needs_trial else {}
         except CheckFailed as failure:
-            self._problems.append(f"the ranks' pages cannot be compared: {failure.detail}")
-        if self._problems:
-            self._notice.report("; ".join(self._problems))
+            self.problems.append(f"the ranks' pages cannot be compared: {failure.detail}")
         return proven
 
     def _derive(self) -> dict[str, int]:
         """Return the number of heads of each layer whose ranks should be equal, if a trial request can confirm that."""
+        if self._has_context_parallel_copies():
+            self.problems.append("prefill context-parallel ranks are not compared with each other")
         may_have_equal_ranks = self._has_equal_ranks(1)
         if not may_have_equal_ranks:
             return {}
         counts = {layer: heads for own in self._call(rpc.count_heads).values() for layer, heads in own.items()}
         unknown = [layer for layer, heads in counts.items() if heads is None]
         if unknown and self._has_equal_ranks(self._config.model_config.get_total_num_kv_heads()):
-            self._problems.append(f"the model does not state the KV heads of {_named(unknown)}")
+            self.problems.append(f"the model does not state the KV heads of {_named(unknown)}")
         derived = {layer: heads for layer, heads in counts.items() if heads and self._has_equal_ranks(heads)}
         obstacle = _trial_obstacle(self._config)
         if derived and obstacle:
-            self._problems.append(obstacle)
+            self.problems.append(obstacle)
             return {}
         return derived
+
+    def _has_context_parallel_copies(self) -> bool:
+        """Return whether, under prefill context parallelism, more ranks hold a head than divide its tokens."""
+        tp, pcp, dcp = self._parallelism
+        if pcp == 1:
+            return False
+        model = self._config.model_config
+        heads: int = 1 if model.use_mla else model.get_total_num_kv_heads()
+        return pcp * max(1, tp // heads) > dcp
 
     def _has_equal_ranks(self, heads: int) -> bool:
         if self._parallelism.tp % heads:
@@ -83,7 +91,7 @@ class EqualRanks:
         contents = self._call(rpc.read_pages, pages)
         unconfirmed = [layer for layer in self._derived if not self._are_equal(layer, contents)]
         if unconfirmed:
-            self._problems.append(f"a trial request did not leave equal KV on the ranks of {_named(unconfirmed)}")
+            self.problems.append(f"a trial request did not leave equal KV on the ranks of {_named(unconfirmed)}")
         return {layer: heads for layer, heads in self._derived.items() if layer not in unconfirmed}
 
     def _are_equal(self, layer: str, contents: Mapping[int, Mapping[str, PageContents | None]]) -> bool:

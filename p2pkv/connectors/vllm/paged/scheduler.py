@@ -193,6 +193,7 @@ class SchedulerSide:
         shards, blocks = _attach_workers(config, self._workers, head_slices)
         shapes_by_rank = [each.stored for each in blocks if each.stored]
         pool_groups = pool_groups_of(blocks)
+        self.copies_reasons = sorted({each.copies_reason for each in blocks if each.copies_reason})
         dtype = config.cache_config.cache_dtype
         self._group_layouts = [
             checked(
