@@ -15,6 +15,7 @@ The remaining modules are shared between connectors:
 * ``identity`` identifies the model, with ``files``, ``weights``, ``gpu`` and ``format_items``.
 * ``adapter_files`` identifies a LoRA adapter, and ``adapter_publisher`` tells routers the result.
 * ``agent_metric`` tells routers which agent an engine uses.
+* ``page_contents`` decides whether ranks hold the same KV heads.
 * ``pages`` shares GPU KV pages directly with peers.
 * ``cuda_runtime`` makes CUDA calls from background threads. ``registration_budget`` limits the memory that it
   registers. ``cuda_driver`` finds the driver's batched copy, and compiles kernels.

@@ -140,7 +140,7 @@ def test_ranks_compare_their_pages_after_the_forward_pass(start):
     computed = replica.random_kv()
     replica.forward(computed)
     samples = linker._equal_ranks._sample(PoolName.KV, tokens([5, 2]), linker._ready_events)
-    assert samples == [bytes_of(each[tokens([5, 2])]) for each in computed]
+    assert [bytes_of(each) for each in samples.values()] == [bytes_of(each[tokens([5, 2])]) for each in computed]
 
 
 @pytest.mark.parametrize("case", ["mha", "mla", "strided", "failed_start", "full_gpu"])

@@ -6,12 +6,12 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed here: run `make test-connectors`")
 
-from p2pkv.connectors.vllm.paged.page_contents import PageContents, differ_only_by_rounding  # noqa: E402
+from p2pkv.connectors.page_contents import ROUNDED_TYPES, PageContents, hold_same_heads  # noqa: E402
 
 TOKENS = 14
 HIDDEN = 4096
 HEAD_SIZE = 128
-EACH_TYPE = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float8_e4m3fn], ids=str)
+EACH_TYPE = pytest.mark.parametrize("dtype", ROUNDED_TYPES, ids=str)
 
 
 @functools.cache
@@ -23,13 +23,17 @@ def computed_kv(order=1, head=0):
     parts = torch.arange(HIDDEN).chunk(order)
     squares = sum(hidden[:, part].square().sum(1, keepdim=True) for part in parts)
     normed = (hidden * (squares / HIDDEN).rsqrt()).bfloat16().float()
-    return sum(normed[:, part] @ weights[part] for part in parts).clamp(-400, 400)
+    return sum(normed[:, part] @ weights[part] for part in parts).clamp(-200, 200)
 
 
 def contents(kv, dtype, *, is_type_known=True):
     page = torch.zeros(16, 2 * HEAD_SIZE)
     page[:TOKENS] = kv
     return PageContents.of(page.to(dtype), dtype if is_type_known else None)
+
+
+def are_equal(*pages):
+    return hold_same_heads(pages)
 
 
 def with_neighbors(kv, dtype):
@@ -45,7 +49,7 @@ def test_sums_in_another_order_are_equal(dtype):
     others = [contents(computed_kv(order), dtype) for order in (2, 64)]
     others.append(contents(with_neighbors(computed_kv(), dtype), dtype))
     assert others[-1] != first
-    assert all(differ_only_by_rounding(first, each) for each in others)
+    assert are_equal(first, *others)
 
 
 @EACH_TYPE
@@ -57,22 +61,32 @@ def test_sums_in_another_order_are_equal(dtype):
 def test_another_heads_kv_differs(dtype, where):
     mixed = computed_kv().clone()
     mixed[where] = computed_kv(head=1)[where]
-    assert not differ_only_by_rounding(contents(computed_kv(), dtype), contents(mixed, dtype))
+    assert not are_equal(contents(computed_kv(), dtype), contents(mixed, dtype))
 
 
 @EACH_TYPE
 def test_another_scale_differs(dtype):
-    assert not differ_only_by_rounding(contents(computed_kv(), dtype), contents(computed_kv() * 0.97, dtype))
+    assert not are_equal(contents(computed_kv(), dtype), contents(computed_kv() * 0.97, dtype))
 
 
 def test_pages_of_an_unknown_type_need_equal_bytes():
     first = contents(computed_kv(), torch.bfloat16, is_type_known=False)
     second = contents(with_neighbors(computed_kv(), torch.bfloat16), torch.bfloat16, is_type_known=False)
-    assert differ_only_by_rounding(first, first)
-    assert not differ_only_by_rounding(first, second)
+    assert are_equal(first, first)
+    assert not are_equal(first, second)
 
 
 def test_overflow_hides_no_difference():
     overflowed = computed_kv().clone()
     overflowed[0, 0] = torch.inf
-    assert not differ_only_by_rounding(contents(overflowed, torch.float16), contents(computed_kv(), torch.float16))
+    assert not are_equal(contents(overflowed, torch.float16), contents(computed_kv(), torch.float16))
+
+
+def test_underflow_hides_no_difference():
+    assert not are_equal(*(contents(computed_kv(head=head) * 1e-30, torch.bfloat16) for head in (0, 1)))
+
+
+def test_pages_of_zeros_prove_nothing():
+    zeros = contents(0, torch.bfloat16)
+    assert not are_equal(zeros, zeros)
+    assert not are_equal(contents(computed_kv(), torch.bfloat16), zeros)

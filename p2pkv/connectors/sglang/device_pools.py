@@ -61,12 +61,12 @@ class DevicePool:
         else:
             self._direct.save(PageCopy.save(self._parts(self._buffers), rows, 0, addresses), blocks)
 
-    def sample(self, rows: Numbers) -> list[bytes]:
-        """Return, for each buffer, the bytes of the few pages that start at ``rows``. This needs no agent."""
-        samples = []
+    def sample(self, rows: Numbers) -> dict[int, torch.Tensor]:
+        """Return, by each buffer's position, the bytes of the few pages that start at ``rows``. This needs no agent."""
+        samples = {}
         for at in self._buffers:
             buffer = _bytes(self._entry.kv_buffer[at])
-            samples.append(b"".join(buffer[row : row + self._span].cpu().numpy().tobytes() for row in rows.tolist()))
+            samples[at] = torch.cat([buffer[row : row + self._span].cpu() for row in rows.tolist()]).flatten()
         return samples
 
     def prepare_load(self, rows: Numbers, addresses: Numbers, connection: Connection) -> LayerLoad:

@@ -10,11 +10,11 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-import numpy as np
 import torch
 from sglang.srt.mem_cache.hicache_storage import PoolTransfer
 
 from p2pkv.connectors.notice import KeptCopiesNotice
+from p2pkv.connectors.page_contents import PageContents, hold_same_heads
 from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.pools import RankPools
@@ -48,6 +48,7 @@ class EqualRanks:
         register: Callable[[str, int], None],
     ) -> None:
         self._group = replication.group
+        self._value_types = replication.value_types
         self._ranks = ranks
         self._devices = devices
         self._register = register
@@ -58,7 +59,8 @@ class EqualRanks:
         # A decoder's ranks receive a request's pages at different times.
         self._comparisons_left = 0 if arguments.get("disaggregation_mode") == "decode" else EARLY_COMPARISONS_MAX
         self._has_new_request = False
-        self._agents = ranks.gather(_digest([repr((arguments.get("node_rank"), cell.socket)).encode()]))
+        agent = hashlib.sha256(repr((arguments.get("node_rank"), cell.socket)).encode()).digest()
+        self._agents = [each.tolist() for each in ranks.gather(torch.tensor(list(agent)))]
         self._saved_pages = {name: self._savers(count) for name, count in self._counts.items()}
         self._notice = KeptCopiesNotice(cell.socket, cell.name)
         if replication.problem:
@@ -128,23 +130,34 @@ class EqualRanks:
                 self._keep_copies(name, "a layer's computed pages are all zeros")
 
     def _compare(self, name: str, slots: torch.Tensor, ready_events: ReadyEvents) -> None:
-        """Decide on a pool's layout, unless the ranks are equal but a buffer has only zeros in these slots."""
+        """Decide on a pool's layout, unless a rank's buffer has only zeros in these slots."""
         samples = self._sample(name, slots, ready_events)
-        is_written = all(np.frombuffer(sample, np.uint8).any() for sample in samples)
-        digests = self._ranks.gather(_digest(samples))
-        place = self._ranks.rank
-        count = self._counts[name]
-        is_equal = all(digests[rank] == digests[place.tp_rank] for rank in place.equal_to(count))
-        ((were_all_read, are_all_equal, are_all_written),) = self._ranks.minimum([bool(samples), is_equal, is_written])
+        is_written = all(sample.any() for sample in samples.values())
+        ((were_all_read, are_all_written),) = self._ranks.minimum([bool(samples), is_written])
         if not were_all_read:
             self._keep_copies(name, "a rank cannot read its pages")
-        elif not are_all_equal:
-            self._keep_copies(name, "ranks that should hold the same KV head have different pages")
-        elif are_all_written:
+        elif not are_all_written:
+            return
+        elif self._ranks.all(self._equals_first_rank(name, samples)):
             self._unconfirmed.remove(name)
-            log.info("p2pkv: %d ranks hold the same pages of the pool %s, and store them once", count, name)
+            log.info(
+                "p2pkv: %d ranks hold the same pages of the pool %s, and store them once", self._counts[name], name
+            )
+        else:
+            self._keep_copies(name, "ranks that should hold the same KV head have different pages")
 
-    def _sample(self, name: str, slots: torch.Tensor, ready_events: ReadyEvents) -> list[bytes]:
+    def _equals_first_rank(self, name: str, samples: Mapping[int, torch.Tensor]) -> bool:
+        """Exchange the ranks' samples, and compare each with that of the first rank that should be equal."""
+        gathered = self._ranks.gather(torch.cat(list(samples.values())))
+        first_rank = self._ranks.rank.equal_to(self._counts[name])[0]
+        first_samples = gathered[first_rank].split([len(sample) for sample in samples.values()])
+        for (at, own), first in zip(samples.items(), first_samples, strict=True):
+            dtype = self._value_types.get(self._group.entry_map[name].kv_buffer[at].data_ptr())
+            if not hold_same_heads([PageContents.of(first, dtype), PageContents.of(own, dtype)]):
+                return False
+        return True
+
+    def _sample(self, name: str, slots: torch.Tensor, ready_events: ReadyEvents) -> dict[int, torch.Tensor]:
         """Return each buffer's bytes in some slots, or nothing after an error."""
         pool = self._devices[name]
         try:
@@ -154,7 +167,7 @@ class EqualRanks:
             return pool.sample(pool.rows(slots))
         except Exception:  # the other ranks wait for this one's vote
             log.exception("p2pkv: cannot read pages of SGLang's pool %s", name)
-            return []
+            return {}
 
     def _keep_copies(self, name: str, cause: str) -> None:
         self._unconfirmed.remove(name)
@@ -172,12 +185,3 @@ class EqualRanks:
 def _is_split_by_layers(group: Any) -> bool:
     """Return whether each context-parallel rank holds other layers. Otherwise they all hold the whole context."""
     return any(type(entry.device_pool).__name__ == "LayerSplitDSATokenToKVPool" for entry in group.entries)
-
-
-def _digest(parts: Sequence[bytes]) -> list[int]:
-    """Return a SHA-256 digest as numbers that ranks can exchange."""
-    hashed = hashlib.sha256()
-    for part in parts:
-        hashed.update(part)
-    numbers: list[int] = np.frombuffer(hashed.digest(), np.int64).tolist()
-    return numbers

@@ -60,10 +60,11 @@ class AttentionGroup:
                 "p2pkv's linker does not support --pp-size: SGLang's stages would not agree on a prefix",
                 hint="Use p2pkv's HiCache backend.",
             )
+        self._tp_group = params.attn_tp_cache_group or params.tp_cache_group
         tp_rank, tp_size, dcp_size = 0, 1, get_parallel().attn_dcp_size
         if torch.distributed.is_initialized():
-            ranks = params.attn_tp_cache_group or params.tp_cache_group
-            tp_rank, tp_size = torch.distributed.get_rank(ranks), torch.distributed.get_world_size(ranks)
+            tp_rank = torch.distributed.get_rank(self._tp_group)
+            tp_size = torch.distributed.get_world_size(self._tp_group)
         if dcp_size > 1 and (tp_size % dcp_size or get_parallel().attn_dcp_rank != tp_rank % dcp_size):
             raise ConfigError(
                 "p2pkv's linker requires each --dcp-size group to consist of consecutive attention-TP ranks",
@@ -82,12 +83,12 @@ class AttentionGroup:
         values = iter(self._reduce(joined).tolist())
         return [list(itertools.islice(values, len(vote))) for vote in votes]
 
-    def gather(self, values: Sequence[int]) -> list[list[int]]:
-        """Return the values of each tensor-parallel rank in this rank's context-parallel shard."""
-        place = self.rank
-        table = np.full((place.cp_size, place.tp_size, len(values)), np.iinfo(np.int64).max)
-        table[place.cp_rank, place.tp_rank] = values
-        gathered: list[list[int]] = self._reduce(table)[place.cp_rank].tolist()
+    def gather(self, own: torch.Tensor) -> list[torch.Tensor]:
+        """Return the host tensor of each tensor-parallel rank in this rank's context-parallel shard."""
+        if self.rank.tp_size == 1:
+            return [own]
+        gathered = [torch.empty_like(own) for _ in range(self.rank.tp_size)]
+        torch.distributed.all_gather(gathered, own, group=self._tp_group)
         return gathered
 
     def intersect(self, mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:

@@ -34,11 +34,13 @@ class Replication(NamedTuple):
         group: the pools. A drafter has pools of its own if its number of equal ranks differs from its target's.
         equal_ranks: by pool, the number of ranks that hold the same pages.
         problem: the reason why some heads are still stored once for each rank, if they are.
+        value_types: by a buffer's address, the type of its values, unless it holds scales or a packed format.
     """
 
     group: DevicePoolGroup
     equal_ranks: dict[str, int]
     problem: str = ""
+    value_types: Mapping[int, torch.dtype] = {}
 
 
 def find_replication(group: DevicePoolGroup, params: Any, ranks: AttentionGroup) -> Replication:
@@ -49,11 +51,15 @@ def find_replication(group: DevicePoolGroup, params: Any, ranks: AttentionGroup)
     unreplicated = dict.fromkeys(group.entry_map, 1)
     target: EqualRanksByAddress = {}
     drafters: EqualRanksByAddress = {}
+    value_types: dict[int, torch.dtype] = {}
     problem = ""
     try:
-        target = _equal_ranks_of(params.token_to_kv_pool_allocator.get_kvcache(), process_model_config, width)
+        cache = params.token_to_kv_pool_allocator.get_kvcache()
+        target = _equal_ranks_of(cache, process_model_config, width)
+        value_types = _value_types_of(cache)
         for pool in draft_pools(params):
             drafters |= _equal_ranks_of(pool, _draft_config, width)
+            value_types |= _value_types_of(pool)
     except Exception as error:  # the other ranks wait for this one's vote
         problem = f"the model's KV heads cannot be assigned to ranks: {error!r}"
     if not ranks.all(not problem):
@@ -70,7 +76,7 @@ def find_replication(group: DevicePoolGroup, params: Any, ranks: AttentionGroup)
         equal_ranks[entry.name] = math.gcd(*counts)
         if len(counts) > 1:
             problem = f"the layers of the pool {entry.name} differ in their number of KV heads"
-    return Replication(DevicePoolGroup(entries, group.num_layers, group.page_size), equal_ranks, problem)
+    return Replication(DevicePoolGroup(entries, group.num_layers, group.page_size), equal_ranks, problem, value_types)
 
 
 def _draft_config() -> Any:
@@ -106,6 +112,17 @@ def _equal_ranks_of(cache: Any, read_config: Callable[[], Any], width: int) -> E
             found |= dict.fromkeys(_addresses(pool, HEAD_BUFFERS), equal_ranks)
         elif equal_ranks > 1:
             raise ValueError(f"p2pkv does not know the buffers of {kind}")
+    return found
+
+
+def _value_types_of(cache: Any) -> dict[int, torch.dtype]:
+    """Return the types in one model's attention buffers, by address. SGLang allocates fp8 buffers as bytes."""
+    found = {buffer.data_ptr(): buffer.dtype for buffer in getattr(cache, "qsa_compressed_k_buffer_pool", ())}
+    for pool, _ in _attention_pools(cache):
+        is_known = type(pool).__name__ in (*HEAD_POOLS, *LATENT_POOLS)
+        is_packed = getattr(pool, "is_quantized_kv_cache", False) or getattr(pool, "dsa_kv_cache_store_fp8", False)
+        if is_known and not is_packed:
+            found |= dict.fromkeys(_addresses(pool, ("k_buffer", "v_buffer", "kv_buffer")), pool.dtype)
     return found
 
 

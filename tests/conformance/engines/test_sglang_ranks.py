@@ -151,6 +151,18 @@ def test_ranks_that_differ_in_one_layer_keep_their_copies_and_say_so(cell, launc
     wait_until(lambda: reports_kept_copies(cell.a), "the status does not show the copies")
 
 
+@pytest.mark.parametrize("dtype", [pytest.param("bfloat16", marks=pytest.mark.long), "float8_e4m3fn"])
+@pytest.mark.parametrize(
+    ("difference", "shards"), [("rounding", 1), ("scale", RANKS), pytest.param("head", RANKS, marks=pytest.mark.long)]
+)
+def test_ranks_may_differ_only_by_rounding(launch, dtype, difference, shards):
+    replica = launch("linker", f"mqa:{dtype}", "ab", warms_up=False)
+    replica.call(sglang_turns.warm_up_with_difference, difference)
+    assert replica.cached_tokens(PROMPT) == 0
+    assert replica.call(sglang_turns.are_layouts_final) == [True] * RANKS
+    assert shards_of(replica) == {"kv": shards}
+
+
 def test_ranks_load_no_shared_head_until_every_layer_has_been_compared(launch, computed):
     computed("linker", "mqa", "ab")
     reader = launch("linker", "irregular", "ab", warms_up=False)

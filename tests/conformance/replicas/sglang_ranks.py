@@ -82,10 +82,13 @@ class Rank:
     """One rank. ``model`` is "mha", "mla", "dsa" or in ``ONE_HEAD``, optionally followed by "+mamba" or "+swa".
 
     A drafter follows after a slash: "mha", "mqa", "mla", "hybrid" as Qwen3.5's, or "swa" with one layer of each kind.
+    A plain "mha" or ``ONE_HEAD`` model may end with a colon and the name of its KV type.
     """
 
     def __init__(self, rank, connector, model, folder, options, dcp=1):
         self.rank, self.dcp, self.page, self.linked = rank, dcp, PAGE * dcp, connector == "linker"
+        model, _, dtype = model.partition(":")
+        self.dtype = getattr(torch, dtype) if dtype else DTYPE
         model, _, drafter = model.partition("/")
         self.attention, _, self.second = model.partition("+")
         flags = {
@@ -144,7 +147,7 @@ class Rank:
         elif self.attention == "mla":
             self.pool = memory_pool.MLATokenToKVPool(SLOTS, PAGE, DTYPE, 48, 16, LAYERS, "cpu", False)
         else:
-            self.pool = memory_pool.MHATokenToKVPool(SLOTS, PAGE, DTYPE, self.heads, 16, LAYERS, "cpu", False)
+            self.pool = memory_pool.MHATokenToKVPool(SLOTS, PAGE, self.dtype, self.heads, 16, LAYERS, "cpu", False)
         self.allocator = PagedTokenToKVPoolAllocator(SLOTS * self.dcp, self.page, DTYPE, "cpu", self.pool, False)
         if self.second == "mamba" and not BEFORE_1_0:
             self.allocator.state = self.requests.state

@@ -3,6 +3,8 @@
 import threading
 from array import array
 
+import torch
+
 from tests.conformance.replicas import sglang_ranks
 
 # isort: split
@@ -90,6 +92,28 @@ def count_saved_pages(rank, tokens, ends):
     all_started.set()
     rank._step_until(rank._is_stored)
     return len(copied)
+
+
+def warm_up_with_difference(rank, difference):
+    """Write equal random KV to the first pages. Then give the second rank another "rounding", "scale" or "head"."""
+    rows = slice(sglang_ranks.PAGE, sglang_ranks.PAGE + 6)
+    chance = torch.Generator().manual_seed(0)
+    for part in rank.parts:
+        page = part.buffer[rows].view(rank.dtype)
+        values = torch.randn(page.shape, generator=chance)
+        page.copy_(values)
+    if rank.rank == 0:
+        return
+    if difference == "rounding":
+        page.view(torch.uint8).view(-1)[0] ^= 1
+    elif difference == "scale":
+        page.copy_(values * 0.95)
+    else:
+        page[-1] = torch.randn(page[-1].shape, generator=chance)
+
+
+def are_layouts_final(rank):
+    return rank.tree.linker.cache_linker._equal_ranks.are_known
 
 
 def fail_samples_on(rank, failing_rank):

@@ -7,16 +7,17 @@ layer without both keeps each rank's copy, which is always right.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from vllm.config import VllmConfig
 
+from p2pkv.connectors.page_contents import PageContents, hold_same_heads
 from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.internals import EngineCore
-from p2pkv.connectors.vllm.paged.page_contents import PageContents, differ_only_by_rounding
 from p2pkv.connectors.vllm.paged.support import parallelism_of
 from p2pkv.connectors.vllm.paged.trial_request import run_trial_request
 
@@ -96,17 +97,11 @@ class EqualRanks:
 
     def _are_equal(self, layer: str, contents: Mapping[int, Mapping[str, PageContents | None]]) -> bool:
         """Return whether all ranks that should hold the same slice of a layer have written the same KV."""
-        first_by_slice: dict[tuple[int, int], PageContents] = {}
+        pages_by_slice: defaultdict[tuple[int, int], list[PageContents | None]] = defaultdict(list)
         for rank, own in contents.items():
-            if layer not in own:  # the rank belongs to another pipeline stage
-                continue
-            page = own[layer]
-            if page is None:
-                return False
-            first = first_by_slice.setdefault(self._parallelism.slice_of(rank, self._derived[layer]), page)
-            if not differ_only_by_rounding(first, page):
-                return False
-        return True
+            if layer in own:  # the ranks of other pipeline stages lack it
+                pages_by_slice[self._parallelism.slice_of(rank, self._derived[layer])].append(own[layer])
+        return all(map(hold_same_heads, pages_by_slice.values()))
 
     def _call(self, function: Callable[..., Any], *arguments: Any) -> dict[int, Any]:
         """Run a function of :mod:`.rpc` in every worker, and return the results by rank."""

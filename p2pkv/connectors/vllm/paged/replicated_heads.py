@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from vllm.v1.kv_cache_interface import AttentionSpec, MLAAttentionSpec
 
+from p2pkv.connectors.page_contents import PageContents
 from p2pkv.connectors.vllm.common.model_state import models_of
-from p2pkv.connectors.vllm.paged.page_contents import PageContents
 from p2pkv.connectors.vllm.paged.tensors import layer_spec
 
 
@@ -66,7 +66,7 @@ class SingleHeadLayers:
         contents = {}
         for name, spec in self._specs.items():
             page = self._page(name, pages)
-            contents[name] = PageContents.of(page, _rounded_to(spec, page))
+            contents[name] = PageContents.of(page, _value_type(spec, page))
         return contents
 
     def _page(self, name: str, pages: Mapping[int, int]) -> torch.Tensor:
@@ -74,12 +74,12 @@ class SingleHeadLayers:
         return paged[pages[self._group_of[name]]]
 
 
-def _rounded_to(spec: Any, page: torch.Tensor) -> torch.dtype | None:
-    """Return the type to which kernels round their float32 sums in a page, or None if it may hold anything else."""
+def _value_type(spec: Any, page: torch.Tensor) -> torch.dtype | None:
+    """Return the type of a page's values, or None if it may hold anything else."""
     is_packed = spec.num_head_slots is not None or spec.state_content_bytes is not None
     if is_packed:
         return None
-    if spec.kv_quant_mode.name == "NONE" and page.dtype in (torch.bfloat16, torch.float16):
+    if spec.kv_quant_mode.name == "NONE":
         return page.dtype
     if spec.kv_quant_mode.name == "FP8_PER_TENSOR" and page.itemsize == 1:
         return torch.float8_e4m3fn  # neighboring values have neighboring bytes in all fp8 formats

@@ -1,4 +1,4 @@
-"""Compares a KV page of two ranks that should hold the same head. This module does not depend on vLLM.
+"""Decides from their KV pages whether ranks hold the same heads, for vLLM and SGLang. Requires PyTorch.
 
 On GPUs, each rank tunes its own kernels, so equal ranks may add in another order and round a few values the other way.
 Which layers that affects differs with each start. If it counted as a difference, each replica would get its own layout.
@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import math
 import zlib
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import torch
 
+ROUNDED_TYPES: Final = (torch.bfloat16, torch.float16, torch.float8_e4m3fn, torch.float8_e4m3fnuz, torch.float8_e5m2)
+"""The types to which kernels round their float32 sums. Pages of any other type must have the same bytes."""
 RUN_VALUES: Final = 32
 """The number of consecutive values that are compared together, so that large keys cannot hide small values."""
 RUN_ERROR_MAX_EPS: Final = 2
@@ -21,24 +24,31 @@ PAGE_ERROR_MAX: Final = 1 / 64
 
 
 class PageContents(NamedTuple):
-    """A page's bytes, which are mostly zero, and the type to which its values were rounded, if that is known."""
+    """A page's bytes, which are mostly zero, and the type of its values, or None if it has a packed format."""
 
     compressed: bytes
-    rounded_to: torch.dtype | None
+    dtype: torch.dtype | None
 
     @classmethod
-    def of(cls, page: torch.Tensor, rounded_to: torch.dtype | None) -> PageContents | None:
+    def of(cls, page: torch.Tensor, dtype: torch.dtype | None) -> PageContents | None:
         """Return the contents of a page, or None if it is all zero."""
         raw = page.cpu().contiguous().view(torch.uint8).numpy()
-        return cls(zlib.compress(raw.tobytes()), rounded_to) if raw.any() else None
+        return cls(zlib.compress(raw.tobytes()), dtype) if raw.any() else None
 
 
-def differ_only_by_rounding(first: PageContents, second: PageContents) -> bool:
-    """Return whether two pages hold the same values. Pages of an unknown type must have the same bytes."""
+def hold_same_heads(pages: Sequence[PageContents | None]) -> bool:
+    """Return whether the same page of several ranks is equal up to rounding. A page of zeros proves nothing."""
+    first, *others = pages
+    if first is None:
+        return False
+    return all(other is not None and _differ_only_by_rounding(first, other) for other in others)
+
+
+def _differ_only_by_rounding(first: PageContents, second: PageContents) -> bool:
     if first == second:
         return True
-    dtype = first.rounded_to
-    if dtype is None or dtype != second.rounded_to:
+    dtype = first.dtype
+    if dtype not in ROUNDED_TYPES or dtype != second.dtype:
         return False
     runs = _runs(first, dtype)
     errors = (runs - _runs(second, dtype)).norm(dim=1)
@@ -52,4 +62,5 @@ def differ_only_by_rounding(first: PageContents, second: PageContents) -> bool:
 
 def _runs(contents: PageContents, dtype: torch.dtype) -> torch.Tensor:
     values = torch.frombuffer(bytearray(zlib.decompress(contents.compressed)), dtype=dtype)
-    return values.float().view(-1, math.gcd(RUN_VALUES, len(values)))
+    # In float32, the squares of the smallest bfloat16 values would be zero.
+    return values.double().view(-1, math.gcd(RUN_VALUES, len(values)))
