@@ -122,7 +122,8 @@ def _value_types_of(cache: Any) -> dict[int, torch.dtype]:
         is_known = type(pool).__name__ in (*HEAD_POOLS, *LATENT_POOLS)
         is_packed = getattr(pool, "is_quantized_kv_cache", False) or getattr(pool, "dsa_kv_cache_store_fp8", False)
         if is_known and not is_packed:
-            found |= dict.fromkeys(_addresses(pool, ("k_buffer", "v_buffer", "kv_buffer")), pool.dtype)
+            dtype = pool.dtype if pool.store_dtype == torch.uint8 else pool.store_dtype
+            found |= dict.fromkeys(_addresses(pool, ("k_buffer", "v_buffer", "kv_buffer")), dtype)
     return found
 
 

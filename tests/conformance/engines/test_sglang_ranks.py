@@ -2,18 +2,24 @@
 
 import random
 import uuid
+from unittest.mock import patch
 
 import pytest
 import requests
+import torch
 
 from p2pkv.testing.cell import metric, wait_until
 from tests.conformance.replicas import sglang_turns
 from tests.conformance.replicas.sglang import BEFORE_1_0
-from tests.conformance.replicas.sglang_ranks import LAYERS, PAGE, RANKS, WINDOW, Rank, Replica
+from tests.conformance.replicas.sglang_ranks import DTYPE, LAYERS, PAGE, RANKS, WINDOW, Rank, Replica
 from tests.conformance.replicas.tensors import model_folder
 
 # isort: split
+from sglang.srt.mem_cache import memory_pool
+from sglang.srt.runtime_context import get_context
+
 from p2pkv.connectors.sglang.offloads import LOCKED_STATES_MIN
+from p2pkv.connectors.sglang.replicated_heads import _value_types_of
 
 # A short run covers only SGLang 1.0.
 pytestmark = [pytest.mark.timeout(300), *([pytest.mark.long] if BEFORE_1_0 else [])]
@@ -161,6 +167,19 @@ def test_ranks_may_differ_only_by_rounding(launch, dtype, difference, shards):
     assert replica.cached_tokens(PROMPT) == 0
     assert replica.call(sglang_turns.are_layouts_final) == [True] * RANKS
     assert shards_of(replica) == {"kv": shards}
+
+
+def test_scales_and_packed_formats_are_not_compared_as_values():
+    fp8 = torch.float8_e4m3fn
+    with get_context().override_server_args(device="cpu"):
+        scaled = memory_pool.MHATokenToKVPoolMXFP8(PAGE, PAGE, DTYPE, 1, 32, 1, "cpu", False)
+        packed = memory_pool.MLATokenToKVPool(
+            PAGE, PAGE, fp8, 48, 16, 1, "cpu", False, use_dsa=True, override_kv_cache_dim=96
+        )
+    assert _value_types_of(scaled) == {each.data_ptr(): fp8 for each in (*scaled.k_buffer, *scaled.v_buffer)}
+    assert _value_types_of(packed) == {}
+    with patch.object(type(scaled), "is_quantized_kv_cache", True, create=True):
+        assert _value_types_of(scaled) == {}
 
 
 def test_ranks_load_no_shared_head_until_every_layer_has_been_compared(launch, computed):
