@@ -177,7 +177,7 @@ class CostModel:
         self, engine: int, chain: Chain, sources: SourceRuns, *, block_bytes: int, prefill: Prefill, counted: bool
     ) -> int:
         """Return how many leading blocks of a lookup are faster to load than to recompute, and connect to their
-        holders. If ``counted`` is false, the statistics omit the lookup, and it starts no probe.
+        holders. If ``counted`` is false, the statistics omit the lookup.
         """
         planned = self.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         only_remote = Ranges.join(run for run, holders in sources if all(each.node for each in holders))
@@ -194,8 +194,7 @@ class CostModel:
             link_share = self._link_share(planned, len(over_link) * block_bytes)
             self._link_loads.expect(engine, new_keys, block_bytes, link_share)
         self.preconnect(planned)
-        if counted:
-            self.record_recompute(planned, chain, sources, block_bytes=block_bytes)
+        self.record_recompute(planned, chain, sources, block_bytes=block_bytes, counted=counted)
         return planned.stop
 
     def record_read(self, chain: Chain, positions: Ranges) -> None:
@@ -236,14 +235,19 @@ class CostModel:
             if run.source.is_peer:
                 self._prepare(run.source.node)
 
-    def record_recompute(self, planned: Plan, chain: Chain, sources: SourceRuns, *, block_bytes: int) -> None:
+    def record_recompute(
+        self, planned: Plan, chain: Chain, sources: SourceRuns, *, block_bytes: int, counted: bool = True
+    ) -> None:
         """Record that available KV blocks will be recomputed instead of fetched, and re-measure their fastest source in
         the background if its throughput estimate is stale.
+
+        A lookup that is not ``counted`` also starts that probe, because a host that only loads sends no others.
         """
         if planned.limit is not PlanLimit.RECOMPUTE:
             return
         first = planned.stop
-        self._count_recomputed(sources, first)
+        if counted:
+            self._count_recomputed(sources, first)
         rest = [(run.stop - max(first, run.start), holders) for run, holders in sources if run.stop > first]
         usable = [source for source in rest[0][1] if self._peers.usable(source.node)]
         best = max(usable, key=lambda source: self.estimate(source).bytes_per_s, default=None)

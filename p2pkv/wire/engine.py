@@ -268,7 +268,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     ``keys[0]`` in the prompt, and ``before`` optionally lists the keys of the omitted blocks. Eviction policies and
     trace recordings need both, and skip a lookup whose ``before`` is incomplete.
 
-    ``for_peer`` is true if the engine would load the blocks on another of its nodes. Such a lookup does not affect
+    ``for_peer`` is true if the lookup is a repetition, or for another of the engine's nodes. It then does not affect
     this node's statistics or eviction policy. With ``before`` and no ``keys``, it reports a hit in the engine's own
     cache, which counts for the capacity curve and the hot prefixes unless it is ``covered``.
 

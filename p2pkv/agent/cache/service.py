@@ -134,7 +134,7 @@ class CacheService:
         local = self.store.present(namespace, chain.hashes)
         present = bytearray(self.holders.locate(chain).translate(_PEER_IF_KNOWN))
         Ranges.where(local).fill(present, BlockOrigin.LOCAL)
-        if prefill is not None:
+        if prefill is not None and counted:
             self.prefill_rates[namespace] = prefill
             if len(self.prefill_rates) > NAMESPACES_MAX:
                 del self.prefill_rates[next(iter(self.prefill_rates))]

@@ -200,9 +200,10 @@ class EngineSession:
         began = time.monotonic()
         layout = self.check_namespace(message.namespace)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
+        replica = self.pages.replica  # its workers' loads must not count as those of competing engines
         found = self._service.match(
             chain,
-            engine=self._holder,
+            engine=self._holder if replica is None else replica.holder,
             detail=message.detail,
             prefill=_prefill(message),
             counted=counted,

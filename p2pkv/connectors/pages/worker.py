@@ -39,7 +39,7 @@ from p2pkv.transport.nixl import environment
 from p2pkv.transport.rails import usable_ports
 from p2pkv.types import Layout, Status
 from p2pkv.wire import pages as wire
-from p2pkv.wire.engine import Open, Opened
+from p2pkv.wire.engine import Matched, MatchKeys, Open, Opened
 from p2pkv.wire.fields import PACKED_READS, pack_hashes
 from p2pkv.wire.frame import FrameDecoder
 from p2pkv.wire.legacy_reads import from_pages_leased
@@ -221,15 +221,22 @@ class PageWorker:
             return False
         self._device.enter()
         try:
-            group = self._group_index(layout)
-            if agent.opened.get(group) != layout:
-                agent.connection.request(Open(layout), Opened, deadline=deadline)
-                agent.opened[group] = layout
+            self._open(agent, layout, deadline)
             return self._load(agent, layout, list(keys), pages, deadline, abandoned or threading.Event())
         except LateRead:
             raise
         except P2PKVError:
             return False
+
+    def match(self, layout: Layout, query: MatchKeys, deadline: float) -> Matched | None:
+        """Send the agent a lookup in a layout that this worker loads. Return None if the agent does not answer."""
+        if (agent := self._agent) is None or agent.connection.agent_hangs():
+            return None
+        try:
+            self._open(agent, layout, deadline)
+            return agent.connection.request(query, Matched, deadline=deadline)
+        except P2PKVError:
+            return None
 
     def progress(self) -> None:
         """Poll NIXL while the agent is disconnected, so that timed-out reads can finish.
@@ -238,6 +245,12 @@ class PageWorker:
         """
         if self._direct is not None and self._agent is None:
             self._direct.progress()
+
+    def _open(self, agent: _Agent, layout: Layout, deadline: float) -> None:
+        group = self._group_index(layout)
+        if agent.opened.get(group) != layout:
+            agent.connection.request(Open(layout), Opened, deadline=deadline)
+            agent.opened[group] = layout
 
     def _load(
         self,

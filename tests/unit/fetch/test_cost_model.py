@@ -202,3 +202,13 @@ def test_received_blocks_extend_only_other_loads_deadlines() -> None:
     before = first.until(1), second.until(1)
     first.on_received(Ranges.of([0]))
     assert (first.until(1), second.until(1)) == pytest.approx((before[0], before[1] + PREFILL.block_s))
+
+
+def test_lookup_that_is_not_counted_also_probes_a_slow_source() -> None:
+    scene = Scene()
+    scene.learn(1e6)
+    scene.now += PROBE_INTERVAL_S + 1
+    chain, sources = Chain.of(3, [bytes(16)]), source_runs([[PEER]])
+    assert scene.cost_model.blocks_to_load(1, chain, sources, block_bytes=MIB, prefill=PREFILL, counted=False) == 0
+    assert scene.tried == [(3, bytes(16))]
+    assert scene.cost_model.recomputed_blocks == 0

@@ -11,5 +11,5 @@ as a host cache (``docs/engines.md``).
 * ``worker`` is the worker side. It uses ``load_queue`` to order loads, ``tensors`` to locate KV pages and ``cuda`` to
   copy them. ``spare_memory`` reads and adjusts vLLM's plan for GPU memory.
 * ``metadata`` and ``rpc`` define the messages and calls between the scheduler and the workers.
-* ``shards`` and ``relay`` serve engines with several hosts or pipeline stages.
+* ``shards``, ``relay`` and ``shard_fetches`` serve engines with several hosts or pipeline stages.
 """

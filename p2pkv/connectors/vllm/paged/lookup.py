@@ -476,7 +476,7 @@ class Lookups:
             block_units = layout.block_tokens // layout.hash_block_tokens
             pace = self._pace.of(units.start // block_units * block_units, block_units)
             lookup.prefill_weight = max(lookup.prefill_weight, self._prefill_weight)
-            # The agent remembers the time per block, so the part of the block that saves nothing counts as overhead.
+            # The part of the block that saves nothing counts as overhead.
             unsaved_share = max(0.0, 1 - (search.end - search.floor) / layout.block_tokens)
             unsaved_us = math.floor((1 - SAVING_MIN) * unsaved_share * lookup.prefill_weight * pace.block_us)
             pace = pace._replace(overhead_us=min(US_MAX, pace.overhead_us + unsaved_us))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -45,6 +46,12 @@ class Load(NamedTuple):
     rejected: bool = False
     """Whether the workers must report a failure instead of loading. vLLM accepts failures only from them."""
     trace: TraceContext | None = None
+    start: int = 0
+    """The position of the first token to load."""
+    recompute_s: float = math.inf
+    """The time that the load may take before recomputing is cheaper, or infinity if that is unknown or ignored."""
+    has_timed_out: bool = False
+    """Whether an earlier load of the request has timed out, so that no worker may fetch from another shard again."""
 
     @property
     def pages(self) -> list[int]:
@@ -139,6 +146,8 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
     """The generation of each page that the agents of other shards want reused first."""
     failure: CheckFailed | None = None
     """Set if a worker has found that the engine must stop sharing."""
+    declined: list[tuple[str, int]] = field(default_factory=list)
+    """The request ID of each load that a worker has declined, and the token position from which to recompute."""
 
     @property
     def done(self) -> int:
@@ -157,4 +166,5 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
             self.saves_by_shard | other.saves_by_shard,
             self.unneeded | other.unneeded,
             self.failure or other.failure,
+            self.declined + other.declined,
         )

@@ -37,10 +37,10 @@ COUNTERS: Final = {
     ),
     "lost": _Counter(
         "vllm:p2pkv_load_failures",
-        "KV blocks that were reported as hits but not used, by reason: missing (the load failed) or evicted (their "
-        "pages were freed before the request ran).",
+        "KV blocks that were reported as hits but not used, by reason: missing (the load failed), declined (a "
+        "fetch between the engine's hosts was too slow) or evicted (their pages were freed before the request ran).",
         "reason",
-        ("missing", "evicted"),
+        ("missing", "declined", "evicted"),
     ),
     "unanswered": _Counter(
         "vllm:p2pkv_lookup_failures",

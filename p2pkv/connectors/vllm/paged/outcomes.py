@@ -34,6 +34,7 @@ class _Outcome:
     hit_sources: Mapping[TokenSource, int] = field(default_factory=dict)
     unsent_sources: Counter[TokenSource] | None = None  # of the whole prompt; None until it is first scheduled
     failed_end: int = 0  # of the longest load that failed
+    declined_end: int = 0  # of the longest load that a worker declined as too slow
     loaded_end: int = 0  # of the longest load that succeeded
     preempted_end: int = 0  # the furthest that the request got before it had to start again
     scheduled_end: int = 0
@@ -83,6 +84,11 @@ class Outcomes:
         else:
             outcome.loaded_end = max(outcome.loaded_end, end)
 
+    def on_load_declined(self, name: str, end: int) -> None:
+        """Record that a worker has declined a request's load of the tokens before position ``end``."""
+        if outcome := self._unfinished.get(name):
+            outcome.declined_end = max(outcome.declined_end, end)
+
     def on_scheduled(self, tokens_by_request: Mapping[str, int]) -> None:
         """Report the prompt tokens of a step. vLLM must not have advanced its requests yet."""
         for name in self._prefilling.keys() & tokens_by_request.keys():
@@ -126,6 +132,7 @@ class Outcomes:
             Span(outcome.preempted_end, Cause.PREEMPTED),
             Span(outcome.loaded_end, Cause.UNUSED),
             Span(outcome.failed_end, Cause.FETCH_FAILED),
+            Span(outcome.declined_end, Cause.SLOW_FETCH),
             *outcome.spans,
             Span(sys.maxsize, Cause.UNCACHEABLE),
         ):

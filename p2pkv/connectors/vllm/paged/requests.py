@@ -1,7 +1,8 @@
 """Decides what the waiting requests load, and tracks their loads until they run. Runs on vLLM's scheduler thread.
 
 After a request's first failed load, the request may load only blocks that are cached on this node. After a second
-failed load, its prefix is recomputed.
+failed load, its prefix is recomputed. After a worker has declined a load (:mod:`.shard_fetches`), the request may try
+once more with the shorter prefix that the workers have accepted.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.common.prefill_rate import OVERHEAD_DEFAULT_S
 from p2pkv.connectors.vllm.paged.internals import allow_second_load
 from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.lookup import Lookups
@@ -45,8 +47,22 @@ class _Attempts:
     """One request's attempts to start and finish a load."""
 
     failures: int = 0
+    has_timed_out: bool = False
+    declined_from: int | None = None  # the token position from which the workers have declined to load
     offers: int = 0  # consecutive steps in which an idle engine was offered the load
     yield_until: float | None = None
+
+    @property
+    def is_retry(self) -> bool:
+        return self.failures > 0 or self.declined_from is not None
+
+    def restrict(self, limits: Limits, have: int) -> Limits:
+        """Return the limits of the request's next load, which starts at position ``have``."""
+        if self.failures:
+            limits = limits._replace(arena_only=True)
+        if self.declined_from is not None:
+            limits = limits._replace(load_tokens=min(limits.load_tokens, max(0, self.declined_from - have)))
+        return limits
 
 
 class _Loading(NamedTuple):
@@ -59,6 +75,8 @@ class _Loading(NamedTuple):
     end: int
     prefill_s: float
     sources: Counter[TokenSource]
+    timed_out_after: float
+    declined_from: int | None = None
 
 
 class Requests:
@@ -82,7 +100,7 @@ class Requests:
         self.loaded_blocks: Counter[str] = Counter()
         """Number of loaded blocks on which a request ran, by source."""
         self.lost_blocks: Counter[str] = Counter()
-        """Number of blocks that were hits, but failed to load (``missing``) or were freed unused (``evicted``)."""
+        """Number of blocks that were hits, but were ``missing`` or ``declined`` in the load, or ``evicted`` unused."""
 
     @property
     def loading(self) -> bool:
@@ -97,10 +115,9 @@ class Requests:
         self._discard_loaded(request.request_id)  # vLLM repeats a lookup only after it has freed the loaded pages
         attempts = self._attempts[request.request_id]
         tokens: int | None = 0
+        limits = attempts.restrict(limits, have)
         if limits.load_tokens and attempts.failures < 2:
-            tokens = self._lookups.find(
-                request, have, limits._replace(arena_only=True) if attempts.failures else limits
-            )
+            tokens = self._lookups.find(request, have, limits)
         if tokens is None:
             self._pending_priority = min(self._pending_priority, request.priority)
             return None
@@ -122,7 +139,7 @@ class Requests:
         allocated pages of each KV cache group.
         """
         name = request.request_id
-        is_retry = self._attempts[name].failures > 0  # whose lookup ignores peers, so the first one explains more
+        is_retry = self._attempts[name].is_retry  # whose lookup is restricted, so the first one explains more
         self._outcomes.on_admitted(name, [] if is_retry else self._lookups.explain(name))
         if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
             self._outcomes.on_hit(name, range(loaded.end - loaded.tokens, loaded.end), loaded.sources)
@@ -149,6 +166,14 @@ class Requests:
         new, self._new = self._new, []
         return new
 
+    def on_declined(self, name: str, position: int) -> None:
+        """Record that a worker has declined a request's load from a token position on. Call this before
+        :meth:`loaded`.
+        """
+        load = self._loading.get(name)
+        if load is not None and (load.declined_from is None or position < load.declined_from):
+            self._loading[name] = load._replace(declined_from=position)
+
     def loaded(self, ended: Collection[str], failed: Collection[str]) -> None:
         """Record that all workers have finished the KV loads of the requests in ``ended``. ``failed`` lists the
         requests whose load failed. Loads started by other connectors are ignored.
@@ -157,13 +182,21 @@ class Requests:
             if (load := self._loading.pop(name, None)) is None:
                 continue
             self._lookups.discard(name)
-            self._outcomes.on_load_ended(name, load.end, failed=name in failed)
+            is_declined = load.declined_from is not None
+            if is_declined:
+                self._outcomes.on_load_declined(name, load.end)
+            else:
+                self._outcomes.on_load_ended(name, load.end, failed=name in failed)
             if name in failed:
-                self.lost_blocks["missing"] += load.blocks
+                self.lost_blocks["declined" if is_declined else "missing"] += load.blocks
             self._loaded[name] = load._replace(blocks=0) if name in failed else load
             if (attempts := self._attempts.get(name)) is None:  # the request was aborted
                 self._discard_loaded(name)
+            elif is_declined:
+                attempts.declined_from = load.declined_from if attempts.declined_from is None else 0
+                allow_second_load(load.request)
             elif name in failed:
+                attempts.has_timed_out = time.monotonic() > load.timed_out_after
                 attempts.failures += 1
                 if attempts.failures == 1:
                     allow_second_load(load.request)
@@ -219,15 +252,29 @@ class Requests:
         peer_blocks = count * self._lookups.tokens_at_peers(name, tokens) // tokens
         first_hash, prefill_s = self._first_hash(request, have), self._lookups.prefill_s(have, end)
         partial_tokens = 0 if lookup.partial is None else end % lookup.search.step
-        self._loading[name] = _Loading(
-            request, first_hash, count, peer_blocks, tokens, partial_tokens, end, prefill_s, lookup.sources(end)
-        )
         if unaligned:
             log.warning("p2pkv: vLLM shortened a hit to the middle of a block, so the prompt is recomputed")
             self._attempts[name].failures += 1  # a retry would end in the same way
         # The engine would prefill these requests one after another, so the timeout is the sum of their prefill times.
-        prefill_total_s = sum(loading.prefill_s for loading in self._loading.values())
+        prefill_total_s = prefill_s + sum(loading.prefill_s for loading in self._loading.values())
         worthwhile_s = max(LOAD_S_MIN, lookup.prefill_weight * prefill_total_s)
         timeout_s = min(self._options.load_deadline_ms / 1000, worthwhile_s)
+        timed_out_after = time.monotonic() + timeout_s / 2  # the agent may give up before the worker's deadline
+        sources = lookup.sources(end)
+        self._loading[name] = _Loading(
+            request, first_hash, count, peer_blocks, tokens, partial_tokens, end, prefill_s, sources, timed_out_after
+        )
         trace = sampled_context(request.trace_headers)
-        self._new.append(Load(name, groups, timeout_s, priority=request.priority, rejected=unaligned, trace=trace))
+        self._new.append(
+            Load(
+                name,
+                groups,
+                timeout_s,
+                priority=request.priority,
+                rejected=unaligned,
+                trace=trace,
+                start=have,
+                recompute_s=lookup.prefill_weight * prefill_s + OVERHEAD_DEFAULT_S,  # declining also takes steps
+                has_timed_out=self._attempts[name].has_timed_out,
+            )
+        )

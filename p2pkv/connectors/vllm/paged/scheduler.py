@@ -486,9 +486,12 @@ class SchedulerSide:
         """Process vLLM's ``KVConnectorOutput``: complete the finished loads, publish the newly written KV cache pages,
         and update the measured prefill rate.
         """
+        report = output.kv_connector_worker_meta
+        for name, position in report.declined if isinstance(report, WorkerReport) else ():
+            self.requests.on_declined(name, position)
         self.requests.loaded(output.finished_recving or (), output.failed_recving or ())
         self._doubt.on_step_output(output)
-        if not isinstance(report := output.kv_connector_worker_meta, WorkerReport):
+        if not isinstance(report, WorkerReport):
             return
         if report.failure is not None:
             self._stop_sharing(report.failure)

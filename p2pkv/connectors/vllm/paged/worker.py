@@ -40,6 +40,7 @@ from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.mirror import PoolMirror
 from p2pkv.connectors.vllm.paged.replicated_heads import SingleHeadLayers
+from p2pkv.connectors.vllm.paged.shard_fetches import declined_from
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.connectors.vllm.paged.support import parallelism_of
@@ -115,6 +116,7 @@ class WorkerSide:
         self.info = WorkerInfo(rank, uuid.uuid4().hex, host_id(), self._generations.path, bool(self._groups))
         self._shard: Shard | None = None
         self._loaded: Sequence[tuple[int, int]] = ()  # see PoolGroups
+        self._stored_rank: int | None = None
         self._pages: PageWorker | None = None
         self._mirror: PoolMirror | None = None
         self._spare_memory: SpareMemory | None = None
@@ -125,6 +127,7 @@ class WorkerSide:
         self._queue = LoadQueue(self._threads)
         self._loads: dict[Future[bool], Load] = {}
         self._held_loads: list[Load] = []
+        self._declined: deque[tuple[str, int]] = deque()  # the load threads append to it
         self._step = Step(0, [], False)
         self._step_start: Any = None
         self._needs_end_event = False
@@ -192,6 +195,7 @@ class WorkerSide:
             return
         own = groups[shard.number]
         self._loaded = own.loaded
+        self._stored_rank = own.stored_rank
         if shard.number == 0:
             return
         self._runner_patched = call_before_steps(worker, Step, self._update_mirror)
@@ -330,7 +334,9 @@ class WorkerSide:
         saves = {} if self._mirror is None else self._mirror.poll_saves()
         unneeded = {} if self._mirror is None else self._mirror.take_unneeded()
         done = {self._rank: self._done}
-        return WorkerReport(done, step_s, unsafe, safe, slow_copies, {self._rank: node}, saves, unneeded, self._failure)
+        nodes = {self._rank: node}
+        declined = [self._declined.popleft() for _ in range(len(self._declined))]
+        return WorkerReport(done, step_s, unsafe, safe, slow_copies, nodes, saves, unneeded, self._failure, declined)
 
     def close(self) -> None:
         """Disconnect from the agent, and wait until no background thread accesses the KV cache."""
@@ -369,7 +375,7 @@ class WorkerSide:
         return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True, blocking=True))
 
     def _load(self, load: Load, step_start: Any, deadline: float) -> bool:
-        if load.rejected:
+        if load.rejected or self._decline_slow_fetch(load, deadline):
             return False
         busy = frozenset(load.pages) if load.busy_pages is None else load.busy_pages
         if not busy or step_start.query():
@@ -383,6 +389,16 @@ class WorkerSide:
         step_start.synchronize()
         deadline += time.monotonic() - waiting_since  # a prefill would have waited too
         return self._load_groups(load, later, deadline)
+
+    def _decline_slow_fetch(self, load: Load, deadline: float) -> bool:
+        """Decline a load if other shards' blocks would arrive too slowly, and return whether it was declined."""
+        if self._pages is None:
+            return False
+        fetched = [group for group in load.groups if group.layout.rank != self._stored_rank]
+        position = declined_from(load, fetched, partial(self._pages.match, deadline=deadline))
+        if position is not None:
+            self._declined.append((load.request_id, position))
+        return position is not None
 
     def _load_groups(self, load: Load, groups: list[Blocks], deadline: float) -> bool:
         needed = [group for group in groups if group.keys]
