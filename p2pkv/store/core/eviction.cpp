@@ -16,6 +16,9 @@ constexpr double kReclaimAgeRatio = 2.0;
 // and a batch job with another block size must not halve their time in it again.
 constexpr double kReclaimAgeRatioWithScans = 1.25;
 
+// How many units' worth of bytes one call may copy. The agent copies on its event loop, where 128 MiB take about 20 ms.
+constexpr uint64_t kCopiedUnitsMax = 2;
+
 // How many of a slot size's coldest blocks are tried in the search for an extent without leases. Bounds reserve latency.
 constexpr size_t kReclaimVictimsTried = 32;
 
@@ -59,11 +62,15 @@ Block* Store::next_victim(SizeClass& size, double now) {
 }
 
 bool Store::evict_unprotected(SizeClass& size, double now, Moves* moves) {
+    if (moves != nullptr) moves->is_optional = false;
+    if (continue_vacating(size, now, moves)) return true;
     if (options_.evict && moves_are_cheap(moves) && plan_repacking(size, *moves)) return true;
     Block* own = victim_or_returned(size, next_victim(size, now), fitting());
+    if (own != nullptr && release_idle_runs(size, *own, now)) return true;
+    if (moves != nullptr) moves->is_optional = own != nullptr;
     if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
-    if (own == nullptr) return false;
+    if (own == nullptr) return release_all_runs();
     size.horizon_s = std::max(now - used_at(*own), size.horizon_s * (1 - 1 / static_cast<double>(size.lru.size())));
     if (const Block* next = size.lru.hotter(*own)) {  // evictions come in runs
         prefetch_removal(*next);
@@ -111,7 +118,7 @@ SizeClass* Store::surplus_donor(const SizeClass& size, const Block* own) const {
 
 // Take an extent from a slot size that loses only its next victims, wherever they lie. The blocks that are left in its
 // emptiest extent then move to the victims' slots, or are evicted once the caller's budget for copies is spent.
-bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, double now, Moves& moves) {
+bool Store::shrink(SizeClass& donor, SizeClass& size, bool only_queued, double now, Moves& moves) {
     const uint64_t pool_bytes = slots_.pool_bytes();
     while (slots_.free_slots(donor.slots) < window_slots(donor, size)) {
         Block* victim = next_victim(donor, now);
@@ -131,19 +138,82 @@ bool Store::shrink(SizeClass& donor, const SizeClass& size, bool only_queued, do
         if (!is_worth_copying) evict(*block);
         return !is_worth_copying;
     });
-    return vacate(window, moves);
+    return vacate(window, size, moves);
 }
 
 // Plan to move the blocks that are left in a window.
-bool Store::vacate(const Window& window, Moves& moves) {
-    const bool is_vacated = window.blocks.empty() || plan_moves(window, moves, true);
+bool Store::vacate(const Window& window, SizeClass& size, Moves& moves) {
+    const bool is_vacated = window.blocks.empty() || plan_or_withhold(window, size, moves);
     counters_.extents_reclaimed += is_vacated;
     return is_vacated;
 }
 
+// Return whether a call may still copy these blocks. Its first block may have any size.
+bool Store::fits_budget(uint64_t bytes, size_t blocks, const Moves& moves) const {
+    const bool is_first_block = moves.copied_bytes == 0 && blocks == 1;
+    return is_first_block || moves.copied_bytes + bytes <= kCopiedUnitsMax * slots_.extent_bytes();
+}
+
+bool Store::fits_budget(const Window& window, const Moves& moves, bool moves_all) const {
+    uint64_t bytes = 0;
+    size_t blocks = 0;
+    for (Block* block : window.blocks) {
+        if (!moves_all && !must_move(*block)) continue;
+        bytes += block->length;
+        ++blocks;
+    }
+    return fits_budget(bytes, blocks, moves);
+}
+
+// Plan to move all blocks of a window. If they are too many for one call, leave them to `continue_vacating`.
+bool Store::plan_or_withhold(const Window& window, SizeClass& size, Moves& moves) {
+    if (!moves_are_cheap(&moves) || fits_budget(window, moves, true)) return plan_moves(window, moves, true);
+    slots_.withhold(size.slots, window.run);
+    return true;
+}
+
+// Plan the next moves out of the run that is withheld for this size. Queued victims are not worth a copy. Release the run
+// once it is empty, or if the rest of its blocks cannot move. Returns false if the reservation must find room elsewhere.
+bool Store::continue_vacating(SizeClass& size, double now, Moves* moves) {
+    if (size.slots.withheld.units() == 0) return false;
+    size.vacated_at = now;
+    for (Block* block : window_of(size.slots.withheld).blocks)
+        if (options_.evict && queued(*block) && can_move(*block) && !must_move(*block)) evict(*block);
+    const Window window = window_of(size.slots.withheld);
+    if (window.blocks.empty()) return slots_.release(size.slots);
+    if (moves == nullptr) return false;
+    moves->is_over_budget = true;  // this reservation starts on no other run
+    Window step{window.run, {}};
+    uint64_t bytes = 0;
+    for (Block* block : window.blocks) {
+        if (!can_move(*block)) continue;
+        bytes += block->length;
+        if (!fits_budget(bytes, step.blocks.size() + 1, *moves)) break;
+        step.blocks.push_back(block);
+    }
+    const bool waits_for_next_call = step.blocks.empty() && bytes != 0;
+    if (waits_for_next_call) return false;
+    return plan_moves(step, *moves, true) || slots_.release(size.slots);
+}
+
+// Release the runs whose size has not needed room within the lifetime of this size's blocks, as when its model has left.
+bool Store::release_idle_runs(const SizeClass& size, const Block& own, double now) {
+    const double lifetime_s = std::max(now - used_at(own), size.horizon_s);
+    bool is_released = false;
+    for (const auto& other : sizes_)
+        if (now - other->vacated_at > lifetime_s) is_released |= slots_.release(other->slots);
+    return is_released;
+}
+
+bool Store::release_all_runs() {
+    bool is_released = false;
+    for (const auto& each : sizes_) is_released |= slots_.release(each->slots);
+    return is_released;
+}
+
 // Take an extent from a slot size that loses only queued blocks. Unless moves are cheap, less than half of the extent may be
 // copied, and nothing once the caller's budget is spent.
-bool Store::take_surplus(SizeClass& donor, const SizeClass& size, double now, Moves& moves) {
+bool Store::take_surplus(SizeClass& donor, SizeClass& size, double now, Moves& moves) {
     if (moves_are_cheap(&moves)) return shrink(donor, size, true, now, moves);
     const uint64_t window_bytes = window_slots(donor, size) * donor.slots.slot_bytes;
     const auto stays = [this](Block* block) { return must_move(*block) || !queued(*block); };
@@ -160,7 +230,7 @@ bool Store::take_surplus(SizeClass& donor, const SizeClass& size, double now, Mo
         if (!is_copied) evict(*block);
         return !is_copied;
     });
-    return vacate(window, moves);
+    return vacate(window, size, moves);
 }
 
 // Take an extent from another slot size that has a surplus, or else from the one with the coldest block, if that block is
@@ -290,8 +360,7 @@ Store::Window Store::window_of(Run run) const {
 
 bool Store::can_vacate(const Extent& extent, bool with_moves) const {
     return slots_.each(extent.unit, extent.unit + extent.units, [&](Block& block) {
-        if (block.state.load(std::memory_order_relaxed) != State::live || held(block) || block.fenced) return false;
-        return with_moves || !must_move(block);
+        return can_move(block) && (with_moves || !must_move(block));
     });
 }
 
@@ -307,12 +376,12 @@ bool Store::plan_repacking(SizeClass& size, Moves& moves) {
     const Window window = window_of(run);
     if (kRepackedOneIn * window.blocks.size() > size.lru.size()) return false;
     size.repacking_pause = kRepackedOneIn * window.blocks.size();
-    return plan_moves(window, moves, true);
+    return plan_or_withhold(window, size, moves);
 }
 
 // Plan to vacate an extent that has only blocks that must move, if the other extents of its size have free slots for them.
 // No eviction leads to such an extent.
-bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
+bool Store::plan_compaction(SizeClass& size, Moves& moves) {
     for (const auto& other : sizes_) {
         const bool sparse = other->lru.first_deferred() != nullptr && other->slots.last != nullptr &&
                             slots_.free_slots(other->slots) >= other->slots.last->slots;
@@ -323,7 +392,8 @@ bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
             if (!std::ranges::all_of(extent->occupants, free_or_moved)) continue;
             if (slots_.free_slots(other->slots) < uint64_t{extent->slots} * size.slots.units_min) break;
             const Window window = window_at(extent->unit, *other, size, true);
-            if (!window.blocks.empty() && std::ranges::all_of(window.blocks, free_or_moved)) return plan_moves(window, moves);
+            if (window.blocks.empty() || !std::ranges::all_of(window.blocks, free_or_moved)) continue;
+            return plan_or_withhold(window, size, moves);
         }
     }
     return false;
@@ -332,6 +402,8 @@ bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
 // Reserve a slot outside a window for its blocks that must move, or for all, evicting blocks of their size if none is free.
 // Returns false, with nothing reserved, unless all of them get one.
 bool Store::plan_moves(const Window& window, Moves& moves, bool moves_all) {
+    const bool is_limited = moves.is_optional && !returned_share_.enabled();  // a disk copies in its own threads
+    if (is_limited && !fits_budget(window, moves, moves_all)) return false;
     const auto inside = [&](const Block& block) {
         const auto [unit, units] = slots_.extent_of(block);
         return unit < window.run.end && window.run.first < unit + units;

@@ -35,6 +35,7 @@ ReservedRange Store::reserve_range(uint64_t id, KeySpan keys, double now, const 
     try {
         for (size_t i = 0; i < keys.size();) {
             Moves moves;
+            moves.copied_bytes = moved_bytes;
             moves.is_over_budget = moved_bytes >= options_.extent_bytes;  // the copies may block an event loop
             std::unique_lock lock(mutex_);
             Space* space = find(id);

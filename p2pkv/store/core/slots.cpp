@@ -12,6 +12,8 @@ constexpr uint32_t kUnitsTried = 16;
 
 // An extent is one unit longer only if that saves this share of it. A long extent takes long to move to another slot size.
 constexpr double kCostPerUnit = 1.0 / 128;
+// The same for slots of more than half a unit. Even a long extent has few of them, and short ones waste up to a tenth.
+constexpr double kCostPerUnitOfLargeSlots = 1.0 / 256;
 // In an arena of few units, an extent that takes all of them must save this share. It leaves nothing for another size.
 constexpr double kCostOfArena = 1.0 / 4;
 
@@ -21,10 +23,8 @@ constexpr uint32_t kLongestOneIn = 16;
 // How many units above the preferred length are compared for a run of whole extents, whose lengths may not add up to it.
 constexpr uint32_t kUnitsSearched = 8;
 
-// A run is repacked only if more than this share of it becomes usable, and only if it is less than this many units
-// longer than one slot needs. Its blocks are copied at once.
+// A run is repacked only if more than this share of it becomes usable.
 constexpr double kRepackingGainMin = 1.0 / 32;
-constexpr uint32_t kUnitsRepacked = 8;
 
 uint32_t count_units(uint64_t capacity_bytes, uint64_t extent_bytes) {
     if (extent_bytes < kPageBytes || extent_bytes % kPageBytes != 0)
@@ -40,6 +40,7 @@ Slots::Slots(uint64_t capacity_bytes, uint64_t extent_bytes)
     : extent_bytes_(extent_bytes),
       units_(count_units(capacity_bytes, extent_bytes)),
       pool_units_(units_),
+      is_withheld_(units_),
       by_unit_(units_),
       extents_(units_) {}
 
@@ -89,10 +90,11 @@ void Slots::free(uint64_t offset) {
     extent->occupants[index].reset();
     extent->free.push_back(static_cast<uint32_t>(index));
     free_slot_bytes_ += slot_bytes;
-    ++extent->size->free;
+    const bool is_withheld = is_withheld_[unit];
+    extent->size->free += !is_withheld;
     if (extent->free.size() == extent->occupants.size()) {
         unassign(*extent);
-    } else if (!extent->partial) {
+    } else if (!extent->partial && !is_withheld) {
         append(*extent);  // the last extent is used first, so this cache-warm slot is reused next
     }
 }
@@ -107,7 +109,7 @@ BlockRef Slots::occupant(const Block& block) const {
 }
 
 uint64_t Slots::free_slots(const SlotSize& size) const {
-    const uint64_t in_pool = pool_units_ / size.units * slots_in(size.units, size);
+    const uint64_t in_pool = assignable_units() / size.units * slots_in(size.units, size);
     return in_pool + size.free;
 }
 
@@ -118,7 +120,8 @@ double Slots::wasted_share(uint32_t units, const SlotSize& size) const {
 
 // Return how badly an extent of this length suits a slot size. Only the lengths from `units_min` on may be compared.
 double Slots::cost(uint32_t units, const SlotSize& size) const {
-    const double cost_per_unit = std::max(kCostPerUnit, kCostOfArena / units_);
+    const bool is_large = 2 * size.slot_bytes > extent_bytes_;
+    const double cost_per_unit = std::max(is_large ? kCostPerUnitOfLargeSlots : kCostPerUnit, kCostOfArena / units_);
     return wasted_share(units, size) + cost_per_unit * (units - size.units_min);
 }
 
@@ -130,7 +133,9 @@ Run Slots::span_at(uint32_t unit) const {
 
 // Return the runs of whole extents and pool units that contain a unit and hold a slot.
 std::vector<Run> Slots::runs_around(uint32_t unit, const SlotSize& size, const MayTake& may_take) const {
-    const auto is_available = [&](uint32_t at) { return by_unit_[at] == nullptr || may_take(*by_unit_[at]); };
+    const auto is_available = [&](uint32_t at) {
+        return !is_withheld_[at] && (by_unit_[at] == nullptr || may_take(*by_unit_[at]));
+    };
     if (!is_available(unit)) return {};
     const Run middle = span_at(unit);
     // A run of this length is not extended. Every length suits a size that prefers single units.
@@ -176,21 +181,48 @@ Run Slots::next_to_repack(SlotSize& size, const MayTake& may_take) {
     if (extent != nullptr && (extent->size != &size || wasted_share(extent->units, size) <= usual_waste)) return {};
     const auto is_own = [&](const Extent& each) { return each.size == &size && may_take(each); };
     std::vector<Run> runs = runs_around(unit, size, is_own);
-    std::erase_if(runs, [&](Run run) {
-        return run.units() >= size.units_min + kUnitsRepacked || gained_share(run, size) <= kRepackingGainMin;
-    });
+    std::erase_if(runs, [&](Run run) { return gained_share(run, size) <= kRepackingGainMin; });
     return runs.empty() ? Run{} : std::ranges::min(runs, {}, [&](Run run) { return cost(run.units(), size); });
+}
+
+void Slots::withhold(SlotSize& size, Run run) {
+    if (size.withheld.units() != 0) throw std::logic_error("withheld a second run for one slot size");
+    size.withheld = run;
+    set_withheld(run, true);
+}
+
+bool Slots::release(SlotSize& size) {
+    const Run run = std::exchange(size.withheld, Run{});
+    set_withheld(run, false);
+    return run.units() != 0;
+}
+
+void Slots::set_withheld(Run run, bool is_withheld) {
+    std::fill(is_withheld_.begin() + run.first, is_withheld_.begin() + run.end, is_withheld);
+    for (uint32_t unit = run.first; unit < run.end; unit = span_at(unit).end) {
+        Extent* extent = by_unit_[unit];
+        if (extent == nullptr) {
+            withheld_pool_units_ = is_withheld ? withheld_pool_units_ + 1 : withheld_pool_units_ - 1;
+        } else if (is_withheld && extent->partial) {
+            extent->size->free -= extent->free_slots();
+            remove(*extent);
+        } else if (!is_withheld && !extent->full()) {
+            extent->size->free += extent->free_slots();
+            append(*extent);
+        }
+    }
 }
 
 // Return the units for a new extent, or an empty run. If the pool is fragmented, the run may be shorter than preferred.
 // Low units go first, because those are faulted in first, and are left if a disk's capacity is lowered.
 Run Slots::best_pool_run(const SlotSize& size) const {
-    if (pool_units_ < size.units_min) return {};  // the common case in a full arena
+    if (assignable_units() < size.units_min) return {};  // the common case in a full arena
     Run longest;
     for (Run run; run.end != units_ && longest.units() < size.units;) {
         run.first = static_cast<uint32_t>(std::find(by_unit_.begin() + run.end, by_unit_.end(), nullptr) - by_unit_.begin());
+        while (run.first != units_ && !is_assignable(run.first)) ++run.first;
         run.end = run.first;
-        while (run.end != units_ && by_unit_[run.end] == nullptr && run.units() < size.units + kUnitsTried) ++run.end;
+        while (run.end != units_ && is_assignable(run.end) && run.units() < size.units + kUnitsTried) ++run.end;
         if (run.units() > longest.units()) longest = run;
     }
     if (longest.units() < size.units_min) return {};
@@ -270,7 +302,11 @@ void Slots::unassign(Extent& extent) {
     pool_units_ += extent.units;
     std::fill_n(by_unit_.begin() + extent.unit, extent.units, nullptr);
     free_slot_bytes_ -= extent.slots * extent.size->slot_bytes;
-    extent.size->free -= extent.slots;
+    if (is_withheld_[extent.unit]) {
+        withheld_pool_units_ += extent.units;
+    } else {
+        extent.size->free -= extent.slots;
+    }
     extents_[extent.unit].reset();
 }
 
@@ -290,12 +326,13 @@ void Slots::remove(Extent& extent) {
 }
 
 std::string Slots::problem() const {
-    uint64_t pool = 0, free_slot_bytes = 0;
+    uint64_t pool = 0, withheld_pool = 0, free_slot_bytes = 0;
     size_t partial = 0, found = 0;
     for (uint32_t unit = 0; unit < units_;) {
         const Extent* extent = by_unit_[unit];
         if (extent == nullptr) {
             ++pool;
+            withheld_pool += is_withheld_[unit];
             if (extents_[unit] != nullptr) return "an extent in the pool";
             ++unit;
             continue;
@@ -319,7 +356,7 @@ std::string Slots::problem() const {
             if (extent->occupants[i] && extent->occupants[i]->offset != extent->base + i * slot_bytes)
                 return "a block's offset does not match its slot";
         free_slot_bytes += (extent->slots - extent->occupants.size() + vacant) * slot_bytes;
-        if (extent->partial == extent->full()) return "a free slot cannot be found";
+        if (extent->partial == (extent->full() || is_withheld_[unit])) return "a free slot cannot be found";
         partial += extent->partial;
         unit += extent->units;
     }
@@ -327,13 +364,13 @@ std::string Slots::problem() const {
         uint64_t free = 0;
         for (const Extent* extent = size->last; extent != nullptr; extent = extent->before) {
             if (!extent->partial || extent->size != size.get()) return "a full extent among those with free slots";
-            free += extent->free.size() + extent->slots - extent->occupants.size();
+            free += extent->free_slots();
             ++found;
         }
         if (free != size->free) return "a slot size's free slots do not add up";
     }
     if (found != partial) return "a free slot cannot be found";
-    if (pool != pool_units_) return "the pool does not add up";
+    if (pool != pool_units_ || withheld_pool != withheld_pool_units_) return "the pool does not add up";
     if (free_slot_bytes != free_slot_bytes_) return "free slots do not add up";
     return {};
 }

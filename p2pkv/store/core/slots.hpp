@@ -11,6 +11,8 @@
 // 2. Slots are reused while cache-warm: within an extent, the most recently freed first and never-used ones last.
 // 3. A single counter numbers all allocations, so a slot's generation increases at each reuse, across size changes too.
 //
+// A run can be withheld from allocation, so that it stays empty while its blocks are moved out over several calls.
+//
 // The overhead is 16 bytes per slot used since its extent was assigned, plus 4 while the slot is free.
 #pragma once
 #include <algorithm>
@@ -38,11 +40,18 @@ struct Extent {
     uint32_t slots;
     std::vector<uint32_t> free;
     std::vector<BlockRef> occupants;
-    bool partial = false;  // has a free slot, so it is in its size's list
+    bool partial = false;  // has a free slot and is not withheld, so it is in its size's list
     Extent* before = nullptr;
     Extent* after = nullptr;
 
+    uint64_t free_slots() const { return free.size() + slots - occupants.size(); }
     bool full() const { return free.empty() && occupants.size() == slots; }
+};
+
+// The units [first, end).
+struct Run {
+    uint32_t first = 0, end = 0;
+    uint32_t units() const { return end - first; }
 };
 
 // A slot size, with its preferred extent length and the list of its extents that have a free slot.
@@ -53,12 +62,7 @@ struct SlotSize {
     Extent* last = nullptr;  // the tail of that list, which allocations use first
     uint64_t free = 0;       // the free slots in that list's extents
     uint32_t next_checked = 0;  // the unit that `next_to_repack` looks at next
-};
-
-// The units [first, end).
-struct Run {
-    uint32_t first = 0, end = 0;
-    uint32_t units() const { return end - first; }
+    Run withheld{};             // the run that is being vacated for this size, if any
 };
 
 class Slots {
@@ -114,6 +118,11 @@ class Slots {
     // Each call looks only around the next extent or pool unit in turn.
     Run next_to_repack(SlotSize& size, const MayTake& may_take);
 
+    // Stop allocating from a run that `best_run` or `next_to_repack` has returned. A size has at most one such run.
+    void withhold(SlotSize& size, Run run);
+    // Allocate from the size's withheld run again. Returns false if it has none.
+    bool release(SlotSize& size);
+
     uint64_t extent_bytes() const { return extent_bytes_; }
     uint32_t units() const { return units_; }
     // The number of slots of this size that can be allocated without evicting.
@@ -135,6 +144,9 @@ class Slots {
     uint64_t slots_in(uint64_t units, const SlotSize& size) const { return units * extent_bytes_ / size.slot_bytes; }
     double wasted_share(uint32_t units, const SlotSize& size) const;
     double cost(uint32_t units, const SlotSize& size) const;
+    bool is_assignable(uint32_t unit) const { return by_unit_[unit] == nullptr && !is_withheld_[unit]; }
+    uint64_t assignable_units() const { return pool_units_ - withheld_pool_units_; }
+    void set_withheld(Run run, bool is_withheld);
     Run span_at(uint32_t unit) const;
     std::vector<Run> runs_around(uint32_t unit, const SlotSize& size, const MayTake& may_take) const;
     double gained_share(Run run, const SlotSize& size) const;
@@ -146,6 +158,8 @@ class Slots {
     uint64_t generation_ = 0;
     uint64_t free_slot_bytes_ = 0;
     uint64_t pool_units_;
+    uint64_t withheld_pool_units_ = 0;
+    std::vector<bool> is_withheld_;                 // by unit
     std::vector<Extent*> by_unit_;                  // null: in the pool
     std::vector<std::unique_ptr<Extent>> extents_;  // at the extent's first unit
     std::vector<std::unique_ptr<SlotSize>> sizes_;

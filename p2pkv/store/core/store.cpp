@@ -66,7 +66,9 @@ size_t Store::drop(uint64_t id) {
     SizeClass& size = space.size;
     std::erase(retired_spaces_, &space);
     spaces_.erase(found);
-    if (--size.namespaces == 0) std::erase_if(sizes_, [&](const auto& each) { return each.get() == &size; });
+    if (--size.namespaces != 0) return count;
+    slots_.release(size.slots);
+    std::erase_if(sizes_, [&](const auto& each) { return each.get() == &size; });
     return count;
 }
 

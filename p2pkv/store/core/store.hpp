@@ -39,6 +39,7 @@ struct SizeClass {
     double horizon_s = 0;  // the longest idle time among the blocks evicted recently
     bool has_policy = false;  // whether an eviction policy queues its victims, also those that it does not track
     size_t repacking_pause = 0;  // in evictions
+    double vacated_at = 0;       // when it last worked on its withheld run
 };
 
 // A namespace, with its committed blocks and its reservations.
@@ -87,7 +88,9 @@ struct Move {
     BlockRef from, to;
 };
 struct Moves : std::vector<Move> {
-    bool is_over_budget = false;  // set by the caller: plan only the moves of blocks that must not be evicted
+    uint64_t copied_bytes = 0;    // by the earlier moves of the same call
+    bool is_over_budget = false;  // plan only the moves of blocks that must not be evicted
+    bool is_optional = false;     // the reservation can evict a block of its own size instead
 };
 // Carries out moves as Store::reserve describes. Called without the store's mutex.
 using Mover = std::function<void(const Moves&)>;
@@ -144,7 +147,8 @@ class Store {
 
     // ---- ranges (ranges.cpp). Each acts like its single-block variant on every entry in order, and skips holes.
 
-    // Once a call has moved an extent's worth of bytes, it moves only the blocks that must not be evicted.
+    // A call moves at most two units' worth of bytes, or one block, and later calls continue. It exceeds that only for blocks
+    // that must not be evicted: on a disk that resists scans, or if a reservation would otherwise fail.
     ReservedRange reserve_range(uint64_t space, KeySpan keys, double now, const Mover& mover = {});
     // `checksums` has one element per entry. The outcome of a hole is `dropped`.
     std::vector<Ended> commit_range(std::span<const BlockRef> slots, const Digest* checksums, double now);
@@ -441,12 +445,12 @@ class Store {
     Block* next_victim(SizeClass& size, double now);
     uint64_t window_slots(const SizeClass& donor, const SizeClass& size) const;
     SizeClass* surplus_donor(const SizeClass& size, const Block* own) const;
-    bool shrink(SizeClass& donor, const SizeClass& size, bool only_queued, double now, Moves& moves);
+    bool shrink(SizeClass& donor, SizeClass& size, bool only_queued, double now, Moves& moves);
     // On a disk, a move costs a read and a write.
     bool moves_are_cheap(const Moves* moves) const {
         return moves != nullptr && !moves->is_over_budget && !returned_share_.enabled();
     }
-    bool take_surplus(SizeClass& donor, const SizeClass& size, double now, Moves& moves);
+    bool take_surplus(SizeClass& donor, SizeClass& size, double now, Moves& moves);
     bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
     bool reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves);
     // A run of whole extents and pool units, and its blocks.
@@ -458,10 +462,19 @@ class Store {
     Window emptiest_window(const SizeClass& donor, const SizeClass& size) const;
     Window window_at(uint32_t unit, const SizeClass& donor, const SizeClass& size, bool with_moves) const;
     Window window_of(Run run) const;
+    bool can_move(const Block& block) const {
+        return block.state.load(std::memory_order_relaxed) == State::live && !held(block) && !block.fenced;
+    }
     bool can_vacate(const Extent& extent, bool with_moves) const;
-    bool vacate(const Window& window, Moves& moves);
+    bool vacate(const Window& window, SizeClass& size, Moves& moves);
+    bool fits_budget(uint64_t bytes, size_t blocks, const Moves& moves) const;
+    bool fits_budget(const Window& window, const Moves& moves, bool moves_all) const;
+    bool plan_or_withhold(const Window& window, SizeClass& size, Moves& moves);
+    bool continue_vacating(SizeClass& size, double now, Moves* moves);
+    bool release_idle_runs(const SizeClass& size, const Block& own, double now);
+    bool release_all_runs();
     bool plan_repacking(SizeClass& size, Moves& moves);
-    bool plan_compaction(const SizeClass& size, Moves& moves);
+    bool plan_compaction(SizeClass& size, Moves& moves);
     bool plan_moves(const Window& window, Moves& moves, bool moves_all = false);
 
     std::string problem_of_blocks() const;

@@ -22,7 +22,8 @@ class Node:
 
     def __init__(self, layout, capacity_bytes, sizes_mib, *, is_disk=False):
         self.capacity_bytes = capacity_bytes
-        self.store = DramStore(capacity_bytes, copy=lambda block, slot: None)
+        self.store = DramStore(capacity_bytes, copy=self._count_copy)
+        self.copied_bytes = []  # per call
         self.models = [self.store.register(layout(int(size * MIB), model=str(size))) for size in sizes_mib]
         self.advisor = None if is_disk else PooledAdvisor(self.store, self.models[0], learns=False)
         if is_disk:
@@ -56,7 +57,11 @@ class Node:
         self._write(prompt.namespace, prompt.hashes)
         self.advisor.on_blocks_stored(prompt.unpacked)
 
+    def _count_copy(self, block, slot):
+        self.copied_bytes[-1] += block.length
+
     def _write(self, namespace, keys):
+        self.copied_bytes.append(0)
         slots, _ = self.store.reserve_range(namespace, keys, self.now)
         assert all(self.store.commit_range(slots, bytes(16 * len(keys)), self.now))
 
@@ -81,6 +86,25 @@ def test_models_that_join_and_leave_fill_the_store(layout, capacity_gib, sizes_m
     assert node.overwrite(node.models, 2) > 0.95
     assert node.store.count(last) * node.store.block_bytes(last) > node.capacity_bytes / 8
     assert node.overwrite([last], 3) > 0.94
+
+
+@pytest.mark.parametrize("sizes_mib", [(GPT_OSS_MIB, QWEN_MIB), (33, 65), (9, 70), (QWEN_MIB, 150)], ids=str)
+def test_one_call_copies_at_most_two_units_or_one_block(layout, sizes_mib):
+    node = Node(layout, 32 * GIB, sizes_mib)
+    first, last = node.models
+    node.overwrite([first], 1.2)
+    node.overwrite(node.models, 2)
+    node.overwrite([last], 2)
+    assert 0 < max(node.copied_bytes) <= max(128, *sizes_mib) * MIB
+
+
+@pytest.mark.parametrize("size_mib", [59, 86, 110])
+def test_large_blocks_fill_a_store_that_another_model_has_left(layout, size_mib):
+    node = Node(layout, 64 * GIB, (QWEN_MIB, size_mib))
+    first, last = node.models
+    node.overwrite([first], 1.2)
+    node.overwrite(node.models, 4)
+    assert node.overwrite([last], 3) > 0.935
 
 
 @pytest.mark.parametrize(("capacity_gib", "sizes_mib"), [(8, (3.75, 28)), (4, (11.75, 30.5))], ids=str)

@@ -28,6 +28,8 @@ UNITS_TRIED: Final = 16
 """How many extent lengths above the shortest possible one are compared for a slot size that packs badly into units."""
 COST_PER_UNIT: Final = 1 / 128
 """An extent is one unit longer only if that saves this share of it."""
+COST_PER_UNIT_OF_LARGE_SLOTS: Final = 1 / 256
+"""The same for slots of more than half a unit."""
 COST_OF_ARENA: Final = 1 / 4
 """In an arena of few units, an extent that takes all of them must save this share."""
 UNITS_SEARCHED: Final = 8
@@ -210,7 +212,8 @@ class SlotAllocator(Generic[T]):
     def _cost(self, units: int, slot_bytes: int) -> float:
         extent_bytes = units * self.extent_bytes
         units_min = -(-slot_bytes // self.extent_bytes)
-        cost_per_unit = max(COST_PER_UNIT, COST_OF_ARENA / self.units)
+        is_large = 2 * slot_bytes > self.extent_bytes
+        cost_per_unit = max(COST_PER_UNIT_OF_LARGE_SLOTS if is_large else COST_PER_UNIT, COST_OF_ARENA / self.units)
         return extent_bytes % slot_bytes / extent_bytes + cost_per_unit * (units - units_min)
 
     def _units_to_assign(self, available: int, slot_bytes: int) -> int:
