@@ -104,10 +104,13 @@ def run_shared_parts(group: Group, systems: Sequence[str], parts: Sequence[str])
 
 def run_copies(run: Run) -> None:
     """Measure the copies in a process of their own, whose CUDA context then leaves the GPU."""
-    command = [vllm_python(), "-m", "benchmarks.gpu.copies"]
-    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=COPIES_S).stdout
-    for row in msgspec.json.Decoder(Copies).decode_lines(output):
-        run.add_row(row)
+    command = ["timeout", str(COPIES_S), vllm_python(), "-m", "benchmarks.gpu.copies"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        for line in process.stdout:
+            run.add_row(msgspec.json.decode(line, type=Copies))
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
 
 
 def run_all(run: Run, arguments: argparse.Namespace) -> None:
