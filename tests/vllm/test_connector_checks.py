@@ -92,7 +92,7 @@ FAULTS = {
     "new manager": ("cache_managers", lambda patch: patch.setattr(support, "MANAGERS", ())),
     "first worker elsewhere": (
         "worker_placement",
-        lambda patch: patch.setattr("p2pkv.connectors.vllm.paged.scheduler.host_id", lambda: "the head node"),
+        lambda patch: patch.setattr("p2pkv.connectors.vllm.paged.attach.host_id", lambda: "the head node"),
     ),
     "allocation": ("block_pool", bypassed(BlockPool, "get_new_blocks")),
     "hashing": ("block_pool", bypassed(BlockPool, "cache_full_blocks")),

@@ -8,6 +8,7 @@ as a host cache (``docs/engines.md``).
   find cached prefixes, and ``requests`` and ``limits`` to decide what to load. ``checkpoints`` chooses where vLLM
   retains recurrent state. ``partial_hits`` and ``partial_search`` let hits end inside a block. ``findings``
   and ``outcomes`` give a cause to each computed token.
+* ``attach`` connects the workers and derives the layouts at startup.
 * ``worker`` is the worker side. It uses ``load_queue`` to order loads, ``tensors`` to locate KV pages and ``cuda`` to
   copy them. ``spare_memory`` reads and adjusts vLLM's plan for GPU memory.
 * ``metadata`` and ``rpc`` define the messages and calls between the scheduler and the workers.

@@ -1,12 +1,10 @@
-"""The scheduler side of ``P2PKVConnector``, which builds the engine's KV cache layouts and exchanges messages with the
-workers.
-"""
+"""The scheduler side of ``P2PKVConnector``, which tracks requests and exchanges messages with the workers."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -24,7 +22,7 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_cache_manager, guard_known_faults
-from p2pkv.connectors.vllm.common.layout import CommonFields, checked, device_format, window_tokens, with_weights
+from p2pkv.connectors.vllm.common.layout import CommonFields, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.prompt_sources import RemoteKV
@@ -32,9 +30,10 @@ from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, Retenti
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.answer_windows import AnswerWindows
-from p2pkv.connectors.vllm.paged.block_pool import GroupRules, PoolWatch
+from p2pkv.connectors.vllm.paged.attach import attach_workers, call_checked, group_layouts, group_rules
+from p2pkv.connectors.vllm.paged.block_pool import PoolWatch
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
-from p2pkv.connectors.vllm.paged.division import ShardBlocks, pool_groups_of
+from p2pkv.connectors.vllm.paged.division import pool_groups_of
 from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
 from p2pkv.connectors.vllm.paged.late_saves import LateSaves
 from p2pkv.connectors.vllm.paged.limits import Limits, limits_of
@@ -47,17 +46,10 @@ from p2pkv.connectors.vllm.paged.relay import RelayedPool, RelayedWatch, ShardAg
 from p2pkv.connectors.vllm.paged.remote_pages import RemotePages
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shard_stop import finish_all_shards
-from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
 from p2pkv.connectors.vllm.paged.stale_pages import StalePages
 from p2pkv.connectors.vllm.paged.startup_checks import check_free_queue, check_scheduler
-from p2pkv.connectors.vllm.paged.support import (
-    USE_OFFLOADING,
-    parallelism_of,
-    require_recompute_policy,
-)
+from p2pkv.connectors.vllm.paged.support import require_recompute_policy
 from p2pkv.connectors.vllm.paged.tails import TailReports
-from p2pkv.connectors.vllm.paged.worker import host_id
-from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
 if TYPE_CHECKING:
@@ -79,47 +71,6 @@ class _Prefill(NamedTuple):
     step: int
     tokens: int
     position: float
-
-
-def _call_checked(workers: EngineWorkers, function: Callable[..., Any], *arguments: Any) -> list[Any]:
-    """Run a function of :mod:`.rpc` in every worker and return the results, or raise a worker's error."""
-    results, failures = zip(*workers.call(rpc.checked, function, *arguments), strict=True)
-    for failure in filter(None, failures):
-        raise failure
-    return list(results)
-
-
-def _attach_workers(
-    config: VllmConfig, workers: EngineWorkers, head_slices: Mapping[str, int]
-) -> tuple[list[Shard], list[ShardBlocks]]:
-    """Connect each worker to its node's agent. Return the shards, and the blocks that each stores and loads."""
-    described = _call_checked(workers, rpc.describe)
-    if sorted(each.rank for each in described) != list(range(config.parallel_config.world_size)):
-        raise ConfigError("P2PKVConnector cannot reach all of this engine's workers", hint=USE_OFFLOADING)
-    shards = shards_of(described, parallelism_of(config))
-    if shards[0].workers[0].host != host_id():
-        # Ray places the workers anew at each start, so this is no error in the settings.
-        raise CheckFailed(
-            "worker_placement",
-            "vLLM's scheduler and its first worker do not run in the same container. "
-            "Start the server on the node that has the first GPU.",
-        )
-    shapes = dict(_call_checked(workers, rpc.attach, shards, head_slices))
-    if any(shapes[rank] != shapes[shard.ranks[0]] for shard in shards for rank in shard.ranks):
-        raise ConfigError(
-            "P2PKVConnector requires the same KV page shapes in all workers of a pipeline stage", hint=USE_OFFLOADING
-        )
-    return shards, [shapes[shard.ranks[0]] for shard in shards]
-
-
-def _group_rules(config: VllmConfig, layout: Layout) -> GroupRules:
-    """Return the conditions for sharing the pages of a KV cache group."""
-    if layout.window_tokens != 1:
-        return GroupRules(layout.block_tokens)
-    # A pipeline stage commits recurrent state when the sampled tokens reach it, one step per stage later. If the
-    # request has ended by then, the stage skips the commit and leaves rejected draft tokens in the state.
-    stages = config.parallel_config.pipeline_parallel_size
-    return GroupRules(layout.block_tokens, stages, prompt_only=stages > 1 and config.speculative_config is not None)
 
 
 def _can_save_late(manager: Any, notice: EagerSavesNotice) -> bool:
@@ -190,32 +141,12 @@ class SchedulerSide:
         self._common = CommonFields(config, self._workers, options.model, options.revision, options.tenant)
         common = self._common.fields
         self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
-        shards, blocks = _attach_workers(config, self._workers, head_slices)
-        shapes_by_rank = [each.stored for each in blocks if each.stored]
+        shards, blocks = attach_workers(config, self._workers, head_slices)
         pool_groups = pool_groups_of(blocks)
         self.copies_reasons = sorted({each.copies_reason for each in blocks if each.copies_reason})
-        dtype = config.cache_config.cache_dtype
-        self._group_layouts = [
-            checked(
-                Layout(
-                    engine="vllm-pages",
-                    kv_dtype=str(config.model_config.dtype if dtype == "auto" else dtype).removeprefix("torch."),
-                    block_tokens=groups[number].block_size,
-                    block_bytes=shape.block_bytes,
-                    order=f"{shape.order}/{device_format()}",
-                    hash_block_tokens=pool.hash_block_size,
-                    window_tokens=window_tokens(cache, number),
-                    group=number,
-                    rank=rank,
-                    world=len(shapes_by_rank),
-                    **common,
-                )
-            )
-            for rank, shapes in enumerate(shapes_by_rank)
-            for number, shape in shapes.items()
-        ]
+        self._group_layouts = group_layouts(config, cache, self._manager, blocks, common)
         self._layouts = as_one_cache(self._group_layouts)
-        rules = {layout.group: _group_rules(config, layout) for layout in self._layouts}
+        rules = {layout.group: group_rules(config, layout) for layout in self._layouts}
         self._identity = BlockIdentity(config, self._workers, self._layouts[0], options.socket)
         self._doubt = Doubt(self._core.scheduler, self._workers, self._identity.make_private)
         self._weights_name = ""  # identifies the weights after an in-place update
@@ -227,7 +158,7 @@ class SchedulerSide:
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards, pool_groups) if len(shards) > 1 else None
         can_save_late = options.save and _can_save_late(self._manager, self._eager_saves)
-        _call_checked(self._workers, rpc.mirror_pool, self._layouts, pool_groups, can_save_late)
+        call_checked(self._workers, rpc.mirror_pool, self._layouts, pool_groups, can_save_late)
         pool_class = SharedPool if self._agents is None else RelayedPool
         self.pool = pool_class(
             options.socket,
@@ -243,7 +174,7 @@ class SchedulerSide:
             has_stop_signal=self._core.has_stop_signal,
         )
         self._has_finished_saves = False
-        watch_class = RelayedWatch if can_save_late and len(shapes_by_rank) > 1 else PoolWatch
+        watch_class = RelayedWatch if can_save_late and self._layouts[0].world > 1 else PoolWatch
         self.watch = watch_class(
             pool,
             self.pool,
