@@ -418,8 +418,8 @@ class SchedulerSide:
         and update the measured prefill rate.
         """
         report = output.kv_connector_worker_meta
-        for name, position in report.declined if isinstance(report, WorkerReport) else ():
-            self.requests.on_declined(name, position)
+        for name, declined_from in report.declined if isinstance(report, WorkerReport) else ():
+            self.requests.on_declined(name, declined_from)
         self.requests.loaded(output.finished_recving or (), output.failed_recving or ())
         self._doubt.on_step_output(output)
         if not isinstance(report, WorkerReport):
