@@ -3,7 +3,8 @@
 // Each thread randomly reserves, writes, commits, aborts, parks, pins, reads, releases and deletes. A "write" stores the
 // block's generation in a shadow word per page, which reveals two writers in one slot or a write under a lease. At the
 // end, the test checks the store's consistency, and that replaying the events yields the stored blocks.
-// The first store has no slot table. Each later one adopts its predecessor's, and verifies its blocks concurrently.
+// The first store has no slot table, and units so small that it vacates runs over several calls.
+// Each later one adopts its predecessor's, and verifies its blocks concurrently.
 // The last one is a disk's: it has returned, retained and retired blocks, moves them, and is restored from its records.
 //
 // Arguments: seed, rounds per thread, and "hold" or "ignore" (leases). Exits with 0, or prints the failure.
@@ -26,6 +27,7 @@ constexpr uint32_t kRuns = 21;
 constexpr uint32_t kDiskRun = kRuns - 1;
 constexpr uint64_t kPagesOfArena = 60;
 constexpr uint64_t kPagesOfExtent = 6;
+constexpr uint64_t kPagesOfFirstExtent = 2;
 constexpr uint64_t kWriting = uint64_t{1} << 63;
 constexpr uint64_t kKeys = 24;
 constexpr size_t kParkedMax = 4;
@@ -98,7 +100,7 @@ class Worker {
     void step() {
         if (shared_.is_disk) step_of_disk();
         const uint64_t dice = draw(100);
-        if (dice < 5)
+        if (dice < 30)
             put_range();
         else if (dice < 55)
             put();
@@ -249,7 +251,7 @@ std::string restore(const Store& store, const Options& options, const std::vecto
 void stress(uint32_t run, int table_fd, Pages& arena, uint64_t seed, uint64_t rounds, bool ignore_leases, Report& all) {
     Options options;
     options.capacity_bytes = kPagesOfArena * kPageBytes;
-    options.extent_bytes = kPagesOfExtent * kPageBytes;
+    options.extent_bytes = (run == 0 ? kPagesOfFirstExtent : kPagesOfExtent) * kPageBytes;
     options.leases.leases_per_holder_max = 8;
     options.pinned_bytes_max = options.capacity_bytes * 3 / 4;
     Store store(options);
