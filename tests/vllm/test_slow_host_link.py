@@ -12,7 +12,8 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
 from p2pkv.fetch.cost_model import PROBE_INTERVAL_S
-from p2pkv.types import Tier
+from p2pkv.types import Status, Tier
+from p2pkv.wire.engine import Matched
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually
 from tests.cluster.proxy import Proxy
 from tests.vllm.prompts import prompt_of
@@ -134,6 +135,44 @@ def fail_once(worker):
         return False
 
     worker._load_groups = failing
+
+
+def accept_only(connector, count_of):
+    """Answer a worker's lookups in place of its agent. ``count_of`` returns how many of the given keys to fetch."""
+
+    def match(layout, query, deadline):
+        count = count_of(query.keys)
+        statuses = [Status.OK] * count + [Status.RECOMPUTE] * (len(query.keys) - count)
+        return Matched(b"", 0, count, [], bytes(statuses))
+
+    connector.p2pkv_worker._pages.match = match
+
+
+def test_retry_loads_the_shortest_prefix_that_any_fetching_worker_accepts(start):
+    replica = start(LATENT)
+    prompt = replica.save()
+    workers = replica.engine.model_executor.workers
+    for counts in ((0, 0, 6, 4), (0, 0, 4, 6)):  # the first host fetches nothing, so it must not ask
+        for connector, count in zip(workers, counts, strict=True):
+            accepted = set(replica.saved_keys[:count])
+            accept_only(connector, lambda keys, accepted=accepted: len(accepted.intersection(keys)))
+        replica.engine.computes(prompt[:33])  # so that the load starts after two blocks
+        replica.fleet.take(33)
+        assert replica.run(prompt) == (Counter(cached=64, slow_fetch=96, uncacheable=5), 0)
+
+
+def test_prompt_is_recomputed_if_the_retry_is_also_declined(start):
+    replica = start(LATENT)
+    prompt = replica.save()
+    asked = []
+
+    def all_but_last(keys):
+        asked.append(len(keys))
+        return len(keys) - 1
+
+    accept_only(replica.engine.model_executor.workers[-1], all_but_last)
+    assert replica.run(prompt) == RECOMPUTED
+    assert asked == [10, 9]
 
 
 @pytest.mark.long
