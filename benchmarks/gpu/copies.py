@@ -18,7 +18,7 @@ import torch
 from benchmarks.gpu.copy_rate import contiguous_rate
 from benchmarks.gpu.rows import P2PKV, Copies
 from p2pkv.client import AgentClient, Layout
-from p2pkv.connectors.pages.cuda import Cuda
+from p2pkv.connectors.gpu.cuda import Cuda
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.launch.agent import LocalAgent, agent_arguments

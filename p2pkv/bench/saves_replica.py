@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple
 from p2pkv.bench.harness.agents import wait_until
 from p2pkv.client.channel import Inbox
 from p2pkv.client.connection import Connection
+from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.attached import request_deadline
-from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker

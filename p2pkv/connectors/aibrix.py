@@ -30,16 +30,16 @@ from aibrix_kvcache.status import StatusCodes
 
 from p2pkv import _native
 from p2pkv.client import Hold
-from p2pkv.connectors.aibrix_checks import install_worker_checks
-from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.identity import ModelIdentity, identity_from_engine
-from p2pkv.connectors.notice import SlowCopiesNotice
-from p2pkv.connectors.options import StoreOptions, from_environment
+from p2pkv.connectors.aibrix.checks import install_worker_checks
+from p2pkv.connectors.gpu.cuda_runtime import READ_ONLY, HostRegistration, enter_device
+from p2pkv.connectors.gpu.registered_arena import ArenaRegistrar, RegisteredArena
+from p2pkv.connectors.gpu.registration_budget import RegistrationBudget
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.identity.model_identity import ModelIdentity, identity_from_engine
+from p2pkv.connectors.link.notice import SlowCopiesNotice
+from p2pkv.connectors.link.options import StoreOptions, from_environment
+from p2pkv.connectors.link.store import Completion, Segments, Store, count_leading, gather, key_of, scatter
 from p2pkv.connectors.pages.attached import request_deadline
-from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
-from p2pkv.connectors.registration_budget import RegistrationBudget
-from p2pkv.connectors.store import Completion, Segments, Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument
 from p2pkv.types import Layout, Status
 

@@ -21,7 +21,7 @@ def register() -> None:
         logging.getLogger("vllm.p2pkv").warning(
             "p2pkv: cannot record the model's files before vLLM reads them: %r", error
         )
-    library_requests = importlib.import_module("p2pkv.connectors.library_requests")
+    library_requests = importlib.import_module("p2pkv.connectors.libraries.requests")
     try:
         library_requests.install()
     except (ImportError, AttributeError) as error:

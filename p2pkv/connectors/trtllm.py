@@ -22,14 +22,14 @@ import torch
 from tensorrt_llm._utils import local_mpi_size, mpi_rank
 
 from p2pkv import _native, memfd
-from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, enter_device
-from p2pkv.connectors.files.model import ModelFiles
-from p2pkv.connectors.files.source import Part, Source
-from p2pkv.connectors.format_items import digest, format_items
-from p2pkv.connectors.gpu import gpu_architecture
-from p2pkv.connectors.identity import identity_from_files
-from p2pkv.connectors.options import StoreOptions, from_environment
-from p2pkv.connectors.store import Store, count_leading, log
+from p2pkv.connectors.gpu.cuda_runtime import CHUNK_BYTES, enter_device
+from p2pkv.connectors.identity.architecture import gpu_architecture
+from p2pkv.connectors.identity.files.model import ModelFiles
+from p2pkv.connectors.identity.files.source import Part, Source
+from p2pkv.connectors.identity.format_items import digest, format_items
+from p2pkv.connectors.identity.model_identity import identity_from_files
+from p2pkv.connectors.link.options import StoreOptions, from_environment
+from p2pkv.connectors.link.store import Store, count_leading, log
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout, Status
 

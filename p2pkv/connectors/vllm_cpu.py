@@ -33,7 +33,7 @@ from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
-from p2pkv.connectors.pages.device import copy_on_host
+from p2pkv.connectors.gpu.device import copy_on_host
 
 # A child of the "vllm" logger, so that vLLM's logging configuration applies.
 logger = init_logger("vllm.p2pkv.cpu")

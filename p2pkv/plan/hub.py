@@ -15,7 +15,7 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import quote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
-from p2pkv.connectors.files.hub import cached_commit
+from p2pkv.connectors.identity.files.hub import cached_commit
 from p2pkv.errors import ConfigError
 
 DEFAULT_ENDPOINT: Final = "https://huggingface.co"

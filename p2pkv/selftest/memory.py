@@ -16,7 +16,7 @@ from typing import Final, Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from p2pkv.connectors.pages.device import Device, HostDevice
+from p2pkv.connectors.gpu.device import Device, HostDevice
 from p2pkv.selftest.messages import ENVIRONMENT_HINT, Environment, SelfTestFailed
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
@@ -98,7 +98,7 @@ class GpuMemory:
     def __init__(self, index: int, sizes: Sequence[int]) -> None:
         import torch
 
-        from p2pkv.connectors.pages.cuda import Cuda
+        from p2pkv.connectors.gpu.cuda import Cuda
 
         self._torch = torch
         gpu = Cuda(index)

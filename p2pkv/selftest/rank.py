@@ -24,8 +24,8 @@ import numpy as np
 
 from p2pkv import _native
 from p2pkv.client import AgentClient
+from p2pkv.connectors.gpu.device import PageCopy
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.device import PageCopy
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import P2PKVError
 from p2pkv.selftest import messages

@@ -3,7 +3,7 @@
 import contextlib
 import json
 
-from p2pkv.connectors.adapter_publisher import AdapterPublisher
+from p2pkv.connectors.link.adapter_publisher import AdapterPublisher
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, mask_of, masked, version_layout
 from p2pkv.index.vllm_hashes import LoraAdapter, VllmHasher
 from tests.cluster.agents import Cluster, eventually, make_layout

@@ -8,8 +8,8 @@ import resource
 import pytest
 
 from p2pkv import memfd
-from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.store import Store
+from p2pkv.connectors.link.options import StoreOptions
+from p2pkv.connectors.link.store import Store
 from p2pkv.errors import AgentUnavailable
 from p2pkv.types import Status
 from tests.cluster.agents import eventually, make_layout

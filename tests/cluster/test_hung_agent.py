@@ -6,9 +6,9 @@ import time
 import pytest
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.link.options import StoreOptions
+from p2pkv.connectors.link.store import Store
 from p2pkv.connectors.pages.attached import request_deadline
-from p2pkv.connectors.store import Store
 from p2pkv.errors import Busy, DeadlineExceeded
 from p2pkv.types import Status
 from p2pkv.wire.engine import MatchKeys

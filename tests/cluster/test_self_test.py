@@ -19,7 +19,7 @@ HOST = ("--host-ranks", "2")
 NIXL = importlib.util.find_spec("nixl_cu12") is not None
 FLIP_A_BIT = """
 import ctypes, threading
-from p2pkv.connectors.pages.device import HostDevice
+from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 right = HostDevice.copy
 def faulty(self, copy):

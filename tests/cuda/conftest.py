@@ -40,4 +40,4 @@ def pytorch_kernels():
 @pytest.fixture
 def no_budget(monkeypatch):
     """Skip the query of free GPU memory, which selects the device as a side effect."""
-    monkeypatch.setattr("p2pkv.connectors.registration_budget.RegistrationBudget.refusal", lambda self, length: "")
+    monkeypatch.setattr("p2pkv.connectors.gpu.registration_budget.RegistrationBudget.refusal", lambda self, length: "")

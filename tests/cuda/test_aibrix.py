@@ -4,7 +4,7 @@ import asyncio
 
 import torch
 
-from p2pkv.connectors.cuda_runtime import CHUNK_BYTES
+from p2pkv.connectors.gpu.cuda_runtime import CHUNK_BYTES
 from p2pkv.testing import BLOCK_BYTES
 from tests.cluster.agents import eventually
 from tests.conformance.replicas.aibrix import AIBrix

@@ -8,9 +8,8 @@ import pytest
 import torch
 
 from p2pkv import _native, memfd
-from p2pkv.connectors import cuda_driver
-from p2pkv.connectors.pages import copiers
-from p2pkv.connectors.pages.device import PageCopy
+from p2pkv.connectors.gpu import copiers, cuda_driver
+from p2pkv.connectors.gpu.device import PageCopy
 from p2pkv.wire.pages import PagePart
 from tests.cuda import standin
 from tests.gpu.copy_suite import *  # noqa: F403

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import torch
 
-from p2pkv.connectors import cuda_runtime
-from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
-from p2pkv.connectors.pages.cuda import Cuda
+from p2pkv.connectors.gpu import cuda_runtime
+from p2pkv.connectors.gpu.cuda import Cuda
+from p2pkv.connectors.gpu.cuda_runtime import CHUNK_BYTES, HostRegistration
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 from tests.cuda.addresses import UNMAPPED

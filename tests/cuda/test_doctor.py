@@ -10,7 +10,7 @@ from tests.cluster.self_test import self_test, with_status
 ARENA_BYTES = 128 << 20
 FAULTS = """
 import threading, time, torch
-from p2pkv.connectors.pages.cuda import Cuda
+from p2pkv.connectors.gpu.cuda import Cuda
 from tests.cuda import standin
 
 def pin(self, address, length, owner, right=Cuda.pin):

@@ -13,9 +13,10 @@ from vllm.v1.worker import extensible_kv_cache as sizing
 from vllm.v1.worker import gpu_worker
 from vllm.v1.worker.worker_base import WorkerWrapperBase
 
-from p2pkv.connectors import plugin, registration_budget
-from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
-from p2pkv.connectors.pages.cuda import Cuda
+from p2pkv.connectors import plugin
+from p2pkv.connectors.gpu import registration_budget
+from p2pkv.connectors.gpu.cuda import Cuda
+from p2pkv.connectors.gpu.cuda_runtime import CHUNK_BYTES, HostRegistration
 from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 from p2pkv.gpu_costs import ALLOWANCE_BYTES, COPY_BUFFER_BYTES
 from p2pkv.store.memory import AvailableMemory

@@ -15,7 +15,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.connectors import cuda_runtime
+from p2pkv.connectors.gpu import cuda_runtime
 from p2pkv.connectors.sglang import device_pools, direct_copies
 from tests.cluster.agents import eventually
 from tests.cuda import standin

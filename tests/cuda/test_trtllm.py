@@ -5,7 +5,7 @@ import copy
 import numpy as np
 import torch
 
-from p2pkv.connectors.cuda_runtime import CHUNK_BYTES
+from p2pkv.connectors.gpu.cuda_runtime import CHUNK_BYTES
 from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.tensors import tensor_of
 from tests.conformance.replicas.trtllm import TensorRT, trtllm

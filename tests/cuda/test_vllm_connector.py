@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from p2pkv.connectors.pages.cuda import Cuda
+from p2pkv.connectors.gpu.cuda import Cuda
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from tests.cluster.agents import eventually

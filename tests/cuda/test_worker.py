@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pkv.connectors.pages.copiers import BATCH_BYTES
+from p2pkv.connectors.gpu.copiers import BATCH_BYTES
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.connectors.agent_metric import reported_layout
+from p2pkv.connectors.link.agent_metric import reported_layout
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import SUFFIX_TOKENS, complete, prompt_of
 from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector

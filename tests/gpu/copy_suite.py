@@ -29,7 +29,7 @@ class Pages:
     """Random pages on a GPU and random blocks in host memory, with the contents that both must have."""
 
     def __init__(self, device, layers, page_bytes, ranks, gap_bytes, seed=0):
-        from p2pkv.connectors.pages.device import PageCopy
+        from p2pkv.connectors.gpu.device import PageCopy
 
         rng = np.random.default_rng(seed)
         self.device = device
@@ -64,7 +64,7 @@ class Pages:
 
 @pytest.fixture
 def device():
-    from p2pkv.connectors.pages.cuda import Cuda
+    from p2pkv.connectors.gpu.cuda import Cuda
 
     return Cuda(torch.cuda.current_device())
 
@@ -107,7 +107,7 @@ def test_concurrent_copies_share_the_buffers(device, register):
 
 
 def test_pages_arrive_without_the_kernel(device, register, monkeypatch):
-    from p2pkv.connectors.pages import copiers, cuda
+    from p2pkv.connectors.gpu import copiers, cuda
 
     without_kernel = copiers.Copiers(device.index)
     monkeypatch.setattr(cuda, "copiers_of", lambda _: without_kernel)

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from p2pkv.connectors.pages.device import HostDevice
+from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.wire.pages import PagePart, WorkerPages

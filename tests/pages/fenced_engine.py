@@ -19,7 +19,7 @@ from collections import Counter
 import numpy as np
 
 from p2pkv.client import AgentClient, Layout
-from p2pkv.connectors.pages.device import HostDevice, copy_on_host
+from p2pkv.connectors.gpu.device import HostDevice, copy_on_host
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import P2PKVError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.connectors.deletions import DeletionWatch
+from p2pkv.connectors.link.deletions import DeletionWatch
 from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import visible
 from tests.cluster.blocks import new_keys

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.connectors.deletions import DeletedBlocks
+from p2pkv.connectors.link.deletions import DeletedBlocks
 from tests.cluster.admin_api import OPERATOR, ask
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.connectors.pages.device import PageCopy
-from p2pkv.connectors.pages.runs import overlaps, runs_of
+from p2pkv.connectors.gpu.device import PageCopy
+from p2pkv.connectors.gpu.runs import overlaps, runs_of
 from p2pkv.errors import LayoutMismatch
 from p2pkv.wire.pages import PagePart
 

@@ -22,8 +22,8 @@ from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX, BATCH_BLOCKS
 from p2pkv.agent.hbm.saves import PagesTransport, split_into_orders
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.bench.saves_replica import Model, Replica
+from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.attached import request_deadline
-from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import InvalidArgument

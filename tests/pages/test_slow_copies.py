@@ -4,7 +4,7 @@ import contextlib
 import json
 from types import SimpleNamespace
 
-from p2pkv.connectors.pages.device import HostDevice
+from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.wire.pages import PagePart, WorkerPages
 from tests.cluster.agents import eventually

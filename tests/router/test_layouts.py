@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.connectors.agent_metric import reported_layout
+from p2pkv.connectors.link.agent_metric import reported_layout
 from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 from tests.cluster.layout_versions import NEW, OLD, prompt_keys, put

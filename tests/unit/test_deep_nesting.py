@@ -7,8 +7,8 @@ import pytest
 
 from p2pkv.cli import main
 from p2pkv.config import load
-from p2pkv.connectors.files import hub
-from p2pkv.connectors.weights import tensors_of
+from p2pkv.connectors.identity.files import hub
+from p2pkv.connectors.identity.weights import tensors_of
 from p2pkv.errors import ConfigError
 from p2pkv.launch.model import token_bytes
 from p2pkv.scheduler.policy.config_file import read_policy

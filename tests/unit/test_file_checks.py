@@ -8,7 +8,7 @@ import pytest
 
 from p2pkv import file_checks
 from p2pkv.cli.output import check_writable
-from p2pkv.connectors.files.source import Location, Source
+from p2pkv.connectors.identity.files.source import Location, Source
 from p2pkv.errors import InvalidArgument
 from p2pkv.store import disk_startup
 from p2pkv.store.disk import DiskStore

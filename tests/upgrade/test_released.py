@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.link.notice import SharingNotice
 from p2pkv.connectors.pages.attached import request_deadline
 from tests.cluster import pools
 from tests.cluster.agents import Cluster, eventually, make_layout, visible

@@ -26,4 +26,4 @@ if requested := os.environ.get("TEST_VLLM_VERSION"):
 @pytest.fixture
 def deletions_are_losses(monkeypatch):
     """Keep deletions from the engines that start later, so that a test can make the cell lose given blocks."""
-    monkeypatch.setattr("p2pkv.connectors.deletions.DeletionWatch.start", lambda watch: None)
+    monkeypatch.setattr("p2pkv.connectors.link.deletions.DeletionWatch.start", lambda watch: None)

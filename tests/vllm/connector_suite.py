@@ -21,9 +21,9 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.paged import block_pool
     from tests.vllm.paged_engine import PagedEngine, connector
 
+from p2pkv.connectors.link.prefill_rate import PrefillPace
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.errors import ConfigError
 from tests.cluster.agents import eventually
 from tests.vllm.paged_fleet import BLOCKING, DIRECT, A, B, agents, fleet, multi  # noqa: F401 (fixtures)

@@ -22,8 +22,8 @@ with warnings.catch_warnings():
     from tests.vllm.adapter_engine import ARCHITECTURE, Paged, Tier, write_adapter
     from tests.vllm.engine import make_config, make_model
 
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
+from p2pkv.connectors.link.notice import SharingNotice
 from tests.cluster.agents import Cluster, eventually, make_layout
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -12,9 +12,9 @@ pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-c
 from tests.vllm.sharded_fleet import HYBRID, CountingFleet, Fleet, pool_of  # first: it silences vLLM
 
 # isort: split
+from p2pkv.connectors.link.prefill_rate import PrefillPace
 from p2pkv.connectors.pages import pool
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.paged import lookup, requests
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import Cluster, eventually

@@ -20,7 +20,7 @@ from vllm.v1.core.kv_cache_utils import FreeKVCacheBlockQueue
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
-from p2pkv.connectors.pages.device import HostDevice, copy_on_host
+from p2pkv.connectors.gpu.device import HostDevice, copy_on_host
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm import P2PKVConnector
 from p2pkv.connectors.vllm.common import early_hooks, introspection, source_names, transfer_config

@@ -9,7 +9,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
-from p2pkv.connectors.agent_metric import reported_layout
+from p2pkv.connectors.link.agent_metric import reported_layout
 from p2pkv.store.base import slot_bytes_for
 from tests.cluster.agents import Cluster, eventually, in_arena
 from tests.vllm.prompts import prompt_of

@@ -33,9 +33,9 @@ with warnings.catch_warnings():
     from tests.vllm.engine import make_config, make_model
 
 from p2pkv.connectors import plugin
-from p2pkv.connectors.files import content
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.identity.files import content
+from p2pkv.connectors.link.checks import CheckFailed
+from p2pkv.connectors.link.notice import SharingNotice
 from tests.cluster.agents import Cluster, eventually
 from tests.unit.connectors.weight_files import unfinished_hashing
 

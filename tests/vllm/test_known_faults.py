@@ -25,7 +25,7 @@ with warnings.catch_warnings():
     from tests.vllm.schedules.run import run
     from tests.vllm.schedules.transfers import Transfers
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from tests.cluster.agents import eventually
 from tests.vllm.schedules.scenario import Ask, Scenario, Settings, Step
 

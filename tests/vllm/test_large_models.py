@@ -19,8 +19,8 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.common.known_faults import HAS_KNOWN_FAULTS
     from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS
 
+from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from tests.cluster.agents import Cluster, eventually

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pkv.connectors.link.prefill_rate import PrefillPace
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.wire.limits import KEYS_MAX
 from tests.cluster.agents import COMMAND, eventually, make_layout
 

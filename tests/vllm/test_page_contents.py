@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed here: run `make test-connectors`")
 
-from p2pkv.connectors.page_contents import ROUNDED_TYPES, PageContents, hold_same_heads  # noqa: E402
+from p2pkv.connectors.pages.contents import ROUNDED_TYPES, PageContents, hold_same_heads  # noqa: E402
 
 TOKENS = 14
 HIDDEN = 4096

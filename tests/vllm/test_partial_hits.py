@@ -24,7 +24,7 @@ with warnings.catch_warnings():
     from tests.vllm.schedules.search import SeedFailed, check_seed
     from tests.vllm.sharded_fleet import CountingFleet
 
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.link.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.paged.partial_search import PartialSearch
 from p2pkv.wire.engine_types import PrefillRate
 from tests.cluster.agents import Cluster, eventually

@@ -11,7 +11,7 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from p2pkv.connectors.vllm.common import name_check, source_names, versions
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.common.private_names import BY_NAME, NO_GUARD, TABLE
 from tests.vllm.name_uses import fragile_names
 

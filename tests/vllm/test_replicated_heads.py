@@ -28,7 +28,7 @@ with warnings.catch_warnings():
     from tests.vllm.schedules.search import SeedFailed, check_seed
     from tests.vllm.sharded_fleet import Fleet
 
-from p2pkv.connectors import notice
+from p2pkv.connectors.link import notice
 from tests.cluster.agents import eventually
 from tests.vllm.schedules.scenario import Ask, Finish, Read, Scenario, Settings
 

@@ -13,7 +13,7 @@ with warnings.catch_warnings():
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading import scheduler as offloading_scheduler
 
     from p2pkv.client.link import Link
-    from p2pkv.connectors.deletions import DeletionWatch
+    from p2pkv.connectors.link.deletions import DeletionWatch
     from p2pkv.connectors.pages.pool import PoolPublisher
     from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
     from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch

@@ -29,7 +29,7 @@ with warnings.catch_warnings():
     from p2pkv.connectors.vllm.common.layout import build_layouts, with_weights
     from tests.vllm.engine import ARCHITECTURE, make_config, make_kv_cache, make_model
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 

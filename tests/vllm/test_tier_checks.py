@@ -117,7 +117,7 @@ def status(agent):
 )
 def test_engine_serves_without_sharing_if_vllm_has_changed(cell, caplog, monkeypatch, change, check):
     cell.start(("full",)).cached_tokens(PROMPT)
-    monkeypatch.setattr("p2pkv.connectors.notice.log.handlers", [caplog.handler])
+    monkeypatch.setattr("p2pkv.connectors.link.notice.log.handlers", [caplog.handler])
     with pytest.MonkeyPatch.context() as patch:
         change(patch)
         engine = cell.start(("full",))

@@ -20,7 +20,7 @@ with warnings.catch_warnings():
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1
     from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 
-    from p2pkv.connectors.saved_reports import SavedReports
+    from p2pkv.connectors.link.saved_reports import SavedReports
     from p2pkv.connectors.vllm import P2PKVOffloadingConnector
     from p2pkv.connectors.vllm.common.metrics import LOAD_BLOCKS, LOAD_FAILURES, LOOKUP_BLOCKS
     from tests.vllm import offloading_engine
@@ -29,8 +29,8 @@ with warnings.catch_warnings():
     from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS
 
 from p2pkv.client.connection import Connection
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX
 from p2pkv.connectors.pages.attached import request_deadline
-from p2pkv.connectors.verify_reports import SALT_PREFIX
 from p2pkv.launch.metrics import parse, total
 from p2pkv.wire.token_sources import TokenSource
 from tests.cluster.agents import eventually

@@ -7,7 +7,7 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
-    from p2pkv.connectors.notice import SharingNotice
+    from p2pkv.connectors.link.notice import SharingNotice
     from p2pkv.connectors.vllm.paged import stale_pages
     from p2pkv.connectors.vllm.paged.stale_pages import StalePages
     from tests.vllm.schedules.cell import Cell

@@ -10,8 +10,8 @@ pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-c
 from tests.vllm.paged_fleet import A, B, agents, fleet  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.verify_reports import SALT_PREFIX
 from tests.cluster.agents import eventually
 from tests.vllm import paged_engine
 from tests.vllm.prompts import prompt_of

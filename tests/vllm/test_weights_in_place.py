@@ -28,8 +28,8 @@ with warnings.catch_warnings():
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
     from vllm.v1.kv_offload.base import LookupResult
 
+    from p2pkv.connectors.link.checks import CheckFailed
     from p2pkv.connectors.vllm.common import model_state
-    from p2pkv.connectors.vllm.common.checks import CheckFailed
     from p2pkv.connectors.vllm.common.workers import EngineWorkers, inspect_worker
     from tests.vllm.engine import Engine, keys_of, make_config, make_model
 

@@ -21,8 +21,8 @@ def measure_registration(cell: Cell) -> Measured:
     engine.install(driver)
     simulate_memory()
     # These modules import PyTorch and vLLM.
-    from p2pkv.connectors import cuda_runtime
-    from p2pkv.connectors.registration_budget import RegistrationBudget
+    from p2pkv.connectors.gpu import cuda_runtime
+    from p2pkv.connectors.gpu.registration_budget import RegistrationBudget
     from p2pkv.connectors.vllm.common import cache_sizing
     from p2pkv.connectors.vllm.paged.spare_memory import SpareMemory
 

@@ -8,9 +8,9 @@ from typing import Any
 from unittest.mock import patch
 
 from p2pkv.bench.node.simulated.hardware import Channel, sleep_until
-from p2pkv.connectors.pages import device
-from p2pkv.connectors.pages.device import copy_on_host
-from p2pkv.connectors.pages.runs import Runs
+from p2pkv.connectors.gpu import device
+from p2pkv.connectors.gpu.device import copy_on_host
+from p2pkv.connectors.gpu.runs import Runs
 
 
 class HostLink:

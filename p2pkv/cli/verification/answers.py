@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pkv.cli.verification.probes import Logprobs
-from p2pkv.connectors.verify_reports import VerifyReport
+from p2pkv.connectors.link.verify_reports import VerifyReport
 
 PREFIXES: Final = ("vllm:", "sglang:p2pkv_", "sglang:max_total_num_tokens")
 

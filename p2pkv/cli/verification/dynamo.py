@@ -17,7 +17,7 @@ from p2pkv.cli.verification.causes import Cause
 from p2pkv.cli.verification.engine import Engine, Reply
 from p2pkv.cli.verification.server import Server
 from p2pkv.cli.verification.vllm import Choice, Transfer, completion_request
-from p2pkv.connectors.verify_reports import SALT_PREFIX
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX
 from p2pkv.errors import InvalidArgument, Unavailable
 
 LOGPROBS_MAX: Final = 5

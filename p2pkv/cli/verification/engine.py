@@ -11,7 +11,7 @@ from p2pkv.cli.verification.answers import Answer, Metrics
 from p2pkv.cli.verification.causes import Cause
 from p2pkv.cli.verification.probes import Logprobs
 from p2pkv.cli.verification.server import URL_HINT, Server
-from p2pkv.connectors.verify_reports import VerifyReport
+from p2pkv.connectors.link.verify_reports import VerifyReport
 from p2pkv.errors import InvalidArgument, Unavailable
 
 LOGPROBS: Final = (20, 5, 1)

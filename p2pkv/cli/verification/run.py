@@ -20,7 +20,7 @@ from p2pkv.cli.verification.answers import Answer
 from p2pkv.cli.verification.causes import Cause, CellView
 from p2pkv.cli.verification.engine import Engine
 from p2pkv.cli.verification.probes import PHRASE_TOKENS, Comparison, compare, make_probes
-from p2pkv.connectors.verify_reports import SALT_PREFIX
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX
 from p2pkv.errors import InvalidArgument, P2PKVError
 
 TOKENS: Final = 2_048

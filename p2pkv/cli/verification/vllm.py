@@ -12,7 +12,7 @@ from p2pkv.cli.verification.causes import Cause
 from p2pkv.cli.verification.engine import LOGPROBS, Engine, Reply
 from p2pkv.cli.verification.probes import Logprobs
 from p2pkv.cli.verification.server import Server
-from p2pkv.connectors.verify_reports import VerifyReport
+from p2pkv.connectors.link.verify_reports import VerifyReport
 from p2pkv.errors import InvalidArgument
 
 

@@ -17,10 +17,10 @@ from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.platform import create_event_notifier
 
-from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.link.options import StoreOptions, parse_options
+from p2pkv.connectors.link.store import Store, gather, key_of, log, scatter
 from p2pkv.connectors.lmcache.recipes import server_context, server_recipe
-from p2pkv.connectors.options import StoreOptions, parse_options
-from p2pkv.connectors.store import Store, gather, key_of, log, scatter
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout, Status
 

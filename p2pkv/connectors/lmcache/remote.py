@@ -13,12 +13,12 @@ from lmcache.inprocess.v1.storage_backend.connector import ConnectorAdapter, Con
 from lmcache.inprocess.v1.storage_backend.connector.base_connector import RemoteConnector
 from lmcache.inprocess.v1.storage_backend.storage_manager import StorageManager
 
-from p2pkv.connectors.agent_metric import AgentMetric
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.identity import identity_from_engine
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.identity.model_identity import identity_from_engine
+from p2pkv.connectors.link.agent_metric import AgentMetric
+from p2pkv.connectors.link.options import StoreOptions, parse_options
+from p2pkv.connectors.link.store import Store, count_leading, gather, key_of, scatter
 from p2pkv.connectors.lmcache.recipes import engine_recipe
-from p2pkv.connectors.options import StoreOptions, parse_options
-from p2pkv.connectors.store import Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.reconnect import ReconnectThread
+from p2pkv.connectors.link.reconnect import ReconnectThread
 from p2pkv.paths import find_socket
 
 log = logging.getLogger("vllm.p2pkv")

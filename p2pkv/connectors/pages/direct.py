@@ -21,8 +21,8 @@ from typing import Any, Final
 import numpy as np
 
 from p2pkv import _native
+from p2pkv.connectors.gpu.runs import Overlap, Runs, overlaps, runs_of
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.runs import Overlap, Runs, overlaps, runs_of
 from p2pkv.errors import DeadlineExceeded, PeerUnavailable
 from p2pkv.transport.nixl.worker import PROBE_BYTES, SETTLE_S, create_backend, describe, load_nixl
 from p2pkv.transport.rails import has_nvidia_gpu, with_cuda_copy

@@ -19,14 +19,14 @@ from typing import Final
 import msgspec
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
+from p2pkv.connectors.link.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.expiry import ExpiryReports, Report
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import Busy
 from p2pkv.types import PRIVATE_PREFIX, Layout
 from p2pkv.wire.engine import PREFILL_REPORTS, Ok, Open, Opened

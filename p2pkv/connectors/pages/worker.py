@@ -24,15 +24,15 @@ import msgspec
 from p2pkv.client.connection import Connection
 from p2pkv.client.gets import PinnedPart, get_through_agent
 from p2pkv.client.tracing import report_read
-from p2pkv.connectors.notice import SlowCopiesNotice
+from p2pkv.connectors.gpu.device import Device, PageCopy, Registration
+from p2pkv.connectors.gpu.registered_arena import ArenaRegistrar, RegisteredArena
+from p2pkv.connectors.link.notice import SlowCopiesNotice
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
-from p2pkv.connectors.pages.device import Device, PageCopy, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.group_loads import GroupLoads
-from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
 from p2pkv.connectors.pages.writable_arena import attach_worker
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import P2PKVError, RemoteProtocolError
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.nixl import environment

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from p2pkv import _native
-from p2pkv.connectors.options import StoreOptions, from_environment
-from p2pkv.connectors.store import Segments, Store, gather, key_of, memory_at, scatter
+from p2pkv.connectors.link.options import StoreOptions, from_environment
+from p2pkv.connectors.link.store import Segments, Store, gather, key_of, memory_at, scatter
 from p2pkv.types import BLOCK_BYTES_MAX, Layout, Status
 
 PRISKV_KEY_MAX_TIMEOUT: Final = (1 << 64) - 1

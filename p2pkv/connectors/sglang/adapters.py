@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from p2pkv import file_checks
-from p2pkv.connectors.adapter_files import content_digest
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.hub import hub_snapshot
-from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.identity.adapter_files import content_digest
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.hub import hub_snapshot
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.weights import WEIGHT_SUFFIXES
+from p2pkv.connectors.link.checks import CheckFailed
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.sglang.arguments import SUPPORTED, Arguments
 from p2pkv.connectors.sglang.loaded_files import adapter_source
-from p2pkv.connectors.store import log
-from p2pkv.connectors.vllm.common.checks import CheckFailed
-from p2pkv.connectors.weights import WEIGHT_SUFFIXES
 
 CONFIG_FILES: Final = ("adapter_config.json", "added_tokens.json")
 

@@ -18,12 +18,12 @@ import torch
 from sglang.srt.runtime_context import get_context, get_model, get_server_args, get_serving, get_spec
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.gpu import gpu_architecture
+from p2pkv.connectors.identity.architecture import gpu_architecture
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.link.checks import CheckFailed
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.sglang.environment import environment_items
 from p2pkv.connectors.sglang.harmless_arguments import HARMLESS_ARGUMENTS, HARMLESS_LOADER_OPTIONS, HARMLESS_VALUES
-from p2pkv.connectors.store import log
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 from p2pkv.index.key_recipe import SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
 

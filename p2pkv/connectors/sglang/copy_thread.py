@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from p2pkv.connectors.cuda_runtime import enter_device, side_stream
+from p2pkv.connectors.gpu.cuda_runtime import enter_device, side_stream
 
 
 class CopyThread(ThreadPoolExecutor):

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pkv.connectors.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
-from p2pkv.connectors.store import key_of, log
+from p2pkv.connectors.link.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
+from p2pkv.connectors.link.store import key_of, log
 from p2pkv.types import Layout
 
 SCHEDULER_MODULE: Final = "sglang.srt.managers.scheduler"

@@ -14,8 +14,8 @@ from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import DevicePoolEn
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.pages.device import PageCopy, copy_on_host
-from p2pkv.connectors.pages.runs import Runs
+from p2pkv.connectors.gpu.device import PageCopy, copy_on_host
+from p2pkv.connectors.gpu.runs import Runs
 from p2pkv.connectors.sglang.direct_copies import DirectCopies
 from p2pkv.wire.pages import PagePart
 

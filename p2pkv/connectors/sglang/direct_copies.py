@@ -17,16 +17,16 @@ import torch
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.cuda_runtime import CAN_REGISTER_READ_ONLY, READ_ONLY, HostRegistration, has_attribute
-from p2pkv.connectors.notice import SlowCopiesNotice
-from p2pkv.connectors.pages.cuda import Cuda
-from p2pkv.connectors.pages.device import HostDevice, PageCopy
-from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
+from p2pkv.connectors.gpu.cuda import Cuda
+from p2pkv.connectors.gpu.cuda_runtime import CAN_REGISTER_READ_ONLY, READ_ONLY, HostRegistration, has_attribute
+from p2pkv.connectors.gpu.device import HostDevice, PageCopy
+from p2pkv.connectors.gpu.registered_arena import ArenaRegistrar, RegisteredArena
+from p2pkv.connectors.link.notice import SlowCopiesNotice
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.pages.writable_arena import open_writable_arena
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.pools import RankPools
-from p2pkv.connectors.store import log
 from p2pkv.errors import InvalidArgument, P2PKVError
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0

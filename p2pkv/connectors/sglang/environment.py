@@ -8,8 +8,8 @@ import os
 import re
 from typing import Final
 
-from p2pkv.connectors.files.source import Part, Source
-from p2pkv.connectors.format_items import digest, variable_items
+from p2pkv.connectors.identity.files.source import Part, Source
+from p2pkv.connectors.identity.format_items import digest, variable_items
 
 HARMLESS_VARIABLES: Final = {
     "addresses, paths, ranks and credentials": r"""

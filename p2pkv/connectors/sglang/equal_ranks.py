@@ -13,14 +13,14 @@ from typing import Any, Final
 import torch
 from sglang.srt.mem_cache.hicache_storage import PoolTransfer
 
-from p2pkv.connectors.notice import KeptCopiesNotice
-from p2pkv.connectors.page_contents import PageContents, hold_same_heads
+from p2pkv.connectors.link.notice import KeptCopiesNotice
+from p2pkv.connectors.link.store import log
+from p2pkv.connectors.pages.contents import PageContents, hold_same_heads
 from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.pools import RankPools
 from p2pkv.connectors.sglang.ranks import AttentionGroup
 from p2pkv.connectors.sglang.replicated_heads import Replication
-from p2pkv.connectors.store import log
 
 COMPARED_PAGES: Final = 2
 EARLY_COMPARISONS_MAX: Final = 16

@@ -11,9 +11,9 @@ import numpy as np
 import numpy.typing as npt
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer
 
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.sglang.pinned_blocks import TIMEOUTS_MAX, PinnedBlocks
 from p2pkv.connectors.sglang.pools import RankPools, restorable
-from p2pkv.connectors.store import log
 
 INDEX_THREADS: Final = 2
 FETCH_THREADS: Final = 8

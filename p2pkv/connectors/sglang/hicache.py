@@ -21,8 +21,10 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.observability.metrics_collector import StorageMetrics
 
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.link.checks import CheckFailed
+from p2pkv.connectors.link.options import StoreOptions, parse_options
+from p2pkv.connectors.link.store import Segments, count_leading, gather, log, scatter
 from p2pkv.connectors.sglang.idle_storage import idle_storage_class
 from p2pkv.connectors.sglang.interfaces import ADVICE, CHECK, INTERFACE_ERRORS, require_arguments
 from p2pkv.connectors.sglang.known_faults import storable_pages
@@ -30,8 +32,6 @@ from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, resto
 from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_backend
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.sglang.windows import hicache_windows
-from p2pkv.connectors.store import Segments, count_leading, gather, log, scatter
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 from p2pkv.types import Status
 

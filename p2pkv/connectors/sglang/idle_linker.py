@@ -10,8 +10,8 @@ from typing import Any
 
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.link.notice import SharingNotice
+from p2pkv.connectors.link.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.interfaces import ADVICE, CHECK
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from sglang.srt.mem_cache import hicache_storage
 
-from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.link.notice import SharingNotice
 from p2pkv.connectors.sglang.interfaces import ADVICE, CHECK
 
 

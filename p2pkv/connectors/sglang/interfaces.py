@@ -7,7 +7,7 @@ from typing import Final
 
 from sglang.version import __version__
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 
 CHECK: Final = "private_names"
 INTERFACE_ERRORS: Final = (AttributeError, ImportError, TypeError)

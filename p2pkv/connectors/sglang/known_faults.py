@@ -16,8 +16,8 @@ from typing import Any, Final
 import numpy as np
 from sglang.version import __version__
 
-from p2pkv.connectors.store import count_leading
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.store import count_leading
 
 CONFUSES_MEDIA: Final = __version__.startswith("0.")
 MEDIA_DETAIL: Final = (

@@ -13,8 +13,10 @@ from typing import Any, Final
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.link.checks import CheckFailed
+from p2pkv.connectors.link.options import StoreOptions, parse_options
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.sglang.arguments import current_arguments
 from p2pkv.connectors.sglang.device_pools import DevicePool
 from p2pkv.connectors.sglang.direct_copies import direct_copies
@@ -34,8 +36,6 @@ from p2pkv.connectors.sglang.replicated_heads import find_replication
 from p2pkv.connectors.sglang.scheduler_hooks import pass_scheduler_events
 from p2pkv.connectors.sglang.startup_checks import check_sglang
 from p2pkv.connectors.sglang.windows import linker_windows
-from p2pkv.connectors.store import log
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 
 PREFIXES_MAX: Final = 256

@@ -10,10 +10,10 @@ from sglang.srt.mem_cache.hicache_storage import PoolTransfer
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import LayerWiseLoadCounter
 
 from p2pkv import _native
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.device_pools import DevicePool, LayerLoad, addresses_of
 from p2pkv.connectors.sglang.pinned_blocks import PinnedBlocks
-from p2pkv.connectors.store import log
 
 
 class _Load(NamedTuple):

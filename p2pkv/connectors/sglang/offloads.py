@@ -13,12 +13,12 @@ from typing import Any, Final, NamedTuple
 
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 
+from p2pkv.connectors.link.store import log
 from p2pkv.connectors.sglang.copy_thread import CopyThread
 from p2pkv.connectors.sglang.device_pools import DevicePool, Numbers
 from p2pkv.connectors.sglang.equal_ranks import EqualRanks
 from p2pkv.connectors.sglang.known_faults import storable_pages
 from p2pkv.connectors.sglang.pools import RankPools, keys_of
-from p2pkv.connectors.store import log
 from p2pkv.ranges import Ranges
 from p2pkv.types import Status
 

@@ -16,16 +16,18 @@ from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTr
 from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.version import __version__
 
-from p2pkv.connectors.adapter_publisher import AdapterPublisher
-from p2pkv.connectors.agent_metric import AgentMetric
-from p2pkv.connectors.files.background import start_identifying, then
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.model import identify
-from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.files.source import Source
-from p2pkv.connectors.format_items import digest, format_items
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.identity.files.background import start_identifying, then
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.model import identify
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.files.source import Source
+from p2pkv.connectors.identity.format_items import digest, format_items
+from p2pkv.connectors.link.adapter_publisher import AdapterPublisher
+from p2pkv.connectors.link.agent_metric import AgentMetric
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.notice import SharingNotice
+from p2pkv.connectors.link.options import StoreOptions
+from p2pkv.connectors.link.store import Completion, LazyKeys, Store, count_leading, key_of
 from p2pkv.connectors.sglang.adapters import identify_adapters
 from p2pkv.connectors.sglang.arguments import (
     Arguments,
@@ -42,8 +44,6 @@ from p2pkv.connectors.sglang.loaded_files import launch_record, model_files
 from p2pkv.connectors.sglang.prompt_reports import report_prompts
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.sglang.weights_watch import watch_weights
-from p2pkv.connectors.store import Completion, LazyKeys, Store, count_leading, key_of
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.errors import ConfigError
 from p2pkv.types import PRIVATE_PREFIX, Layout
 

@@ -15,7 +15,7 @@ from sglang.srt.managers.cache_controller import HiCacheController
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
-from p2pkv.connectors.store import log
+from p2pkv.connectors.link.store import log
 
 Call = Callable[[], Any]
 Arguments = dict[str, Any]

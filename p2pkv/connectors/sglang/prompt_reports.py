@@ -16,10 +16,10 @@ from typing import Any, Final
 from sglang.srt.constants import HEALTH_CHECK_RID_PREFIX
 
 from p2pkv.client import AgentClient
-from p2pkv.connectors.saved_reports import SavedReports
-from p2pkv.connectors.store import Store, log
-from p2pkv.connectors.verify_reports import is_from_verify
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.link.prefill_rate import PrefillPace
+from p2pkv.connectors.link.saved_reports import SavedReports
+from p2pkv.connectors.link.store import Store, log
+from p2pkv.connectors.link.verify_reports import is_from_verify
 from p2pkv.wire.token_sources import TokenSource
 
 PACE_TOKENS: Final = 256

@@ -15,8 +15,8 @@ from typing import Any, Final
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.sglang.interfaces import CHECK
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 
 Hook = Callable[..., Any]
 ADDER_MODULES: Final = ("scheduler_components.prefill_admission", "schedule_policy")

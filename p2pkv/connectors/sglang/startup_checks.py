@@ -14,10 +14,10 @@ from typing import Any, Final
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 from sglang.srt.sampling.sampling_params import SamplingParams
 
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.sglang.adapters import request_class
 from p2pkv.connectors.sglang.interfaces import CHECK, require_arguments
 from p2pkv.connectors.sglang.probe import probe_arguments
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 
 CALLS: Final = (
     ("mem_cache.unified_radix_cache", "UnifiedRadixCache", "get_prefix_hash_values", 1),

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.sglang.arguments import SUPPORTED, current_arguments
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 
 READING_CHECKS: Final = ("snapshot", "compare", "checksum")
 """The actions of ``/weights_checker`` that leave the weights unchanged."""

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.client import Cache
-from p2pkv.connectors.store import LazyKeys
+from p2pkv.connectors.link.store import LazyKeys
 from p2pkv.testing.cell import wait_until
 from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.sglang import PAGE, HiCache, HiCacheTree, Linker

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from p2pkv.connectors.verify_reports import SALT_PREFIX
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX
 from p2pkv.launch.completions import prompt_of
 from p2pkv.launch.queries import query_agent, responds_ok
 from p2pkv.testing import Cell

@@ -25,10 +25,10 @@ from sglang.srt.runtime_context import get_context, get_model
 from sglang.srt.server_args import ServerArgs
 
 from p2pkv.connectors import sglang_plugin
-from p2pkv.connectors.files.model import identify
-from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.identity import identity_from_engine
-from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.identity.files.model import identify
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.model_identity import identity_from_engine
+from p2pkv.connectors.link.options import StoreOptions
 from p2pkv.connectors.sglang import adapters, arguments, pools
 from p2pkv.connectors.sglang.harmless_arguments import HARMLESS_ARGUMENTS
 from p2pkv.connectors.sglang.loaded_files import model_files

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.connectors.deletions import DeletedBlocks
+from p2pkv.connectors.link.deletions import DeletedBlocks
 from p2pkv.connectors.sglang.deletions import TreeDeletions, _block_keys
 from p2pkv.connectors.sglang.pools import keys_of
 from p2pkv.index.hashing import index_keys, unpack_keys

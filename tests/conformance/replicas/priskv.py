@@ -1,7 +1,7 @@
 import ctypes
 
 from p2pkv.connectors import priskv
-from p2pkv.connectors.store import count_leading
+from p2pkv.connectors.link.store import count_leading
 from p2pkv.testing import BLOCK_BYTES
 from tests.conformance.replicas.common import hashes, options, variables
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import torch
 from safetensors.torch import save_file
 
-from p2pkv.connectors.files.record import Record
+from p2pkv.connectors.identity.files.record import Record
 
 _folder = tempfile.TemporaryDirectory(prefix="p2pkv-models-")
 MODELS = Path(_folder.name)

@@ -5,7 +5,7 @@ import zlib
 
 from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 
-from p2pkv.connectors.store import count_leading
+from p2pkv.connectors.link.store import count_leading
 from p2pkv.testing import BLOCK_TOKENS
 from tests.conformance.replicas.common import hashes
 from tests.conformance.replicas.tensors import MODELS, bytes_of, fill, tensor_of

@@ -9,7 +9,7 @@ import pytest
 from p2pkv.agent.engine import prompts as prompts_module
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
 from p2pkv.agent.placement.prompt_heads import PromptHeads
-from p2pkv.connectors import store as store_module
+from p2pkv.connectors.link import store as store_module
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation

@@ -11,7 +11,7 @@ from p2pkv.cli.verification.answers import Answer, Metrics
 from p2pkv.cli.verification.causes import CellView
 from p2pkv.cli.verification.probes import PROBES_MAX, compare, distance, make_probes
 from p2pkv.cli.verification.server import base_url
-from p2pkv.connectors.verify_reports import SALT_PREFIX, VerifyReport, VerifyReports
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX, VerifyReport, VerifyReports
 from tests.cluster.agents import make_layout
 
 

@@ -10,7 +10,7 @@ from p2pkv.cli.verification.causes import CellView
 from p2pkv.cli.verification.dynamo import INVALID_REQUEST, workers_of
 from p2pkv.cli.verification.server import Server
 from p2pkv.cli.verification.sglang import ANY_METRIC, SglangEngine
-from p2pkv.connectors.verify_reports import SALT_PREFIX, report_failed_check
+from p2pkv.connectors.link.verify_reports import SALT_PREFIX, report_failed_check
 from p2pkv.errors import InvalidArgument
 
 MISS = {"local_tokens": 0, "loaded_tokens": 0, "block_tokens": 512, "layout": {}, "node": "a"}

@@ -2,9 +2,9 @@
 
 from prometheus_client import generate_latest
 
-from p2pkv.connectors.agent_metric import AgentMetric
-from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.store import Store
+from p2pkv.connectors.link.agent_metric import AgentMetric
+from p2pkv.connectors.link.options import StoreOptions
+from p2pkv.connectors.link.store import Store
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.types import layout_id
 from tests.cluster.agents import Cluster, make_layout

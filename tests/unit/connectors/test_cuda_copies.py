@@ -111,7 +111,7 @@ def test_only_the_first_chunk_is_faulted_in_under_the_drivers_lock(gpu, read_onl
 
 @pytest.mark.parametrize("is_integrated", [False, True])
 def test_an_integrated_gpu_counts_the_page_cache_as_free(gpu, is_integrated):
-    budgets = sys.modules["p2pkv.connectors.registration_budget"]
+    budgets = sys.modules["p2pkv.connectors.gpu.registration_budget"]
     budgets.host_memory = budgets.available_memory
     budgets.torch.cuda.mem_get_info = lambda device: (1 << 20, 128 << 30)
     budgets.torch.cuda.get_device_properties = lambda device: SimpleNamespace(is_integrated=is_integrated)

@@ -8,9 +8,9 @@ from types import ModuleType
 
 import pytest
 
-from p2pkv.connectors.identity import identity_from_engine
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.identity.model_identity import identity_from_engine
+from p2pkv.connectors.link.notice import SharingNotice
+from p2pkv.connectors.link.options import StoreOptions
 
 
 def test_an_unsupported_sglang_serves_without_sharing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

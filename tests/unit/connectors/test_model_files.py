@@ -20,13 +20,13 @@ import msgspec
 import pytest
 from huggingface_hub import constants
 
-from p2pkv.connectors import adapter_files
-from p2pkv.connectors.files import content, folder, model, mounts, record, watch
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
-from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.files.source import Part, Source
-from p2pkv.connectors.format_items import FORMAT_MAX, format_items
+from p2pkv.connectors.identity import adapter_files
+from p2pkv.connectors.identity.files import content, folder, model, mounts, record, watch
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.model import FilesIdentity, ModelFiles, identify
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.files.source import Part, Source
+from p2pkv.connectors.identity.format_items import FORMAT_MAX, format_items
 from tests.cluster.agents import eventually
 from tests.unit.connectors.weight_files import safetensors
 

@@ -6,7 +6,7 @@ import queue
 
 import pytest
 
-from p2pkv.connectors import reconnect
+from p2pkv.connectors.link import reconnect
 from p2pkv.errors import AgentUnavailable, InvalidArgument
 
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from p2pkv.connectors.vllm.common.prefill_rate import REQUESTS_MAX, PrefillPace
+from p2pkv.connectors.link.prefill_rate import REQUESTS_MAX, PrefillPace
 from p2pkv.wire.engine_types import PrefillRate
 
 

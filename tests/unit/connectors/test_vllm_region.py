@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pkv import memfd
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.tier.region import region_files
 
 ROW = 4096

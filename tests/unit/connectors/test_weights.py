@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from p2pkv.connectors import weights as module
-from p2pkv.connectors.files import known_digests, mounts
+from p2pkv.connectors.identity import weights as module
+from p2pkv.connectors.identity.files import known_digests, mounts
 from tests.cluster.agents import eventually
 from tests.unit.connectors.weight_files import safetensors
 
@@ -99,7 +99,7 @@ def test_a_process_exits_while_it_hashes(tmp_path: Path) -> None:
     os.truncate(file, 1 << 42)
     code = f"""
 import pathlib, threading
-from p2pkv.connectors import weights
+from p2pkv.connectors.identity import weights
 hashing, hash_ranges = threading.Event(), weights._range_digests
 weights._range_digests = lambda *arguments: hashing.set() or hash_ranges(*arguments)
 threading.Thread(target=weights.weights_fingerprint, args=[dict(a=pathlib.Path({str(file)!r}))], daemon=True).start()

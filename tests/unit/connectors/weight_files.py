@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from p2pkv.connectors import weights
-from p2pkv.connectors.files import background
+from p2pkv.connectors.identity import weights
+from p2pkv.connectors.identity.files import background
 
 
 def safetensors(path: Path, tensors: dict[str, bytes], *, rows: int = 0) -> None:

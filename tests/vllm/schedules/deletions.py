@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 from p2pkv.client import AgentClient
-from p2pkv.connectors.deletions import DeletionWatch
+from p2pkv.connectors.link.deletions import DeletionWatch
 from p2pkv.types import Layout
 from tests.vllm.schedules.cell import AGENTS, Cell
 from tests.vllm.schedules.replica import Replica

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from p2pkv.bench.node.simulated.hardware import Channel, Hardware
-from p2pkv.connectors.pages.runs import Runs
+from p2pkv.connectors.gpu.runs import Runs
 from p2pkv.transport.nixl import worker
 
 ROUND_TRIP_S: Final = 10e-6

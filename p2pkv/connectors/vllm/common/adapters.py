@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.common.loaded_adapters import content_in, directory_of, label_loads, load_and_list
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.index.adapter_keys import TAG, mask_of

@@ -21,9 +21,9 @@ from vllm.config import VllmConfig
 from vllm.logger import init_logger
 from vllm.v1.request import Request
 
-from p2pkv.connectors.adapter_publisher import AdapterPublisher
+from p2pkv.connectors.link.adapter_publisher import AdapterPublisher
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.adapters import Adapters, AdapterUse
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.media_hashes import MEDIA_DIGEST, verifies_uuids
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.index.adapter_keys import TAG, mask_of, masked

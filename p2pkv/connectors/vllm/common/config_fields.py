@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import torch
 
-from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.identity.format_items import digest
 
 logger = logging.getLogger("vllm.p2pkv")
 

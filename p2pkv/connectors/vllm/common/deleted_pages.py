@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from vllm.v1.core.kv_cache_utils import get_block_hash
 
-from p2pkv.connectors.deletions import DeletedBlocks
+from p2pkv.connectors.link.deletions import DeletedBlocks
 
 logger = logging.getLogger("vllm.p2pkv")
 

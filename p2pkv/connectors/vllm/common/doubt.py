@@ -22,7 +22,7 @@ from typing import Any
 
 from vllm.v1.request import RequestStatus
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 
 logger = logging.getLogger("vllm.p2pkv")

@@ -12,9 +12,9 @@ from typing import Any, Final
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 
-from p2pkv.connectors.files.model import ModelFiles
-from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.files.source import Part, Source
+from p2pkv.connectors.identity.files.model import ModelFiles
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.files.source import Part, Source
 from p2pkv.connectors.vllm.common import client_inputs, transfer_config
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 from p2pkv.connectors.vllm.common.loaded_files import has_record, keep_record, model_files

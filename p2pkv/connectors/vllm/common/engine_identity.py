@@ -17,12 +17,12 @@ from typing import Any, Final, NamedTuple
 from vllm import __version__ as vllm_version
 from vllm.platforms import current_platform
 
-from p2pkv.connectors.files.background import start_identifying, then
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.model import FilesIdentity, ModelFiles, identify
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.gpu import gpu_architecture
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.identity.architecture import gpu_architecture
+from p2pkv.connectors.identity.files.background import start_identifying, then
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.model import FilesIdentity, ModelFiles, identify
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
 from p2pkv.connectors.vllm.common.environment import kv_affecting_variables
 from p2pkv.connectors.vllm.common.loaded_files import file_view, model_files, record_of

@@ -6,7 +6,7 @@ from typing import Final
 
 from vllm import envs
 
-from p2pkv.connectors.format_items import variable_items
+from p2pkv.connectors.identity.format_items import variable_items
 
 HARMLESS: Final = {
     "addresses, paths and credentials": r"""

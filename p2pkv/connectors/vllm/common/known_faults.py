@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from vllm.v1.kv_cache_interface import MambaSpec
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.same_step_hits import delay_same_step_hits
 from p2pkv.connectors.vllm.common.versions import RELEASE
 

@@ -26,9 +26,9 @@ from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadingSpec
 
-from p2pkv.connectors.files.background import then
-from p2pkv.connectors.format_items import format_items
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.identity.files.background import then
+from p2pkv.connectors.identity.format_items import format_items
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.common.client_inputs import warn_if_clients_are_trusted
 from p2pkv.connectors.vllm.common.engine_identity import EngineIdentity, Identification
 from p2pkv.connectors.vllm.common.known_faults import correction_items, guard_attention_kernels

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 from vllm.lora.request import LoRARequest
 
-from p2pkv.connectors.adapter_files import content_digest
+from p2pkv.connectors.identity.adapter_files import content_digest
 
 WEIGHT_FILES: Final = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 """The possible names of an adapter's weights. vLLM reads the first that exists."""

@@ -17,10 +17,10 @@ from typing import Any, Final
 import msgspec
 
 from p2pkv.clock import boot_id
-from p2pkv.connectors.files.content import code_repositories
-from p2pkv.connectors.files.model import ModelFiles
-from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.files.source import Part, Source
+from p2pkv.connectors.identity.files.content import code_repositories
+from p2pkv.connectors.identity.files.model import ModelFiles
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.files.source import Part, Source
 from p2pkv.connectors.vllm.common.config_fields import caching_drafter, named_paths
 
 _RECORDS: Final = "p2pkv_records"

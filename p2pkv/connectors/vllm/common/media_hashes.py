@@ -19,12 +19,12 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any, Final
 
-from p2pkv.connectors.files.content import Content, content_of
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.model import identify
-from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded
-from p2pkv.connectors.files.source import Location, Part, Source
-from p2pkv.connectors.format_items import digest
+from p2pkv.connectors.identity.files.content import Content, content_of
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.model import identify
+from p2pkv.connectors.identity.files.record import RECORD_TIMEOUT_S, bounded
+from p2pkv.connectors.identity.files.source import Location, Part, Source
+from p2pkv.connectors.identity.format_items import digest
 from p2pkv.connectors.vllm.common.config_fields import has_media, uses_rust_front_end
 from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
 from p2pkv.connectors.vllm.common.versions import RELEASE

@@ -17,7 +17,7 @@ from vllm.v1.kv_offload.base import (
     OffloadingMetricMetadata,
 )
 
-from p2pkv.connectors.agent_metric import LAYOUT_HELP, NODE_HELP, reported_layout
+from p2pkv.connectors.link.agent_metric import LAYOUT_HELP, NODE_HELP, reported_layout
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.types import Layout
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.private_names import BY_NAME, TABLE, Connector, Reliance
 from p2pkv.connectors.vllm.common.source_names import undefined
 from p2pkv.connectors.vllm.common.versions import IS_DEVELOPMENT_BUILD, RELEASE

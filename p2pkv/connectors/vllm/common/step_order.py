@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiKVConnectorMetadata
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
 
 T = TypeVar("T")
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.link.checks import CheckFailed, checking
 
 
 def token_record_items(config: Any) -> dict[str, str]:

@@ -26,8 +26,8 @@ from typing import Any, Final
 
 import cloudpickle
 
-from p2pkv.connectors.files.model import weight_stamps
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.identity.files.model import weight_stamps
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.common.model_state import (
     adopt_changes,

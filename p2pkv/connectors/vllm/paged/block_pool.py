@@ -24,8 +24,8 @@ import numpy as np
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.paged.metadata import WorkerReport
 
 OUTPUT_STEPS: Final = 16

@@ -16,12 +16,12 @@ import torch
 from vllm.config import VllmConfig, kv_transfer
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole, SupportsHMA
 
-from p2pkv.connectors.notice import KeptCopiesNotice, SharingNotice
-from p2pkv.connectors.options import parse_options
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.notice import KeptCopiesNotice, SharingNotice
+from p2pkv.connectors.link.options import parse_options
+from p2pkv.connectors.link.verify_reports import report_failed_check
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.plugin import register_connectors
-from p2pkv.connectors.verify_reports import report_failed_check
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.unsupported import lacks_direct_reads

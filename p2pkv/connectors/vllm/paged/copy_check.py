@@ -15,8 +15,8 @@ import msgspec
 import numpy as np
 import torch
 
-from p2pkv.connectors.pages.device import Device, PageCopy
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.gpu.device import Device, PageCopy
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.paged.division import GroupParts
 
 REGISTER_S: Final = 10.0

@@ -13,8 +13,8 @@ from typing import Any
 
 from vllm.config import VllmConfig
 
-from p2pkv.connectors.page_contents import PageContents, hold_same_heads
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.pages.contents import PageContents, hold_same_heads
 from p2pkv.connectors.vllm.common.loaded_files import source_of
 from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.internals import EngineCore

@@ -10,8 +10,8 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.common.admission import cancel_reservation
-from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_in_callers, find_scheduler
 from p2pkv.connectors.vllm.common.stop_signal import BEGIN_STOP
 

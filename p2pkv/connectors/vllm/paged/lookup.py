@@ -22,10 +22,10 @@ import msgspec
 
 from p2pkv.client.connection import Connection
 from p2pkv.client.tracing import sampled_context
+from p2pkv.connectors.link.prefill_rate import US_MAX, PrefillPace
+from p2pkv.connectors.link.verify_reports import is_from_verify
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
-from p2pkv.connectors.vllm.common.prefill_rate import US_MAX, PrefillPace
 from p2pkv.connectors.vllm.paged.findings import Findings, Span
 from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.partial_hits import PartialHits

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
-from p2pkv.connectors.agent_metric import LAYOUT_HELP
+from p2pkv.connectors.link.agent_metric import LAYOUT_HELP
 
 
 class _Counter(NamedTuple):

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any
 
+from p2pkv.connectors.link.verify_reports import is_from_verify
 from p2pkv.connectors.pages.prefill_report import PrefillReport
-from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.prompt_sources import is_prefilled_remotely, prompt_sources
 from p2pkv.connectors.vllm.paged.findings import Absent, Span
 from p2pkv.connectors.vllm.paged.lookup import keys_of

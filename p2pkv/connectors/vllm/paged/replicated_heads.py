@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from vllm.v1.kv_cache_interface import AttentionSpec, MLAAttentionSpec
 
-from p2pkv.connectors.page_contents import PageContents
+from p2pkv.connectors.pages.contents import PageContents
 from p2pkv.connectors.vllm.common.model_state import models_of
 from p2pkv.connectors.vllm.paged.tensors import layer_spec
 

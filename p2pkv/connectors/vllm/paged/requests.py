@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from p2pkv.client.tracing import sampled_context
+from p2pkv.connectors.link.prefill_rate import OVERHEAD_DEFAULT_S
+from p2pkv.connectors.link.verify_reports import is_from_verify
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.verify_reports import is_from_verify
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
-from p2pkv.connectors.vllm.common.prefill_rate import OVERHEAD_DEFAULT_S
 from p2pkv.connectors.vllm.paged.internals import allow_second_load
 from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.lookup import Lookups

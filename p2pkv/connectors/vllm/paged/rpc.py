@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from p2pkv.connectors.page_contents import PageContents
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.pages.contents import PageContents
 from p2pkv.connectors.pages.groups import PoolGroups
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.step_order import worker_connectors
 from p2pkv.connectors.vllm.paged.division import ShardBlocks
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate

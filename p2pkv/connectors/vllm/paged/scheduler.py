@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from p2pkv.connectors.agent_metric import reported_layout
-from p2pkv.connectors.notice import EagerSavesNotice, MissingEventsNotice, SharingNotice
+from p2pkv.connectors.link.agent_metric import reported_layout
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.notice import EagerSavesNotice, MissingEventsNotice, SharingNotice
+from p2pkv.connectors.link.prefill_rate import PrefillPace
+from p2pkv.connectors.link.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_cache_manager, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import CommonFields, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.prompt_sources import RemoteKV
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.workers import EngineWorkers

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from p2pkv.connectors.vllm.common.prefill_rate import US_MAX
+from p2pkv.connectors.link.prefill_rate import US_MAX
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Matched, MatchKeys

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import torch
 
+from p2pkv.connectors.gpu.registration_budget import RegistrationBudget, estimate_spare_bytes
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.registration_budget import RegistrationBudget, estimate_spare_bytes
 from p2pkv.connectors.vllm.common.cache_sizing import withheld_by
 from p2pkv.gpu_costs import COPY_BUFFER_BYTES, gpu_bytes
 

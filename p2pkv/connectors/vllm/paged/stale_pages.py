@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.paged.internals import hook_allocations
 
 STALE_REQUESTS_MAX: Final = 10_000

@@ -16,7 +16,7 @@ from vllm.v1.core.sched.output import CachedRequestData, KVConnectorBlockState, 
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.paged.internals import (
     EngineCore,
     hook_allocations,

@@ -11,7 +11,7 @@ from vllm.config import VllmConfig
 from vllm.v1.executor.abstract import Executor
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 from p2pkv.connectors.vllm.common.layout import require_shareable
 from p2pkv.connectors.vllm.common.unsupported import EngineSettings, unsupported
 from p2pkv.connectors.vllm.paged.shards import Parallelism

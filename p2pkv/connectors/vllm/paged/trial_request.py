@@ -9,7 +9,7 @@ from typing import Any, Final
 from vllm import SamplingParams
 from vllm.v1.request import Request, RequestStatus
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 
 REQUEST_ID: Final = "p2pkv-trial"
 PROMPT_TOKENS: Final = 12

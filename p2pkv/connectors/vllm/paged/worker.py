@@ -22,15 +22,15 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransfe
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.client.tracing import in_trace
+from p2pkv.connectors.gpu.cuda import Cuda
+from p2pkv.connectors.gpu.device import Device, HostDevice
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.cuda import Cuda
-from p2pkv.connectors.pages.device import Device, HostDevice
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.groups import PoolGroups
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.step_order import call_before_steps
 from p2pkv.connectors.vllm.common.workers import inspect_worker

@@ -20,8 +20,8 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.client import traced
 from p2pkv.config import parse_size
-from p2pkv.connectors.options import parse_options, require_known
-from p2pkv.connectors.verify_reports import VerifyReports, is_from_verify
+from p2pkv.connectors.link.options import parse_options, require_known
+from p2pkv.connectors.link.verify_reports import VerifyReports, is_from_verify
 from p2pkv.connectors.vllm.common import metrics, sizes
 from p2pkv.connectors.vllm.common.admission import AdapterAdmission, LoadAdmission, cancel_reservation
 from p2pkv.connectors.vllm.common.introspection import find_scheduler

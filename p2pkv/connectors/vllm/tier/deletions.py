@@ -7,7 +7,7 @@ from typing import Any
 
 from vllm.v1.request import RequestStatus
 
-from p2pkv.connectors.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
+from p2pkv.connectors.link.deletions import DeletedBlocks, DeletionWatch, PendingDeletions
 from p2pkv.connectors.vllm.common.deleted_pages import DeletedPages
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.tier import internals

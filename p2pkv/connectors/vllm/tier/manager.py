@@ -49,19 +49,19 @@ from vllm.v1.kv_offload.tiering.base import SecondaryTierManager, TransferJob
 
 from p2pkv.client import AgentClient, JobResult
 from p2pkv.client.tracing import current_trace, in_trace
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.options import parse_options
-from p2pkv.connectors.saved_reports import SavedReports
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.notice import SharingNotice
+from p2pkv.connectors.link.options import parse_options
+from p2pkv.connectors.link.prefill_rate import PrefillPace
+from p2pkv.connectors.link.saved_reports import SavedReports
 from p2pkv.connectors.vllm.common import metrics, versions
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.doubt import Doubt
 from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config, is_called_by_engine
 from p2pkv.connectors.vllm.common.known_faults import correct_page_copies, guard_cache_manager, guard_known_faults
 from p2pkv.connectors.vllm.common.layout import CommonFields, build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import TierOptions
-from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.prompt_sources import RemoteKV, is_prefilled_remotely
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.weights_watch import WeightsWatch

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed
+from p2pkv.connectors.link.checks import CheckFailed
 
 MAPS: Final = Path("/proc/self/maps")
 DESCRIPTORS: Final = Path("/proc/self/fd")

@@ -20,7 +20,7 @@ from vllm.v1.kv_offload.tiering import base as tiering
 from vllm.v1.kv_offload.tiering import manager as managers
 from vllm.v1.request import Request
 
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.tier import internals
 from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from p2pkv.client import AgentClient, Cache, Region
 from p2pkv.client.link import CONNECT_MS
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S, ReconnectThread
 from p2pkv.errors import AgentUnavailable
 from p2pkv.types import PRIVATE_PREFIX, Layout
 

@@ -16,7 +16,7 @@ from p2pkv.agent.deletions.ages import CLOCK_DRIFT
 from p2pkv.agent.deletions.changes import Eviction, Gap
 from p2pkv.agent.deletions.files import FILE, Mark
 from p2pkv.agent.deletions.replica import Deletions, Restored
-from p2pkv.connectors.deletions import DeletedBlocks
+from p2pkv.connectors.link.deletions import DeletedBlocks
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.views import PeerState, PeerView

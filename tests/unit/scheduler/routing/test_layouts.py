@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.connectors.agent_metric import reported_layout
+from p2pkv.connectors.link.agent_metric import reported_layout
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.query.kv_groups import in_layout
 from p2pkv.query.types import PromptQuery

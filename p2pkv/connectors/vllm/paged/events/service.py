@@ -10,9 +10,9 @@ from typing import Any, Final
 from vllm.distributed.kv_events import AllBlocksCleared, KVEventBatch
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.notice import MissingEventsNotice
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.notice import MissingEventsNotice
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.paged.events.descriptions import OwnBlocks, check_event_fields, next_batch
 from p2pkv.connectors.vllm.paged.events.outbox import Outbox
 from p2pkv.connectors.vllm.paged.events.reported import ReportedBlocks

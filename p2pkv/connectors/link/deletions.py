@@ -12,7 +12,7 @@ from typing import Final
 
 from p2pkv.client.connection import Connection
 from p2pkv.clock import boot_s
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S, ReconnectThread
 from p2pkv.errors import P2PKVError
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.paths import find_socket

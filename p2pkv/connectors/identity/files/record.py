@@ -17,12 +17,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from p2pkv.connectors.files.changes import Changes
-from p2pkv.connectors.files.content import Probe, probes_of
-from p2pkv.connectors.files.folder import TICK_NS, Listing, Stamp, UnknownFiles
-from p2pkv.connectors.files.samples import READERS
-from p2pkv.connectors.files.source import Location, Source
-from p2pkv.connectors.files.watch import Watch
+from p2pkv.connectors.identity.files.changes import Changes
+from p2pkv.connectors.identity.files.content import Probe, probes_of
+from p2pkv.connectors.identity.files.folder import TICK_NS, Listing, Stamp, UnknownFiles
+from p2pkv.connectors.identity.files.samples import READERS
+from p2pkv.connectors.identity.files.source import Location, Source
+from p2pkv.connectors.identity.files.watch import Watch
 
 RECORD_TIMEOUT_S: Final = 10.0
 HASH_TIMEOUT_S: Final = 30.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from p2pkv.client import AgentClient
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S, ReconnectThread
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, version_layout
 from p2pkv.types import Layout
 

@@ -14,9 +14,9 @@ from typing import Any, Final, TypeVar
 
 from p2pkv import _native
 from p2pkv.client import AgentClient, Cache, Hold
-from p2pkv.connectors.agent_metric import AgentMetric
-from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.saved_reports import SavedReports
+from p2pkv.connectors.link.agent_metric import AgentMetric
+from p2pkv.connectors.link.options import StoreOptions
+from p2pkv.connectors.link.saved_reports import SavedReports
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.index.key_recipe import KeyRecipe
 from p2pkv.types import Layout, Status

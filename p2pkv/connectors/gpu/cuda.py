@@ -1,4 +1,4 @@
-"""The CUDA implementation of :class:`~p2pkv.connectors.pages.device.Device`, for every engine."""
+"""The CUDA implementation of :class:`~p2pkv.connectors.gpu.device.Device`, for every engine."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections import Counter
 
 import torch
 
-from p2pkv.connectors.cuda_runtime import HostRegistration, enter_device
-from p2pkv.connectors.pages.copiers import DIRECT_BYTES_MIN, PAGEABLE, HostMemory, copiers_of
-from p2pkv.connectors.pages.device import PageCopy
-from p2pkv.connectors.registration_budget import RegistrationBudget
+from p2pkv.connectors.gpu.copiers import DIRECT_BYTES_MIN, PAGEABLE, HostMemory, copiers_of
+from p2pkv.connectors.gpu.cuda_runtime import HostRegistration, enter_device
+from p2pkv.connectors.gpu.device import PageCopy
+from p2pkv.connectors.gpu.registration_budget import RegistrationBudget
 from p2pkv.wire.pages import Memory
 
 

@@ -19,8 +19,8 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from p2pkv.connectors.files import mounts
-from p2pkv.connectors.weights import Digests
+from p2pkv.connectors.identity.files import mounts
+from p2pkv.connectors.identity.weights import Digests
 
 VERSION: Final = 1
 FILE_BYTES_MIN: Final = 16 << 20

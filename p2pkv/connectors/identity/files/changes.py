@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from p2pkv.connectors.files.folder import Kind, Listing, Stamp
-from p2pkv.connectors.files.watch import Observed
+from p2pkv.connectors.identity.files.folder import Kind, Listing, Stamp
+from p2pkv.connectors.identity.files.watch import Observed
 
 
 class Changes:

@@ -14,7 +14,7 @@ import threading
 from concurrent.futures import Future
 from typing import Any, Final
 
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S, ReconnectThread
 from p2pkv.paths import find_socket
 from p2pkv.wire.engine import CODEC, Attach, FailedCheck
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN

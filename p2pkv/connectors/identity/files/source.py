@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv import file_checks
-from p2pkv.connectors.files import hub
-from p2pkv.connectors.files.folder import Listing, is_harmless
-from p2pkv.connectors.weights import WEIGHT_SUFFIXES
+from p2pkv.connectors.identity.files import hub
+from p2pkv.connectors.identity.files.folder import Listing, is_harmless
+from p2pkv.connectors.identity.weights import WEIGHT_SUFFIXES
 
 SAFETENSORS_FORMATS: Final = (
     "auto",

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import torch
 
-from p2pkv.connectors.aibrix_requests import skip_forbidden_loads
+from p2pkv.connectors.aibrix.requests import skip_forbidden_loads
 from p2pkv.errors import ConfigError
 
 PACKAGE: Final = "aibrix_kvcache.integration.vllm.kv_connector"

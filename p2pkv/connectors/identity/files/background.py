@@ -7,10 +7,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final, TypeVar
 
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.model import ModelFiles
-from p2pkv.connectors.files.record import RECORD_TIMEOUT_S, bounded, in_background
-from p2pkv.connectors.files.source import Location, Source
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.model import ModelFiles
+from p2pkv.connectors.identity.files.record import RECORD_TIMEOUT_S, bounded, in_background
+from p2pkv.connectors.identity.files.source import Location, Source
 
 AWAITED_BYTES_MAX: Final = 256 << 20
 """The size up to which a starting engine waits for the hash of its files, which takes a fraction of a second."""

@@ -16,10 +16,10 @@ import numpy as np
 import torch
 
 from p2pkv import _native
-from p2pkv.connectors import cuda_driver
-from p2pkv.connectors.cuda_runtime import CAN_USE_HOST_ADDRESSES, has_attribute, runtime_function
+from p2pkv.connectors.gpu import cuda_driver
+from p2pkv.connectors.gpu.cuda_runtime import CAN_USE_HOST_ADDRESSES, has_attribute, runtime_function
+from p2pkv.connectors.gpu.device import PageCopy
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.device import PageCopy
 from p2pkv.gpu_costs import COPY_BUFFER_BYTES
 from p2pkv.wire.pages import PagePart
 

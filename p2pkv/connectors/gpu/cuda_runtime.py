@@ -19,7 +19,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from p2pkv.connectors.registration_budget import RegistrationBudget
+from p2pkv.connectors.gpu.registration_budget import RegistrationBudget
 from p2pkv.gpu_costs import gpu_bytes
 
 log = logging.getLogger("vllm.p2pkv")

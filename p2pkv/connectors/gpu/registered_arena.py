@@ -14,9 +14,9 @@ from typing import Any, Generic, TypeVar
 
 from p2pkv import _native, fence
 from p2pkv.client.connection import Connection, file_id
-from p2pkv.connectors.notice import SlowCopiesNotice
-from p2pkv.connectors.pages.device import Registration
-from p2pkv.connectors.reconnect import POLL_INTERVAL_S
+from p2pkv.connectors.gpu.device import Registration
+from p2pkv.connectors.link.notice import SlowCopiesNotice
+from p2pkv.connectors.link.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable
 
 R = TypeVar("R", bound=Registration)

@@ -6,14 +6,14 @@ import os
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from p2pkv.connectors.files import hub
-from p2pkv.connectors.files.content import Content, content_of
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.known_digests import HASH_BYTES_PER_S_MIN
-from p2pkv.connectors.files.record import Record, bounded
-from p2pkv.connectors.files.source import SAFETENSORS_FORMATS, Location, Part, Source
-from p2pkv.connectors.format_items import digest
-from p2pkv.connectors.weights import WEIGHT_SUFFIXES
+from p2pkv.connectors.identity.files import hub
+from p2pkv.connectors.identity.files.content import Content, content_of
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.known_digests import HASH_BYTES_PER_S_MIN
+from p2pkv.connectors.identity.files.record import Record, bounded
+from p2pkv.connectors.identity.files.source import SAFETENSORS_FORMATS, Location, Part, Source
+from p2pkv.connectors.identity.format_items import digest
+from p2pkv.connectors.identity.weights import WEIGHT_SUFFIXES
 
 FILE_FORMATS: Final = (
     *SAFETENSORS_FORMATS, "mistral", "pt", "npcache", "gguf", "bitsandbytes", "sharded_state", "runai_streamer_sharded",

@@ -13,15 +13,15 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
-from p2pkv.connectors.files.background import start_identifying, then
-from p2pkv.connectors.files.folder import UnknownFiles
-from p2pkv.connectors.files.model import ModelFiles, identify
-from p2pkv.connectors.files.record import Record
-from p2pkv.connectors.format_items import format_items
-from p2pkv.connectors.notice import SharingNotice
-from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.store import Completion
-from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.identity.files.background import start_identifying, then
+from p2pkv.connectors.identity.files.folder import UnknownFiles
+from p2pkv.connectors.identity.files.model import ModelFiles, identify
+from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.format_items import format_items
+from p2pkv.connectors.link.checks import CheckFailed, checking
+from p2pkv.connectors.link.notice import SharingNotice
+from p2pkv.connectors.link.options import StoreOptions
+from p2pkv.connectors.link.store import Completion
 from p2pkv.errors import ConfigError
 from p2pkv.types import PRIVATE_PREFIX
 

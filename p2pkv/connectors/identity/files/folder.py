@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.connectors.files import mounts
+from p2pkv.connectors.identity.files import mounts
 from p2pkv.errors import P2PKVError
 
 HARMLESS: Final = {

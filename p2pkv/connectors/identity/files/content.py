@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.connectors.files import hub
-from p2pkv.connectors.files.folder import Listing, UnknownFiles
-from p2pkv.connectors.files.known_digests import known_or_computed
-from p2pkv.connectors.files.samples import READERS, sampled_digest, sampled_ranges, share_bytes, tensors_digest
-from p2pkv.connectors.files.source import INDEX_SUFFIX, Location
-from p2pkv.connectors.weights import WEIGHT_SUFFIXES, file_digests, weights_fingerprint
+from p2pkv.connectors.identity.files import hub
+from p2pkv.connectors.identity.files.folder import Listing, UnknownFiles
+from p2pkv.connectors.identity.files.known_digests import known_or_computed
+from p2pkv.connectors.identity.files.samples import READERS, sampled_digest, sampled_ranges, share_bytes, tensors_digest
+from p2pkv.connectors.identity.files.source import INDEX_SUFFIX, Location
+from p2pkv.connectors.identity.weights import WEIGHT_SUFFIXES, file_digests, weights_fingerprint
 
 WHOLE_BYTES_MAX: Final = 128 << 20
 """Maximum total size of the files, other than the weights, that are probed in full. The smallest files come first."""

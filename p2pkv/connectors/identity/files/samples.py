@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from p2pkv.connectors.weights import ByteRange, tensors_of
+from p2pkv.connectors.identity.weights import ByteRange, tensors_of
 
 SAMPLED_BYTES: Final = 64 << 20
 """Target total number of bytes to sample from a model's weights. The total is divided evenly among the tensors."""

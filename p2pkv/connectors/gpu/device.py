@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pkv import _native
-from p2pkv.connectors.pages.runs import Overlap, Runs, runs_of
+from p2pkv.connectors.gpu.runs import Overlap, Runs, runs_of
 from p2pkv.wire.pages import Memory, PagePart
 
 

@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from p2pkv import memfd
-from p2pkv.connectors.files import mounts
-from p2pkv.connectors.files.folder import Kind, Stamp, is_harmless
+from p2pkv.connectors.identity.files import mounts
+from p2pkv.connectors.identity.files.folder import Kind, Stamp, is_harmless
 
 JOURNAL_BYTES_MAX: Final = 4 << 20
 _LOST: Final = "lost"
