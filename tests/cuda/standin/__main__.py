@@ -14,7 +14,7 @@ from p2pkv import gpu_costs
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-KERNEL = ROOT / "p2pkv/connectors/pages/copy_ranges.cu"
+KERNEL = ROOT / "p2pkv/connectors/gpu/copy_ranges.cu"
 LIBRARIES = {"libcuda.so.1": HERE / "cuda.cpp", "libnvidia-ml.so.1": HERE / "nvml.cpp"}
 
 

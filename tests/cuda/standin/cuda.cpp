@@ -20,7 +20,7 @@
 // p2pkv's kernel, compiled for the CPU.
 namespace kernel {
 uint3 threadIdx, blockIdx, blockDim, gridDim;
-#include "p2pkv/connectors/pages/copy_ranges.cu"
+#include "p2pkv/connectors/gpu/copy_ranges.cu"
 }  // namespace kernel
 
 namespace {
