@@ -1,0 +1,1 @@
+"""Simulations under virtual time. The ``cell`` module implements ``p2pkv sim``."""
