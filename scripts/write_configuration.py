@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.config import WITHOUT_EFFECT, Config, Section
+from p2pkv.config import Config, Section
 from p2pkv.config.values import kind_of
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -69,14 +69,7 @@ def tables() -> str:
         if isinstance(field.type, type) and issubclass(field.type, Section):
             title = f"### {field.name}\n\n{inspect.getdoc(field.type)}\n"
             parts.append("\n".join([title, *head, *rows(field.type, f"{field.name}.")]))
-    if WITHOUT_EFFECT:
-        title = "### Without effect\n\nThese obsolete settings are accepted and ignored, with a warning at startup.\n"
-        parts.append("\n".join([title, "| Setting | Reason |", "|---|---|"] + _without_effect()))
     return "\n\n".join(parts) + "\n"
-
-
-def _without_effect() -> list[str]:
-    return [f"| `{key}` | {why} |" for key, why in sorted(WITHOUT_EFFECT.items())]
 
 
 def written(page: str) -> str:

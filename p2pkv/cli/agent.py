@@ -16,7 +16,7 @@ from p2pkv.cli.checks.in_agent import answering_doctor
 from p2pkv.cli.logs import set_up_logging
 from p2pkv.cli.startup import check_startup
 from p2pkv.cli.watchdog import StopSignals
-from p2pkv.config import WITHOUT_EFFECT, Config, SettingValue, service_variables
+from p2pkv.config import Config, SettingValue, service_variables
 from p2pkv.errors import ConfigError
 
 log = logging.getLogger("p2pkv.agent")
@@ -64,13 +64,10 @@ def agent(
 
 
 def _run(config: str | None, overrides: list[SettingValue], signals: StopSignals, ready_fd: int | None) -> None:
-    ignored: set[str] = set()
-    settings = configuration.load(config, overrides=overrides, ignored=ignored)
+    settings = configuration.load(config, overrides=overrides)
     set_up_logging(settings.log)
     if names := service_variables(os.environ):
         log.info("ignoring environment variables that Kubernetes set for Services: %s", ", ".join(names))
-    for key in sorted(ignored):
-        log.warning("the setting %s has no effect: %s", key, WITHOUT_EFFECT[key])
     process.fill_standard_descriptors()
 
     def reload() -> None:

@@ -4,8 +4,8 @@ Sources in increasing precedence: defaults, a YAML file, ``P2PKV_<SECTION>_<FIEL
 command-line flags (``--set section.field=value``). Values are parsed the same way in every source. Each error names
 the key, the source of its value, and the allowed values.
 
-``settings`` defines the fields, ``values`` parses values, ``files`` reads the YAML file, ``sources`` merges and
-validates all sources, and ``without_effect`` lists obsolete settings that are still accepted.
+``settings`` defines the fields, ``values`` parses values, ``files`` reads the YAML file, and ``sources`` merges and
+validates all sources.
 """
 
 from p2pkv.config.files import SettingValue, decode
@@ -26,10 +26,8 @@ from p2pkv.config.settings import (
 )
 from p2pkv.config.sources import changed, load, pairs, service_variables
 from p2pkv.config.values import is_loopback, parse_address, parse_addresses, parse_size
-from p2pkv.config.without_effect import WITHOUT_EFFECT
 
 __all__ = [
-    "WITHOUT_EFFECT",
     "Config",
     "Disk",
     "Engine",

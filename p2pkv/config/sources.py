@@ -13,7 +13,6 @@ import msgspec
 from p2pkv.config.files import SettingValue, read
 from p2pkv.config.settings import Config, Section
 from p2pkv.config.values import Kind, expand, is_loopback, kind_of
-from p2pkv.config.without_effect import WITHOUT_EFFECT
 from p2pkv.errors import ConfigError
 
 ENV_PREFIX: Final = "P2PKV_"
@@ -47,7 +46,6 @@ def load(
     *,
     environ: Mapping[str, str] | None = None,
     overrides: Iterable[tuple[str, Any] | SettingValue] = (),
-    ignored: set[str] | None = None,
 ) -> Config:
     """Load and validate the configuration.
 
@@ -55,7 +53,6 @@ def load(
         path: path of the YAML file. Defaults to ``$P2PKV_CONFIG``. If neither is set, no file is read.
         environ: the environment to read ``P2PKV_*`` variables from. Defaults to ``os.environ``.
         overrides: ``("section.field", value)`` pairs from command-line flags. Values may be strings.
-        ignored: a set to which the keys of any supplied obsolete settings are added.
 
     Raises:
         ConfigError: a setting is invalid. The error names the key, its source and the allowed values.
@@ -68,10 +65,6 @@ def load(
     sources: dict[str, str] = {}
     for each in given:
         if each.key in SECTIONS and each.value is None:
-            continue
-        if each.key in WITHOUT_EFFECT:
-            if ignored is not None:
-                ignored.add(each.key)
             continue
         values[each.key] = _read(each)
         sources[each.key] = each.source

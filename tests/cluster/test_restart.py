@@ -58,10 +58,3 @@ def test_agent_with_dead_seeds_is_ready_after_timeout(cluster: Cluster) -> None:
 
 def test_agent_without_seeds_is_ready_at_once(cluster: Cluster) -> None:
     assert is_ready(cluster.launch().ready())
-
-
-def test_obsolete_setting_is_accepted_and_logged(cluster: Cluster) -> None:
-    agent = cluster.launch(settings={"peer.remember_s": 60}).ready()
-    assert agent.log().count("peer.remember_s") == 1
-    for name in ("remembered_nodes", "index_dumps_total", "index_dump_bytes", "index_dump_failures_total"):
-        assert f"\np2pkv_{name} 0.0\n" in agent.http("/metrics")[1].decode()
