@@ -68,7 +68,6 @@ class AgentCollector(Collector):
         yield from _events(plane.events)
         yield from _catalog(plane.tiers.announcer.catalog)
         yield from _cell(plane.network, plane.index, self._diagnostics.hidden_peers)
-        yield from _deprecated()
 
 
 def render(plane: DataPlane, diagnostics: Diagnostics) -> bytes:
@@ -252,19 +251,3 @@ def _catalog(catalog: BlockCatalog) -> Iterator[Metric]:
     text = "Blocks omitted from the engines' KV events because their tokens were dropped."
     yield counter("p2pkv_events_omitted_blocks", text, catalog.dropped_blocks)
     yield counter("p2pkv_events_resyncs", "Snapshots for engines whose KV events fell behind.", catalog.resyncs)
-
-
-def _deprecated() -> Iterator[Metric]:
-    """Yield constant zeros for the metrics of removed features."""
-    text = "Always 0: kept for dashboards and alerts of earlier releases."
-    for name in ("p2pkv_remembered_nodes", "p2pkv_index_dump_bytes"):
-        yield gauge(name, text, 0)
-    for name in (
-        "p2pkv_index_dumps",
-        "p2pkv_index_dump_failures",
-        "p2pkv_neighbour_blocks",
-        "p2pkv_short_way_handed_over",
-        "p2pkv_served_pins",
-    ):
-        yield counter(name, text, 0)
-    yield counter("p2pkv_short_way_blocks", text, {"local": 0, "peer": 0, "miss": 0}, by="source")
