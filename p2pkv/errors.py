@@ -83,12 +83,6 @@ class DeadlineExceeded(P2PKVError):
     """
 
 
-class LeaseExpired(P2PKVError):
-    """An exception that is no longer raised and is kept for backward compatibility. A block whose read lease has
-    expired is reported as a cache miss instead.
-    """
-
-
 class IntegrityError(P2PKVError):
     """Data failed checksum verification and was discarded."""
 
