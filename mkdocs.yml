@@ -66,17 +66,6 @@ nav:
       - Memory format: memory-format.md
       - Storage formats: storage-formats.md
 
-# Messages of released versions name these pages.
-not_in_nav: |
-  /conformance.md
-  /guards.md
-  /hbm.md
-  /keys.md
-  /kubernetes-engines.md
-  /large-nodes.md
-  /pool.md
-  /rdma.md
-
 theme:
   name: material
   font: false # nothing is loaded from elsewhere when a page is read

@@ -1,4 +1,4 @@
-"""A conformance test suite that runs an engine's KV connector against real agents (``docs/conformance.md``).
+"""A conformance test suite that runs an engine's KV connector against real agents (``docs/client.md``).
 
 ``contract`` defines the interface that a connector's author implements, ``cell`` runs the agents, and ``cases``
 contains the test cases.

@@ -104,7 +104,7 @@ def discard_findings(blocks: LocalBlocks) -> Iterator[Finding]:
     sources = [blocks.discards, blocks.layouts.discards, *(disk.discards for disk in blocks.lower.devices)]
     for source in sources:
         for text in source.recent():
-            yield Finding("blocks-discarded", NOTE, text, "No action, if this was intended (docs/guards.md).")
+            yield Finding("blocks-discarded", NOTE, text, "No action, if this was intended (docs/runbook.md#guards).")
 
 
 def _tiers(lower: LowerTiers) -> list[tuple[str, DiskTier | SharedTier]]:

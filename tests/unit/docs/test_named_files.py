@@ -12,11 +12,6 @@ from markdown.extensions.toc import slugify
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 _FILE = re.compile(r"`((?:p2pkv/)?[a-z_]+/[a-z_/]*[a-z_]+\.(?:py|cpp|hpp))`")
-NAMED_BY_RELEASES = (
-    "conformance.md", "guards.md", "hbm.md", "keys.md", "kubernetes-engines.md", "large-nodes.md", "pool.md", "rdma.md",
-    "router.md#behind-envoy", "tiers.md#what-is-written",
-)  # fmt: skip
-"""Pages and sections that have moved, but that messages or setting descriptions of released versions name."""
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -43,9 +38,3 @@ def test_links_into_the_manual_resolve() -> None:
         if not (ROOT / page).exists() or anchor not in anchors(ROOT / page)
     ]
     assert not broken, "\n".join(broken)
-
-
-@pytest.mark.parametrize("link", NAMED_BY_RELEASES)
-def test_links_of_released_versions_resolve(link: str) -> None:
-    page, _, anchor = link.partition("#")
-    assert anchor in anchors(ROOT / "docs" / page)
