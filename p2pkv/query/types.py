@@ -41,7 +41,6 @@ BlockSize = Annotated[
 ]
 InstanceId = Annotated[Name | None, Meta(description="Restrict the result to this node id (16 hexadecimal digits).")]
 Age = Annotated[float | None, Meta(description="Milliseconds since the last update from the node; null if none.")]
-Remembered = Annotated[bool, Meta(description="Always false; kept for compatibility.")]
 
 
 class PromptQuery(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -168,7 +167,6 @@ class LookupRow(msgspec.Struct, kw_only=True):
     held: int
     tiers: Tiers
     age_ms: Age
-    remembered: Remembered = False
 
 
 class LookupResponse(msgspec.Struct):
@@ -202,7 +200,6 @@ class ScoredNode(msgspec.Struct, kw_only=True):
     fetch_bytes: int
     compute_tokens: int
     age_ms: Age
-    remembered: Remembered = False
 
 
 class ScoreResponse(msgspec.Struct):
@@ -346,7 +343,6 @@ class PeerRow(MemberRow, kw_only=True):
     transports: list[str]
     transport: str
     layout_conflicts: list[str]
-    remembered: Remembered = False
 
 
 class SeedRow(msgspec.Struct):
