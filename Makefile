@@ -433,7 +433,7 @@ bench: setup nixl-if-there ## run every benchmark that this machine supports; BE
 	for name in $(BENCHES); do \
 	  why=""; \
 	  case $$name in faults|hit|ttft|busy) \
-	    why=$$($(BIN)/python -c "from p2pkv.bench.harness import netns; print(netns.unavailable_reason(rates=True))");; esac; \
+	    why=$$($(BIN)/python -c "from p2pkv_benchmarks.harness import netns; print(netns.unavailable_reason(rates=True))");; esac; \
 	  case $$name in hit|ttft|busy) \
 	    [ -x .venv-vllm-newest/bin/python ] || why="$${why:+$$why, }no vLLM here (make bench-setup)";; esac; \
 	  if [ -n "$$why" ]; then \

@@ -19,13 +19,13 @@ from statistics import median
 import xxhash
 
 from p2pkv import _native
-from p2pkv.bench.harness.agents import layout_of
 from p2pkv.store.arena import Arena
 from p2pkv.store.dram import DramStore
 from p2pkv.store.prefault import make_pages
 from p2pkv.transport.base import NO_PLACES
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
+from p2pkv_benchmarks.harness.agents import layout_of
 
 BLOCK_BYTES = 2 << 20
 ROUNDS = 9

@@ -21,7 +21,7 @@ from pathlib import Path
 from p2pkv._native import sample_blocks
 from p2pkv.agent.curve import simulation
 from p2pkv.agent.curve.members import CellSize
-from p2pkv.bench.harness import trace
+from p2pkv.bench import trace
 from p2pkv.bench.sim import store_replay
 from p2pkv.store.eviction.reuse import ReuseAware
 from p2pkv.wire.curve import SCALES, Simulate

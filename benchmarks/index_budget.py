@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pkv.bench.harness import trace as traces
+from p2pkv.bench import trace as traces
 from p2pkv.config import parse_size
 from p2pkv.index._core import split_sample
 from p2pkv.index.budget import PeerUsage, fair_share, room

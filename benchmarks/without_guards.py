@@ -29,8 +29,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from p2pkv.bench.stress import OWNER_SLOTS
-from p2pkv.bench.stress_writer import BLOCK_BYTES
+from p2pkv_benchmarks.stress import OWNER_SLOTS
+from p2pkv_benchmarks.stress_writer import BLOCK_BYTES
 
 OWNER_BYTES = OWNER_SLOTS * BLOCK_BYTES
 

@@ -20,8 +20,8 @@ from benchmarks.gpu import hits, sessions, steps, throughput
 from benchmarks.gpu.engines import ROOT, has_gpu, vllm_python
 from benchmarks.gpu.group import SYSTEMS, Group, Run
 from benchmarks.gpu.rows import P2PKV, PLAIN, AnyResult, Copies, Result, SlowCopies, targets
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import make_report, write_tables
+from p2pkv.bench.progress import Progress
+from p2pkv.bench.report import make_report, write_tables
 from p2pkv.launch.child import Child
 
 GPU_TOKENS: Final = 114_688

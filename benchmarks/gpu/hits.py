@@ -17,7 +17,7 @@ from benchmarks.gpu.group import Group
 from benchmarks.gpu.models import tokens
 from benchmarks.gpu.rows import P2PKV, PLAIN, Gaps, Hit
 from benchmarks.gpu.streams import decoding, gaps_during
-from p2pkv.bench.harness.report import percentile, rounded
+from p2pkv.bench.report import percentile, rounded
 from p2pkv.launch.child import ProcessFailed
 
 REPEATS: Final = {1024: 21, 8192: 11, 32_768: 5, 98_304: 3}

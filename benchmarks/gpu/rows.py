@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from p2pkv.bench.harness.goals import Goal
-from p2pkv.bench.harness.report import Row, Target, at_most, ratio
+from p2pkv.bench.goals import Goal
+from p2pkv.bench.report import Row, Target, at_most, ratio
 
 PLAIN: Final = "plain"
 P2PKV: Final = "p2pkv"

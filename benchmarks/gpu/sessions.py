@@ -13,7 +13,7 @@ from benchmarks.gpu.engines import Engine
 from benchmarks.gpu.group import HOST_TOKENS, Group
 from benchmarks.gpu.models import tokens
 from benchmarks.gpu.rows import Turns
-from p2pkv.bench.harness.report import percentile, rounded
+from p2pkv.bench.report import percentile, rounded
 
 GPU_TOKENS: Final = HOST_TOKENS * 2 // 3
 FIRST_TOKENS: Final = (7000, 9000)

@@ -11,8 +11,8 @@ from benchmarks.gpu.group import Group
 from benchmarks.gpu.models import tokens
 from benchmarks.gpu.rows import PLAIN, Step
 from benchmarks.gpu.streams import decoding, gaps_during
-from p2pkv.bench.harness.report import rounded
-from p2pkv.bench.paced.pace import step_s
+from p2pkv.bench.fleet.pace import step_s
+from p2pkv.bench.report import rounded
 
 MODEL: Final = "qwen3-32b"
 GPU_TOKENS: Final = 122_880

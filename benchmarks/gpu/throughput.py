@@ -14,7 +14,7 @@ from benchmarks.gpu.engines import SERVED_NAME, Engine
 from benchmarks.gpu.group import Group
 from benchmarks.gpu.models import tokens
 from benchmarks.gpu.rows import PLAIN, Throughput
-from p2pkv.bench.harness.report import rounded
+from p2pkv.bench.report import rounded
 from p2pkv.launch.child import ProcessFailed
 
 SETTLE_S: Final = 0.05

@@ -14,15 +14,15 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from p2pkv.bench.harness.report import Report, write_tables
-from p2pkv.bench.hit_rate import Model, Routing
-from p2pkv.bench.paced.layouts import Kind
-from p2pkv.bench.route import RouteComparison
-from p2pkv.bench.single import plans
+from p2pkv.bench.fleet.layouts import Kind
+from p2pkv.bench.report import Report, write_tables
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
 from p2pkv.errors import InvalidArgument
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks.hit_rate import Model, Routing
+from p2pkv_benchmarks.route import RouteComparison
+from p2pkv_benchmarks.single import plans
 
 app = application(
     help="Run benchmarks and compare them with baselines measured in the same run.",
@@ -184,13 +184,14 @@ def fleet(
     """Compare a fleet's capacity, TTFT and throughput with different KV caches and routers. Without --engines, it
     starts vLLM with simulated GPUs, and needs root and `make bench-setup`.
     """
-    from p2pkv.bench.fleet import endpoints, results, selection, sizing, systems
+    from p2pkv.bench.fleet import endpoints, results, selection, sizing
     from p2pkv.bench.fleet import run as bench
     from p2pkv.bench.fleet.capacity import profile
     from p2pkv.bench.fleet.capacity import run as capacity
     from p2pkv.bench.fleet.records import ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, sizes
-    from p2pkv.bench.harness.baseline import find_baseline
+    from p2pkv_benchmarks.fleet import systems
+    from p2pkv_benchmarks.harness.baseline import find_baseline
 
     if engines and system:
         raise InvalidArgument("--system cannot be combined with --engines")
@@ -285,7 +286,7 @@ def fetch(
     """Benchmark fetching KV blocks from another host, compared with raw TCP and raw NIXL transfers. Uses the loopback
     interface unless run as root.
     """
-    from p2pkv.bench import fetch as bench
+    from p2pkv_benchmarks import fetch as bench
 
     with interruptible():
         measured = bench.run(transports=_names(transport), rival=_names(rival), quick=quick)
@@ -306,7 +307,7 @@ def failover(
     """Measure local read latency while a peer is killed, and the latency of requests for blocks that only the killed
     peer held.
     """
-    from p2pkv.bench import failover as bench
+    from p2pkv_benchmarks import failover as bench
 
     finish(bench.run(quick=quick, transport=transport), json=json, check=check)
 
@@ -324,7 +325,7 @@ def stress(
     """Stress-test reading 4 KiB blocks from a peer that constantly evicts blocks and reuses their memory. The peer is
     also paused and killed during the test.
     """
-    from p2pkv.bench import stress as bench
+    from p2pkv_benchmarks import stress as bench
 
     count = reads or (bench.READS_QUICK if quick else bench.READS)
     finish(bench.run(reads=count, transport=transport), json=json, check=check)
@@ -347,7 +348,7 @@ def pool(
     check: Check = False,
 ) -> None:
     """Measure the network traffic and load latency of nodes that share their memory, and soak them with faults."""
-    from p2pkv.bench.pool import run as bench
+    from p2pkv_benchmarks.pool import run as bench
 
     with interruptible():
         measured = bench.run(quick=quick, soak_s=soak_s)
@@ -372,8 +373,8 @@ def hit_rate(
     check: Check = False,
 ) -> None:
     """Replay a trace on real agents, and compare the cell's hit rate with one large agent and with its prediction."""
-    from p2pkv.bench.harness.trace import read
-    from p2pkv.bench.hit_rate import run as bench
+    from p2pkv.bench.trace import read
+    from p2pkv_benchmarks.hit_rate import run as bench
 
     played, routings = read(trace)[:requests], routing or [Routing.RANDOM]
     with interruptible():
@@ -386,7 +387,7 @@ def hit_rate(
 @app.command()
 def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure the CPU usage of idle agents."""
-    from p2pkv.bench import idle as bench
+    from p2pkv_benchmarks import idle as bench
 
     finish(bench.run(quick=quick), json=json, check=check)
 
@@ -394,7 +395,7 @@ def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None
 @app.command()
 def restart(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure how soon a restarted agent serves hits from a million kept blocks. Needs 6 GiB of memory."""
-    from p2pkv.bench import restart as bench
+    from p2pkv_benchmarks import restart as bench
 
     with interruptible():
         measured = bench.run(quick=quick)
@@ -434,8 +435,8 @@ def saves(quick: Quick = False, json: Json = False, check: Check = False) -> Non
 def _simulated_node(
     name: str, sources: list[str], path: Path | None, baseline: Path | None, *, quick: bool, json: bool, check: bool
 ) -> None:
-    from p2pkv.bench.harness.baseline import find_baseline
-    from p2pkv.bench.node.run import FAILED_CASES, run
+    from p2pkv_benchmarks.harness.baseline import find_baseline
+    from p2pkv_benchmarks.node.run import FAILED_CASES, run
 
     installed = None if baseline is None else find_baseline(baseline)
     with interruptible():
@@ -452,7 +453,7 @@ def store(
     check: Check = False,
 ) -> None:
     """Measure disk tier throughput against plain I/O on the same disk, and its recovery time after a restart."""
-    from p2pkv.bench import store as bench
+    from p2pkv_benchmarks import store as bench
 
     finish(bench.run(path=path, quick=quick), json=json, check=check)
 
@@ -485,16 +486,16 @@ def route(
     """Simulate routing policies on a trace: round robin, affinity, weighted scores and the p2pkv router."""
     if engines:
         from p2pkv import config
-        from p2pkv.bench.route import real_engines
+        from p2pkv_benchmarks.route import real_engines
 
         given = [config.SettingValue("peer.port", 0, "this command")]
         if seed:
             given.append(config.SettingValue("peer.seeds", seed, "--seed"))
         report = real_engines.run(urls=engines.split(","), settings=config.load(None, overrides=given))
         finish(_with_json_names(report) if json else report, json=json, check=check)
-    from p2pkv.bench.route import run as bench
-    from p2pkv.bench.route.engine_model import SimulatedEngines
-    from p2pkv.bench.route.plot import svg
+    from p2pkv_benchmarks.route import run as bench
+    from p2pkv_benchmarks.route.engine_model import SimulatedEngines
+    from p2pkv_benchmarks.route.plot import svg
 
     if compare is not RouteComparison.POLICIES and (plot is not None or policy != "all"):
         raise InvalidArgument("--plot and --policy apply only to --compare policies")
@@ -513,7 +514,7 @@ def route(
 
 
 def _with_json_names(report: Report) -> Report:
-    from p2pkv.bench.route.policies import JSON_NAMES
+    from p2pkv_benchmarks.route.policies import JSON_NAMES
 
     rows = [
         replace(row, policy=name) if (name := JSON_NAMES.get(getattr(row, "policy", ""))) else row
@@ -534,7 +535,7 @@ def index(
     """Measure the prefix index's lookup latency, insert cost and memory for 100 nodes, compared with a plain dictionary
     and the reference implementation.
     """
-    from p2pkv.bench.index import run as bench
+    from p2pkv_benchmarks.index import run as bench
 
     finish(bench.run(quick=quick, rival=rival), json=json, check=check)
 
@@ -542,7 +543,7 @@ def index(
 @app.command()
 def gossip(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure the overhead of gossip for one agent in a 1,000-node cluster, with real sockets and encryption."""
-    from p2pkv.bench.gossip import run as bench
+    from p2pkv_benchmarks.gossip import run as bench
 
     finish(bench.run(quick=quick), json=json, check=check)
 
@@ -550,7 +551,7 @@ def gossip(quick: Quick = False, json: Json = False, check: Check = False) -> No
 @app.command()
 def faults(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure fetching a long prefix from four peers on 1 Gb/s links, with and without a faulty peer. Needs root."""
-    from p2pkv.bench import faults as bench
+    from p2pkv_benchmarks import faults as bench
 
     with interruptible():
         measured = bench.run(quick=quick)
@@ -622,7 +623,7 @@ def busy(
 
 
 def _single_requests(plan: plans.Plan, model: Path | None, *, quick: bool, json: bool, check: bool) -> None:
-    from p2pkv.bench.single import results, run
+    from p2pkv_benchmarks.single import results, run
 
     if model is not None:
         print("warning: --model has no effect, because the engines simulate their model", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""``p2pkv sim``: run the production gossip protocol in a simulated cluster (:mod:`p2pkv.bench.sim.cell`)."""
+"""``p2pkv sim``: run the production gossip protocol in a simulated cluster (:mod:`p2pkv_benchmarks.sim.cell`)."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from p2pkv.bench.sim import cell as bench
-from p2pkv.bench.sim.cell_plot import svg
 from p2pkv.cli.bench import finish
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.output import check_writable
 from p2pkv.config import files
 from p2pkv.config.durations import parse_duration
 from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks.sim import cell as bench
+from p2pkv_benchmarks.sim.cell_plot import svg
 
 REPORT_BYTES_MAX: Final = 1 << 20
 

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from p2pkv.bench.harness import trace as traces
-from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench import trace as traces
+from p2pkv.bench.progress import Progress
 from p2pkv.bench.sim import cache as bench
 from p2pkv.bench.sim import pool
 from p2pkv.bench.sim.cache_plot import svg

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness.trace import read
+from p2pkv.bench.trace import read
 from p2pkv.client.cache import Cache
 from tests.cluster.agents import Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys

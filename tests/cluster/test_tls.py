@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness.raw_nixl import installed
 from p2pkv.client.connection import Connection
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 from p2pkv.wire.pages import AskFabric, Fabric
+from p2pkv_benchmarks.harness.raw_nixl import installed
 from tests.cluster.agents import Cluster, make_layout, visible
 from tests.unit.gossip.certificates import Authority
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced.engines import NEWEST
-from p2pkv.bench.single import plans, run
-from p2pkv.bench.single.plans import Source, State
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.paced.engines import NEWEST
+from p2pkv_benchmarks.single import plans, run
+from p2pkv_benchmarks.single.plans import Source, State
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.root, pytest.mark.timeout(600)]
 

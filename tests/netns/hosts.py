@@ -1,4 +1,4 @@
-"""Agents on hosts of a :class:`~p2pkv.bench.harness.netns.Network`, with fault injection.
+"""Agents on hosts of a :class:`~p2pkv_benchmarks.harness.netns.Network`, with fault injection.
 
 with Hosts(8) as hosts:
     hosts.start_all()
@@ -19,13 +19,13 @@ import sys
 import time
 from typing import Any
 
-from p2pkv.bench.harness.netns import Network, inside
 from p2pkv.client import Layout
 from p2pkv.client.cache import Cache
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 from p2pkv.launch import metrics
 from p2pkv.launch.agent import agent_arguments
+from p2pkv_benchmarks.harness.netns import Network, inside
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 
 PORT = 7841

@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from p2pkv.bench.harness.hosts import two_hosts
-from p2pkv.bench.harness.netns import unavailable_reason
+from p2pkv_benchmarks.harness.hosts import two_hosts
+from p2pkv_benchmarks.harness.netns import unavailable_reason
 
 pytestmark = pytest.mark.root
 

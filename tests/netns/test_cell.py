@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.bench.harness.netns import unavailable_reason
 from p2pkv.gossip._gossip import Simulation
+from p2pkv_benchmarks.harness.netns import unavailable_reason
 from tests.netns.hosts import Hosts
 
 pytestmark = [pytest.mark.root, pytest.mark.cluster, pytest.mark.timeout(280)]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.bench.harness.netns import run, unavailable_reason
+from p2pkv_benchmarks.harness.netns import run, unavailable_reason
 from tests.cluster.agents import eventually
 from tests.netns.hosts import Hosts
 

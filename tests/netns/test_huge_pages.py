@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.bench.harness.netns import unavailable_reason
 from p2pkv.store.memory import free_huge_pages
+from p2pkv_benchmarks.harness.netns import unavailable_reason
 from tests.cluster.agents import eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.netns.hosts import Hosts

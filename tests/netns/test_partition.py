@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.bench.harness.netns import unavailable_reason
 from p2pkv.client.cache import Cache
+from p2pkv_benchmarks.harness.netns import unavailable_reason
 from tests.cluster.agents import FOREVER_MS, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.peer_reads import Read

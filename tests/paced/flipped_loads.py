@@ -2,7 +2,7 @@
 to the first KV cache group.
 """
 
-from p2pkv.bench.paced.simple_offload import _CopyBackend
+from p2pkv_benchmarks.paced.simple_offload import _CopyBackend
 
 _launch_copy = _CopyBackend.launch_copy
 

@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import client, engines, kv
-from p2pkv.bench.paced.nodes import Nodes, NodeSpec
+from p2pkv.bench.fleet import client, kv
 from p2pkv.launch import metrics
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.paced import engines
+from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec
 
 PROMPT_TOKENS = 4_096
 GPU_TOKENS = 32_000

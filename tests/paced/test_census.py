@@ -6,11 +6,12 @@ import random
 
 import pytest
 
-from p2pkv.bench.fleet.capacity import contents, uses
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import caches, client, engines, kv, kv_events, layouts
-from p2pkv.bench.paced.nodes import Nodes, NodeSpec
+from p2pkv.bench.fleet import client, kv, layouts
 from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks.fleet import contents, uses
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.paced import caches, engines, kv_events
+from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec
 
 pytestmark = [
     pytest.mark.e2e,

@@ -4,17 +4,18 @@ import os
 
 import pytest
 
-from p2pkv.bench.fleet import run, systems
+from p2pkv.bench.fleet import run
 from p2pkv.bench.fleet.capacity import profile, regimes
 from p2pkv.bench.fleet.capacity import run as capacity
+from p2pkv.bench.fleet.layouts import Kind
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.scenarios import GENERATED, choose
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced.layouts import Kind
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks.fleet import systems
+from p2pkv_benchmarks.harness import netns
 
 pytestmark = [
     pytest.mark.e2e,
@@ -27,7 +28,7 @@ pytestmark = [
 SHAPE = Shape(400_000, 8_000, concurrency=6, runs=1, scenario_s=16.0)
 FLIP_A_LOADED_BYTE = """
 import sys
-if "p2pkv.bench.paced.fork_server" in sys.orig_argv:
+if "p2pkv_benchmarks.paced.fork_server" in sys.orig_argv:
     from p2pkv.connectors.vllm.paged.worker import WorkerSide
     def load(self, job, *arguments, real=WorkerSide._load):
         loaded = real(self, job, *arguments)

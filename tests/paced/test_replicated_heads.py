@@ -4,10 +4,11 @@ import os
 
 import pytest
 
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import caches, census, client, engines
-from p2pkv.bench.paced.layouts import FULL_SIZE, Kind
+from p2pkv.bench.fleet import client
+from p2pkv.bench.fleet.layouts import FULL_SIZE, Kind
 from p2pkv.launch import metrics
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.paced import caches, census, engines
 from tests.cluster.agents import eventually
 from tests.paced.single_node import (
     GPU_TOKENS,

@@ -7,12 +7,13 @@ import urllib.request
 
 import pytest
 
-from p2pkv.bench.fleet import systems
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import client, engines
-from p2pkv.bench.paced.nodes import Nodes, NodeSpec
+from p2pkv.bench.fleet import client
 from p2pkv.launch.metrics import parse, total
 from p2pkv.launch.queries import responds_ok
+from p2pkv_benchmarks.fleet import systems
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.paced import engines
+from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec
 from tests.cluster.agents import eventually
 
 pytestmark = [

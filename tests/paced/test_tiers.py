@@ -6,9 +6,10 @@ import os
 
 import pytest
 
-from p2pkv.bench.harness import netns
-from p2pkv.bench.paced import caches, client, engines, kv, pace
-from p2pkv.bench.paced.nodes import Nodes, NodeSpec
+from p2pkv.bench.fleet import client, kv, pace
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.paced import caches, engines
+from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec
 
 pytestmark = [
     pytest.mark.e2e,

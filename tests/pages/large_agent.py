@@ -5,9 +5,9 @@ from __future__ import annotations
 import runpy
 from unittest.mock import patch
 
-from p2pkv.bench.node.simulated.checksums import ChecksumThreads
-from p2pkv.bench.node.simulated.hardware import Hardware
-from p2pkv.bench.node.simulated.host import simulate_memory
+from p2pkv_benchmarks.node.simulated.checksums import ChecksumThreads
+from p2pkv_benchmarks.node.simulated.hardware import Hardware
+from p2pkv_benchmarks.node.simulated.host import simulate_memory
 
 PROGRAM = ["-m", "tests.pages.large_agent", "agent"]
 

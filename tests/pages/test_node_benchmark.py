@@ -7,12 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.bench.harness import goals
-from p2pkv.bench.node import run
-from p2pkv.bench.node.cases import CASES, FULL_SIZE, POD, SOURCES, Measured
-from p2pkv.bench.node.simulated import preload
-from p2pkv.bench.node.simulated.hardware import Channel
+from p2pkv.bench import goals
 from p2pkv.errors import InvalidArgument, Unavailable
+from p2pkv_benchmarks.node import run
+from p2pkv_benchmarks.node.cases import CASES, FULL_SIZE, POD, SOURCES, Measured
+from p2pkv_benchmarks.node.simulated import preload
+from p2pkv_benchmarks.node.simulated.hardware import Channel
 
 IN_EVERY_RUN = ("registration", "peer-disk", "s3")
 """Together, these use every simulated device."""
@@ -22,7 +22,7 @@ HYBRID = {case.name: case for case in CASES if case.is_hybrid}
 CONCURRENT_READS = """
 import os, sys, time
 from concurrent.futures import ThreadPoolExecutor
-from p2pkv.bench.node.simulated import preload
+from p2pkv_benchmarks.node.simulated import preload
 
 preload.simulate_drives("drive", 1e6, 1e6)
 descriptors = [os.open(sys.argv[1], os.O_CREAT) for _ in range(4)]

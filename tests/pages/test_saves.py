@@ -21,7 +21,6 @@ from p2pkv.agent.hbm.pools import LocatedPages, Pool
 from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX, BATCH_BLOCKS
 from p2pkv.agent.hbm.saves import PagesTransport, split_into_orders
 from p2pkv.agent.hbm.workers import WorkerConnection
-from p2pkv.bench.saves_replica import Model, Replica
 from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.pool import SharedPool
@@ -30,6 +29,7 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import AttachPool, PagePart, WorkerPages
+from p2pkv_benchmarks.saves_replica import Model, Replica
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.peer_reads import Read, put

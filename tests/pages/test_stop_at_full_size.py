@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.saves_replica import CountingDevice, Model, new_keys
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.pages import PAGES_MAX, WorkerPages
+from p2pkv_benchmarks.saves_replica import CountingDevice, Model, new_keys
 from tests.cluster import switched_agent
 from tests.cluster.agents import eventually
 from tests.pages import large_agent

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from p2pkv.bench.harness.report import make_report, write_tables
+from p2pkv.bench.report import make_report, write_tables
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import ProcessFailed
 from p2pkv.launch.engine import Connector

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
-from p2pkv.bench.harness.report import Row, Target, at_least, at_most, rounded
+from p2pkv.bench.report import Row, Target, at_least, at_most, rounded
 from tests.soak.client import HUNG_S, LATE_S
 
 GROWTH_MIB = {"agent": 16, "router": 16, "client": 8, "replica": 256}

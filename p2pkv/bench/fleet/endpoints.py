@@ -13,12 +13,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from p2pkv.bench.fleet.client import RESPONSE_BYTES_MAX, Frontend, Usage, random_prompt, request_body
 from p2pkv.bench.fleet.records import Record, Sample
 from p2pkv.bench.fleet.replay import Replay, fingerprint
 from p2pkv.bench.fleet.scenarios import GENERATED, Scenario, scripts
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.paced.client import RESPONSE_BYTES_MAX, Frontend, Usage, random_prompt, request_body
+from p2pkv.bench.progress import Progress
 from p2pkv.config import expand_ports
 from p2pkv.errors import ConfigError, InvalidArgument, Unavailable
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv.bench.harness.report import percentile, ratio
+from p2pkv.bench.report import percentile, ratio
 
 LATE_SHARE_MAX: Final = 0.1
 FAILED_SHARE_MAX: Final = 0.01

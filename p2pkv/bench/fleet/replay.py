@@ -11,12 +11,12 @@ from typing import Final
 import aiohttp
 import xxhash
 
+from p2pkv.bench.fleet import client, kv
+from p2pkv.bench.fleet.client import Frontend, Response
 from p2pkv.bench.fleet.records import Record
 from p2pkv.bench.fleet.scenarios import Script
 from p2pkv.bench.fleet.workloads import Shape, Turn
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.paced import client, kv
-from p2pkv.bench.paced.client import Frontend, Response
+from p2pkv.bench.progress import Progress
 from p2pkv.errors import P2PKVError
 
 WARM_UP_SHARE: Final = 4

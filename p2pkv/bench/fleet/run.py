@@ -9,25 +9,25 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from p2pkv.bench.fleet import endpoints, lanes, plot, results, systems
-from p2pkv.bench.fleet.capacity import counts, schedule
+from p2pkv.bench.fleet import endpoints, pace, plot, results
 from p2pkv.bench.fleet.capacity import results as capacity
 from p2pkv.bench.fleet.capacity.run import Sweep
 from p2pkv.bench.fleet.capacity.targets import ratio_rows as capacity_ratio_rows
 from p2pkv.bench.fleet.capacity.targets import targets as capacity_targets
-from p2pkv.bench.fleet.deployment import Job
+from p2pkv.bench.fleet.client import Frontend
 from p2pkv.bench.fleet.records import ResultDirectory, Sample
 from p2pkv.bench.fleet.scenarios import Hardware, Scenario
-from p2pkv.bench.fleet.systems import System
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.harness import netns
-from p2pkv.bench.harness.baseline import Baseline
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, make_report
-from p2pkv.bench.paced import caches, engines, pace
-from p2pkv.bench.paced.client import Frontend
+from p2pkv.bench.progress import Progress
+from p2pkv.bench.report import Report, Row, Target, make_report
 from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks.fleet import counts, lanes, schedule, systems
+from p2pkv_benchmarks.fleet.deployment import Job
+from p2pkv_benchmarks.fleet.systems import System
+from p2pkv_benchmarks.harness import netns
+from p2pkv_benchmarks.harness.baseline import Baseline
+from p2pkv_benchmarks.paced import caches, engines
 
 INVALID_MAX: Final = 16
 """Number of invalid samples at which the running fleets stop, and the benchmark continues with fewer at a time."""

@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.bench.fleet import workloads
+from p2pkv.bench.fleet import pace, workloads
 from p2pkv.bench.fleet.workloads import Shape, Turn, User
-from p2pkv.bench.paced import pace
 from p2pkv.errors import InvalidArgument
 
 FAN_OUT_TURNS: Final = 8

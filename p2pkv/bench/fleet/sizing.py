@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from p2pkv.bench.fleet.layouts import FULL_SIZE, Kind, Layout
 from p2pkv.bench.fleet.workloads import TOKENS_MAX
-from p2pkv.bench.paced.layouts import FULL_SIZE, Kind, Layout
 from p2pkv.errors import InvalidArgument
 
 PACED_PROMPT_TOKENS: Final = 20_000

@@ -15,10 +15,10 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
-from p2pkv.bench.harness import trace
-from p2pkv.bench.harness.report import percentile
-from p2pkv.bench.harness.sessions import with_sessions
-from p2pkv.bench.paced.client import random_prompt
+from p2pkv.bench import trace
+from p2pkv.bench.fleet.client import random_prompt
+from p2pkv.bench.report import percentile
+from p2pkv.bench.sessions import with_sessions
 from p2pkv.errors import InvalidArgument
 
 PROMPT_TOKENS_MIN: Final = 192

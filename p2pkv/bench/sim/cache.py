@@ -12,10 +12,10 @@ import heapq
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final
 
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, make_report, rounded
-from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.progress import Progress
+from p2pkv.bench.report import Report, Row, make_report, rounded
 from p2pkv.bench.sim import store_replay
+from p2pkv.bench.trace import Request
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.policy import Key, Policy
 

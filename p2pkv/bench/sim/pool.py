@@ -32,12 +32,12 @@ from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, make_report, rounded
-from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.progress import Progress
+from p2pkv.bench.report import Report, make_report, rounded
 from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
 from p2pkv.bench.sim.hybrid import HybridRequest
 from p2pkv.bench.sim.store_replay import LAYOUT
+from p2pkv.bench.trace import Request
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys

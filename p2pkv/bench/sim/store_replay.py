@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.trace import Request
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.store.dram import DramStore

@@ -4,9 +4,9 @@ from importlib.metadata import version
 
 import pytest
 
-from p2pkv.bench import fetch
-from p2pkv.bench.sglang import cases
-from p2pkv.bench.sglang.run import Hit, Sessions
+from p2pkv_benchmarks import fetch
+from p2pkv_benchmarks.sglang import cases
+from p2pkv_benchmarks.sglang.run import Hit, Sessions
 
 
 @pytest.mark.long

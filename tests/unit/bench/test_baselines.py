@@ -12,14 +12,14 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from p2pkv.bench import fetch
-from p2pkv.bench.baselines import registry
-from p2pkv.bench.baselines.child import BaselineWorkload, RingReader, block, first_line, parse_reply
-from p2pkv.bench.baselines.pair import BaselinePair
-from p2pkv.bench.harness.hosts import Hosts
-from p2pkv.bench.harness.report import Report, make_report
+from p2pkv.bench.report import Report, make_report
 from p2pkv.cli.app import command
 from p2pkv.errors import IntegrityError, InvalidArgument, Unavailable
+from p2pkv_benchmarks import fetch
+from p2pkv_benchmarks.baselines import registry
+from p2pkv_benchmarks.baselines.child import BaselineWorkload, RingReader, block, first_line, parse_reply
+from p2pkv_benchmarks.baselines.pair import BaselinePair
+from p2pkv_benchmarks.harness.hosts import Hosts
 
 SHAPE = BaselineWorkload(block_bytes=1 << 10, ring_blocks=3, batch=2)
 
@@ -55,7 +55,7 @@ def test_baseline_that_cannot_run_reports_why() -> None:
 
 
 def test_import_failure_is_reported_without_a_traceback() -> None:
-    program = "from p2pkv.bench.baselines.child import load; load('p2pkv.no_such')"
+    program = "from p2pkv_benchmarks.baselines.child import load; load('p2pkv.no_such')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout == "cannot ModuleNotFoundError: No module named 'p2pkv.no_such'\n"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import p2pkv.bench
-from p2pkv.bench.baselines.registry import BASELINES
+from p2pkv_benchmarks.baselines.registry import BASELINES
 
 
 def child_modules() -> list[str]:

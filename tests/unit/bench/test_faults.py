@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from p2pkv.bench import faults
-from p2pkv.bench.faults import CASES, FAULT_AFTER_BYTES, PART_BYTES, SLOW_BYTES, GetSample
 from p2pkv.errors import P2PKVError
+from p2pkv_benchmarks import faults
+from p2pkv_benchmarks.faults import CASES, FAULT_AFTER_BYTES, PART_BYTES, SLOW_BYTES, GetSample
 
 NET_DEV = """Inter-|   Receive                                                |  Transmit
  face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from p2pkv.bench.fleet import systems
-from p2pkv.bench.harness.baseline import find_baseline
 from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks.fleet import systems
+from p2pkv_benchmarks.harness.baseline import find_baseline
 
 FILES = {
     "p2pkv-0.9.dist-info/METADATA": "Name: p2pkv\nVersion: 0.9\n",
@@ -29,7 +29,7 @@ def baseline(tmp_path):
 
 
 def test_a_process_runs_the_baseline_to_scale_and_takes_only_the_benchmark_from_this_version(baseline):
-    command = [sys.executable, "-m", "p2pkv.bench.paced.scaled_cli", str(128 << 10), "agent"]
+    command = [sys.executable, "-m", "p2pkv_benchmarks.paced.scaled_cli", str(128 << 10), "agent"]
     with baseline.environment({}) as variables:
         done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60)
     assert done.stdout == "400\n"

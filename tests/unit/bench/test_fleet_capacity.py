@@ -7,15 +7,16 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from p2pkv.bench.fleet import deployment, selection, systems
-from p2pkv.bench.fleet.capacity import counts, profile, regimes, results, run, schedule, targets
+from p2pkv.bench.fleet import selection
+from p2pkv.bench.fleet.capacity import profile, regimes, results, run, targets
+from p2pkv.bench.fleet.layouts import Kind
 from p2pkv.bench.fleet.points import Census, Follows, Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.paced.layouts import Kind
 from p2pkv.cli.app import command
 from p2pkv.errors import InvalidArgument, Unavailable
+from p2pkv_benchmarks.fleet import counts, deployment, schedule, systems
 
 SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)
 FAST = Request(

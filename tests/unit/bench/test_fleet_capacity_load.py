@@ -11,15 +11,15 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from p2pkv.bench.fleet import kv
 from p2pkv.bench.fleet.capacity.load import Load, Signals
 from p2pkv.bench.fleet.capacity.profile import AGENTIC
 from p2pkv.bench.fleet.capacity.regimes import Timing
 from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.client import Frontend
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.replay import WrongOutput
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv.bench.paced import kv
-from p2pkv.bench.paced.client import Frontend
 
 SIZING = Sizing(prompt_tokens=400, host_tokens=2_000, gpus=2, ttft_s=0.1, decode_per_s=1_000.0, window_s=0.5)
 TIMING = Timing(settle_s=0.1, window_s=0.5, recovery_s=0.1, drain_s=0.5)

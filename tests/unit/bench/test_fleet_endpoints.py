@@ -8,11 +8,11 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from p2pkv.bench.fleet import endpoints
+from p2pkv.bench.fleet.client import Frontend
 from p2pkv.bench.fleet.endpoints import parse_engines
 from p2pkv.bench.fleet.replay import Replay, WrongOutput
 from p2pkv.bench.fleet.scenarios import Scenario, Script
 from p2pkv.bench.fleet.workloads import Shape, Turn
-from p2pkv.bench.paced.client import Frontend
 from p2pkv.errors import ConfigError, InvalidArgument, Unavailable
 
 SHAPE = Shape(10_000, 1_000, output_tokens=4, concurrency=2, runs=1, scenario_s=4.0)

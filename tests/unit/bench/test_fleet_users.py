@@ -6,12 +6,12 @@ from statistics import fmean
 
 import pytest
 
+from p2pkv.bench.fleet import kv
 from p2pkv.bench.fleet.capacity import profile
 from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.client import random_prompt
+from p2pkv.bench.fleet.layouts import Kind
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv.bench.paced import kv
-from p2pkv.bench.paced.client import random_prompt
-from p2pkv.bench.paced.layouts import Kind
 from p2pkv.errors import InvalidArgument
 
 SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)

@@ -5,11 +5,11 @@ import random
 import msgspec
 import pytest
 
-from p2pkv.bench.fleet.capacity import uses
-from p2pkv.bench.fleet.capacity.contents import Blocks, Contents, Tier
-from p2pkv.bench.paced.client import random_prompt
-from p2pkv.bench.paced.engines import EngineSizes
-from p2pkv.bench.paced.layouts import DENSE, Kind, Layout
+from p2pkv.bench.fleet.client import random_prompt
+from p2pkv.bench.fleet.layouts import DENSE, Kind, Layout
+from p2pkv_benchmarks.fleet import uses
+from p2pkv_benchmarks.fleet.contents import Blocks, Contents, Tier
+from p2pkv_benchmarks.paced.engines import EngineSizes
 
 BLOCK_TOKENS = 64
 SLOTS = 100

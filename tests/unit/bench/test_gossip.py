@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pkv.bench.gossip import run as gossip
-from p2pkv.bench.gossip.join import JoinSimulation
+from p2pkv_benchmarks.gossip import run as gossip
+from p2pkv_benchmarks.gossip.join import JoinSimulation
 
 
 def test_joining_node_syncs_every_entry() -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2pkv.bench.harness.trace import Request
-from p2pkv.bench.hit_rate import Model, Routing, replay, run
+from p2pkv.bench.trace import Request
 from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks.hit_rate import Model, Routing, replay, run
 
 # Each prompt has 90 shared blocks and 30 new ones.
 TRACE = [Request(n, [*range(90), *range(90 + 30 * n, 120 + 30 * n)]) for n in range(60)]

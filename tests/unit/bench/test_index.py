@@ -7,17 +7,17 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from p2pkv.bench.harness import http_client
-from p2pkv.bench.harness.child import start_module
-from p2pkv.bench.index import concurrent_writes
-from p2pkv.bench.index import run as bench
-from p2pkv.bench.index.http_server import ServerInfo
-from p2pkv.bench.index.reference import ReferenceIndex
-from p2pkv.bench.index.workload_process import KINDS, DictIndex, measure
-from p2pkv.bench.index.workloads import CHAIN, WORKLOADS, cut, make, queries
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
+from p2pkv_benchmarks.harness import http_client
+from p2pkv_benchmarks.harness.child import start_module
+from p2pkv_benchmarks.index import concurrent_writes
+from p2pkv_benchmarks.index import run as bench
+from p2pkv_benchmarks.index.http_server import ServerInfo
+from p2pkv_benchmarks.index.reference import ReferenceIndex
+from p2pkv_benchmarks.index.workload_process import KINDS, DictIndex, measure
+from p2pkv_benchmarks.index.workloads import CHAIN, WORKLOADS, cut, make, queries
 
 NODES, BLOCKS = 5, 2 * CHAIN + 300
 

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from p2pkv.bench import faults
-from p2pkv.bench.harness import netns
-from p2pkv.bench.harness.report import Report
+from p2pkv.bench.report import Report
 from p2pkv.cli.app import command
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.child import Child
 from p2pkv.launch.procfs import group_of
+from p2pkv_benchmarks import faults
+from p2pkv_benchmarks.harness import netns
 
 PARENT = """
 import os, signal, sys, time

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import msgspec
 
-from p2pkv.bench import faults, fetch, stress
-from p2pkv.bench.harness.agents import fleet
-from p2pkv.bench.harness.report import make_report, write_tables
-from p2pkv.bench.hit_rate import run as hit_rate
-from p2pkv.bench.node import run as node
-from p2pkv.bench.pool import run as pool
-from p2pkv.bench.single import plans, results
+from p2pkv.bench.report import make_report, write_tables
 from p2pkv.config import Config
 from p2pkv.launch.child import clean_environment
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks import faults, fetch, stress
+from p2pkv_benchmarks.harness.agents import fleet
+from p2pkv_benchmarks.hit_rate import run as hit_rate
+from p2pkv_benchmarks.node import run as node
+from p2pkv_benchmarks.pool import run as pool
+from p2pkv_benchmarks.single import plans, results
 
 
 def differences(actual, default, path=()):

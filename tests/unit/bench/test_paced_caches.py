@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from p2pkv.bench.paced.caches import CACHES, Node
-from p2pkv.bench.paced.engines import EngineSizes
-from p2pkv.bench.paced.layouts import FULL_SIZE, Kind
+from p2pkv.bench.fleet.layouts import FULL_SIZE, Kind
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks.paced.caches import CACHES, Node
+from p2pkv_benchmarks.paced.engines import EngineSizes
 
 MEMORY_BYTES = 192_000 * 256
 

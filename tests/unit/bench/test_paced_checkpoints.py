@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from p2pkv.bench.paced.checkpoints import StatePages, Tables, WindowPages
-from p2pkv.bench.paced.client import random_prompt
-from p2pkv.bench.paced.kv import Context, Pages
+from p2pkv.bench.fleet.client import random_prompt
+from p2pkv.bench.fleet.kv import Context, Pages
+from p2pkv_benchmarks.paced.checkpoints import StatePages, Tables, WindowPages
 
 BLOCK_TOKENS = 8
 BLOCKS = 6

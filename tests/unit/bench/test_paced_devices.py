@@ -8,7 +8,8 @@ import time
 import numpy as np
 import pytest
 
-from p2pkv.bench.paced import host_link, pace, scaled_cli, ssd
+from p2pkv.bench.fleet import pace
+from p2pkv_benchmarks.paced import host_link, scaled_cli, ssd
 
 BLOCK_BYTES = 1 << 18
 TRANSFER_ON_TWO_THREADS = """
@@ -69,7 +70,7 @@ def test_host_link_queues_each_direction_separately(monkeypatch):
 def test_scaled_constants_exist_and_shrink_once_wherever_they_were_imported(command):
     code = """
 import importlib, sys
-from p2pkv.bench.paced import scaled_cli
+from p2pkv_benchmarks.paced import scaled_cli
 table = scaled_cli.CONSTANTS[sys.argv[1]]
 if sys.argv[1] == "agent":
     table = {**table, "p2pkv.store.disk_reader": ["REPORT_BYTES"]}

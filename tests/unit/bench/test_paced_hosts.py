@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness.netns import Network
-from p2pkv.bench.paced.engines import NEWEST, EngineSizes, Launcher
-from p2pkv.bench.paced.nodes import Nodes, NodeSpec
 from p2pkv.errors import InvalidArgument
 from p2pkv.launch.engine import Connector
+from p2pkv_benchmarks.harness.netns import Network
+from p2pkv_benchmarks.paced.engines import NEWEST, EngineSizes, Launcher
+from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec
 
 HOST_TOKENS = 96_000
 

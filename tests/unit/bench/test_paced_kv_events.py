@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pkv.bench.paced import kv_events, mooncake_events
 from p2pkv.launch.child import ProcessFailed
+from p2pkv_benchmarks.paced import kv_events, mooncake_events
 
 HEALTHY = {"prefix_cost": 90, "unverified_identity": 10}, {"hit": 300, "miss": 60, "unavailable": 40}
 

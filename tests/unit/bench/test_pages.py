@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 
 from p2pkv import __version__
+from p2pkv.bench import goals
 from p2pkv.bench.fleet import run as fleet
 from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.harness import goals
-from p2pkv.bench.harness.baseline import Baseline
-from p2pkv.bench.harness.goals import Goal
-from p2pkv.bench.harness.report import at_most, make_report, times
-from p2pkv.bench.node import run as node
-from p2pkv.bench.node.cases import Measured
+from p2pkv.bench.goals import Goal
+from p2pkv.bench.report import at_most, make_report, times
 from p2pkv.launch.child import ProcessFailed
+from p2pkv_benchmarks.harness.baseline import Baseline
+from p2pkv_benchmarks.node import run as node
+from p2pkv_benchmarks.node.cases import Measured
 from tests.unit.bench.hit_reports import hit_report
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"

@@ -6,8 +6,8 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
-from p2pkv.bench.pool.cost import FORWARDING, latency_row
-from p2pkv.bench.pool.workload import SYSTEM_BLOCKS, TURN_BLOCKS, Engine, block_of, conversations
+from p2pkv_benchmarks.pool.cost import FORWARDING, latency_row
+from p2pkv_benchmarks.pool.workload import SYSTEM_BLOCKS, TURN_BLOCKS, Engine, block_of, conversations
 
 
 def test_conversations_are_seeded_and_share_a_system_prompt() -> None:

@@ -9,13 +9,13 @@ import os
 import pytest
 from click.testing import CliRunner
 
-from p2pkv.bench import fetch
-from p2pkv.bench.harness.child import start_module
-from p2pkv.bench.harness.hosts import Hosts
-from p2pkv.bench.harness.raw_tcp import STREAMS, Placement, RawTcp, Setup
-from p2pkv.bench.harness.report import Report, at_most, make_report
+from p2pkv.bench.report import Report, at_most, make_report
 from p2pkv.cli.app import command
 from p2pkv.launch.child import ProcessFailed
+from p2pkv_benchmarks import fetch
+from p2pkv_benchmarks.harness.child import start_module
+from p2pkv_benchmarks.harness.hosts import Hosts
+from p2pkv_benchmarks.harness.raw_tcp import STREAMS, Placement, RawTcp, Setup
 
 
 def test_raw_tcp_fills_the_callers_buffers_with_every_setup() -> None:

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.bench.harness import report
-from p2pkv.bench.harness.goals import Goal
-from p2pkv.bench.harness.report import (
+from p2pkv.bench import report
+from p2pkv.bench.goals import Goal
+from p2pkv.bench.report import (
     Target,
     at_least,
     at_most,

@@ -10,16 +10,16 @@ from xml.etree import ElementTree
 import pytest
 from typer.testing import CliRunner
 
-from p2pkv.bench.harness.trace import Request, read
-from p2pkv.bench.route import RouteComparison
-from p2pkv.bench.route import run as route
-from p2pkv.bench.route.engine_model import SimulatedEngines
-from p2pkv.bench.route.policies import CHOOSERS, ROUTER, ROUTER_NO_PULLS
-from p2pkv.bench.route.run import RouteRow
-from p2pkv.bench.route.simulation import RouterOptions, simulate
+from p2pkv.bench.trace import Request, read
 from p2pkv.cli.bench import app
 from p2pkv.errors import InvalidArgument
 from p2pkv.scheduler.routing.queue import HOLD_S
+from p2pkv_benchmarks.route import RouteComparison
+from p2pkv_benchmarks.route import run as route
+from p2pkv_benchmarks.route.engine_model import SimulatedEngines
+from p2pkv_benchmarks.route.policies import CHOOSERS, ROUTER, ROUTER_NO_PULLS
+from p2pkv_benchmarks.route.run import RouteRow
+from p2pkv_benchmarks.route.simulation import RouterOptions, simulate
 
 
 @pytest.fixture

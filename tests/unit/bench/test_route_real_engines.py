@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.bench.route.real_engines import ComparisonRow, check_order, small_trace
+from p2pkv_benchmarks.route.real_engines import ComparisonRow, check_order, small_trace
 
 
 def row(policy: str, real_s: float, simulated_s: float) -> ComparisonRow:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pkv.bench.harness.sessions import split_crowded, with_sessions
-from p2pkv.bench.harness.trace import Request, session_of
+from p2pkv.bench.sessions import split_crowded, with_sessions
+from p2pkv.bench.trace import Request, session_of
 
 
 def chats(count, system_blocks, *, systems=1, turn_blocks=8, partial=False, turns=3):

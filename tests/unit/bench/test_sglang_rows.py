@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from p2pkv.bench import fetch
-from p2pkv.bench.harness.report import make_report
-from p2pkv.bench.sglang.cases import Case, PoolLayout, System, select
-from p2pkv.bench.sglang.run import Rejected, Sessions
+from p2pkv.bench.report import make_report
 from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks import fetch
+from p2pkv_benchmarks.sglang.cases import Case, PoolLayout, System, select
+from p2pkv_benchmarks.sglang.run import Rejected, Sessions
 from scripts.write_benchmarks import sglang_table
 
 

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pkv import cli
-from p2pkv.bench.harness.trace import Request, read
 from p2pkv.bench.sim import cache as bench
+from p2pkv.bench.trace import Request, read
 from p2pkv.cli.sim_cache import parse_node_counts, parse_policies, parse_sizes
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.lru import Lru

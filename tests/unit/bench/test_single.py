@@ -6,14 +6,14 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from click.testing import CliRunner
 
-from p2pkv.bench.paced import client
-from p2pkv.bench.single import plans, results, run
-from p2pkv.bench.single.deployment import Deployment, loaded_tokens
-from p2pkv.bench.single.plans import SCALED_MBIT_S, Source, State
-from p2pkv.bench.single.results import Case, Sample
+from p2pkv.bench.fleet import client
 from p2pkv.cli.app import command
 from p2pkv.errors import Unavailable
 from p2pkv.launch.child import ProcessFailed
+from p2pkv_benchmarks.single import plans, results, run
+from p2pkv_benchmarks.single.deployment import Deployment, loaded_tokens
+from p2pkv_benchmarks.single.plans import SCALED_MBIT_S, Source, State
+from p2pkv_benchmarks.single.results import Case, Sample
 from tests.unit.bench.hit_reports import HIT, hit_report, measurements
 
 

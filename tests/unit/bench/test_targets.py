@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench import failover, idle, stress
-from p2pkv.bench.stress_writer import BLOCK_BYTES, Counter, block_of, key_of
 from p2pkv.client import Status
 from p2pkv.launch.procfs import process_seconds
+from p2pkv_benchmarks import failover, idle, stress
+from p2pkv_benchmarks.stress_writer import BLOCK_BYTES, Counter, block_of, key_of
 
 
 def _kill(during: float, miss: float, status: Status = Status.MISS, follow_up: float = 1e-3) -> failover.RoundSamples:

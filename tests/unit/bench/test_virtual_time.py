@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from p2pkv.bench.sim import virtual_time
+from p2pkv_benchmarks.sim import virtual_time
 
 
 @pytest.mark.parametrize("unit_s", [1e-3, 1e9])

@@ -7,10 +7,10 @@ import json
 
 import pytest
 
+from p2pkv.bench import trace
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.harness import trace
-from p2pkv.bench.harness.trace import read as read_trace
+from p2pkv.bench.trace import read as read_trace
 from p2pkv.cli import main
 from p2pkv.cli.ops.support_bundle import secrets
 from p2pkv.config import Config, Http

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.agent.http import auth
-from p2pkv.bench.harness import trace
+from p2pkv.bench import trace
 from p2pkv.cli.ops.lookup import words
 from p2pkv.cli.ops.support_bundle import redact, secrets
 from p2pkv.cli.token import token

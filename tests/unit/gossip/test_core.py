@@ -8,7 +8,6 @@ from typing import Final
 
 import pytest
 
-from p2pkv.bench.index.reference import entries_checksum
 from p2pkv.gossip._gossip import Gossip
 from p2pkv.gossip.auth.sealed import Incarnation
 from p2pkv.gossip.cell import Member
@@ -16,6 +15,7 @@ from p2pkv.index.hashing import pack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
+from p2pkv_benchmarks.index.reference import entries_checksum
 
 OWN: Final = Incarnation(1, 5, 11)
 PEER: Final = Incarnation(2, 1, 21)

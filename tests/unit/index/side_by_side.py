@@ -6,10 +6,10 @@ import numpy as np
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import MASK64, Tier
+from p2pkv_benchmarks.index.reference import ReferenceIndex
 
 NODES = st.sampled_from([0, 1, 2, 3, 4, 5, 255, 65_535])
 # Few keys, so that nodes overlap. 0 and MASK64 are included because a hash table might use them as sentinels.

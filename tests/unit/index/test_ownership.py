@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.bench.index.reference import entries_checksum
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import pack_keys, unpack_keys
 from p2pkv.index.ownership import Delta, OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
+from p2pkv_benchmarks.index.reference import entries_checksum
 
 
 def entries(delta: Delta) -> list[tuple[Tier, list[int]]]:

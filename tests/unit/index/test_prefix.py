@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.errors import InvalidArgument, OutOfSpace, P2PKVError
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import Holder, NodeMatch, PrefixIndex
 from p2pkv.types import MASK64, Tier
+from p2pkv_benchmarks.index.reference import ReferenceIndex
 
 Index = PrefixIndex | ReferenceIndex
 CHAIN = pack_keys(range(100, 110))

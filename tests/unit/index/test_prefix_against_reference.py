@@ -7,10 +7,10 @@ import random
 import pytest
 from hypothesis import settings
 
-from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
+from p2pkv_benchmarks.index.reference import ReferenceIndex
 from tests.unit.index.side_by_side import SideBySide, sets
 
 pytestmark = pytest.mark.deep

@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 import threading
 
-from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
+from p2pkv_benchmarks.index.reference import ReferenceIndex
 
 STABLE = 0
 CHAIN = random.Random(7).sample(range(1 << 62), 256)

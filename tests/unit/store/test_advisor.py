@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.store_replay import StoreReplay
+from p2pkv.bench.trace import Request
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
 from p2pkv.store.eviction.advisor import EvictionAdvisor

@@ -16,15 +16,15 @@ import aiohttp
 import numpy as np
 from msgspec.structs import replace
 
+from p2pkv.bench.fleet import client
 from p2pkv.bench.fleet.capacity.regimes import Timing
 from p2pkv.bench.fleet.capacity.users import OUTPUT_TOKENS_MIN, Population, Turn, User
+from p2pkv.bench.fleet.client import Frontend, Response
+from p2pkv.bench.fleet.layouts import BLOCK_TOKENS_MIN
 from p2pkv.bench.fleet.points import Follows, Request
 from p2pkv.bench.fleet.replay import require_right_output
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.paced import client
-from p2pkv.bench.paced.client import Frontend, Response
-from p2pkv.bench.paced.layouts import BLOCK_TOKENS_MIN
+from p2pkv.bench.progress import Progress
 from p2pkv.errors import Unavailable
 
 PACED_WAVES: Final = 2

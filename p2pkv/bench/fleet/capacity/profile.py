@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from p2pkv.bench import trace
 from p2pkv.bench.fleet.sizing import FULL_TOKENS
-from p2pkv.bench.harness import trace
-from p2pkv.bench.harness.report import percentile
-from p2pkv.bench.harness.sessions import with_sessions
+from p2pkv.bench.report import percentile
+from p2pkv.bench.sessions import with_sessions
 from p2pkv.errors import InvalidArgument
 
 TRACED_TOKENS_PER_S: Final = 60.0

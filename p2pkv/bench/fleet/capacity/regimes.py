@@ -6,11 +6,11 @@ import enum
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from p2pkv.bench.fleet import pace
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
-from p2pkv.bench.fleet.systems import P2PKV, ROUTED
-from p2pkv.bench.paced import pace
-from p2pkv.bench.paced.engines import EngineSizes
-from p2pkv.bench.paced.nodes import NodeSpec
+from p2pkv_benchmarks.fleet.systems import P2PKV, ROUTED
+from p2pkv_benchmarks.paced.engines import EngineSizes
+from p2pkv_benchmarks.paced.nodes import NodeSpec
 
 ALL: Final = "capacity"
 """The name of all scenarios together but those that count, and of the only one on the user's engines."""

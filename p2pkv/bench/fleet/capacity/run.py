@@ -13,25 +13,25 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from p2pkv.bench.fleet import deployment, endpoints, results, systems
-from p2pkv.bench.fleet.capacity import contents, fit, search, uses
+from p2pkv.bench.fleet import endpoints, pace, results
+from p2pkv.bench.fleet.capacity import fit, search
 from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
 from p2pkv.bench.fleet.capacity.profile import Profile
 from p2pkv.bench.fleet.capacity.regimes import COUNTS_PAUSE_FACTOR, Disruption, Regime, Timing
 from p2pkv.bench.fleet.capacity.results import is_conclusive, observations
 from p2pkv.bench.fleet.capacity.users import Population
+from p2pkv.bench.fleet.client import Frontend
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.scenarios import Scenario
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.paced import pace
-from p2pkv.bench.paced.client import Frontend
-from p2pkv.bench.paced.engines import Launcher
+from p2pkv.bench.progress import Progress
 from p2pkv.errors import InvalidArgument
 from p2pkv.launch.engine import Connector
 from p2pkv.launch.procfs import BusyMeter
+from p2pkv_benchmarks.fleet import contents, deployment, systems, uses
+from p2pkv_benchmarks.paced.engines import Launcher
 
 FULL_CACHES: Final = 1 + 1 / HOST_OVER_GPU
 """The tokens that fill the host and GPU memory, over the host memory."""

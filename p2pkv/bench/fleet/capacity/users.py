@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from p2pkv.bench.fleet import kv
 from p2pkv.bench.fleet.capacity.profile import Profile
+from p2pkv.bench.fleet.client import random_prompt
 from p2pkv.bench.fleet.sizing import FULL_OUTPUT_TOKENS, Sizing
-from p2pkv.bench.paced import kv
-from p2pkv.bench.paced.client import random_prompt
 
 OUTPUT_TOKENS_MIN: Final = 4
 ANSWER_TOKENS_PER_S: Final = 45.0

@@ -12,8 +12,8 @@ from p2pkv.agent.curve.checkpoint_share import CheckpointShare
 from p2pkv.agent.curve.members import CellSize
 from p2pkv.agent.curve.sampler import Sampler
 from p2pkv.agent.curve.simulation import WARM_S, WINDOW_S, Simulation
-from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import store_replay
+from p2pkv.bench.trace import Request
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import pack_keys
 from p2pkv.store.eviction.reuse import ReuseAware

@@ -13,11 +13,11 @@ from p2pkv import config
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.metrics.collector import render
 from p2pkv.agent.peers import link_speed, tcp_fallback
-from p2pkv.bench.sim import virtual_time
 from p2pkv.client import AgentClient
 from p2pkv.errors import PeerUnavailable
 from p2pkv.gossip.addresses import format_address
 from p2pkv.transport.nixl import transport
+from p2pkv_benchmarks.sim import virtual_time
 from tests.cluster.agents import FOREVER_MS, make_layout, state_of, until, visible
 from tests.cluster.blocks import new_keys
 from tests.unit.transport.nixl.marks import needs_nixl

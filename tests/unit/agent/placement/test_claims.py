@@ -3,8 +3,8 @@ import contextlib
 import pytest
 
 from p2pkv.agent.placement import eviction
-from p2pkv.bench.sim import virtual_time
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
+from p2pkv_benchmarks.sim import virtual_time
 from tests.unit.agent.placement.cell import Cell
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from p2pkv.agent.placement.copies import Copies, Reason
 from p2pkv.agent.tiers.peer_disks import PeerDisks
-from p2pkv.bench.sim import virtual_time
+from p2pkv_benchmarks.sim import virtual_time
 from tests.unit.agent.placement.cell import Cell, Engine, Node
 
 PROMPT_BLOCKS_MAX = 28

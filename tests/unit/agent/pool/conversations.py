@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.pool import Cell, replay
+from p2pkv.bench.trace import Request
 
 BLOCKS = 512
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.hybrid import with_states, with_window
 from p2pkv.bench.sim.pool import Cell, HybridCell, Node
 from p2pkv.bench.sim.store_replay import LAYOUT
+from p2pkv.bench.trace import Request
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout

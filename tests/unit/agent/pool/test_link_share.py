@@ -15,10 +15,10 @@ from p2pkv.agent.pool.limits import Limit
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S, Lane, LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.throughput import PERIOD_S, Throughputs
-from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, leading
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv_benchmarks.sim import virtual_time
 
 PROMPT_BLOCKS = 64
 ARENA_PROMPTS = 64

@@ -5,7 +5,6 @@ import math
 import random
 from array import array
 
-from p2pkv.bench.route.pick_cost import StubObserver
 from p2pkv.config import Router
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.query.types import PromptQuery
@@ -20,6 +19,7 @@ from p2pkv.scheduler.routing.placement import Engines
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.traffic import Traffic
 from p2pkv.types import Tier
+from p2pkv_benchmarks.route.pick_cost import StubObserver
 
 
 def message(role, seed, size=400):

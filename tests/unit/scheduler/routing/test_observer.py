@@ -6,7 +6,6 @@ from collections import Counter
 
 import pytest
 
-from p2pkv.bench.route.pick_cost import BLOCK_TOKENS, ENGINES, StubObserver
 from p2pkv.index.hashing import KEY_BYTES, hbm_keys
 from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.query.types import PromptQuery
@@ -16,6 +15,7 @@ from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.routing.placement import ordered
 from p2pkv.types import Tier
+from p2pkv_benchmarks.route.pick_cost import BLOCK_TOKENS, ENGINES, StubObserver
 
 TOKENS = list(range(64 * BLOCK_TOKENS))
 ASKED = PromptQuery(model="m")

@@ -6,7 +6,6 @@ from typing import cast
 
 import pytest
 
-from p2pkv.bench.route.pick_cost import ENGINES, StubObserver
 from p2pkv.index import _core
 from p2pkv.index.hashing import KEY_BYTES, unpack_keys
 from p2pkv.index.vllm_hashes import pack_tokens
@@ -16,6 +15,7 @@ from p2pkv.query.scoring import IndexedCell, query_prompts
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.routing.continuation import _is_intact
 from p2pkv.types import Layout, Tier
+from p2pkv_benchmarks.route.pick_cost import ENGINES, StubObserver
 
 UNIT, BLOCK = 128, 12_288
 ATTENTION = Layout(

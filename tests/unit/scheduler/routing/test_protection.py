@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.pool import TimedCell, block_hashes
+from p2pkv.bench.trace import Request
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.index.hashing import index_keys
 from p2pkv.scheduler.routing import protection

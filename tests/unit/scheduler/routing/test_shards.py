@@ -7,7 +7,6 @@ import time
 
 import pytest
 
-from p2pkv.bench.route.pick_cost import StubObserver
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.query.types import PromptQuery
@@ -23,6 +22,7 @@ from p2pkv.scheduler.routing.placement import Engines, ordered
 from p2pkv.scheduler.routing.predict import PrefixMatch, predict
 from p2pkv.scheduler.routing.ranking import EngineRanker, RoutingDecision
 from p2pkv.types import Tier
+from p2pkv_benchmarks.route.pick_cost import StubObserver
 from tests.cluster.shards import HASHER, stages
 
 STATE, FIRST, SECOND = STAGES = stages()

@@ -2,7 +2,7 @@
 
 import functools
 
-from p2pkv.bench.sim import virtual_time
+from p2pkv_benchmarks.sim import virtual_time
 
 
 def in_virtual_time(test):

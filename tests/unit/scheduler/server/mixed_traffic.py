@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from p2pkv.bench.sim import virtual_time
+from p2pkv_benchmarks.sim import virtual_time
 from tests.unit.scheduler.server.simulated_clients import Call, Deployment, Prompt, SimulatedCell
 
 AMPLE_TOKENS = 10**9

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from p2pkv.bench.route.pick_cost import StubObserver
 from p2pkv.config import Router
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.engines.endpoint import ServedModel
@@ -23,6 +22,7 @@ from p2pkv.scheduler.requests.tokens import RequestTokenizer
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Refused, Traffic
+from p2pkv_benchmarks.route.pick_cost import StubObserver
 from tests.unit.scheduler.server.simulated_engines import BLOCK_TOKENS, CellCache, Sequence, SimulatedEngine
 
 FIRST_NODE = 2

@@ -5,7 +5,7 @@ import time
 from array import array
 from collections import Counter, OrderedDict, deque
 
-from p2pkv.bench.paced import pace
+from p2pkv.bench.fleet import pace
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.scheduler.engines.load import EngineLoad, Prefills
 from p2pkv.types import Tier

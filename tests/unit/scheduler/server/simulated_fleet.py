@@ -11,7 +11,6 @@ from array import array
 
 import pytest
 
-from p2pkv.bench.sim import virtual_time
 from p2pkv.config import Router
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.engines.endpoint import Endpoint, ServedModel
@@ -23,6 +22,7 @@ from p2pkv.scheduler.server import metrics
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Traffic
 from p2pkv.types import Tier
+from p2pkv_benchmarks.sim import virtual_time
 from tests.unit.scheduler.routing.conversations import Cell
 
 CAPACITY_TOKENS = 10_000

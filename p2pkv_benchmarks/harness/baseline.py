@@ -1,0 +1,43 @@
+"""Another installed version of p2pkv, whose agent, connector and router run with this version's paced engines."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks.harness import baseline_imports
+
+
+class Baseline(NamedTuple):
+    """An installation. ``directory`` contains the package."""
+
+    directory: Path
+    version: str
+
+    @contextlib.contextmanager
+    def environment(self, variables: Mapping[str, str]) -> Iterator[dict[str, str]]:
+        """Yield ``variables`` with those that make a Python process import this installation."""
+        with tempfile.TemporaryDirectory(prefix="p2pkv-baseline-") as hooks:
+            Path(hooks, "sitecustomize.py").symlink_to(baseline_imports.__file__)
+            path = os.pathsep.join(filter(None, [hooks, variables.get("PYTHONPATH")]))
+            yield {**variables, "PYTHONPATH": path, baseline_imports.DIRECTORY_VARIABLE: str(self.directory)}
+
+
+def find_baseline(directory: Path) -> Baseline:
+    """Return the installation in a directory.
+
+    Raises:
+        InvalidArgument: the directory does not have exactly one.
+    """
+    installed = list(importlib.metadata.distributions(name="p2pkv", path=[str(directory)]))
+    has_sources = os.path.isfile(directory / "p2pkv" / "__init__.py")
+    if len(installed) != 1 or not has_sources:
+        hint = "Unpack each of a release's wheels into one new directory: `python -m zipfile -e WHEEL DIRECTORY`."
+        raise InvalidArgument("--baseline must contain one installed p2pkv", path=directory, hint=hint)
+    return Baseline(directory.absolute(), installed[0].version)
