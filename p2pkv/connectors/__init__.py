@@ -3,20 +3,13 @@ never the agent's code.
 
 Importing this package does not import any engine. Import the module for the engine that you run.
 
-The modules for engines are ``vllm``, ``vllm_cpu`` (vLLM's CPU platform), ``sglang`` and ``trtllm``. The modules for KV
-cache libraries are ``lmcache``, ``aibrix`` and ``priskv``. The ``plugin`` module registers the AIBrix connector with
-vLLM.
+Each row imports only from the rows below it:
 
-The remaining modules are shared between connectors:
-
-* ``store`` stores and loads KV blocks for all connectors except vLLM's.
-* ``reconnect`` keeps a connector connected to its agent.
-* ``options`` parses connector options.
-* ``identity`` identifies the model, with ``files``, ``weights``, ``gpu`` and ``format_items``.
-* ``adapter_files`` identifies a LoRA adapter, and ``adapter_publisher`` tells routers the result.
-* ``agent_metric`` tells routers which agent an engine uses.
-* ``page_contents`` decides whether ranks hold the same KV heads.
-* ``pages`` shares GPU KV pages directly with peers.
-* ``cuda_runtime`` makes CUDA calls from background threads. ``registration_budget`` limits the memory that it
-  registers. ``cuda_driver`` finds the driver's batched copy, and compiles kernels.
+* ``plugin`` and ``sglang_plugin`` are the entry points that vLLM and SGLang call in each of their processes.
+* ``lmcache``, ``aibrix`` and ``priskv`` connect KV cache libraries.
+* ``libraries`` adapts such a library to the engine that runs it.
+* ``vllm``, ``vllm_cpu`` (vLLM's CPU platform), ``sglang`` and ``trtllm`` connect engines.
+* ``pages`` shares an engine's KV pages directly with peers.
+* ``gpu`` copies KV to and from a GPU. ``identity`` identifies the model that produced it.
+* ``link`` talks to the node's agent.
 """

@@ -48,7 +48,7 @@ def connector_options(source):
         for node in ast.parse(text).body if re.search(r"^(class \w*Options|VLLM_SETTINGS)", text, re.MULTILINE) else ():
             match node:
                 case ast.ClassDef(name=name) if name.endswith("Options"):
-                    classes[file.stem, name] = node
+                    classes[file.parent.name if file.stem == "connector" else file.stem, name] = node
                 case ast.AnnAssign(target=ast.Name(id="VLLM_SETTINGS")):
                     found |= {f"vllm.{name}" for name in ast.literal_eval(node.value)}
 

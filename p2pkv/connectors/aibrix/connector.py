@@ -35,7 +35,8 @@ from p2pkv.connectors.gpu.cuda_runtime import READ_ONLY, HostRegistration, enter
 from p2pkv.connectors.gpu.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.gpu.registration_budget import RegistrationBudget
 from p2pkv.connectors.identity.format_items import digest
-from p2pkv.connectors.identity.model_identity import ModelIdentity, identity_from_engine
+from p2pkv.connectors.identity.model_identity import ModelIdentity
+from p2pkv.connectors.libraries.identity import identity_from_engine
 from p2pkv.connectors.link.notice import SlowCopiesNotice
 from p2pkv.connectors.link.options import StoreOptions, from_environment
 from p2pkv.connectors.link.store import Completion, Segments, Store, count_leading, gather, key_of, scatter

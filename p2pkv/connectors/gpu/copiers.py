@@ -17,9 +17,8 @@ import torch
 
 from p2pkv import _native
 from p2pkv.connectors.gpu import cuda_driver
-from p2pkv.connectors.gpu.cuda_runtime import CAN_USE_HOST_ADDRESSES, has_attribute, runtime_function
+from p2pkv.connectors.gpu.cuda_runtime import CAN_USE_HOST_ADDRESSES, has_attribute, log, runtime_function
 from p2pkv.connectors.gpu.device import PageCopy
-from p2pkv.connectors.pages.attached import log
 from p2pkv.gpu_costs import COPY_BUFFER_BYTES
 from p2pkv.wire.pages import PagePart
 

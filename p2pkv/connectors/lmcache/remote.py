@@ -14,7 +14,7 @@ from lmcache.inprocess.v1.storage_backend.connector.base_connector import Remote
 from lmcache.inprocess.v1.storage_backend.storage_manager import StorageManager
 
 from p2pkv.connectors.identity.format_items import digest
-from p2pkv.connectors.identity.model_identity import identity_from_engine
+from p2pkv.connectors.libraries.identity import identity_from_engine
 from p2pkv.connectors.link.agent_metric import AgentMetric
 from p2pkv.connectors.link.options import StoreOptions, parse_options
 from p2pkv.connectors.link.store import Store, count_leading, gather, key_of, scatter

@@ -2,10 +2,8 @@
 
 * ``pool`` runs in the engine's scheduler and reports to the agent which KV block each GPU page holds.
 * ``worker`` runs in each engine worker and transfers that worker's shard of each page.
-* ``device`` copies between pages and the agent's arena. ``cuda`` does so for a GPU, with the native ``copiers``.
-* ``registered_arena`` keeps the arena registered for DMA across agent restarts. ``writable_arena`` opens it.
 * ``direct`` reads pages from peer engines over NIXL.
-* ``runs`` computes the byte ranges to copy.
+* ``contents`` decides whether ranks hold the same KV heads.
 * ``expiry`` tracks the pages that are saved late, and ``save_wait`` waits for the agent's saves.
-* ``attached`` connects a pool or a worker to the agent.
+* ``attached`` connects a pool or a worker to the agent, and ``writable_arena`` opens the arena.
 """

@@ -8,11 +8,10 @@ import msgspec
 from sglang.srt.runtime_context import get_server_args
 
 from p2pkv.connectors.identity.files.model import ModelFiles
-from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.files.record import Record, file_view
 from p2pkv.connectors.identity.files.source import Part, Source
 from p2pkv.connectors.sglang.arguments import Arguments, launch_arguments, named_paths
 from p2pkv.connectors.sglang.environment import plugin_sources
-from p2pkv.connectors.vllm.common.loaded_files import file_view
 
 _RECORDS: Final = "_p2pkv_records"
 DAEMON_FORMAT: Final = "ipc_cache"

@@ -16,8 +16,9 @@ from aibrix_kvcache.status import StatusCodes
 from vllm import SamplingParams, envs
 from vllm.config import LoRAConfig, MultiModalConfig, WeightTransferConfig, set_current_vllm_config
 
-from p2pkv.connectors import aibrix, priskv
+from p2pkv.connectors import priskv
 from p2pkv.connectors.aibrix import checks as aibrix_checks
+from p2pkv.connectors.aibrix import connector as aibrix
 from p2pkv.connectors.aibrix import requests as aibrix_requests
 from p2pkv.errors import ConfigError
 from p2pkv.testing import BLOCK_BYTES, check

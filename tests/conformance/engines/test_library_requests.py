@@ -19,8 +19,8 @@ from vllm.v1.core.sched.output import NewRequestData, SchedulerOutput
 from vllm.v1.request import Request
 
 from p2pkv.connectors import plugin
-from p2pkv.connectors.identity.model_identity import identity_from_engine
 from p2pkv.connectors.libraries import requests as library_requests
+from p2pkv.connectors.libraries.identity import identity_from_engine
 from p2pkv.connectors.link.options import StoreOptions
 from p2pkv.connectors.vllm.common import media_hashes
 from p2pkv.errors import ConfigError

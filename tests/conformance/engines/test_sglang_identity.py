@@ -27,7 +27,7 @@ from sglang.srt.server_args import ServerArgs
 from p2pkv.connectors import sglang_plugin
 from p2pkv.connectors.identity.files.model import identify
 from p2pkv.connectors.identity.files.record import Record
-from p2pkv.connectors.identity.model_identity import identity_from_engine
+from p2pkv.connectors.libraries.identity import identity_from_engine
 from p2pkv.connectors.link.options import StoreOptions
 from p2pkv.connectors.sglang import adapters, arguments, pools
 from p2pkv.connectors.sglang.harmless_arguments import HARMLESS_ARGUMENTS

@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from p2pkv.connectors.identity.model_identity import identity_from_engine
+from p2pkv.connectors.libraries.identity import identity_from_engine
 from p2pkv.connectors.link.notice import SharingNotice
 from p2pkv.connectors.link.options import StoreOptions
 

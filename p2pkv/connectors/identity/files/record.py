@@ -10,6 +10,7 @@ import contextlib
 import functools
 import multiprocessing
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -17,6 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
+from p2pkv.clock import boot_id
 from p2pkv.connectors.identity.files.changes import Changes
 from p2pkv.connectors.identity.files.content import Probe, probes_of
 from p2pkv.connectors.identity.files.folder import TICK_NS, Listing, Stamp, UnknownFiles
@@ -184,3 +186,11 @@ def _started_ns(pid: int) -> int:
     except OSError:  # the parent has exited
         return time.time_ns()
     return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+
+
+def file_view() -> str:
+    """Return a name that is equal for processes in which every path means the same file."""
+    if boot := boot_id():
+        with contextlib.suppress(OSError):
+            return f"{boot} {os.readlink('/proc/self/ns/mnt')} {Path.cwd()}"
+    return f"{socket.gethostname()} {os.getpid()}"

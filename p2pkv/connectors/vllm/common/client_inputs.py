@@ -17,7 +17,7 @@ from typing import Any, Final
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 
-from p2pkv.connectors.plugin import CONNECTORS
+from p2pkv.connectors.vllm.common.connector_names import CONNECTORS
 from p2pkv.connectors.vllm.common.introspection import find_in_callers
 
 logger = logging.getLogger("vllm.p2pkv")

@@ -21,11 +21,12 @@ from p2pkv.connectors.identity.architecture import gpu_architecture
 from p2pkv.connectors.identity.files.background import start_identifying, then
 from p2pkv.connectors.identity.files.folder import UnknownFiles
 from p2pkv.connectors.identity.files.model import FilesIdentity, ModelFiles, identify
+from p2pkv.connectors.identity.files.record import file_view
 from p2pkv.connectors.identity.format_items import digest
 from p2pkv.connectors.link.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
 from p2pkv.connectors.vllm.common.environment import kv_affecting_variables
-from p2pkv.connectors.vllm.common.loaded_files import file_view, model_files, record_of
+from p2pkv.connectors.vllm.common.loaded_files import model_files, record_of
 
 logger = logging.getLogger("vllm.p2pkv")
 

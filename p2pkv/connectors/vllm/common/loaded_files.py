@@ -6,32 +6,19 @@ valid only where the same paths lead to the same files, so a process on another 
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import socket
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from p2pkv.clock import boot_id
 from p2pkv.connectors.identity.files.content import code_repositories
 from p2pkv.connectors.identity.files.model import ModelFiles
-from p2pkv.connectors.identity.files.record import Record
+from p2pkv.connectors.identity.files.record import Record, file_view
 from p2pkv.connectors.identity.files.source import Part, Source
 from p2pkv.connectors.vllm.common.config_fields import caching_drafter, named_paths
 
 _RECORDS: Final = "p2pkv_records"
-
-
-def file_view() -> str:
-    """Return a name that is equal for processes in which every path means the same file."""
-    if boot := boot_id():
-        with contextlib.suppress(OSError):
-            return f"{boot} {os.readlink('/proc/self/ns/mnt')} {Path.cwd()}"
-    return f"{socket.gethostname()} {os.getpid()}"
 
 
 def keep_record(config: Any, record: Record) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from p2pkv.connectors.link.checks import CheckFailed, checking
-from p2pkv.connectors.plugin import CONNECTORS
+from p2pkv.connectors.vllm.common.connector_names import CONNECTORS
 from p2pkv.types import PRIVATE_PREFIX, UPDATED_PREFIX
 
 logger = logging.getLogger("vllm.p2pkv")

@@ -21,7 +21,7 @@ from p2pkv.connectors.link.notice import KeptCopiesNotice, SharingNotice
 from p2pkv.connectors.link.options import parse_options
 from p2pkv.connectors.link.verify_reports import report_failed_check
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.plugin import register_connectors
+from p2pkv.connectors.vllm.common.connector_names import register_connectors
 from p2pkv.connectors.vllm.common.name_check import check_private_names
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.unsupported import lacks_direct_reads
