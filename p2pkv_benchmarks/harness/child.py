@@ -11,8 +11,8 @@ from p2pkv.launch.child import Child
 def start_module(
     module: str, *arguments: str, env: Mapping[str, str] = {}, prefix: Sequence[str] = (), python: str = sys.executable
 ) -> Child:
-    """Start ``python -m p2pkv.bench.<module>``. ``prefix`` is prepended, to run it in another network namespace."""
-    command = [*prefix, python, "-m", f"p2pkv.bench.{module}", *arguments]
+    """Start ``python -m p2pkv_benchmarks.<module>``. ``prefix`` is prepended, to run it in another network namespace."""
+    command = [*prefix, python, "-m", f"p2pkv_benchmarks.{module}", *arguments]
     return Child(f"the benchmark process {module}", command, None, env, may_be_stopped=True)
 
 
