@@ -5,9 +5,9 @@ import time
 import pytest
 
 from p2pkv.agent.placement.prompt_heads import PromptHeads
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.store.quotas import Quotas
 from tests.cluster.agents import Cluster, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, put

@@ -16,7 +16,6 @@ from p2pkv.agent.peers.corruption import CorruptionReports
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.transports import Transports
-from p2pkv.agent.placement.quotas import used_by_tenant
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
@@ -24,6 +23,7 @@ from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.store.disk import DiskStats
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import used_by_tenant
 from p2pkv.store.shared.blocks import SharedStats
 from p2pkv.types import DEFAULT_TENANT, Status
 from p2pkv.web.prometheus import counter, gauge, histogram

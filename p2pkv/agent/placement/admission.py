@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from p2pkv.agent.placement.quotas import Quotas, used_by_tenant
 from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas, used_by_tenant
 from p2pkv.types import DEFAULT_TENANT, Layout
 
 FREE_RESERVE_SHARE: Final = 0.02

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas
 
 COLD_SHARE: Final = 0.25
 """Fraction of the arena whose KV blocks are written to a lower storage tier ahead of eviction. The fraction covers the

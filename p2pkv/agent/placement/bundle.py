@@ -12,7 +12,6 @@ from p2pkv.agent.placement.facts import LowerTierFacts
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.late_saves import LateSaveRules
 from p2pkv.agent.placement.prompt_heads import PromptHeads
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.reuse_listener import ReuseListener
 from p2pkv.agent.placement.shard_groups import ShardGroups
@@ -24,6 +23,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.reuse import History
+from p2pkv.store.quotas import Quotas
 
 
 class Placement:

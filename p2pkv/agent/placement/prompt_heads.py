@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
@@ -25,6 +24,7 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ONE_PROMPT_FRACTION
+from p2pkv.store.quotas import Quotas
 
 PART_FRACTION: Final = 1 / 8
 """Fraction of the arena that a read of an oversized prompt fetches at a time."""

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.use_times import UseTimes
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import KeyMap
@@ -23,6 +22,7 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import HEADROOM_FRACTION
+from p2pkv.store.quotas import Quotas
 
 PROTECTION_S: Final = 60.0
 """Time in seconds for which a stop's saves are protected. The engine waits no longer for them."""

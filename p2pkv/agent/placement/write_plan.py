@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_shares import Share
 from p2pkv.index.chain import Chain
@@ -20,6 +19,7 @@ from p2pkv.index.siblings import siblings_of
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange, slot_bytes_for
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas
 from p2pkv.store.tier import LowerTier
 from p2pkv.types import DEFAULT_TENANT, Layout
 

@@ -19,12 +19,12 @@ from operator import not_
 from typing import Final
 
 from p2pkv.agent.placement.admission import Room
-from p2pkv.agent.placement.quotas import Quotas, slot_bytes_in
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.store.quotas import Quotas, slot_bytes_in
 from p2pkv.types import DEFAULT_TENANT, Layout
 
 log = logging.getLogger(__name__)

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.placement.quotas import slot_bytes_in
 from p2pkv.agent.retention.guard import Guard, Place
 from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.store.quotas import slot_bytes_in
 from p2pkv.types import Layout
 
 HOLDER: Final = (1 << 64) - 2

@@ -15,7 +15,6 @@ from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.eviction import NONE
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import NewBlocks, ReuseHistory
 from p2pkv.agent.tiers.announcer import SELF_SLOT, Announcer, OnPublished
 from p2pkv.agent.tiers.disk import DiskTier
@@ -36,6 +35,7 @@ from p2pkv.store.base import Block, BlockRange, LeaseLimits, Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import DramStore
 from p2pkv.store.memory import available_memory, usable_cpus
+from p2pkv.store.quotas import Quotas
 from p2pkv.store.verifier import Verifier
 from p2pkv.transport.io_workers import IoWorkers, copy_thread_count
 from p2pkv.wire.limits import HOLD_S

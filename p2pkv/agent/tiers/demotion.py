@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 from p2pkv._native import WriteQueue
 from p2pkv.agent.placement.flush_order import FlushOrder
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.read_room import ReadRoom
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_backlog import FollowUp, Priority, WriteBacklog, WritePolicy
@@ -30,6 +29,7 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas
 from p2pkv.store.tier import LowerTier, WriteOutcome
 
 log = logging.getLogger(__name__)

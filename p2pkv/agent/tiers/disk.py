@@ -12,7 +12,6 @@ from typing import Final
 
 from p2pkv.agent.placement.arena_pressure import COLD_SHARE
 from p2pkv.agent.placement.disk_checkpoints import DiskCheckpoints
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR, Slots
 from p2pkv.agent.tiers.demotion import Demotion
@@ -35,6 +34,7 @@ from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore, StoreChanges
+from p2pkv.store.quotas import Quotas
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Tier
 

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from p2pkv.agent.placement.admission import Admission, Admitted, LayoutTable
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.state import NodeState
 from p2pkv.fetch.plan import Source
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas
 
 BATCH_SHARE: Final = 1 / 256
 """Fraction of the arena that is fetched before the checks are repeated."""

@@ -7,11 +7,11 @@ from collections.abc import Coroutine
 from typing import Final
 
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.errors import P2PKVError
 from p2pkv.store.discards import describe_blocks
+from p2pkv.store.quotas import Quotas
 
 CATCH_UP_PAUSE_S: Final = 0.02
 

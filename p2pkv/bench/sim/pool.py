@@ -23,7 +23,6 @@ from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.eviction import LRU
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
@@ -46,6 +45,7 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
+from p2pkv.store.quotas import Quotas
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
 from p2pkv.wire.causes import EVICTION_AGES_S
 from p2pkv.wire.protect import Protect

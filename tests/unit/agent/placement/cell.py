@@ -13,7 +13,6 @@ from p2pkv.agent.hbm.save_queue import DroppedSaves
 from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
@@ -27,6 +26,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import PAGE_BYTES
+from p2pkv.store.quotas import Quotas
 from p2pkv.types import CHECKSUM_BYTES, Tier
 from p2pkv.wire.pages import AttachPool, ExpirePages, FilledPage, UpdatePages
 from p2pkv.wire.pool import FEATURE

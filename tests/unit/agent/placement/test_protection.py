@@ -10,9 +10,9 @@ import pytest
 
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.eviction import Eviction
-from p2pkv.agent.placement.quotas import Quotas, used_by_tenant
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas, used_by_tenant
 from p2pkv.types import Status
 from p2pkv.wire.protect import Protect
 from tests.unit.agent.tiers.prompts import LAYOUT, PAGE, keys_of, turns

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.agent.placement.quotas import Quotas, used_by_tenant
 from p2pkv.errors import ConfigError
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
+from p2pkv.store.quotas import Quotas, used_by_tenant
 from p2pkv.types import Layout, Status
 from tests.unit.store.disk_blocks import put
 from tests.unit.store.single_blocks import SingleBlockStore

@@ -14,7 +14,6 @@ import pytest
 from p2pkv._native import LeafPolicy
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.hot import HotPrefixes
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
@@ -28,6 +27,7 @@ from p2pkv.gossip.views import PeerState
 from p2pkv.index.chain import Chain
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.store.base import PAGE_BYTES
+from p2pkv.store.quotas import Quotas
 from p2pkv.types import Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
 from p2pkv_benchmarks.sim import virtual_time

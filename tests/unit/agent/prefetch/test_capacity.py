@@ -12,7 +12,6 @@ import pytest
 
 from p2pkv._native import PageTable
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.prefetch.hot_keys import FEATURE
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
@@ -21,6 +20,7 @@ from p2pkv.agent.tiers.intake import BATCH_BYTES_MIN, Intake
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.errors import Busy
 from p2pkv.store.base import Reservation
+from p2pkv.store.quotas import Quotas
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Warm, Warming
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest, Replicate, Replicated

@@ -15,7 +15,6 @@ from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers import demotion as demotion_module
 from p2pkv.agent.tiers.demotion import Demotion
@@ -26,6 +25,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas
 from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
 from tests.cluster.agents import until

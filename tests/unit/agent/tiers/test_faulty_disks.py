@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 import xxhash
 
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.tiers import disk_index
 from p2pkv.agent.tiers.demotion import THREADS
 from p2pkv.agent.tiers.disk import DiskTier
@@ -33,6 +32,7 @@ from p2pkv.store.disk_speed import SLOW_MEASUREMENTS, Activity
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.store.mounts import NotMounted
+from p2pkv.store.quotas import Quotas
 from p2pkv.store.tier import WriteOutcome
 from tests.cluster.agents import eventually, make_layout
 

@@ -9,7 +9,6 @@ import pytest
 
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.quotas import Quotas
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_budget import DAY_S
 from p2pkv.agent.tiers.demotion import Demotion, Writers
@@ -19,6 +18,7 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
+from p2pkv.store.quotas import Quotas
 from p2pkv.types import Tier
 from tests.unit.engine_shapes import BASE, SHAPES, blocks_of, hashes_of, hit_tokens
 

@@ -24,7 +24,7 @@ def quotas():
 @pytest.fixture
 async def owner(start, tmp_path, quotas, monkeypatch):
     # Otherwise each small block counts as a whole disk slot, and the next tick evicts most prompts for the quota.
-    monkeypatch.setattr("p2pkv.agent.placement.quotas.SLOT_BYTES_MIN", BLOCK)
+    monkeypatch.setattr("p2pkv.store.quotas.SLOT_BYTES_MIN", BLOCK)
     disk = Disk(path=(str(tmp_path),), capacity="128MiB", quotas=quotas, write="all", stop_s=0)
     node = await start(disk=disk, pool=Pool(enabled=False))
     node.plane.transfers.stager.fetcher.stall_s = PATIENCE_S
