@@ -76,10 +76,11 @@ $(VENV)/.stamp-tools: requirements/lock.txt $(VENV)/.stamp-venv
 
 # Editable install without CMake: the backend writes only the metadata, the p2pkv command and the checkout's path. The extensions
 # are built separately, because the backend would build inside the source directory or on every import.
-$(VENV)/.stamp-package: pyproject.toml $(VENV)/.stamp-tools
-	@echo "setup: installing p2pkv (editable)"
+$(VENV)/.stamp-package: pyproject.toml benchmarks/pyproject.toml $(VENV)/.stamp-tools
+	@echo "setup: installing p2pkv and its benchmarks (editable)"
 	@$(PIP) install --no-build-isolation --no-deps --editable . \
 	  --config-settings wheel.cmake=false --config-settings wheel.py-api=py3 --config-settings editable.mode=inplace
+	@$(PIP) install --no-build-isolation --no-deps --editable benchmarks --config-settings editable.mode=inplace
 	@touch $@
 
 $(VENV)/.stamp-native: $(NATIVE_SOURCES) $(VENV)/.stamp-tools
@@ -529,7 +530,7 @@ lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/b
 clean: ## remove build outputs and environments
 	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_AZURITE) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_ROUTERS) $(VENV_MOONCAKE) .venv-dynamo .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
 	  .hypothesis .import_linter_cache p2pkv/*.so p2pkv/index/*.so p2pkv/gossip/*.so
-	@find p2pkv tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
+	@find p2pkv benchmarks tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
 
 .PHONY: help
 help: ## show this list

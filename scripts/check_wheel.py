@@ -15,8 +15,6 @@ NEEDED = (
     "p2pkv/__init__.py",
     "p2pkv/py.typed",
     "p2pkv/client",
-    "p2pkv_benchmarks/node/simulated/preload.c",
-    "p2pkv_benchmarks/paced/ssd.c",
     "p2pkv/launch/tiny_model.py",
     "p2pkv/agent/dashboard/static/index.html",
     "/licenses/LICENSE",

@@ -146,7 +146,7 @@ fi
 
 # --- p2pkv ------------------------------------------------------------------------------------------------------------
 # The engine side of p2pkv needs only msgspec, which vLLM installs, and the C++ extensions. The checkout goes on the path,
-# so that nothing goes stale.
+# so that nothing goes stale, with the benchmarks' paced workers.
 [ -e "$TOOLS_VENV/.stamp-native" ] || die "p2pkv is not built yet: run make setup first"
 
 # One build serves Python 3.12 and later. Python 3.11 has no such stable ABI.
@@ -156,7 +156,7 @@ if [ "$(abi_of "$VENV")" != "$(abi_of "$TOOLS_VENV")" ]; then
 fi
 
 SITE=$("$VENV/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-printf '%s\n' "$ROOT" >"$SITE/p2pkv-checkout.pth"
+printf '%s\n' "$ROOT" "$ROOT/benchmarks/src" >"$SITE/p2pkv-checkout.pth"
 # vLLM finds the connectors' names through an entry point, which only a distribution can declare.
 "$VENV/bin/python" - "$ROOT/pyproject.toml" "$SITE/p2pkv_checkout-0.dist-info" <<'EOF'
 import configparser
