@@ -35,7 +35,6 @@ from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.checkpoint_plan import HybridModels
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.shortage import Totals
 from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
@@ -57,6 +56,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.query.hybrid_groups import HybridModels
 from p2pkv.store.base import BlockRange
 from p2pkv.store.eviction.reuse import History
 from p2pkv.tracing.tracer import Tracer

@@ -13,7 +13,7 @@
 * :mod:`.disk_files`, :mod:`.disk_manifest`, :mod:`.journal`, :mod:`.disk_recovery`: a disk's files and their recovery.
 * :mod:`.disk_startup`, :mod:`.disk_guard`, :mod:`.disk_speed`: the handling of faulty disks, at startup and later.
 * :mod:`.shared`: the shared-storage tier and its backends.
-* :mod:`.eviction`: eviction policies.
+* :mod:`.eviction`, :mod:`.quotas`: eviction policies, and the tenants' limits in a tier.
 """
 
 from __future__ import annotations

@@ -15,13 +15,13 @@ from p2pkv.agent.curve.checkpoint_share import CheckpointShare
 from p2pkv.agent.curve.members import Members
 from p2pkv.agent.curve.sampler import Sampler
 from p2pkv.agent.curve.simulator import Simulator
-from p2pkv.agent.placement.checkpoint_plan import HybridModels, groups_of
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import GrowingPrompt, StoreBatch
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.query.hybrid_groups import HybridModels, groups_of
 from p2pkv.query.kv_groups import needed_range
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore

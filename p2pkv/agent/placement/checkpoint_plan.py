@@ -11,11 +11,10 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.agent.placement.sglang_pools import checkpoint_pools
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import RecentKeys
 from p2pkv.query.engine_prompts import is_sglang
-from p2pkv.query.kv_groups import common_fields, is_one_engine, namespace_of, needed_range
+from p2pkv.query.kv_groups import namespace_of, needed_range
 from p2pkv.store.eviction.checkpoints import SHARED_BRANCHES, Checkpoint, CheckpointTable
 from p2pkv.types import Layout
 
@@ -33,42 +32,6 @@ class CachedPrefix(NamedTuple):
     attention_blocks: int
 
 
-def groups_of(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
-    """Return the KV groups of a layout's engine and shard: first those with full attention, each kind in order."""
-    if is_sglang(layout):
-        groups = checkpoint_pools(layout, layouts)
-    else:
-        common = common_fields(layout)
-        groups = [each for each in layouts if each.rank == layout.rank and common_fields(each) == common]
-    return sorted(
-        groups if is_one_engine(groups) else [layout], key=lambda each: (bool(each.window_tokens), each.group)
-    )
-
-
-class HybridModels:
-    """Finds the windowed groups that belong to a full-attention group."""
-
-    def __init__(self, layouts: Callable[[], list[Layout]]) -> None:
-        self._layouts = layouts
-        self._known: list[Layout] = []
-        self._groups: dict[int, list[Layout]] = {}
-
-    def groups(self, namespace: int) -> list[Layout]:
-        """Return the ``groups_of`` a hybrid model's first full-attention group, and nothing for any other group."""
-        layouts = self._layouts()
-        if layouts != self._known:
-            self._known = layouts
-            self._groups = {}
-        if namespace not in self._groups:
-            layout = next((each for each in layouts if namespace_of(each) == namespace), None)
-            if layout is None:
-                return []
-            groups = groups_of(layout, layouts)
-            is_hybrid = groups[-1].window_tokens and not groups[0].window_tokens
-            self._groups[namespace] = groups if is_hybrid and groups[0] == layout else []
-        return self._groups[namespace]
-
-
 def states_of(lookup: Chain, cached: Cached) -> list[Chain]:
     """Return the states that a model without attention loads and saves. Each is a prompt of one block."""
     used = {cached(lookup).rfind(1), len(lookup) - 1} - {-1}
@@ -76,7 +39,7 @@ def states_of(lookup: Chain, cached: Cached) -> list[Chain]:
 
 
 class CheckpointPlanner:
-    """Follows the lookups of one model, given its :func:`groups_of`. A request's groups may come in any order.
+    """Follows the lookups of one model, given its KV groups. A request's groups may come in any order.
 
     Args:
         has_left: returns whether the first of some blocks of a prompt was in the cell, and is gone.

@@ -14,12 +14,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
-from p2pkv.agent.placement.checkpoint_plan import CachedPrefix, groups_of
+from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.agent.placement.superseded import SPACING_FACTOR
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import RecentKeys
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.index.prompt_walk import PromptWalk
+from p2pkv.query.hybrid_groups import groups_of
 from p2pkv.query.kv_groups import common_fields, namespace_of
 from p2pkv.ranges import Ranges
 from p2pkv.types import Layout

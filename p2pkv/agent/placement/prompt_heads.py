@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.query.hybrid_groups import is_checkpoint_pool
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore

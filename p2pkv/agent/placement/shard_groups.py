@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from p2pkv.agent.placement.checkpoint_plan import groups_of
 from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.query.hybrid_groups import groups_of
 from p2pkv.query.kv_groups import common_fields, namespace_of
 from p2pkv.types import Layout
 

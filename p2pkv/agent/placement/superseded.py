@@ -21,10 +21,10 @@ from typing import Final
 from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.agent.placement.facts import LowerTierFacts
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.agent.placement.shortage import MemoryShortage
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import RecentKeys
+from p2pkv.query.hybrid_groups import is_checkpoint_pool
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.checkpoints import CHECKPOINTS_MAX, Checkpoint, CheckpointTable
 from p2pkv.store.eviction.policy import Key

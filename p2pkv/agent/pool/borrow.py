@@ -14,7 +14,6 @@ from typing import Final
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.homes import Borrow, Homes
-from p2pkv.agent.placement.sglang_pools import is_checkpoint_pool
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
@@ -23,6 +22,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys, pack_keys, unpack_keys
 from p2pkv.index.key_map import KeyMap
+from p2pkv.query.hybrid_groups import is_checkpoint_pool
 from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S

@@ -16,7 +16,7 @@ from typing import Final
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, states_of
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.sglang_pools import Answers, is_checkpoint_pool
+from p2pkv.agent.placement.sglang_pools import Answers
 from p2pkv.agent.placement.stray_checkpoints import StrayCheckpoints, present
 from p2pkv.agent.pool.borrow import Spawn
 from p2pkv.agent.pool.home import Home
@@ -24,6 +24,7 @@ from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.index.chain import Chain
+from p2pkv.query.hybrid_groups import is_checkpoint_pool
 from p2pkv.query.kv_groups import namespace_of
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.checkpoints import Checkpoint

@@ -6,13 +6,13 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from p2pkv.agent.placement.reuse_history import RecentBlocks
 from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prefix import Holder, PrefixIndex
+from p2pkv.index.recent_blocks import RecentBlocks
 from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 from p2pkv.wire.pool import FEATURE

@@ -7,8 +7,8 @@ import pytest
 from p2pkv.agent.misses.checkpoints import CheckpointHistory
 from p2pkv.agent.misses.counter import PREFILL_WAIT_S
 from p2pkv.agent.misses.lookups import UnreportedLookups
-from p2pkv.agent.placement.checkpoint_plan import HybridModels
 from p2pkv.index.chain import Chain
+from p2pkv.query.hybrid_groups import HybridModels
 from p2pkv.query.kv_groups import PAGED_ENGINE
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.engine import Matched

@@ -4,9 +4,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from p2pkv.agent.placement.checkpoint_plan import groups_of
 from p2pkv.agent.placement.sglang_pools import Answers
 from p2pkv.index.chain import Chain
+from p2pkv.query.hybrid_groups import groups_of
 from p2pkv.store.eviction.checkpoints import Checkpoint, CheckpointTable
 from p2pkv.types import Layout
 

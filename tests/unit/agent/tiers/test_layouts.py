@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from p2pkv.agent.kv_events.topics import live
-from p2pkv.agent.placement.checkpoint_plan import groups_of
 from p2pkv.agent.tiers.layouts import ADVERTISED_MAX, SWEEP_S, Layouts
 from p2pkv.errors import LayoutMismatch, OutOfSpace
 from p2pkv.index.key_recipe import SGLANG, KeyRecipe
+from p2pkv.query.hybrid_groups import groups_of
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout, Status
 from tests.unit.store.single_blocks import SingleBlockStore
