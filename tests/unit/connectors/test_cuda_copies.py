@@ -30,7 +30,7 @@ def gpu(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", torch)
 
     def load(name):
-        spec = importlib.util.find_spec(f"p2pkv.connectors.{name}")
+        spec = importlib.util.find_spec(f"p2pkv.connectors.gpu.{name}")
         module = importlib.util.module_from_spec(spec)
         monkeypatch.setitem(sys.modules, spec.name, module)
         spec.loader.exec_module(module)
