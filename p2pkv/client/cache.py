@@ -461,7 +461,6 @@ class Cache:
         Raises:
             InvalidArgument: a file is too small for its slots, or a slot is smaller than a block.
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
-            Unavailable: the agent is too old to support a region that spans several files.
         """
         files = [(each, whole(count, "slots")) for each, count in ((fd, slots), *more)]
         slots, offset = whole(sum(count for _, count in files), "slots"), whole(offset, "offset", MASK64)

@@ -20,6 +20,8 @@ from p2pkv.errors import AgentUnavailable, RemoteProtocolError
 from p2pkv.wire.engine import CODEC, Attach, EngineError, Ready
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.frame import FrameDecoder
+from p2pkv.wire.pages import STOP_SAVES
+from p2pkv.wire.releases import UPGRADE_HINT, too_old
 
 log = logging.getLogger("p2pkv.client")
 
@@ -46,7 +48,8 @@ class Connection(Channel):
         timestamp.
 
         Raises:
-            AgentUnavailable: no agent is listening on the socket, or the agent did not respond before the deadline.
+            AgentUnavailable: no agent is listening on the socket, the agent did not respond before the deadline, or it
+                is too old.
         """
         self._path, self._name = path, name
         with opening_descriptors():
@@ -181,8 +184,9 @@ def _handshake(sock: socket.socket, path: str, name: str, deadline: float) -> tu
             for frame in decoder.feed(data):
                 answer = CODEC.decode(frame)
                 if isinstance(answer, Ready):
-                    if answer.protocol < ENGINE_PROTOCOL_MAX and len(descriptors) > 1:
-                        os.close(descriptors.pop(1))
+                    if STOP_SAVES not in answer.features:  # the one feature that 1.5.0 added
+                        reason = too_old("the agent", "1.4.0 or earlier", "client")
+                        raise AgentUnavailable("the agent is too old", socket=path, reason=reason, hint=UPGRADE_HINT)
                     if len(descriptors) in (1, 3):
                         for descriptor in descriptors:
                             os.set_inheritable(descriptor, False)

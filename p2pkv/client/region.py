@@ -16,10 +16,9 @@ from p2pkv.client.arguments import milliseconds
 from p2pkv.client.connection import Connection
 from p2pkv.client.descriptors import opening_descriptors
 from p2pkv.client.link import DEADLINE_MS, Link
-from p2pkv.errors import AgentUnavailable, Busy, P2PKVError, Unavailable
+from p2pkv.errors import AgentUnavailable, Busy, P2PKVError
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done, MapRegion, Ok, Store, UnmapRegion
-from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX
 from p2pkv.wire.limits import KEYS_MAX
 
 STAGING_BYTES: Final = 32 << 20
@@ -45,10 +44,6 @@ class Region:
     def announce(self, connection: Connection, deadline: float) -> None:
         """Register the region with the agent, initially or after a reconnect."""
         fds, slots = zip(*self._files, strict=True)
-        if len(fds) > 1 and connection.ready.protocol < ENGINE_PROTOCOL_MAX:
-            raise Unavailable(
-                "the agent is too old to map a shared memory region of several files", hint="Upgrade the agent."
-            )
         request = MapRegion(self.number, self.offset, self.slot_bytes, slots[0], list(slots[1:]))
         connection.request(request, Ok, deadline=deadline, fds=fds)
 

@@ -77,11 +77,7 @@ class Open(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True):
-    """Response to OPEN, with the namespace ID that identifies the KV cache layout in later requests.
-
-    A client of protocol version 3 gets the ID that 0.1.0 computes (no personalization, no optional fields, all 64
-    bits), and the agent translates it.
-    """
+    """Response to OPEN, with the namespace ID that identifies the KV cache layout in later requests."""
 
     namespace: U64
 

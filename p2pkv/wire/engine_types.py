@@ -64,13 +64,12 @@ class EngineType(enum.IntEnum):
     DELETIONS_DUE = 117
 
 
-ENGINE_PROTOCOL_MIN: Final = 3
+ENGINE_PROTOCOL_MIN: Final = 5
 ENGINE_PROTOCOL_MAX: Final = 5
 """Newest version of the engine-to-agent protocol that this build supports.
 
 The client's ATTACH request carries its supported range, and the agent's READY response carries the highest common
-version. Before version 5, a shared memory region is a single file, and READY also passes a second socket for GET
-requests.
+version.
 """
 
 

@@ -33,8 +33,6 @@ class RawConnection:
         self._decoder = FrameDecoder()
         self._frames: list[Frame] = []
         self._next_id = 0
-        self.control: RawConnection | None = None
-        """For a secondary GET socket, the main connection that it belongs to."""
         sock.settimeout(CLOSE_S)
 
     def __enter__(self) -> RawConnection:
@@ -42,8 +40,6 @@ class RawConnection:
 
     def __exit__(self, *_: object) -> None:
         self.sock.close()
-        if self.control is not None:
-            self.control.sock.close()
 
     def send(self, data: bytes) -> None:
         self.sock.sendall(data)
@@ -95,23 +91,6 @@ def engine_connection(agent: AgentProcess, *, attach: bool = True, layout: Layou
     if layout:
         assert isinstance(connection.ask(engine.Open(layout)), engine.Opened)
     return connection
-
-
-def gets_connection(agent: AgentProcess, *, layout: Layout | None = None) -> RawConnection:
-    """Return the secondary GET socket that older engines receive with READY, with ``layout`` open."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    sock.connect(agent.socket)
-    sock.settimeout(CLOSE_S)
-    sock.sendall(engine.CODEC.encode(engine.Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MIN, "raw", os.getpid()), 1))
-    _, fds, _, _ = socket.recv_fds(sock, 65_536, 4)
-    arena, socket_for_gets, *directory = fds
-    for fd in (arena, *directory):
-        os.close(fd)
-    gets = RawConnection(socket.socket(fileno=socket_for_gets), engine.CODEC)
-    gets.control = RawConnection(sock, engine.CODEC)
-    if layout:
-        assert isinstance(gets.control.ask(engine.Open(layout)), engine.Opened)
-    return gets
 
 
 HELLO_FRAME = struct.Struct("<BBBBQI")

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator
 import msgspec
 import pytest
 
+from p2pkv import __version__
 from p2pkv.client import AgentClient
 from p2pkv.types import Status
 from p2pkv.wire import engine, peer
 from tests.cluster.agents import AgentProcess, alive_peers, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.raw import RawConnection, engine_connection, gets_connection, header, peer_connection
+from tests.cluster.raw import RawConnection, engine_connection, header, peer_connection
 
 pytestmark = [pytest.mark.cluster]
 
@@ -106,7 +107,6 @@ PLACES: dict[str, tuple[Callable[[AgentProcess], RawConnection], int]] = {
     "data connection": (lambda agent: peer_connection(agent, "data"), peer.PeerType.GET),
     "engine socket": (lambda agent: engine_connection(agent, attach=False), engine.EngineType.ATTACH),
     "attached engine": (engine_connection, engine.EngineType.GET),
-    "engine's second socket": (gets_connection, engine.EngineType.GET),
 }
 
 
@@ -176,6 +176,13 @@ def test_engine_with_unsupported_protocol_gets_error(pair: list[AgentProcess]) -
         connection.send(engine.CODEC.encode(engine.Attach(90, 99, "from the future", 1), 1))
         [error] = connection.closed_by_the_agent()
     assert isinstance(error, engine.EngineError) and "version" in error.message
+
+
+def test_client_of_0_1_0_is_refused_with_both_versions(pair: list[AgentProcess]) -> None:
+    with engine_connection(pair[0], attach=False) as connection:
+        connection.send(engine.CODEC.encode(engine.Attach(1, 3, "old", 1), 1))
+        [error] = connection.closed_by_the_agent()
+    assert isinstance(error, engine.EngineError) and f"0.1.0, but the agent of {__version__}" in error.message
 
 
 def test_peer_with_unsupported_protocol_gets_error(pair: list[AgentProcess]) -> None:

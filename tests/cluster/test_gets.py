@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 
 import msgspec
 import pytest
@@ -16,7 +15,7 @@ from p2pkv.wire.frame import encode
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
-from tests.cluster.raw import RawConnection, engine_connection, gets_connection
+from tests.cluster.raw import engine_connection
 
 pytestmark = [pytest.mark.cluster]
 
@@ -28,14 +27,6 @@ MISSES = 'p2pkv_get_blocks_total{source="miss"}'
 PULLED = "p2pkv_pulled_blocks_total"
 IN_FLIGHT = "p2pkv_pulls_in_flight_blocks"
 LEASES = "p2pkv_leases"
-
-Connect = Callable[[AgentProcess], RawConnection]
-
-
-@pytest.fixture(params=[engine_connection, gets_connection], ids=["one socket", "a second socket"])
-def connect(request: pytest.FixtureRequest) -> Connect:
-    """Provide a factory for GET connections, using the current protocol or the older secondary socket."""
-    return lambda agent: request.param(agent, layout=LAYOUT)
 
 
 def put(agent: AgentProcess, count: int) -> list[bytes]:
@@ -140,10 +131,10 @@ def wait_for_no_leases(agent: AgentProcess) -> float:
     return 0.0
 
 
-def test_lease_is_held_until_released(pair: list[AgentProcess], connect: Connect) -> None:
+def test_lease_is_held_until_released(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 3)
     before = wait_for_no_leases(pair[0])
-    with connect(pair[0]) as raw:
+    with engine_connection(pair[0], layout=LAYOUT) as raw:
         got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
         assert isinstance(got, engine.Got) and got.lease and not got.more
         assert bytes(got.statuses) == bytes([Status.OK] * 3) and got.indices == [0, 1, 2]
@@ -152,10 +143,10 @@ def test_lease_is_held_until_released(pair: list[AgentProcess], connect: Connect
         eventually(lambda: pair[0].metric(LEASES) == before, why="the lease is released")
 
 
-def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess], connect: Connect) -> None:
+def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 1)
     wait_for_no_leases(pair[0])
-    with connect(pair[0]) as raw, connect(pair[0]) as thief:
+    with engine_connection(pair[0], layout=LAYOUT) as raw, engine_connection(pair[0], layout=LAYOUT) as thief:
         got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
         assert isinstance(got, engine.Got)
         held = pair[0].metric(LEASES)
@@ -166,31 +157,18 @@ def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess], c
         wait_for_no_leases(pair[0])
 
 
-def test_lease_released_just_before_disconnect_is_freed(cluster: Cluster) -> None:
-    """The agent may see the main connection close before it reads the RELEASE on the secondary socket."""
-    [agent] = cluster.start(1, settings={"store.lease_ttl_ms": FOREVER_MS})
-    keys = put(agent, 1)
-    for _ in range(50):
-        with gets_connection(agent, layout=LAYOUT) as raw:
-            got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
-            assert isinstance(got, engine.Got) and raw.control is not None
-            raw.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
-            raw.control.sock.close()
-    eventually(lambda: agent.metric(LEASES) == 0, why="all leases are released")
-
-
-def test_namespace_that_was_not_opened_is_rejected(pair: list[AgentProcess], connect: Connect) -> None:
-    with connect(pair[0]) as raw:
+def test_namespace_that_was_not_opened_is_rejected(pair: list[AgentProcess]) -> None:
+    with engine_connection(pair[0], layout=LAYOUT) as raw:
         answer = raw.ask(engine.Get(LAYOUT.namespace ^ 1, new_keys(1), 1_000))
         assert isinstance(answer, engine.EngineError) and answer.code == "invalid"
         assert isinstance(raw.ask(engine.Get(LAYOUT.namespace, new_keys(1), 10)), engine.Got), "still connected"
 
 
 @pytest.mark.parametrize("rest", [[0xFFFF], [0, False], [1, True, "a field of another version", [2]]])
-def test_fields_of_other_versions_are_ignored(pair: list[AgentProcess], connect: Connect, rest: list[object]) -> None:
+def test_fields_of_other_versions_are_ignored(pair: list[AgentProcess], rest: list[object]) -> None:
     keys = put(pair[0], 1)
     body = msgspec.msgpack.encode([LAYOUT.namespace, keys, 1_000, *rest])
-    with connect(pair[0]) as raw:
+    with engine_connection(pair[0], layout=LAYOUT) as raw:
         raw.send(encode(engine.EngineType.GET, body, 7))
         frame = raw.receive()
         assert frame is not None and frame.request_id == 7
@@ -198,29 +176,29 @@ def test_fields_of_other_versions_are_ignored(pair: list[AgentProcess], connect:
         assert isinstance(got, engine.Got) and bytes(got.statuses) == bytes([Status.OK])
 
 
-def test_get_sent_byte_by_byte_is_answered(pair: list[AgentProcess], connect: Connect) -> None:
+def test_get_sent_byte_by_byte_is_answered(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 1)
-    with connect(pair[0]) as raw:
+    with engine_connection(pair[0], layout=LAYOUT) as raw:
         for byte in engine.CODEC.encode(engine.Get(LAYOUT.namespace, keys, 1_000), 7):
             raw.send(bytes([byte]))
         frame = raw.receive()
         assert frame is not None and frame.request_id == 7
 
 
-def test_pipelined_gets_are_all_answered(pair: list[AgentProcess], connect: Connect) -> None:
+def test_pipelined_gets_are_all_answered(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 4)
-    with connect(pair[0]) as raw:
+    with engine_connection(pair[0], layout=LAYOUT) as raw:
         frames = [engine.CODEC.encode(engine.Get(LAYOUT.namespace, keys, 1_000), i + 1) for i in range(200)]
         raw.send(b"".join(frames))
         assert sorted(f.request_id for f in (raw.receive() for _ in range(200)) if f is not None) == list(range(1, 201))
 
 
-def test_disconnect_during_get_leaks_nothing(pair: list[AgentProcess], connect: Connect) -> None:
+def test_disconnect_during_get_leaks_nothing(pair: list[AgentProcess]) -> None:
     cache = pair[1].open(LAYOUT)
     keys = put(pair[0], 40)
     visible(cache, keys)
     for key in keys:
-        with connect(pair[1]) as raw:
+        with engine_connection(pair[1], layout=LAYOUT) as raw:
             raw.send(engine.CODEC.encode(engine.Get(LAYOUT.namespace, [key], 1_000), 1))
     eventually(lambda: pair[1].metric(IN_FLIGHT) == 0, why="the pulls end")
     assert read(cache, keys) == [Status.OK] * 40, "no slot is still being written"
@@ -254,10 +232,10 @@ def test_missing_blocks_are_counted_as_misses(pair: list[AgentProcess]) -> None:
     pair[0].wait_for_counter(MISSES, misses + 5_006)
 
 
-def test_lease_quota_returns_busy_instead_of_miss(cluster: Cluster, connect: Connect) -> None:
+def test_lease_quota_returns_busy_instead_of_miss(cluster: Cluster) -> None:
     [agent] = cluster.start(1, capacity="8MiB", settings={"engine.directory": False})
     keys = put(agent, 100)
-    with connect(agent) as raw:
+    with engine_connection(agent, layout=LAYOUT) as raw:
         statuses: list[int] = []
         for key in keys:
             got = raw.ask(engine.Get(LAYOUT.namespace, [key], 10_000))

@@ -26,7 +26,6 @@ from p2pkv.agent.cache.pins import PinRequest
 from p2pkv.agent.cache.reader import SettledBlocks
 from p2pkv.agent.cache.regions import DESCRIPTORS_HINT
 from p2pkv.agent.engine.census import EngineClient
-from p2pkv.agent.engine.legacy_namespaces import LegacyNamespaces
 from p2pkv.agent.engine.session import (
     EngineContext,
     EngineSession,
@@ -52,7 +51,6 @@ from p2pkv.wire.engine import (
     Load,
     MatchKeys,
     Ok,
-    Open,
     Pin,
     Pinned,
     Ready,
@@ -67,6 +65,7 @@ from p2pkv.wire.frame import Frame
 from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
 from p2pkv.wire.pages import LATE_SAVES, PACKED_PAGES, STOP_SAVES, AttachWorker
+from p2pkv.wire.releases import UPGRADE_HINT, too_old
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 from p2pkv.wire.trace import FEATURE as TRACING
@@ -75,7 +74,6 @@ log = logging.getLogger(__name__)
 
 AnyRequest = MatchKeys | Pin | Get | Keep | Load | WatchDeletions | RequestWithFds | Request
 REQUEST_TYPES: Final = frozenset(get_args(AnyRequest))
-Send = Callable[[bytes], None]
 UNMAP_POLL_S: Final = 0.25
 
 _ids = itertools.count(1)
@@ -108,8 +106,6 @@ class EngineConnection:
             on_end=self._on_end,
             on_bad_frame=lambda error: self._on_bad_frame(str(error)),
         )
-        self._get_socket: EngineWire | None = None
-        """An additional socket for GET and RELEASE requests, provided to clients that use older protocol versions."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._pid, user = credentials_of(sock)
         self._session = EngineSession(context, user, self.id, self.is_connected)
@@ -118,7 +114,6 @@ class EngineConnection:
         self._held_bytes = 0
         self._tag = 0  # identifies the engine's mapping of the arena
         self._attached: Attach | None = None
-        self._legacy: LegacyNamespaces | None = None
         self._closed = False
         self._cleanup: asyncio.Task[None] | None = None
 
@@ -186,8 +181,6 @@ class EngineConnection:
         if self._closed:
             return
         self._closed = True
-        if self._get_socket is not None:
-            self._get_socket.close()
         self._wire.stop()
         self._session.close_caches()
         for task in self._tasks:
@@ -234,12 +227,8 @@ class EngineConnection:
             log.warning("engine %s was disconnected: %s", self.name, reason)
         self.close()
 
-    def _decode(self, frame: Frame) -> msgspec.Struct:
-        message = CODEC.decode(frame)
-        return message if self._legacy is None else self._legacy.translated(message)
-
     def _on_frame(self, frame: Frame) -> None:
-        message = self._decode(frame)
+        message = CODEC.decode(frame)
         if self._attached is None:
             if not isinstance(message, Attach):
                 raise RemoteProtocolError("an engine's first message must be ATTACH", got=type(message).__name__)
@@ -277,7 +266,11 @@ class EngineConnection:
             raise rejection
 
     def _on_attach(self, message: Attach, request_id: int) -> None:
-        if not message.protocol_min <= ENGINE_PROTOCOL_MAX or not message.protocol_max >= ENGINE_PROTOCOL_MIN:
+        if message.protocol_max < ENGINE_PROTOCOL_MIN:
+            self._refuse_old_client(request_id, message.name, "0.1.0")
+            self.close()
+            return
+        if message.protocol_min > ENGINE_PROTOCOL_MAX:
             raise RemoteProtocolError(
                 "the engine and the agent have no common protocol version",
                 engine=message.protocol_max,
@@ -285,7 +278,6 @@ class EngineConnection:
             )
         self._attached = message
         protocol = min(ENGINE_PROTOCOL_MAX, message.protocol_max)
-        self._legacy = LegacyNamespaces() if protocol == ENGINE_PROTOCOL_MIN else None
         service = self._service
         ready = Ready(
             protocol,
@@ -315,8 +307,6 @@ class EngineConnection:
             self._tag = fence.tag(descriptors[0], required=self._accesses is not None)
             if self._context.directory is not None:
                 descriptors += self._context.directory.descriptors()
-            if protocol < ENGINE_PROTOCOL_MAX:
-                descriptors.insert(1, self._open_get_socket())
             self._wire.send_fds(CODEC.encode(ready, request_id), descriptors)
         except OSError as error:
             log.warning("engine %s was disconnected: %s", self.name, error)  # the engine exited, or EMFILE
@@ -331,7 +321,7 @@ class EngineConnection:
 
     def _on_request(self, message: AnyRequest, request_id: int) -> None:
         if isinstance(message, (Pin, Get)):
-            self._on_pin(message, request_id, self._wire.send)
+            self._on_pin(message, request_id)
         elif isinstance(message, MatchKeys):
             self._session.match(message, lambda found: self._send(found, request_id))
         elif isinstance(message, WatchDeletions):
@@ -341,8 +331,6 @@ class EngineConnection:
         elif isinstance(message, RequestWithFds):
             self._on_map(message, request_id)
         elif isinstance(answer := self._session.handle(message), msgspec.Struct):
-            if self._legacy is not None and isinstance(message, Open):
-                answer = self._legacy.opened(message.layout)
             self._send(answer, request_id)
         else:
             task = self._loop.create_task(self._send_later(answer, request_id))
@@ -372,7 +360,7 @@ class EngineConnection:
             self._accesses.release(self._tag, message.lease)
         self._service.store.release(message.lease, time.monotonic(), self.id)
 
-    def _on_pin(self, message: Pin | Get, request_id: int, send: Send) -> None:
+    def _on_pin(self, message: Pin | Get, request_id: int) -> None:
         block_bytes = self._session.check_namespace(message.namespace).block_bytes
         pin, received_at = from_get(message) if isinstance(message, Get) else message, time.monotonic()
         lease_ttl_s = HOLD_S if pin.hold else self._service.lease_ttl_s
@@ -389,7 +377,7 @@ class EngineConnection:
                 self._accesses.add_lease(self._tag, settled.lease, bytes(settled.offsets), settled.expires_at)
             runs = [(run.start, run.stop, int(settled.status)) for run in settled.positions.runs]
             pinned = Pinned(settled.lease, ttl_ms, runs, settled.offsets, block_bytes, more)
-            send(CODEC.encode(pinned if pin is message else to_got(pinned, settled.source), request_id))
+            self._send(pinned if pin is message else to_got(pinned, settled.source), request_id)
 
         # Large holds may leave no room within the lease limit, however long a read waits.
         holds_much = 4 * self._held_bytes >= self._service.blocks.arena.capacity_bytes
@@ -411,40 +399,6 @@ class EngineConnection:
         except InvalidArgument:
             self._pending_gets.discard(request)
             raise
-
-    def _open_get_socket(self) -> int:
-        """Create the additional socket pair for GET and RELEASE requests, and return the file descriptor of the
-        engine's end.
-        """
-        agent_end, engine_end = socket.socketpair()  # close-on-exec by default
-        agent_end.setblocking(False)
-
-        def on_frame(frame: Frame) -> None:
-            message = self._decode(frame)
-            if isinstance(message, Get):
-                try:
-                    self._admit(message)
-                    self._on_pin(message, frame.request_id, wire.send)
-                except P2PKVError as error:
-                    self._reject(frame.request_id, error, wire.send)
-            elif isinstance(message, ReleaseLease):
-                self._on_release(message)
-            else:
-                raise RemoteProtocolError(
-                    "the engine's dedicated read socket accepts only GET and RELEASE messages",
-                    got=type(message).__name__,
-                )
-
-        def on_end(reason: str) -> None:
-            wire.close()  # an engine may close this socket and use only the main one
-            if reason:
-                self._on_end(reason)
-
-        self._get_socket = wire = EngineWire(
-            agent_end, on_frame=on_frame, on_end=on_end, on_bad_frame=lambda error: self._on_bad_frame(str(error))
-        )
-        wire.start()
-        return engine_end.detach()
 
     def _on_loaded(self, request_id: int, load: RegionLoad, answer: Done | BaseException) -> None:
         self._session.loads.remove(load)
@@ -474,7 +428,7 @@ class EngineConnection:
 
     # --- outgoing frames
 
-    def _reject(self, request_id: int, error: P2PKVError, send: Send | None = None) -> None:
+    def _reject(self, request_id: int, error: P2PKVError) -> None:
         fields: tuple[str, ...] = ()
         code = "internal"
         if isinstance(error, LayoutMismatch):
@@ -483,8 +437,12 @@ class EngineConnection:
             code = "invalid"
         elif isinstance(error, Busy):
             code = "draining" if self._context.state.stopping else "busy"
-        if not self._closed:
-            (send or self._wire.send)(CODEC.encode(EngineError(code, str(error)[:1000], list(fields)), request_id))
+        self._send(EngineError(code, str(error)[:1000], list(fields)), request_id)
+
+    def _refuse_old_client(self, request_id: int, name: str, version: str) -> None:
+        error = InvalidArgument(too_old("the client", version, "agent"), hint=UPGRADE_HINT)
+        self._context.open_errors.add(f"the engine {name}", error)
+        self._reject(request_id, error)  # clients raise this error, whereas they take the others for misses
 
     def _send_error(self, request_id: int, code: str, text: str) -> None:
         self._send(EngineError(code, text[:1000], []), request_id)

@@ -368,7 +368,7 @@ class EngineSession:
         try:
             return self._open_cache(layout)
         except P2PKVError as error:
-            self._context.open_errors.add(layout, error)
+            self._context.open_errors.add(f"an engine of {layout.model}", error)
             raise
 
     def _open_cache(self, layout: Layout) -> Opened:

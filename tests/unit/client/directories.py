@@ -19,6 +19,7 @@ from p2pkv.store.base import Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.wire.engine import CODEC, Ready
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX
+from p2pkv.wire.pages import STOP_SAVES
 from tests.unit.store.single_blocks import SingleBlockStore
 
 
@@ -50,16 +51,17 @@ class Held:
 
 
 class Silent:
-    """A fake agent at ``path`` that completes the handshake and ignores all requests.
-
-    Up to protocol 4, an agent passes a second socket after the arena's descriptor.
-    """
+    """A fake agent at ``path`` that completes the handshake and ignores all requests."""
 
     def __init__(
-        self, path: Path, arena_fd: int, arena_bytes: int, directory: Sequence[int], protocol: int = ENGINE_PROTOCOL_MAX
+        self,
+        path: Path,
+        arena_fd: int,
+        arena_bytes: int,
+        directory: Sequence[int],
+        features: Sequence[str] = (STOP_SAVES,),
     ) -> None:
-        self._protocol = protocol
-        self.second_sockets: list[socket.socket] = []
+        self._features = list(features)
         self.path = str(path)
         self._given = (arena_fd, arena_bytes, tuple(directory))
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -77,13 +79,10 @@ class Silent:
             except OSError:
                 return
             peer.recv(4096)
-            ours, theirs = socket.socketpair()
-            self._ends += [peer, ours]
-            second = [theirs.fileno()] if self._protocol < 5 else []
-            self.second_sockets.append(ours)
-            ready = CODEC.encode(Ready(self._protocol, 1, 1, arena_bytes, 10_000), 1)
-            with theirs, contextlib.suppress(OSError):  # the client may have disconnected
-                socket.send_fds(peer, [ready], [arena_fd, *second, *directory])
+            self._ends.append(peer)
+            ready = CODEC.encode(Ready(ENGINE_PROTOCOL_MAX, 1, 1, arena_bytes, 10_000, features=self._features), 1)
+            with contextlib.suppress(OSError):  # the client may have disconnected
+                socket.send_fds(peer, [ready], [arena_fd, *directory])
 
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from p2pkv import memfd
+from p2pkv import __version__, memfd
 from p2pkv.client import connection as connection_module
 from p2pkv.client.channel import Channel
 from p2pkv.client.connection import Connection
@@ -57,12 +57,9 @@ def test_unusable_directory_is_ignored(
     assert len(caplog.records) == 1 and "block index" in caplog.text
 
 
-@pytest.mark.parametrize("protocol", [4, 5])
-def test_directory_is_used_with_any_agent_version(
-    held: Held, tmp_path: Path, caplog: pytest.LogCaptureFixture, protocol: int
-) -> None:
+def test_directory_is_used(held: Held, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     directory = held.files.descriptors()
-    agent = Silent(tmp_path / "s", held.arena.fd, held.arena.capacity_bytes, directory, protocol)
+    agent = Silent(tmp_path / "s", held.arena.fd, held.arena.capacity_bytes, directory)
     connection_module._log_unusable.cache_clear()
     with caplog.at_level(logging.WARNING):
         connection = attach(agent.path)
@@ -70,20 +67,24 @@ def test_directory_is_used_with_any_agent_version(
     out = bytearray(BLOCK)
     assert connection.directory.copy_local(held.namespace, held.keys[:1], [out], BLOCK) == [True]
     assert out == held.keys[0] * (BLOCK // 16)
-    agent.second_sockets[0].settimeout(10)
-    assert agent.second_sockets[0].recv(1) == b"", "an older agent's second socket is closed at once"
     connection.close()
     agent.close()
     for descriptor in directory:
         os.close(descriptor)
 
 
-@pytest.mark.parametrize("protocol", [4, 5])
-def test_without_directory_all_gets_use_the_agent(held: Held, tmp_path: Path, protocol: int) -> None:
-    agent = Silent(tmp_path / "s", held.arena.fd, held.arena.capacity_bytes, [], protocol)
+def test_without_directory_all_gets_use_the_agent(held: Held, tmp_path: Path) -> None:
+    agent = Silent(tmp_path / "s", held.arena.fd, held.arena.capacity_bytes, [])
     connection = attach(agent.path)
     assert connection.directory is None and len(connection.arena) == held.arena.capacity_bytes
     connection.close()
+    agent.close()
+
+
+def test_agent_before_1_5_0_is_refused_with_both_versions(held: Held, tmp_path: Path) -> None:
+    agent = Silent(tmp_path / "s", held.arena.fd, held.arena.capacity_bytes, [], features=["late-saves"])
+    with pytest.raises(AgentUnavailable, match=f"1.4.0 or earlier, but the client of {__version__} needs 1.5.0"):
+        attach(agent.path)
     agent.close()
 
 
