@@ -270,10 +270,8 @@ def _parse_error(response: urllib.error.HTTPError) -> tuple[str, str]:
 
 
 def node_text(row: Mapping[str, Any]) -> str:
-    """Format a node from an agent's JSON response as ``name (ID)``. Only the ID is shown if the name is missing, as in
-    responses from agent version 1.0.0.
-    """
-    return plain(f"{row['name']} ({row['node']})" if row.get("name") else row["node"])
+    """Format a node from an agent's JSON response as ``name (ID)``, or as its ID if the name is unknown."""
+    return plain(f"{row['name']} ({row['node']})" if row["name"] else row["node"])
 
 
 def plain(text: object) -> str:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.diagnostics.tiers import MISSED_MIN, failing_tiers
 from p2pkv.agent.tiers import shared as shared_tier
-from p2pkv.cli.ops.status import _screen
+from p2pkv.cli.ops.status import _reads_text
 from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.shared.directory import DirectoryBackend
 from tests.cluster.agents import until
@@ -83,10 +82,9 @@ async def test_corrupt_blocks_are_not_blamed_on_credentials(start: Start) -> Non
 
 
 def test_status_does_not_credit_peers_with_reads_from_shared_storage() -> None:
-    report: dict[str, Any] = dict.fromkeys(("node", "address", "cell", "version", "state", "transports", "engines"), "")
-    report |= {"uptime_s": 1, "tiers": [], "peers": {}, "got": {"local": 1, "peer": 1}, "shared_storage": True}
+    report = {"got": {"local": 1, "peer": 1}, "shared_storage": True}
     expected = "1 local, 1 from peers or shared storage, 0 not served"
-    assert expected in "".join(_screen(report, {"state": "no"}))
+    assert expected in _reads_text(report)
 
 
 async def test_read_only_storage_is_no_fault_of_a_node_that_only_reads(

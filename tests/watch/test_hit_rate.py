@@ -102,11 +102,10 @@ def test_status_draws_causes_and_curve_within_the_width():
     assert max(map(len, lines)) <= 69
 
 
-def test_status_of_an_idle_cell_or_an_older_agent_has_no_bars():
+def test_status_of_an_idle_cell_has_no_bars():
     idle = msgspec.to_builtins(summary(replace(RECENT, prompt_tokens=0, computed={}, sources={})))
     assert list(hit_lines({"misses": idle}, 80)) == ["No prompts in the cell in the last 15 min"]
-    assert list(hit_lines({}, 80)) == ["Unknown: the agent is of version 1.3.0 or earlier"]
-    assert [*miss_lines({"misses": idle}, 80), *miss_lines({}, 80), *curve_lines({}, 80)] == []
+    assert [*miss_lines({"misses": idle}, 80), *curve_lines({"curve": None, "curve_advice": []}, 80)] == []
 
 
 def shown_hit_rate(*reports):
@@ -152,7 +151,7 @@ def test_status_advises_in_host_memory_and_shows_what_gpu_pages_add():
     lines = list(curve_lines(report, 80))
     assert "Sizes are sums of store.capacity. GPU pages add 300 GiB to each." in lines
     assert "Twice the host memory would add 10.0 points, and unlimited memory 20.0." in lines
-    del report["curve"]["added_hbm_bytes"]  # as from an agent of 1.3.0
+    report["curve"]["added_hbm_bytes"] = 0
     assert "GPU" not in "".join(curve_lines(report, 80))
 
 
@@ -197,7 +196,6 @@ def test_causes_explain_a_total_that_differs_from_the_hit_rate(preempted_tokens,
 def test_savings_name_restarted_silent_and_older_agents():
     assert "since the agent started" in summary(RECENT, replace(RECENT, window_s=5)).saved.notes[0]
     assert summary(RECENT, others=[[FEATURE], [], [OBSERVER]]).saved.notes[0].startswith("Unknown for 2 of 3")
-    assert next(saved_lines({}, 80)).startswith("Unknown")
 
 
 @pytest.mark.parametrize("router", [False, True])

@@ -34,7 +34,7 @@ def _nodes(report: dict[str, Any]) -> list[str]:
         )
     unreachable = sum(bool(row["why"]) for row in report["nodes"])
     queried = len(report["nodes"])
-    routers = sum(bool(row.get("router")) for row in report["nodes"])  # agents up to 1.4.0 do not report this
+    routers = sum(row["router"] for row in report["nodes"])
     nodes = queried - routers
     whom = f"{nodes} node{'s' * (nodes != 1)}"
     if routers:

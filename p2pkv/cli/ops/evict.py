@@ -66,16 +66,16 @@ def evict(
         request["model"] = model
     if tokens is not None or hashes is not None:
         request |= prompt_fields(tokens, hashes, hashes_as="hashes")
-    if cell:  # older agents reject these fields
+    if cell:
         request |= {"cell": True, "background": True}
     endpoint = Endpoint(agent, config)
     evicted, note = endpoint.ask("/v1/evict", request, EVICT)
     print_note(note)
-    while evicted.get("state") == "running":  # the agent limits the time of each step
+    while evicted["state"] == "running":  # the agent limits the time of each step
         evicted = endpoint.get_with(f"/v1/evict?job={evicted['job']}", EVICT)
-    found = everything or evicted["blocks"] > 0 or bool(evicted.get("spared") or evicted.get("in_engines"))
+    found = everything or evicted["blocks"] > 0 or bool(evicted["spared"] or evicted.get("in_engines"))
     print(json.dumps(evicted)) if json_ else _print_result(evicted, cell=cell, found=found)
-    if unconfirmed := evicted.get("unconfirmed"):
+    if unconfirmed := evicted["unconfirmed"]:
         advice = "Repeat the command when they are back, repaired or purged."
         if all(node.get("catches_up") for node in unconfirmed):
             advice = "They apply the eviction when they are back, so you need not repeat the command."
@@ -83,7 +83,7 @@ def evict(
             f"{len(unconfirmed)} of {len(unconfirmed) + evicted['confirmed']} nodes did not confirm the eviction",
             hint=f"Their engines may still read the blocks. {advice}",
         )
-    if (spared := evicted.get("spared")) and not dry_run:
+    if (spared := evicted["spared"]) and not dry_run:
         scope = "this cell" if cell else "this node"
         alternative = "" if cell else ", or add --cell"
         raise Busy(
@@ -97,9 +97,9 @@ def _print_result(evicted: Any, *, cell: bool, found: bool) -> None:
     for row in evicted["namespaces"]:
         cache = f"{plain(row['model']) or '?'} (tenant {plain(row.get('tenant') or '?')})"
         print(f"{row['namespace']}  {cache}: {row['blocks']} blocks, {size(row['bytes'])}")
-    for text in evicted.get("remains", ()):
+    for text in evicted["remains"]:
         print(f"Not removed: {plain(text)}.")
-    for cache in evicted.get("spared", ()):
+    for cache in evicted["spared"]:
         print(f"Not removed: the blocks in {plain(cache)}.")
     where = f"{evicted['confirmed']} node(s) and their" if cell else "this node and its"
     if evicted.get("in_engines") and not evicted["blocks"]:
@@ -109,5 +109,5 @@ def _print_result(evicted: Any, *, cell: bool, found: bool) -> None:
         print(f"{evicted['blocks']} blocks ({size(evicted['bytes'])}) {outcome}.")
     else:
         print(f"Nothing was evicted: {where} storage have no matching blocks.")
-    for node in evicted.get("unconfirmed", ()):
+    for node in evicted["unconfirmed"]:
         print(f"Not confirmed by {node_text(node)} at {plain(node['address'])}: {plain(node['reason'])}.")

@@ -67,15 +67,15 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         full = bar(tier["used_bytes"] / tier["bytes"])
         detail = f"{size(tier['used_bytes'])} of {size(tier['bytes'])} in {tier['blocks']} blocks"
         rows.append((tier["tier"], f"{full} {detail}, {size(tier['pinned_bytes'])} pinned"))
-    if report.get("memory_short"):
+    if report["memory_short"]:
         rows.append(("", "memory is short: GPU pages add to the arena, and are saved only before their reuse"))
-    if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
+    if report["shared_storage"] and all(tier["tier"] != "shared" for tier in report["tiers"]):
         rows.append(("shared", "configured; the node with the lowest ID reports its size"))
     rows += _titled("disks", disk_lines(report))
-    if memory := report.get("memory"):
+    if memory := report["memory"]:
         rows.append(("memory", _kept_text(memory)))
     rows.append(("reads", _reads_text(report)))
-    rows += _titled("pool", pool_lines(report.get("pool")))
+    rows += _titled("pool", pool_lines(report["pool"]))
     rows.append(("engines", _engines_text(report)))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
     rows += _titled("computed", miss_lines(report, _width() - MARGIN))
@@ -85,7 +85,7 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
 
 def disk_lines(report: dict[str, Any]) -> list[str]:
     """Return the bytes written per day: in total, and for each disk in the units of endurance ratings."""
-    disks = report.get("disks")  # agents up to 1.3.0 do not report them
+    disks = report["disks"]
     if not disks:
         return []
     written = size(sum(disk["written_bytes"] for disk in disks))
@@ -102,9 +102,8 @@ def disk_lines(report: dict[str, Any]) -> list[str]:
 
 
 def _engines_text(report: dict[str, Any]) -> str:
-    # Agents up to 1.2.0 list only connections, of which an engine may have several.
-    names, noun = (report["engine_names"], "engine") if "engine_names" in report else (report["engines"], "connection")
-    count = f"{len(names)} {noun}{'s' * (len(names) != 1)}"
+    names = report["engine_names"]
+    count = f"{len(names)} engine{'s' * (len(names) != 1)}"
     return f"{count}: {', '.join(names[:8])}" if names else count
 
 
@@ -127,7 +126,7 @@ def _kept_text(memory: dict[str, Any]) -> str:
 
 def drain_progress(drain: dict[str, Any]) -> str:
     """Return a one-line summary of a drain's progress."""
-    offered = drain["asked"] + drain.get("refused", 0)
+    offered = drain["asked"] + drain["refused"]
     detail = f"handed over {drain['came']} of {offered} blocks ({size(drain['came_bytes'])})"
     return f"{drain['state']}, {detail} in {drain['took_s']:.0f} s" + (f": {drain['why']}" if drain["why"] else "")
 
@@ -136,11 +135,11 @@ def left_behind(drain: dict[str, Any]) -> list[str]:
     """Return output lines that describe the blocks and retention leases that exist only on a drained node. The list is
     empty if there are none.
     """
-    counts = drain.get("left_behind", {})  # agents of 1.0.0 do not count them
+    counts = drain["left_behind"]
     lines = [f"{counts[tier]} blocks {fate}" for tier, fate in LEFT_BEHIND.items() if counts.get(tier)]
-    if lines:  # agents up to 1.2.0 give no advice
-        lines += map(plain, drain.get("advice", ["The agent's log says why. Run p2pkv drain --undo before a retry."]))
-    if leases := drain.get("leases_left"):
+    if lines:
+        lines += map(plain, drain["advice"])
+    if leases := drain["leases_left"]:
         lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its data.")
     return lines
 
@@ -175,6 +174,6 @@ def _reads_text(report: dict[str, Any]) -> str:
     requested = sum(got.values())
     if not requested:
         return "no blocks requested on this node yet, not counting p2pkv verify"
-    remote = "peers or shared storage" if report.get("shared_storage") else "peers"
+    remote = "peers or shared storage" if report["shared_storage"] else "peers"
     unserved = requested - got["local"] - got["peer"]
     return f"blocks since startup: {got['local']:,} local, {got['peer']:,} from {remote}, {unserved:,} not served"

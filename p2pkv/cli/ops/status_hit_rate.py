@@ -21,11 +21,8 @@ def bar(share: float) -> str:
 
 def hit_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     """Yield the cell's hit rate, a bar for each tier, and what these figures leave out."""
-    misses = report.get("misses") or {}
-    prompts = misses.get("prompts")
-    if prompts is None:
-        yield "Unknown: the agent is of version 1.3.0 or earlier"
-        return
+    misses = report["misses"]
+    prompts = misses["prompts"]
     window = f"in the cell in the last {duration(misses['window_s'])}"
     if prompts["hit_rate"] is None:
         yield f"No prompts {window}" if prompts["complete"] else f"Unknown {window}"
@@ -39,10 +36,8 @@ def hit_lines(report: dict[str, Any], width: int) -> Iterator[str]:
 
 def saved_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     """Yield the prompt tokens and the prefill time that p2pkv saved, and what these figures leave out."""
-    misses = report.get("misses") or {}
-    if not (saved := misses.get("saved")):
-        yield "Unknown: the agent is of version 1.2.0 or earlier"
-        return
+    misses = report["misses"]
+    saved = misses["saved"]
     tokens = time = "unknown"
     if saved["tokens"] is not None:
         tokens = "at least " * (not saved["tokens_complete"]) + f"{saved['tokens']:,}"
@@ -56,9 +51,9 @@ def saved_lines(report: dict[str, Any], width: int) -> Iterator[str]:
 
 
 def miss_lines(report: dict[str, Any], width: int) -> Iterator[str]:
-    """Yield each cause's share of the computed tokens, and the remedies. Agents up to 1.1.0 report no causes."""
-    misses = report.get("misses")
-    if not misses or not misses["causes"]:
+    """Yield each cause's share of the computed tokens, and the remedies."""
+    misses = report["misses"]
+    if not misses["causes"]:
         return
     computed_tokens = sum(row["tokens"] for row in misses["causes"])
     yield f"{computed_tokens:,} tokens in the cell in the last {duration(misses['window_s'])}, by cause"
@@ -74,7 +69,7 @@ def miss_lines(report: dict[str, Any], width: int) -> Iterator[str]:
 
 def curve_lines(report: dict[str, Any], width: int) -> Iterator[str]:
     """Yield a bar for each simulated memory size, followed by the conclusion."""
-    curve = report.get("curve")
+    curve = report["curve"]
     if curve:
         period = duration(curve["window_s"])
         yield from _wrap(f"Simulated: cached share of the whole blocks looked up in the last {period}", width)
@@ -82,10 +77,10 @@ def curve_lines(report: dict[str, Any], width: int) -> Iterator[str]:
             scale = point["scale"]
             name = "unlimited" if scale is None else f"{scale:g}x, {size(point['capacity_bytes'])}"
             yield _row(point["hit_rate"], name + " (now)" * (scale == 1) + ", may still rise" * (not point["warm"]))
-        hbm_bytes = curve.get("added_hbm_bytes")
+        hbm_bytes = curve["added_hbm_bytes"]
         if hbm_bytes:
             yield from _wrap(f"Sizes are sums of store.capacity. GPU pages add {size(hbm_bytes)} to each.", width)
-    for sentence in report.get("curve_advice", ()):
+    for sentence in report["curve_advice"]:
         yield from _wrap(sentence, width)
 
 

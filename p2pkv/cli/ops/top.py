@@ -68,13 +68,13 @@ def top(
 def render(cell: dict[str, Any], height: int) -> list[str]:
     """Render the current state of all nodes in the cluster as at most ``height`` lines of text."""
     names = {row["node"]: node_label(row) for row in cell["nodes"]}
-    agents = [row for row in cell["nodes"] if not row.get("router")]
+    agents = [row for row in cell["nodes"] if not row["router"]]
     alive = sum(row["state"] == "alive" or row["self"] for row in agents)
     lines = [
         f"{time.strftime('%H:%M:%S')}  cell {plain(cell['cell'])}: {alive} of {len(agents)} nodes, "
         f"throughput {rate(cell['flowing_bytes_per_s'])}",
         *(f"{'' if i else 'hit rate':<10}{plain(line)}" for i, line in enumerate(hit_lines(cell, TEXT_CHARS))),
-        *(f"{'' if i else 'pool':<10}{line}" for i, line in enumerate(pool_lines(cell.get("pool")))),
+        *(f"{'' if i else 'pool':<10}{line}" for i, line in enumerate(pool_lines(cell["pool"]))),
         "",
         f"{'node':<28}{'state':<15}{'memory':>8}{'disk':>7}{'engines':>9}{'hit rate':>10}{'fetched':>11}{'served':>11}",
     ]
@@ -87,15 +87,15 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
         usage = f"{'?':>8}{'?':>7}{'?':>9}{'?':>10}"
         if stats is not None:
             full = f"{100 * stats['live_bytes'] / max(1, stats['arena_bytes']):.0f} %"
-            disk = f"{100 * stats['disk_live_bytes'] / stats['disk_bytes']:.0f} %" if stats.get("disk_bytes") else "-"
+            disk = f"{100 * stats['disk_live_bytes'] / stats['disk_bytes']:.0f} %" if stats["disk_bytes"] else "-"
             usage = f"{full:>8}{disk:>7}{stats['engines']:>9}{_node_hit_rate(stats):>10}"
         state = _problem(row) or ("this node" if row["self"] else row["state"])
-        if state == "alive" and row.get("router"):  # agents of 1.0.0 do not report this
+        if state == "alive" and row["router"]:
             state = "router"
         throughput = f"{rate(row['pulls_bytes_per_s']):>11}{rate(row['gives_bytes_per_s']):>11}"
         lines.append(f"{names[row['node']]:<28}{plain(state):<15}{usage}{throughput}")
     if omitted := order[node_rows:]:
-        routers = sum(bool(row.get("router")) for row in omitted)
+        routers = sum(row["router"] for row in omitted)
         counts = {"node": len(omitted) - routers, "router": routers}
         lines.append(
             " ".join(f"and {count} more {noun}{'s' * (count != 1)}" for noun, count in counts.items() if count)
@@ -110,37 +110,33 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
     return lines[:height]
 
 
-def pool_lines(pool: dict[str, Any] | None) -> list[str]:
-    """Describe the cell's distinct bytes and forwarding traffic. Agents of 1.0.0 do not report them."""
-    if pool is None:
-        return []
+def pool_lines(pool: dict[str, Any]) -> list[str]:
+    """Describe the cell's distinct bytes and forwarding traffic."""
     stored = f"{size(pool['stored_bytes'])} stored on {pool['nodes']} node{'s' * (pool['nodes'] != 1)}"
     lines = [f"{size(pool['distinct_bytes'])} distinct of {stored}, duplication {pool['duplication']:.2f}"]
     moving = f"moving {rate(pool['moved_bytes_per_s'])}" if pool["moved_bytes_per_s"] else "no recent moves"
     lines.append(f"{moving}; {size(pool['forwarded_bytes'])} forwarded, {size(pool['returned_bytes'])} returned")
     if pool["reporting_nodes"] < pool["nodes"]:
         lines.append(f"extrapolated from the {pool['reporting_nodes']} of {pool['nodes']} nodes that have reported")
-    if older := pool["excluded_nodes"]:
-        lines.append(f"without {older} agent{'s' * (older != 1)} of 1.0.0 or earlier")
     return lines
 
 
 def _node_hit_rate(stats: dict[str, Any]) -> str:
     """Return a node's recent hit rate, a dash if it had no prompts, or a question mark if the rate is unknown."""
-    hit_rate = stats.get("hit_rate")  # agents up to 1.3.0 do not report it
+    hit_rate = stats["hit_rate"]
     if hit_rate is None:
-        return "-" if stats.get("hit_rate_complete") else "?"
+        return "-" if stats["hit_rate_complete"] else "?"
     return f"{100 * hit_rate:.1f} %"
 
 
 def _problem(row: dict[str, Any]) -> str:
-    """Return a live node's most important problem, or an empty string if it has none. Agents running version 1.0.0 do
-    not report problems.
-    """
-    stats = row["vitals"] if row["vitals"] is not None and row["state"] == "alive" else {}
-    if failing := stats.get("failing_tiers"):
+    """Return a live node's most important problem, or an empty string if it has none."""
+    stats = row["vitals"]
+    if stats is None or row["state"] != "alive":
+        return ""
+    if failing := stats["failing_tiers"]:
         return "disk failing" if "ssd" in failing else f"{failing[0]} failing"
-    return "draining" if stats.get("draining") else ""
+    return "draining" if stats["draining"] else ""
 
 
 def node_label(row: dict[str, Any]) -> str:
@@ -150,7 +146,7 @@ def node_label(row: dict[str, Any]) -> str:
     A name that is too long is shortened by removing its domain, and then by removing leading characters. The end is
     kept because nodes in the same pool usually differ only in their suffix.
     """
-    name = plain(row.get("name", ""))  # agents of 1.0.0 report no names
+    name = plain(row["name"])
     if len(name) > NAME_CHARS:
         name = name.partition(".")[0]
     if len(name) > NAME_CHARS:

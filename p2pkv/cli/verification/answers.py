@@ -70,7 +70,7 @@ class Answer(NamedTuple):
         """The tokens that came from the engine's own prefix cache and those that it loaded, or None if unknown."""
         if self.report is not None:
             return self.report.local_tokens, self.report.loaded_tokens
-        # Connectors of 1.1.0 and vLLM's own OffloadingConnector send no report.
+        # vLLM's own OffloadingConnector sends no report.
         local, loaded = (
             self.increase("vllm:prompt_tokens_by_source_total", source=source)
             for source in ("local_cache_hit", "external_kv_transfer")

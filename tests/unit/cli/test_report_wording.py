@@ -14,5 +14,5 @@ def test_status_says_that_reads_exclude_verify() -> None:
 
 @pytest.mark.parametrize(("count", "expected"), [(1, "queried 1 node;"), (2, "queried 2 nodes;")])
 def test_doctor_counts_nodes(count: int, expected: str) -> None:
-    node = {"node": "0" * 16, "name": "a", "address": "a:1", "why": "timed out"}
+    node = {"node": "0" * 16, "name": "a", "address": "a:1", "why": "timed out", "router": False}
     assert expected in _nodes(node | {"nodes": [node] * count})[-1]

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from p2pkv.cli.ops.top import render
+from p2pkv.monitor.miss_summary import summarize_misses
+from p2pkv.monitor.pool_summary import summarize_pool
+
+IDLE = msgspec.to_builtins({"misses": summarize_misses([], {}, 0.0), "pool": summarize_pool([], {}, 0.0)})
+VITALS = {
+    "live_bytes": 1, "arena_bytes": 2, "disk_bytes": 0, "engines": 1, "draining": False, "failing_tiers": [],
+    "hit_rate": 0.7, "hit_rate_complete": True,
+}  # fmt: skip
 
 
 def node(number: int, **changes: Any) -> dict[str, Any]:
-    vitals = {"live_bytes": 1, "arena_bytes": 2, "engines": 1, "hit_rate": 0.7, "hit_rate_complete": True}
     row = {"node": f"{number:016x}", "self": number == 0, "address": f"10.0.0.{number}:7841", "state": "alive"}
-    return row | {"vitals": vitals} | changes
+    return row | {"name": "", "router": False, "vitals": VITALS} | changes
 
 
 def cell(nodes: list[dict[str, Any]], flows: list[tuple[int, int, float]]) -> dict[str, Any]:
@@ -20,7 +29,8 @@ def cell(nodes: list[dict[str, Any]], flows: list[tuple[int, int, float]]) -> di
     for row in nodes:
         row["pulls_bytes_per_s"] = sum(flow["bytes_per_s"] for flow in rows if flow["reader"] == row["node"])
         row["gives_bytes_per_s"] = sum(flow["bytes_per_s"] for flow in rows if flow["source"] == row["node"])
-    return {"cell": "c", "nodes": nodes, "flows": rows, "flowing_bytes_per_s": sum(rate for _, _, rate in flows)}
+    total = sum(rate for _, _, rate in flows)
+    return IDLE | {"cell": "c", "nodes": nodes, "flows": rows, "flowing_bytes_per_s": total}
 
 
 def test_snapshot_fits_screen_and_lists_busiest_first() -> None:
@@ -28,7 +38,7 @@ def test_snapshot_fits_screen_and_lists_busiest_first() -> None:
     assert len(lines) <= 24
     assert "200 of 200 nodes, throughput 2.0 GB/s" in lines[0]
     assert lines[1].startswith("hit rate")
-    assert lines[4].startswith("10.0.0.15") and "70.0 %" in lines[4] and "2.0 GB/s" in lines[4]
+    assert lines[6].startswith("10.0.0.15") and "70.0 %" in lines[6] and "2.0 GB/s" in lines[6]
     assert "10.0.0.151:7841 000000 <- 10.0.0.150:7841 000000  2.0 GB/s" in lines
     assert any("more nodes" in line for line in lines)
 
@@ -40,9 +50,9 @@ def test_node_names_cannot_inject_escape_codes() -> None:
 
 
 def test_unknown_hit_rate_differs_from_an_idle_node() -> None:
-    older = {"live_bytes": 1, "arena_bytes": 2, "engines": 1, "lookup_tokens": 4, "hit_tokens": 3}
-    idle = older | {"hit_rate": None, "hit_rate_complete": True}
-    lines = render(cell([node(0, vitals=older), node(1, vitals=idle)], []), 24)
+    idle = VITALS | {"hit_rate": None}
+    unknown = idle | {"hit_rate_complete": False}
+    lines = render(cell([node(0, vitals=unknown), node(1, vitals=idle)], []), 24)
     assert [line.split()[-3] for line in lines if line.startswith("10.0.0.")] == ["?", "-"]
 
 

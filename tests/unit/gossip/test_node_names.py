@@ -88,6 +88,6 @@ def test_top_label(name: str, expected: str) -> None:
     assert node_label({"node": PEER_ID, "address": "10.0.0.2:7841", "name": name}) == f"{expected} 000000"
 
 
-def test_commands_accept_responses_without_names() -> None:
-    row = {"node": PEER_ID, "address": "10.0.0.2:7841"}
+def test_commands_show_a_node_whose_name_is_unknown() -> None:
+    row = {"node": PEER_ID, "address": "10.0.0.2:7841", "name": ""}
     assert (node_text(row), node_label(row)) == (PEER_ID, "10.0.0.2:7841 000000")

@@ -35,12 +35,9 @@ function showSummary() {
 
 function showPool() {
   const { pool } = cell;
-  const caveats = [
-    pool.reporting_nodes < pool.nodes && `extrapolated from ${count(pool.reporting_nodes)} of ${count(pool.nodes)} nodes`,
-    pool.excluded_nodes && `without ${count(pool.excluded_nodes)} older agent${pool.excluded_nodes === 1 ? "" : "s"}`,
-  ];
+  const caveat = pool.reporting_nodes < pool.nodes ? `, extrapolated from ${count(pool.reporting_nodes)} of ${count(pool.nodes)} nodes` : "";
   setText("distinct", bytes(pool.distinct_bytes));
-  setText("distinct-of", ["Distinct blocks in memory", ...caveats.filter(Boolean)].join(", "));
+  setText("distinct-of", `Distinct blocks in memory${caveat}`);
   setText("duplication", pool.distinct_bytes ? `${pool.duplication.toFixed(2)}×` : "–");
   setText("moving", rate(pool.moved_bytes_per_s));
   setText("forwarded", bytes(pool.forwarded_bytes));

@@ -43,7 +43,7 @@ function holdersTable(rows) {
 export function describePlan(plan) {
   if (!plan.blocks) return html("p", {}, `This prompt is shorter than one block of ${count(plan.block_tokens)} tokens.`);
   const runs = plan.runs.filter((run) => !run.self).map((run) => `${count(run.blocks)} from ${nodeLabel(run.node)}`);
-  const parts = plan.parts ?? [];
+  const { parts } = plan;
   const others = parts.filter((part) => part.namespace !== plan.namespace).reduce((sum, part) => sum + part.fetch_blocks, 0);
   if (others) runs.push(`${count(others)} of other KV groups or shards`);
   if (plan.stop === plan.blocks && !runs.length) {

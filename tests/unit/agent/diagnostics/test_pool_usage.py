@@ -115,8 +115,8 @@ async def test_event_loop_runs_between_peers() -> None:
     assert turns >= 100
 
 
-def test_summary_extrapolates_missing_reports_and_names_what_it_leaves_out() -> None:
-    features = [[FEATURE]] * 4 + [[], [OBSERVER]]
+def test_summary_extrapolates_missing_reports() -> None:
+    features = [[FEATURE]] * 4 + [[OBSERVER]]
     cards = [NodeMetadata(n, 1, Address("", 0), "", "", [], [], features=each) for n, each in enumerate(features)]
     stats = NodeStats("", 0, 0, 0, 0, 0, 0, 0, 0, 0, [], pool=PoolUsage(300, 200, 10, 20, 5))
     ages = {0: 0.0, 1: 0.0, 2: STATS_MAX_AGE_S, 99: 0.0}  # node 3 has not reported, and node 99 has left
@@ -125,5 +125,4 @@ def test_summary_extrapolates_missing_reports_and_names_what_it_leaves_out() -> 
         "800 B distinct of 1.2 KiB stored on 4 nodes, duplication 1.50",
         "moving 20 B/s; 40 B forwarded, 80 B returned",
         "extrapolated from the 2 of 4 nodes that have reported",
-        "without 1 agent of 1.0.0 or earlier",
     ]
