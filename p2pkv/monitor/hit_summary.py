@@ -72,7 +72,7 @@ def summarize_hits(reports: Sequence[RecentMisses], agents: int, absent: int = 0
 def _omissions(reports: Sequence[RecentMisses], agents: int, absent: int) -> Iterator[str]:
     current = [report for report in reports if report.sources is not None]
     if len(current) < agents:
-        yield f"Omits {agents - len(current)} of {agents} agents: no report yet, or version 1.3.0 or earlier."
+        yield f"Omits {agents - len(current)} of {agents} agents: no report yet."
     if absent:
         yield f"Omits {absent} of {agents + absent} agents: unreachable or stopped."
     # Some clients load without a lookup, and the others load no more than they have looked up.
@@ -82,7 +82,7 @@ def _omissions(reports: Sequence[RecentMisses], agents: int, absent: int) -> Ite
     if unreported_tokens:
         yield (
             f"Omits at least {unreported_tokens:,} tokens of clients that do not report their prompts: "
-            "engines other than vLLM and SGLang, and connectors up to 1.3.0 (SGLang's up to 1.4.0)."
+            "engines other than vLLM and SGLang."
         )
 
 

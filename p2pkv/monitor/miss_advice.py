@@ -101,8 +101,6 @@ def curve_advice(curve: CapacityCurve | None, *, has_lower_tier: bool = False) -
         sentences.append("This counts only memory. Hits that disks or shared storage serve would merely get faster.")
     if not curve.warming_up and not all(point.warm for point in curve.points):
         sentences.append("The larger simulated caches are still filling, so the gain may grow.")
-    if curve.nodes_missing:
-        sentences.append(older_agents(curve.nodes_missing))
     return sentences
 
 
@@ -116,11 +114,6 @@ def _conclusion(curve: CapacityCurve) -> str:
         return "More memory would have added less than 1 point to the hit rate."
     memory = "host memory" if curve.added_hbm_bytes else "memory"
     return f"Twice the {memory} would add {100 * doubled:.1f} points, and unlimited memory {100 * unlimited:.1f}."
-
-
-def older_agents(count: int) -> str:
-    """Return the note that figures leave out agents of earlier releases."""
-    return f"Excludes {count} agent{'s' * (count != 1)} of 1.1.0 or earlier."
 
 
 def duration(seconds: float) -> str:

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
 from p2pkv.monitor.hit_summary import HitSummary, summarize_hits
-from p2pkv.monitor.miss_advice import describe, duration, older_agents, worth_advice
+from p2pkv.monitor.miss_advice import describe, duration, worth_advice
 from p2pkv.monitor.saved_summary import SavedSummary, summarize_saved
 from p2pkv.wire.causes import EVICTION_AGES_S, Cause
 from p2pkv.wire.peer import OBSERVER, NodeMetadata, RecentMisses
@@ -51,9 +51,8 @@ class AgeRow(msgspec.Struct):
 class MissSummary(msgspec.Struct, kw_only=True):
     """Why the engines of ``reporting_nodes`` computed prompt tokens during the last ``window_s``."""
 
-    nodes: Annotated[int, Meta(description="Live agents that count tokens by cause.")]
+    nodes: Annotated[int, Meta(description="Live agents.")]
     reporting_nodes: Annotated[int, Meta(description="Those of nodes whose recent statistics have arrived.")]
-    excluded_nodes: Annotated[int, Meta(description="Live agents of 1.1.0 and earlier, which no total includes.")]
     window_s: int
     prompts: Annotated[HitSummary, Meta(description="The hit rate that p2pkv status and the dashboard show.")]
     prompt_tokens: Annotated[int, Meta(description="Includes other clients' lookups, and prefills after preemptions.")]
@@ -73,8 +72,7 @@ def summarize_misses(
     ``others`` are the known nodes that are unreachable or have left.
     """
     absent = sum(OBSERVER not in card.features for card in others)
-    agents = [card for card in live if OBSERVER not in card.features]
-    nodes = [card.node for card in agents if FEATURE in card.features]
+    nodes = [card.node for card in live if OBSERVER not in card.features]
     known = [samples[node] for node in nodes if node in samples]
     recent = [sample for sample in known if now - sample.at < STATS_MAX_AGE_S]
     reports = [sample.vitals.misses for sample in recent if sample.vitals.misses is not None]
@@ -92,19 +90,18 @@ def summarize_misses(
     return MissSummary(
         nodes=len(nodes),
         reporting_nodes=len(reports),
-        excluded_nodes=len(agents) - len(nodes),
         window_s=max((each.window_s for each in reports), default=0),
-        prompts=summarize_hits(reports, len(agents), absent),
+        prompts=summarize_hits(reports, len(nodes), absent),
         prompt_tokens=total,
         hit_rate=1 - computed.total() / total if total else None,
         hits=list(_hits(reports, total - computed.total(), total)) if total else [],
-        saved=summarize_saved(reports, len(agents), absent),
+        saved=summarize_saved(reports, len(nodes), absent),
         causes=[
             CauseRow(cause, advice.title, computed[cause], share, advice.todo if cause in advised else "")
             for (cause, share), advice in zip(shares.items(), remedies, strict=True)
         ],
         evicted_by_age=ages,
-        notes=list(_notes(reports, len(nodes), len(agents), absent)),
+        notes=list(_notes(reports, len(nodes), absent)),
     )
 
 
@@ -118,13 +115,11 @@ def _hits(reports: Sequence[RecentMisses], cached: int, total: int) -> Iterator[
     )
 
 
-def _notes(reports: Sequence[RecentMisses], nodes: int, agents: int, absent: int) -> Iterator[str]:
+def _notes(reports: Sequence[RecentMisses], nodes: int, absent: int) -> Iterator[str]:
     if absent:
-        yield f"Omits {absent} of {agents + absent} agents: unreachable or stopped."
+        yield f"Omits {absent} of {nodes + absent} agents: unreachable or stopped."
     if len(reports) < nodes:
         yield f"Covers the {len(reports)} of {nodes} nodes that have reported."
-    if nodes < agents:
-        yield older_agents(agents - nodes)
     by_cause = sum(sum(report.computed.values()) for report in reports)
     by_source = sum((report.sources or {}).get(TokenSource.COMPUTED, 0) for report in reports)
     if by_source and not math.isclose(by_cause, by_source, rel_tol=TOTALS_TOLERANCE):

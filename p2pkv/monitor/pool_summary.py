@@ -21,9 +21,9 @@ class PoolSummary(msgspec.Struct, kw_only=True):
     The totals cover ``nodes``. While ``reporting_nodes`` is smaller, they are extrapolated.
     """
 
-    nodes: Annotated[int, Meta(description="Live agents that measure their distinct bytes.")]
+    nodes: Annotated[int, Meta(description="Live agents.")]
     reporting_nodes: Annotated[int, Meta(description="Those of nodes whose recent statistics have arrived.")]
-    excluded_nodes: Annotated[int, Meta(description="Live agents of 1.0.0 and earlier, which no total includes.")]
+    excluded_nodes: Annotated[int, Meta(description="Always 0. The commands of 1.5.0 fail without it.")] = 0
     stored_bytes: int
     distinct_bytes: Annotated[int, Meta(description="Estimate of stored_bytes with each block counted once.")]
     duplication: Annotated[float, Meta(description="stored_bytes / distinct_bytes; 1 if the arenas are empty.")]
@@ -34,8 +34,7 @@ class PoolSummary(msgspec.Struct, kw_only=True):
 
 def summarize_pool(live: Iterable[NodeMetadata], samples: Mapping[int, StatsSample], now: float) -> PoolSummary:
     """Return the totals of the live nodes, which include this one, given the latest statistics by node ID."""
-    agents = [card for card in live if OBSERVER not in card.features]
-    nodes = [card.node for card in agents if FEATURE in card.features]
+    nodes = [card.node for card in live if OBSERVER not in card.features]
     recent = (sample for node in nodes if (sample := samples.get(node)) and now - sample.at < STATS_MAX_AGE_S)
     reports = [sample.vitals.pool for sample in recent if sample.vitals.pool is not None]
 
@@ -46,7 +45,6 @@ def summarize_pool(live: Iterable[NodeMetadata], samples: Mapping[int, StatsSamp
     return PoolSummary(
         nodes=len(nodes),
         reporting_nodes=len(reports),
-        excluded_nodes=len(agents) - len(nodes),
         stored_bytes=stored,
         distinct_bytes=distinct,
         duplication=round(stored / distinct, 3) if distinct else 1.0,

@@ -39,7 +39,7 @@ def summarize_saved(reports: Sequence[RecentMisses], agents: int, absent: int = 
     known = [each.saved for each in reports if each.saved is not None]
     total, notes = sum(known, SavedPrefill()), []
     if silent := agents - len(known):
-        notes.append(f"Unknown for {silent} of {agents} agents: no report yet, or version 1.2.0 or earlier.")
+        notes.append(f"Unknown for {silent} of {agents} agents: no report yet.")
     if absent:
         notes.append(f"Unknown for {absent} of {agents + absent} agents: unreachable or stopped.")
     if total.unconfirmed_tokens:

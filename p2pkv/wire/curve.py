@@ -45,7 +45,7 @@ class CapacityCurve(msgspec.Struct, frozen=True):
 
     Attributes:
         capacity_bytes: the arenas of the ``nodes`` that take part.
-        nodes_missing: the live agents whose version is too old to take part.
+        nodes_missing: always 0. Agents of 1.5.0 require the field.
         window_s: the recent time that the hit rates cover, in which engines made ``lookups`` lookups.
         sample_one_in: the number of blocks that a sampled block stands for, on average.
         warming_up: the point for the current size is not warm, or the window has too few samples.

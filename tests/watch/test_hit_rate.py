@@ -62,11 +62,11 @@ def test_the_window_forgets_old_misses():
 
 
 def test_the_sum_says_which_nodes_it_leaves_out():
-    cell = summary(RECENT, RECENT, RECENT, others=[[FEATURE], [], [OBSERVER]], age_s=61)
+    cell = summary(RECENT, RECENT, RECENT, others=[[FEATURE], [OBSERVER]], age_s=61)
     assert (cell.prompt_tokens, cell.causes[0].tokens) == (20_000_000, 2_800_000)
     assert sum(each.tokens for each in cell.evicted_by_age) == 2_800_000
     assert cell.hit_rate + sum(each.share for each in cell.causes) == pytest.approx(1)
-    assert cell.notes[:2] == ["Covers the 2 of 4 nodes that have reported.", "Excludes 1 agent of 1.1.0 or earlier."]
+    assert cell.notes[0] == "Covers the 2 of 4 nodes that have reported."
 
 
 def test_a_cause_of_a_newer_agent_is_shown_by_its_name():
@@ -86,9 +86,8 @@ def test_a_flat_curve_advises_against_memory_only_after_warming_up():
     flat = simulated_curve(1, (0.9,) * 5)
     assert "less than 1 point" in curve_advice(flat)[0]
     assert "the gain may grow" in curve_advice(flat)[1]
-    conclusion, note = curve_advice(replace(flat, warming_up=True, nodes_missing=2))
+    [conclusion] = curve_advice(replace(flat, warming_up=True))
     assert conclusion.startswith("Warming up")
-    assert note == "Excludes 2 agents of 1.1.0 or earlier."
 
 
 def test_status_draws_causes_and_curve_within_the_width():
@@ -193,9 +192,9 @@ def test_causes_explain_a_total_that_differs_from_the_hit_rate(preempted_tokens,
     assert any("The hit rate counts 1,000 computed tokens" in note for note in notes) is is_explained
 
 
-def test_savings_name_restarted_silent_and_older_agents():
+def test_savings_name_restarted_and_silent_agents():
     assert "since the agent started" in summary(RECENT, replace(RECENT, window_s=5)).saved.notes[0]
-    assert summary(RECENT, others=[[FEATURE], [], [OBSERVER]]).saved.notes[0].startswith("Unknown for 2 of 3")
+    assert summary(RECENT, others=[[FEATURE], [OBSERVER]]).saved.notes[0].startswith("Unknown for 1 of 2")
 
 
 @pytest.mark.parametrize("router", [False, True])

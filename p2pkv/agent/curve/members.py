@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 
 from p2pkv.gossip.views import PeerView
 from p2pkv.wire.curve import FEATURE
-from p2pkv.wire.peer import OBSERVER
 
 SIMULATORS: Final = 2
 """Number of nodes that run the same simulation, so that the curve survives the restart of one."""
@@ -19,14 +18,13 @@ CELL_BYTES_MAX: Final = 1 << 60
 
 
 class CellSize(NamedTuple):
-    """The memory and number of the live agents that take part, and the number of those that are too old to.
+    """The memory and number of the live agents that take part.
 
     ``capacity_bytes`` counts the arenas, and ``added_hbm_bytes`` the GPU pages that add to them when memory is short.
     """
 
     capacity_bytes: int
     nodes: int = 1
-    nodes_missing: int = 0
     added_hbm_bytes: int = 0
 
     @property
@@ -62,22 +60,17 @@ class Members:
         self._node = node
         self._arenas = {node: arena_bytes}
         self._added_hbm: dict[int, int] = {}
-        self._too_old: set[int] = set()
         self.size = CellSize(arena_bytes)
         self.simulators = [node]
 
     def on_peer_change(self, peer: PeerView) -> None:
         """Add, update or remove a peer."""
         node = int(peer.node)
-        features = peer.card.features
         self._arenas.pop(node, None)
         self._added_hbm.pop(node, None)
-        self._too_old.discard(node)
-        if peer.alive and FEATURE in features:
+        if peer.alive and FEATURE in peer.card.features:
             self._arenas[node] = peer.card.arena_bytes
             self._added_hbm[node] = peer.card.added_hbm_bytes
-        elif peer.alive and OBSERVER not in features:
-            self._too_old.add(node)
         self._update_size()
         self.simulators = heapq.nsmallest(SIMULATORS, self._arenas)
 
@@ -90,6 +83,5 @@ class Members:
         self.size = CellSize(
             capacity_bytes=min(CELL_BYTES_MAX, sum(self._arenas.values())),
             nodes=len(self._arenas),
-            nodes_missing=len(self._too_old),
             added_hbm_bytes=min(CELL_BYTES_MAX, sum(self._added_hbm.values())),
         )

@@ -139,7 +139,7 @@ class Simulation:
             points=points,
             capacity_bytes=cell.capacity_bytes,
             nodes=cell.nodes,
-            nodes_missing=cell.nodes_missing,
+            nodes_missing=0,
             window_s=round(max(0.0, last.at - first.at), 1),
             lookups=int(last.lookups - first.lookups),
             sample_one_in=round((last.represented_blocks - first.represented_blocks) / samples) if samples else 1,

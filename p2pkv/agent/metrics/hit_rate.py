@@ -56,7 +56,5 @@ def capacity_curve(curve: CapacityCurve | None, dropped_lookups: int) -> Iterato
     yield gauge("p2pkv_capacity_curve_hit_ratio", text, rates, by="scale")
     text = "1 while the curve is absent, or has seen too little traffic to be reliable."
     yield gauge("p2pkv_capacity_curve_warming_up", text, int(curve is None or curve.warming_up))
-    text = "Live agents of earlier releases, whose lookups and memory the curve excludes."
-    yield gauge("p2pkv_capacity_curve_excluded_nodes", text, curve.nodes_missing if curve else 0)
     text = "This node's sampled lookups that reached no simulation."
     yield counter("p2pkv_capacity_curve_dropped_lookups", text, dropped_lookups)

@@ -156,14 +156,13 @@ async def test_model_without_full_attention_keeps_what_it_has_stored(start: Star
     assert (await curve_with(node, 1)).points[1].hit_rate == pytest.approx(0.25, abs=0.01)
 
 
-@pytest.mark.parametrize(("features", "missing"), [([], 1), ([OBSERVER], 0)])
-async def test_old_agents_and_routers_do_not_take_part(start: Start, features: list[str], missing: int) -> None:
-    old, new = await cell(start, 2)
-    old.network.set_card(msgspec.structs.replace(old.network.card, features=features))
+async def test_routers_do_not_take_part(start: Start) -> None:
+    router, new = await cell(start, 2)
+    router.network.set_card(msgspec.structs.replace(router.network.card, features=[OBSERVER]))
     await until(lambda: new.plane.curve.members.simulators == [new.node])
     await look_up(new, prompt(4))
     curve = await curve_with(new, 0)
-    assert (curve.capacity_bytes, curve.nodes, curve.nodes_missing) == (ARENA, 1, missing)
+    assert (curve.capacity_bytes, curve.nodes) == (ARENA, 1)
 
 
 async def test_lost_lookups_are_counted_and_logged_once(
