@@ -145,8 +145,7 @@ class Examiner:
 
     async def _ask(self, peer: PeerView) -> PeerExamination:
         if FEATURE not in peer.card.features:
-            why = "its version does not report diagnostics" if peer.alive else "its node metadata is unknown"
-            return PeerExamination(peer, None, why)
+            return PeerExamination(peer, None, "its node metadata is unknown")
         try:
             link = await self._network.reach(int(peer.node), TIMEOUT_S)
             sent, sent_at = time.time(), time.monotonic()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 
-import msgspec
 import pytest
 
 from p2pkv.agent.diagnostics import routers
@@ -13,7 +12,7 @@ from p2pkv.config import Config, Peer
 from p2pkv.monitor.examiner import Examiner
 from p2pkv.monitor.findings import as_findings
 from p2pkv.scheduler.routing.observer import Observer
-from p2pkv.wire.peer import DIAGNOSTICS_MAX, OBSERVER
+from p2pkv.wire.peer import DIAGNOSTICS_MAX
 from tests.cluster.agents import AgentProcess, alive_peers, eventually
 
 
@@ -27,21 +26,18 @@ def test_agents_report_router_problem_until_resolved(pair: list[AgentProcess]) -
 
     async def run() -> None:
         config = Config(peer=Peer(port=0, seeds=(pair[0].address,)))
-        router, released = Observer(config, lambda: problems), Observer(config, lambda: [("old", "never asked")])
-        released.network.cell.card = msgspec.structs.replace(released.network.card, features=[OBSERVER])  # as in 1.0.0
+        router = Observer(config, lambda: problems)
         await router.start()
-        await released.start()
         try:
             label = f"router {router.network.card.name} ({router.node:016x})"
             await asyncio.to_thread(check, f"{label} at 127.0.0.1:{router.network.port}")
         finally:
             await router.stop()
-            await released.stop()
 
     def check(name: str) -> None:
         expected = [("warning", f"{name}: engine http://e:8000 does not respond (engine-down)")]
         for agent in pair:
-            eventually(lambda: len(alive_peers(agent)) == 3 and reported(agent) == expected)  # noqa: B023
+            eventually(lambda: len(alive_peers(agent)) == 2 and reported(agent) == expected)  # noqa: B023
         assert reported(pair[1], "/v1/doctor") == expected
         problems.clear()
         eventually(lambda: not reported(pair[0]))

@@ -7,9 +7,8 @@ from typing import Final
 
 import p2pkv
 from p2pkv.agent.diagnostics.node import CLUSTER, by_level
-from p2pkv.monitor.examiner import FEATURE, PeerExamination, name_of
+from p2pkv.monitor.examiner import PeerExamination, name_of
 from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding, abbreviate
-from p2pkv.wire.peer import OBSERVER
 
 CLOCK_MS: Final = 1_000.0
 """Clock skew above which a warning is reported. Clocks synchronized by NTP differ by a few milliseconds."""
@@ -44,7 +43,7 @@ def _links(me: str, examined: Sequence[PeerExamination]) -> Iterator[Finding]:
         if each.answer is None and not each.peer.alive:
             text = f"{_name(each)} is unreachable over UDP and TCP: {each.why}"
             yield Finding("peers-hidden", ERROR, text, "Check that the node is up. On it, run: p2pkv status")
-        elif each.answer is None and not _is_old(each):
+        elif each.answer is None:
             text = f"datagrams from {_name(each)} arrive, but TCP to it fails: {each.why}"
             yield Finding("one-way-link", ERROR, text, port_hint)
     # A starting node and its peers do not count each other as alive until their indexes are synced.
@@ -60,11 +59,6 @@ def _links(me: str, examined: Sequence[PeerExamination]) -> Iterator[Finding]:
         if others:
             text = f"datagrams of {abbreviate(others)} do not reach {abbreviate(nodes)}, although TCP works"
             yield Finding("one-way-link", ERROR, text, port_hint)
-
-
-def _is_old(examined: PeerExamination) -> bool:
-    """Return whether a node's version is too old to support the diagnostic query."""
-    return examined.peer.alive and not {FEATURE, OBSERVER}.intersection(examined.peer.card.features)
 
 
 def _network(examined: Sequence[PeerExamination]) -> Iterator[Finding]:
@@ -96,8 +90,6 @@ def _versions(examined: Sequence[PeerExamination]) -> Iterator[Finding]:
     for each in examined:
         if each.answer is not None:
             nodes.setdefault(each.answer.version, []).append(each.peer.label)
-        elif _is_old(each):
-            nodes.setdefault("an older version", []).append(each.peer.label)
     if others := {version: names for version, names in nodes.items() if version != p2pkv.__version__}:
         versions = "; ".join(f"{abbreviate(names)}: {version}" for version, names in others.items())
         text = f"some nodes run a version other than this node's {p2pkv.__version__}: {versions}"

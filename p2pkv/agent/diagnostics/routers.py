@@ -1,7 +1,6 @@
 """Collects the problems that routers report about themselves, for inclusion in an agent's status.
 
-Routers respond to the EXAMINE diagnostic request in the same way as agents. Routers of version 1.0.0 do not advertise
-support for it and are skipped.
+Routers respond to the EXAMINE diagnostic request in the same way as agents.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from p2pkv.agent.diagnostics.node import CLUSTER
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
-from p2pkv.monitor.examiner import FEATURE, name_of
+from p2pkv.monitor.examiner import name_of
 from p2pkv.monitor.findings import WARNING, Finding
 from p2pkv.wire.peer import OBSERVER, Examine, Examined
 
@@ -42,7 +41,7 @@ class RouterFindings:
         """Return the diagnostic findings reported by the routers, each prefixed with the router's name."""
         async with self._lock:
             if time.monotonic() - self._cached_at > CACHE_S:
-                routers = [peer for peer in self._network.live_with(OBSERVER) if FEATURE in peer.card.features]
+                routers = self._network.live_with(OBSERVER)
                 answers = await asyncio.gather(*map(self._query, routers[:ROUTERS_MAX]))
                 self._cached = [finding for answer in answers for finding in answer]
                 self._cached_at = time.monotonic()
