@@ -55,7 +55,7 @@ tests:
   - name: a peer becomes unreachable, and is removed after a minute
     interval: 30s
     input_series:
-      - { series: 'p2pkv_peers{instance="a", state="unreachable"}', values: "0x19 1x1 0x60" }
+      - { series: 'p2pkv_peers_hidden{instance="a"}', values: "0x19 1x1 0x60" }
       - { series: 'p2pkv_peers{instance="b", state="left"}', values: "0x19 1x1 0x60" }
     promql_expr_test:
       - expr: ALERTS{alertname="P2pkvPeersHidden"}

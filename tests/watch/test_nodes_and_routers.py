@@ -93,15 +93,13 @@ def test_no_legend_shows_only_an_address_or_an_id() -> None:
         assert not re.search(r"{{(instance|node|endpoint)}}", legend) or "{{node_name}}" in legend, title
 
 
-def test_legend_survives_older_and_restarted_agents(tmp_path: Path) -> None:
+def test_legend_survives_a_restarted_agent(tmp_path: Path) -> None:
     series = {
-        'p2pkv_agent_info{instance="old:1"}': 1,
         'p2pkv_agent_info{instance="new:1", node_name="gpu-1", epoch="1"}': 1,
         'p2pkv_agent_info{instance="new:1", node_name="gpu-1", epoch="2"}': 1,
-        'p2pkv_memory_available_bytes{instance="old:1"}': 5,
         'p2pkv_memory_available_bytes{instance="new:1"}': 7,
     }
-    expected = {'{instance="old:1", node_name="old:1"}': 5.0, '{instance="new:1", node_name="gpu-1"}': 7.0}
+    expected = {'{instance="new:1", node_name="gpu-1"}': 7.0}
     check(tmp_path, series, expression_of("p2pkv", "Available memory"), expected)
 
 

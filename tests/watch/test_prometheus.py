@@ -55,7 +55,6 @@ def test_grafana_starts_with_the_hit_rate_and_marks_an_incomplete_one(tmp_path: 
         ({}, [None, None]),
         (busy, [70, None]),
         (busy | {unreported: 1}, [None, 70]),
-        (busy | {'ready{instance="older"}': 0}, [None, 70]),
         ({unreported: 1}, [None, None]),
     ]
     check_panels(tmp_path, slice(1, 2), idle, cases, scale=100)
@@ -63,14 +62,14 @@ def test_grafana_starts_with_the_hit_rate_and_marks_an_incomplete_one(tmp_path: 
 
 def test_grafana_marks_incomplete_savings(tmp_path: Path) -> None:
     tokens, seconds, untimed = (f"saved_prompt_{name}_total" for name in ("tokens", "seconds", "untimed_tokens"))
-    unconfirmed, older = "unconfirmed_tokens_total", 'ready{instance="older"}'
+    unconfirmed = "unconfirmed_tokens_total"
     idle = dict.fromkeys(("ready", tokens, seconds, untimed, unconfirmed), 0)
     cases = [  # increases per minute; the tokens, their lower bound, the seconds and their lower bound
         ({}, [0, None, 0, None]),
         ({tokens: 9, seconds: 2}, [90, None, 20, None]),
         ({tokens: 9, untimed: 9}, [90, None, None, None]),
         ({tokens: 9, seconds: 2, untimed: 1}, [90, None, None, 20]),
-        ({tokens: 9, seconds: 2, older: 0}, [None, 90, None, 20]),
+        ({tokens: 9, seconds: 2, unconfirmed: 1}, [None, 90, None, 20]),
         ({unconfirmed: 9}, [None] * 4),
     ]
     check_panels(tmp_path, slice(2, 4), idle, cases)

@@ -184,12 +184,8 @@ groups:
           description: p2pkv status and the agent's log name the cause.
           runbook_url: docs/runbook.md#p2pkv-engine-refused
       - alert: P2pkvPeersHidden
-        # An agent removes an unreachable peer after a minute. Agents up to 1.4.0 do not tell it from one that is joining.
-        expr: |
-          max_over_time(p2pkv_peers_hidden[10m]) > 0
-            or ignoring (state) (
-              max_over_time(p2pkv_peers{state="unreachable"}[10m]) > 0 unless ignoring (state) last_over_time(p2pkv_peers_hidden[10m])
-            )
+        # An agent removes an unreachable peer after a minute.
+        expr: max_over_time(p2pkv_peers_hidden[10m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} peer(s) were unreachable from {{ $labels.instance }} in the last 10 minutes."
