@@ -7,7 +7,7 @@ seconds.
 The metadata lives in a thread-safe C++ store (``p2pkv/store/core``, :attr:`DramStore.core`), so that I/O threads can
 pin, reserve and commit without Python. This module adds what the event loop needs: KV cache layout registration, typed
 results and errors, and the tracking of quarantined slots. A slot is quarantined when its write was cancelled but a
-transfer may still write to it. Tests compare the C++ store with the Python model in ``tests/unit/store/reference``.
+transfer may still write to it.
 
 The store maintains these invariants, each of which is covered by a test:
 

@@ -2,7 +2,7 @@
 //
 // It manages offsets and never accesses the bytes. Thread-safe, so that the event loop and the I/O threads can all call
 // it: a single mutex is held for microseconds, and across no system call except to allocate. `now` is the caller's
-// CLOCK_MONOTONIC in seconds. The Python model in tests/unit/store/reference specifies the behavior.
+// CLOCK_MONOTONIC in seconds. p2pkv/store/dram.py lists the invariants.
 #pragma once
 #include <array>
 #include <functional>

@@ -1,4 +1,4 @@
-"""Fixtures for the store's tests: both implementations, small layouts and keys."""
+"""Fixtures for the store's tests: small layouts and keys."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from collections.abc import Callable
 import pytest
 
 from p2pkv.types import Layout
-from tests.unit.store.reference.store import ReferenceStore
-from tests.unit.store.single_blocks import SingleBlockStore
 
 
 def _layout(block_bytes: int = 4096, **fields: object) -> Layout:
@@ -26,9 +24,3 @@ def layout() -> Callable[..., Layout]:
 def key() -> Callable[[int], bytes]:
     """``key(i)``: the i-th block hash, 16 bytes, all different in their first eight."""
     return lambda i: i.to_bytes(8, "little") + bytes(8)
-
-
-@pytest.fixture(params=[SingleBlockStore, ReferenceStore], ids=["core", "reference"])
-def implementation(request: pytest.FixtureRequest) -> type[SingleBlockStore] | type[ReferenceStore]:
-    """The store class under test. Each test runs against both the C++ core and the reference model."""
-    return request.param  # type: ignore[no-any-return]

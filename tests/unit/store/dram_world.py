@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from p2pkv.store.base import Block, BlockState, LeaseLimits, Reservation, slot_bytes_for
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.index.keys_oracle import index_key
-from tests.unit.store.twin import Twin
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 EXTENT = 4 * PAGE
@@ -18,6 +18,8 @@ EXTENTS = 6
 BLOCK_BYTES = (PAGE, 100 + 2 * PAGE, PAGE, 6 * PAGE)  # of the layouts: one page, three pages, one page, two extents
 KEYS = 24
 HOLDERS = (1, 2, (1 << 64) - 1)
+LIMITS = LeaseLimits(ttl_min_s=0.1, ttl_max_s=4.0, leases_per_holder_max=3, bytes_per_holder_max=8 * PAGE)
+PINNED_BYTES_MAX = 18 * PAGE
 Tag = tuple[int, bytes, int]
 Place = tuple[int, bytes]
 
@@ -31,15 +33,19 @@ def demand(condition: object, message: str) -> None:
         raise Damage(message)
 
 
+def bytes_of(blocks: Iterable[Block]) -> int:
+    return sum(block.length for block in blocks)
+
+
 class World:
     """A store, the simulated arena, and the expected state. Each method is one possible event."""
 
-    def __init__(self, layout: Callable[..., Layout], make: Callable[..., Any] = Twin) -> None:
+    def __init__(self, layout: Callable[..., Layout], make: Callable[..., Any] = SingleBlockStore) -> None:
         self.store = make(
             EXTENTS * EXTENT + PAGE,  # not whole extents
             extent_bytes=EXTENT,
-            leases=LeaseLimits(ttl_min_s=0.1, ttl_max_s=4.0, leases_per_holder_max=3, bytes_per_holder_max=8 * PAGE),
-            pinned_bytes_max=18 * PAGE,
+            leases=LIMITS,
+            pinned_bytes_max=PINNED_BYTES_MAX,
         )
         self.layouts = [layout(size, model=f"m{i}") for i, size in enumerate(BLOCK_BYTES)]
         self.now = 0.0
@@ -90,6 +96,16 @@ class World:
 
     def leased(self) -> set[Block]:
         return {block for _, _, blocks in self.leases.values() for block, _ in blocks}
+
+    def may_lease(self, holder: int, blocks: list[Block]) -> bool:
+        """Return whether the limits allow one more lease on these blocks."""
+        own_leases = [found for whose, _, found in self.leases.values() if whose == holder]
+        own_blocks = [block for found in own_leases for block, _ in found]
+        return (
+            len(own_leases) < LIMITS.leases_per_holder_max
+            and bytes_of(own_blocks + blocks) <= LIMITS.bytes_per_holder_max
+            and bytes_of(self.leased().union(blocks)) <= PINNED_BYTES_MAX
+        )
 
     # -- events
 
@@ -182,7 +198,12 @@ class World:
             demand(block is expected, f"pinned {block}, there is {expected}")
         found = [(block, self.tag(block)) for block in pinned.blocks if block is not None]
         demand(bool(found) == (pinned.lease_id != 0), "a lease on nothing, or none on something")
+        granted = [block for block, _ in found]
+        if pinned.considered < len(keys):
+            refused = self.live[namespace, keys[pinned.considered]]
+            demand(not self.may_lease(holder, [*granted, refused]), "refused a block within the limits")
         if found:
+            demand(self.may_lease(holder, granted), "a lease exceeds the limits")
             demand(self.now + 0.1 <= pinned.expires_at <= self.now + 4.0, "ttl is not clamped")
             self.leases[pinned.lease_id] = (holder, pinned.expires_at, found)
         for block, tag in found:
@@ -217,6 +238,7 @@ class World:
     def expire(self) -> None:
         self.store.expire(self.now)
         demand(self.store.stats().leases == len(self.leases), "leases in force are not those that should be")
+        demand(self.store.stats().pinned_bytes == bytes_of(self.leased()), "pinned bytes do not add up")
 
     def touch(self, i: int, keys: list[bytes]) -> None:
         namespace = self.layouts[i].namespace
@@ -248,7 +270,12 @@ class World:
         for _, _, blocks in self.leases.values():
             for block, tag in blocks:
                 self.read(block, tag)
+        for layout in self.layouts:
+            keys = [key for namespace, key in self.live if namespace == layout.namespace]
+            demand(self.store.keys(layout.namespace, KEYS) == keys, "keys are not listed in the order of commits")
+            demand(self.store.count(layout.namespace) == len(keys), "blocks do not add up")
         stats = self.store.stats()
+        demand(stats.live_bytes == bytes_of(self.live.values()), "live bytes do not add up")
         demand(stats.blocks_writing == len(self.writing) + len(self.orphans), "reservations do not add up")
         demand(stats.blocks_quarantined == sum(map(len, self.parked.values())), "the quarantine does not add up")
 

@@ -30,7 +30,7 @@ def put_unwritten(store: DramStore, namespace: int, keys: Sequence[bytes], now: 
 
 
 class SingleBlockStore(DramStore):
-    """A store that also has the interface of the reference model."""
+    """A store that also has calls for single blocks."""
 
     def reserve(self, namespace: int, key: bytes, now: float) -> Block | Status:
         slots, statuses = self.reserve_range(namespace, [key], now)

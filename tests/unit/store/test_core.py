@@ -18,7 +18,6 @@ from p2pkv.store.dram import TOKENS_FROM
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.index.keys_oracle import index_key
 from tests.unit.store.single_blocks import SingleBlockStore
-from tests.unit.store.twin import Twin
 
 PAGE = 4096
 SUM = bytes(range(16))
@@ -26,7 +25,7 @@ MakeLayout = Callable[..., Layout]
 Key = Callable[[int], bytes]
 
 
-def put(store: SingleBlockStore | Twin, namespace: int, key: bytes, now: float = 0.0) -> Block:
+def put(store: SingleBlockStore, namespace: int, key: bytes, now: float = 0.0) -> Block:
     got = store.reserve(namespace, key, now)
     assert not isinstance(got, Status), got
     block = store.commit(got, SUM, now)
@@ -75,7 +74,7 @@ def test_python_threads_share_one_store(layout: MakeLayout) -> None:
 
 def test_table_grows_and_empties(layout: MakeLayout) -> None:
     """The table of keys splits its buckets one by one; at every size all keys are found, and no others."""
-    store = Twin(10_000 * PAGE, extent_bytes=100 * PAGE)
+    store = SingleBlockStore(10_000 * PAGE, extent_bytes=100 * PAGE)
     namespace = store.register(layout(PAGE))
     rng = random.Random(3)
     names = [rng.randbytes(rng.randrange(8, 65)) for _ in range(10_000)]
@@ -83,15 +82,15 @@ def test_table_grows_and_empties(layout: MakeLayout) -> None:
         put(store, namespace, name)
         assert store.lookup(namespace, names[rng.randrange(i + 1)]) is not None
         assert store.lookup(namespace, names[i][:-1] + b"?") is None or names[i].endswith(b"?")
-    assert store.tested.keys(namespace, 20_000) == names
-    assert store.tested.present(namespace, [*names, b"12345678"]) == b"\x01" * 10_000 + b"\x00"
+    assert store.keys(namespace, 20_000) == names
+    assert store.present(namespace, [*names, b"12345678"]) == b"\x01" * 10_000 + b"\x00"
     for name in rng.sample(names, 9_990):
         assert store.delete(namespace, name)
     store.check_integrity()
 
 
-def test_event_compaction_matches_reference(layout: MakeLayout, key: Key) -> None:
-    store = Twin(8 * PAGE, extent_bytes=8 * PAGE)
+def test_compacted_events_lead_to_the_stored_blocks(layout: MakeLayout, key: Key) -> None:
+    store = SingleBlockStore(8 * PAGE, extent_bytes=8 * PAGE)
     namespace = store.register(layout(PAGE))
     rng = random.Random(1)
     for _ in range(40_000):

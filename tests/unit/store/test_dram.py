@@ -1,11 +1,10 @@
-"""Tests of the DRAM store's invariants, run against both the C++ core and the reference model.
+"""Tests of the DRAM store's invariants.
 
 "Rule N" in a docstring refers to the numbered invariants in p2pkv/store/dram.py.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 
 import msgspec
@@ -15,7 +14,6 @@ from p2pkv.errors import InvalidArgument, LayoutMismatch, LocalProtocolError, Ou
 from p2pkv.store.base import Block, BlockState, LeaseLimits, Reservation
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.index.keys_oracle import index_key
-from tests.unit.store.reference.store import ReferenceStore
 from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
@@ -57,14 +55,14 @@ MakeBench = Callable[..., Bench]
 
 
 @pytest.fixture
-def bench(implementation: type[SingleBlockStore], layout: MakeLayout, key: Key) -> Iterator[MakeBench]:
+def bench(layout: MakeLayout, key: Key) -> Iterator[MakeBench]:
     """``bench(slots, ...)`` makes a store of ``slots`` one-page blocks, whose integrity is checked after the test."""
     made: list[SingleBlockStore] = []
 
     def make(slots: int = 4, extent_slots: int = 0, **options: object) -> Bench:
         options.setdefault("pinned_bytes_max", slots * PAGE)
         options.setdefault("leases", LeaseLimits())
-        store = implementation(
+        store = SingleBlockStore(
             slots * PAGE,
             extent_bytes=(extent_slots or slots) * PAGE,
             **options,  # type: ignore[arg-type]
@@ -420,38 +418,6 @@ def test_events_report_commits_and_evictions_in_order(bench: MakeBench) -> None:
     assert b.store.take_events() == []
 
 
-@pytest.mark.parametrize("implementation", [ReferenceStore], ids=["reference"])
-def test_gone_is_queued_before_the_slot_is_free(bench: MakeBench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rule 7, for every way of removing a block. The core's single mutex makes the two steps atomic there."""
-    b = bench(slots=4)
-    real = b.store._slots.free
-    said: list[Tier] = []
-
-    class Slots:
-        """An allocator that records which events are queued when a slot is freed."""
-
-        def __getattr__(self, name: str) -> object:
-            return getattr(b_slots, name)
-
-        def free(self, offset: int) -> None:
-            said.extend(tier for _, tier in b.store.take_events())
-            real(offset)
-
-    b_slots = b.store._slots
-    for i in range(4):
-        b.put(i)
-    b.store.take_events()
-    monkeypatch.setattr(b.store, "_slots", Slots())
-    b.store.delete(b.namespace, b.key(0))
-    assert said == [Tier.GONE]
-    b.put(5)
-    b.put(6)
-    assert said == [Tier.GONE, Tier.DRAM, Tier.GONE]
-    b.store.drop_namespace(b.namespace)
-    assert said.count(Tier.GONE) == 6
-    monkeypatch.undo()
-
-
 def test_index_keys_match_replayed_events(bench: MakeBench) -> None:
     b = bench(slots=3)
     for i in range(7):
@@ -492,7 +458,7 @@ def test_malformed_and_oversized_layouts_are_refused(bench: MakeBench, layout: M
 
 def test_namespaces_are_bounded(bench: MakeBench, layout: MakeLayout, monkeypatch: pytest.MonkeyPatch) -> None:
     b = bench()
-    monkeypatch.setattr(sys.modules[b.store.register.__module__], "NAMESPACES_MAX", 2)
+    monkeypatch.setattr("p2pkv.store.dram.NAMESPACES_MAX", 2)
     b.store.register(layout(PAGE, tenant="a"))
     with pytest.raises(OutOfSpace):
         b.store.register(layout(PAGE, tenant="b"))
@@ -663,9 +629,9 @@ def test_stats_add_up(bench: MakeBench) -> None:
     }
 
 
-def test_the_defaults_fit_any_capacity(implementation: type[SingleBlockStore], layout: MakeLayout, key: Key) -> None:
+def test_the_defaults_fit_any_capacity(layout: MakeLayout, key: Key) -> None:
     for capacity in (PAGE, 3 << 20, 1 << 30):
-        store = implementation(capacity)
+        store = SingleBlockStore(capacity)
         b = Bench(store, store.register(layout(PAGE)), key)
         b.put(1)
         b.pin(1)

@@ -4,15 +4,13 @@ The model knows nothing about slots, extents or policies. It records the last wr
 permitted writer write at any time. If the store ever gives one slot to two users, a leased reader finds the wrong tag.
 The same driver serves Hypothesis (which shrinks failures), long seeded runs (which are fast), and runs with a guard
 removed (which must fail).
-
-The first two compare the C++ core with the reference model on every call (:mod:`tests.unit.store.twin`). The third runs
-each implementation separately.
 """
 
 from __future__ import annotations
 
 import random
-from collections import OrderedDict
+from array import array
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -21,7 +19,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from p2pkv.store.base import LeaseLimits
 from p2pkv.types import Layout, Status
+from tests.unit.index.keys_oracle import index_key
 from tests.unit.store.dram_world import (
     BLOCK_BYTES,
     EXTENT,
@@ -33,12 +33,7 @@ from tests.unit.store.dram_world import (
     World,
     run,
 )
-from tests.unit.store.reference import store as reference
-from tests.unit.store.reference.eviction import Lru
-from tests.unit.store.reference.slots import SlotAllocator
-from tests.unit.store.reference.store import ReferenceStore
 from tests.unit.store.single_blocks import SingleBlockStore
-from tests.unit.store.twin import Different
 
 pytestmark = pytest.mark.deep
 
@@ -89,64 +84,9 @@ def test_model_detects_missing_lease_guard(layout: Callable[..., Layout]) -> Non
     assert "somebody else's hands" in damage(layout, make)
 
 
-def test_model_detects_missing_lease_guard_in_reference(
-    layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ReferenceStore, "_held", staticmethod(lambda block: False))
-    assert "somebody else's hands" in damage(layout, ReferenceStore)
-
-
-def test_model_detects_missing_quarantine(
-    implementation: type[SingleBlockStore], layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(implementation, "quarantine", lambda store, reservation, token: store.abort(reservation))
-    assert "somebody else's hands" in damage(layout, implementation)
-
-
-def test_model_detects_missing_generations(layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
-    real = SlotAllocator.take
-
-    def take(slots: SlotAllocator[Any], slot_bytes: int, occupant: reference.Block) -> int | None:
-        offset = real(slots, slot_bytes, occupant)
-        slots.generation = 1
-        return offset
-
-    monkeypatch.setattr(SlotAllocator, "take", take)
-    assert "old generation" in damage(layout, ReferenceStore)
-
-
-def test_model_detects_second_writer(layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
-    class Forgetful(dict[bytes, reference.Block]):
-        """A table that never reports a write in progress."""
-
-        def __contains__(self, key: object) -> bool:
-            return False
-
-    real = reference._Space.__init__
-
-    def forgetful(space: reference._Space, *args: object) -> None:
-        real(space, *args)  # type: ignore[arg-type]
-        space.writing = Forgetful()
-
-    monkeypatch.setattr(reference._Space, "__init__", forgetful)
-    assert "not BUSY" in damage(layout, ReferenceStore)
-
-
-@pytest.mark.parametrize("guard", ["generation", "eviction order"])
-def test_twin_detects_disagreement(guard: str, layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tests the comparison itself: a slightly different reference must cause a mismatch."""
-    if guard == "generation":
-        real = SlotAllocator.take
-
-        def take(slots: SlotAllocator[Any], slot_bytes: int, occupant: reference.Block) -> int | None:
-            slots.generation += slots.generation == 500
-            return real(slots, slot_bytes, occupant)
-
-        monkeypatch.setattr(SlotAllocator, "take", take)
-    else:
-        monkeypatch.setattr(Lru, "access", lambda lru, block: None)
-    with pytest.raises(Different):
-        run(World(layout), 7, 20_000)
+def test_model_detects_missing_quarantine(layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SingleBlockStore, "quarantine", lambda store, reservation, token: store.abort(reservation))
+    assert "somebody else's hands" in damage(layout, SingleBlockStore)
 
 
 # ---- hypothesis: shorter sequences, but it looks for the nasty ones and shrinks them
@@ -243,10 +183,10 @@ TestDramMachine = DramMachine.TestCase
 
 @pytest.mark.parametrize("seed", range(2))
 def test_with_one_layout_and_no_leases_the_store_is_exactly_an_lru_cache(
-    seed: int, implementation: type[SingleBlockStore], layout: Callable[..., Layout]
+    seed: int, layout: Callable[..., Layout]
 ) -> None:
     rng, slots = random.Random(seed), 40
-    store = implementation(slots * PAGE, extent_bytes=8 * PAGE)
+    store = SingleBlockStore(slots * PAGE, extent_bytes=8 * PAGE)
     namespace = store.register(layout(PAGE))
     model: OrderedDict[bytes, None] = OrderedDict()
 
@@ -272,5 +212,66 @@ def test_with_one_layout_and_no_leases_the_store_is_exactly_an_lru_cache(
             assert [block is not None for block in pinned.blocks] == [key in model for key in chain]
             store.release(pinned.lease_id, step)
             use(chain)
+    assert store.hot(namespace, slots) == list(reversed(model))
     assert {key for key in model if store.lookup(namespace, key)} == set(model)
+    store.check_integrity()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_eviction_skips_leased_blocks_and_takes_protected_ones_last(seed: int, layout: Callable[..., Layout]) -> None:
+    slots = 8
+    rng = random.Random(seed)
+    store = SingleBlockStore(slots * PAGE, extent_bytes=4 * PAGE, leases=LeaseLimits(), pinned_bytes_max=slots * PAGE)
+    namespace = store.register(layout(PAGE))
+    used_at: dict[bytes, float] = {}
+    leased_until = dict.fromkeys(KEY, 0.0)
+    protected_until = dict.fromkeys(KEY, 0.0)
+    skipped: set[bytes] = set()  # a block that an eviction has skipped may keep a later place until its next use
+    outcomes: Counter[str] = Counter()
+
+    def use(key: bytes, now: float) -> None:
+        used_at[key] = now
+        skipped.discard(key)
+
+    def put(key: bytes, now: float) -> str:
+        unleased = {each for each in used_at if leased_until[each] <= now}
+        unprotected = {each for each in unleased if protected_until[each] <= now}
+        slot = store.reserve(namespace, key, now)
+        evicted = {each for each in used_at if not store.lookup(namespace, each)}
+        if len(used_at) < slots:
+            assert not evicted
+            outcome = "free slot"
+        elif not unleased:
+            assert slot is Status.NO_SPACE
+            assert not evicted
+            skipped.update(used_at)
+            return "no space"
+        else:
+            (victim,) = evicted
+            assert victim in (unprotected or unleased)
+            assert all(used_at[victim] <= used_at[each] for each in unprotected - skipped)
+            skipped.update(used_at.keys() - unprotected)
+            del used_at[victim]
+            outcome = "unprotected victim" if unprotected else "protected victim"
+        assert store.commit(slot, bytes(16), now)
+        use(key, now)
+        return outcome
+
+    for step in range(10_000):
+        now = step / 16
+        key = rng.choice(KEY)
+        ttl_s = rng.choice((0.25, 2.0, 8.0))
+        if rng.random() < 0.25:
+            assert store.core.protect(array("Q", [index_key(namespace, key)]), ttl_s, now) == 1
+            protected_until[key] = max(protected_until[key], now + ttl_s)
+        elif key not in used_at:
+            outcomes[put(key, now)] += 1
+        elif rng.random() < 0.7:
+            lease = store.pin(namespace, [key], ttl_s, now, HOLDERS[0])
+            leased_until[key] = max(leased_until[key], lease.expires_at)
+            use(key, now)
+        else:
+            assert store.touch(namespace, [key], now) == 1
+            use(key, now)
+    assert min(outcomes[each] for each in ("no space", "unprotected victim", "protected victim")) > 50
     store.check_integrity()

@@ -1,4 +1,4 @@
-"""Slot sizes, extent packing and lease limits, in both the C++ core and the reference model."""
+"""Slot sizes, extent packing and lease limits."""
 
 import itertools
 
@@ -7,6 +7,7 @@ import pytest
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.base import EXTENT_BYTES_MAX, LeaseLimits, extent_bytes_for, slot_bytes_for
 from p2pkv.types import Status
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 
@@ -18,11 +19,11 @@ def fill(store, namespace, key):
 
 
 @pytest.fixture
-def pinner(implementation, layout, key):
+def pinner(layout, key):
     """``pinner(**limits)`` makes a store with one block, and returns the store and a function that pins the block."""
 
     def make(**limits):
-        store = implementation(16 * PAGE, leases=LeaseLimits(**limits))
+        store = SingleBlockStore(16 * PAGE, leases=LeaseLimits(**limits))
         namespace = store.register(layout(PAGE))
         store.commit(store.reserve(namespace, key(1), 0.0), bytes(16), 0.0)
         return store, lambda holder, ttl_s=5.0: store.pin(namespace, [key(1)], ttl_s, 0.0, holder)
@@ -42,14 +43,14 @@ def test_the_unit_fits_the_arena_and_is_whole_huge_pages_when_it_can_be(capacity
     assert capacity < 2 << 20 or unit % (2 << 20) == 0
 
 
-def test_a_size_that_packs_badly_into_one_unit_gets_longer_extents(implementation, layout, key):
+def test_a_size_that_packs_badly_into_one_unit_gets_longer_extents(layout, key):
     """80 MiB into 64 MiB units: 6 slots in 8 units, where extents of 2 units would give 4."""
-    store = implementation(8 * 16 * PAGE, extent_bytes=16 * PAGE)
+    store = SingleBlockStore(8 * 16 * PAGE, extent_bytes=16 * PAGE)
     assert len(fill(store, store.register(layout(20 * PAGE)), key)) == 6
 
 
-def test_fragmented_pool_yields_shorter_extents(implementation, layout, key):
-    store = implementation(5 * 16 * PAGE, extent_bytes=16 * PAGE)
+def test_fragmented_pool_yields_shorter_extents(layout, key):
+    store = SingleBlockStore(5 * 16 * PAGE, extent_bytes=16 * PAGE)
     small = fill(store, store.register(layout(16 * PAGE, model="small")), key)
     for reservation in small[:2]:
         store.abort(reservation)

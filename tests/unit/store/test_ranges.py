@@ -13,8 +13,7 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.store.base import NO_OFFSET, BlockRange, BlockState, LeaseLimits
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
-from tests.unit.store.reference.store import ReferenceStore
-from tests.unit.store.single_blocks import put_unwritten
+from tests.unit.store.single_blocks import SingleBlockStore, put_unwritten
 
 PAGE = 4096
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
@@ -28,12 +27,12 @@ def store_of(blocks, kind=DramStore, **options):
     return store
 
 
-def test_ranges_act_like_single_blocks_in_the_reference_model():
-    store, model, rng = store_of(400), store_of(400, ReferenceStore), random.Random(1)
+def test_ranges_act_like_single_blocks():
+    store, single, rng = store_of(400), store_of(400, SingleBlockStore), random.Random(1)
     for now in range(60):
         keys = rng.choices(KEYS[:900], k=rng.randrange(700))  # with duplicates, and sometimes more than fit
         slots, statuses = store.reserve_range(SPACE, keys, now)
-        expected = [model.reserve(SPACE, key, now) for key in keys]
+        expected = [single.reserve(SPACE, key, now) for key in keys]
         assert list(statuses) == [each if isinstance(each, Status) else Status.OK for each in expected]
         assert list(array("Q", slots.offsets())) == [getattr(each, "offset", NO_OFFSET) for each in expected]
         written = rng.randint(len(keys) // 2, len(keys))
@@ -41,13 +40,13 @@ def test_ranges_act_like_single_blocks_in_the_reference_model():
         assert store.abort_range(slots) == slots[written:].count
         for at, slot in enumerate(expected):
             if not isinstance(slot, Status):
-                model.commit(slot, keys[at], now) if at < written else model.abort(slot)
+                single.commit(slot, keys[at], now) if at < written else single.abort(slot)
         keys = rng.choices(KEYS[:900], k=100)
         found = store.lookup_range(SPACE, keys).compact()
-        assert found.hashes() == [key for key in keys if model.lookup(SPACE, key)]
+        assert found.hashes() == [key for key in keys if single.lookup(SPACE, key)]
         assert (found.checksums(), found.index_keys()) == (b"".join(found.hashes()), index_keys(SPACE, found.hashes()))
-        assert list(store.delete_range(SPACE, keys)) == [model.delete(SPACE, key) for key in keys]
-        assert (store.take_events(), store.stats()) == (model.take_events(), model.stats())
+        assert list(store.delete_range(SPACE, keys)) == [single.delete(SPACE, key) for key in keys]
+        assert (store.take_events(), store.stats()) == (single.take_events(), single.stats())
         store.check_integrity()
 
 
