@@ -79,7 +79,7 @@ resources:
 
 # A second DaemonSet that owns the arena, so that the cache survives restarts, upgrades and crashes of the agent.
 keeper:
-  # true, false or auto. auto: true, unless image.tag or image.digest pins a release up to 1.1.0.
+  # true or false. auto means true.
   enabled: auto
   # A complete image reference. If empty, keepers start with the agents' image, and keep it until an upgrade
   # changes their pod template or image.repository.

@@ -186,19 +186,6 @@ def test_working_keepers_retain_their_image(server: ApiServer, tmp_path: Path) -
     release(server, "uninstall", "kept")
 
 
-@pytest.mark.long
-def test_an_image_that_an_older_chart_deployed_gets_no_keeper(server: ApiServer, tmp_path: Path) -> None:
-    program("kubectl")
-    pinned = {"image.digest": "sha256:" + 64 * "0"}
-    release(server, "install", "old", str(CHART), "--create-namespace", **pinned | {"keeper.enabled": False})
-    run_script(server, tmp_path, "kubectl -n llm annotate daemonset old-p2pkv p2pkv/image-without-keeper-")
-    for _ in range(2):
-        assert "no keepers" in release(server, "upgrade", "old", str(CHART), **pinned)
-    for _ in range(2):
-        assert "no keepers" not in release(server, "upgrade", "old", str(CHART), **{"image.tag": "new"})
-    release(server, "uninstall", "old")
-
-
 def run_script(server: ApiServer, folder: Path, script: str) -> None:
     """Run shell commands against the server."""
     done = subprocess.run(

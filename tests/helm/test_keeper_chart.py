@@ -70,7 +70,7 @@ def test_only_the_agent_learns_the_keepers_socket() -> None:
     agent, keeper = (pod["spec"]["containers"][0] for pod in pods(objects))
     assert {"name": "P2PKV_STORE_KEEPER", "value": keeper["command"][-1]} in agent["env"]
     assert not keeper["command"][-1].startswith("/run/p2pkv/"), "engines mount that directory"
-    assert "keeper" not in one(objects, "ConfigMap")["data"]["p2pkv.yaml"], "1.1.0 rejects unknown settings"
+    assert "keeper" not in one(objects, "ConfigMap")["data"]["p2pkv.yaml"]
 
 
 def test_only_the_keepers_own_objects_select_it() -> None:
@@ -87,11 +87,6 @@ def test_a_pinned_keeper_is_stable_without_cluster_access() -> None:
     pinned = {"keeper.image": "p2pkv:a"}
     changes = {"image.tag": "b", "memoryOverhead": "3GiB", "podAnnotations.a": "b", "config.log.level": "debug"}
     assert pods(render(pinned))[1] == pods(render(pinned | changes))[1]
-
-
-def test_an_old_image_gets_no_keeper() -> None:
-    assert resources({"image.tag": "1.1.0"}) == resources(BARE)
-    assert len(resources({"image.tag": "1.1.0", "keeper.enabled": True})) == 2
 
 
 def test_reused_values_without_the_new_fields_give_the_defaults(tmp_path: Path) -> None:

@@ -1,25 +1,8 @@
-{{- /* `helm upgrade --reuse-values` ignores this chart's defaults, so .Values.keeper is absent after an upgrade from 1.1.0. */}}
-
-{{- /* Non-empty if the image is pinned to a release without `p2pkv keeper`. A digest or a custom tag does not show the version,
-so it counts as such a release if an older chart has deployed it. */}}
-{{- define "p2pkv.imageLacksKeeper" -}}
-{{- $image := .Values.image -}}
-{{- if and (not $image.digest) (regexMatch "^v?(0\\.1|1\\.0|1\\.1)\\.0$" (toString $image.tag)) -}}
-true
-{{- else if or $image.digest $image.tag -}}
-{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace (include "p2pkv.fullname" .) -}}
-{{- $deployed := (first .spec.template.spec.containers).image -}}
-{{- if eq (dig "annotations" "p2pkv/image-without-keeper" $deployed .metadata) (include "p2pkv.image" $) -}}
-true
-{{- end -}}
-{{- end -}}
-{{- end -}}
-{{- end }}
+{{- /* `helm upgrade --reuse-values` ignores this chart's defaults, so a long-lived release may lack .Values.keeper. */}}
 
 {{- /* Non-empty if the release has keepers. */}}
 {{- define "p2pkv.hasKeeper" -}}
-{{- $enabled := dig "enabled" "auto" (default dict .Values.keeper) | toString -}}
-{{- if or (eq $enabled "true") (and (eq $enabled "auto") (not (include "p2pkv.imageLacksKeeper" .))) -}}
+{{- if ne (dig "enabled" "auto" (default dict .Values.keeper) | toString) "false" -}}
 true
 {{- end -}}
 {{- end }}

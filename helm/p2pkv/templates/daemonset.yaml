@@ -33,8 +33,6 @@ metadata:
   name: {{ include "p2pkv.fullname" . }}
   labels:
     {{- include "p2pkv.labels" . | nindent 4 }}
-  annotations: # read by the next upgrade
-    p2pkv/image-without-keeper: {{ and (not $keeper) (include "p2pkv.imageLacksKeeper" .) | empty | ternary "none" (include "p2pkv.image" .) | quote }}
 spec:
   selector:
     matchLabels:
@@ -119,7 +117,7 @@ spec:
           env: # also applies to p2pkv commands run in this container
             - {name: P2PKV_CONFIG, value: /etc/p2pkv/config/p2pkv.yaml}
             {{- if $keeper }}
-            # Not in the ConfigMap, which older agents and routers also read during an upgrade.
+            # Not in the ConfigMap, which routers also read.
             - {name: P2PKV_STORE_KEEPER, value: {{ include "p2pkv.keeperSocket" . | quote }}}
             {{- end }}
             {{- if not .Values.config.peer.advertise }}
