@@ -34,7 +34,7 @@ from p2pkv.errors import (
     P2PKVError,
     RemoteProtocolError,
 )
-from p2pkv.wire.engine import CODEC, EngineError, Got, MatchKeys, Pinned, ReleaseLease, UnmapRegion
+from p2pkv.wire.engine import CODEC, EngineError, MatchKeys, Pinned, ReleaseLease, UnmapRegion
 from p2pkv.wire.frame import FrameDecoder
 
 RECV_BYTES: Final = 64 << 10
@@ -490,7 +490,7 @@ class Channel:
 
 
 def _leases(answers: Iterable[msgspec.Struct]) -> list[int]:
-    return [answer.lease for answer in answers if isinstance(answer, Pinned | Got) and answer.lease]
+    return [answer.lease for answer in answers if isinstance(answer, Pinned) and answer.lease]
 
 
 def to_error(error: EngineError) -> P2PKVError:

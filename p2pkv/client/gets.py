@@ -17,15 +17,12 @@ from p2pkv.client.connection import Connection
 from p2pkv.client.tracing import current_trace, report_read
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.types import Status
-from p2pkv.wire.engine import Get, Got, Keep, Pin, Pinned
-from p2pkv.wire.fields import PACKED_READS, pack_hashes
-from p2pkv.wire.legacy_reads import from_got
+from p2pkv.wire.engine import Pin, Pinned
+from p2pkv.wire.fields import pack_hashes
 from p2pkv.wire.limits import KEYS_MAX
 
 STATUS_MAX: Final = max(Status)
 STATUSES: Final[dict[int, Status]] = {status: status for status in Status}
-GET_KEYS: Final = 4_096
-"""Maximum number of keys per request to an agent up to 1.1.0, whose event loop needs about 5 ms for them."""
 REQUESTS_MAX: Final = 4
 """Maximum number of one read's requests in flight. A request stays in flight until its slowest block has arrived."""
 
@@ -76,8 +73,7 @@ class _PinRequests:
         self._block_bytes = block_bytes
         self._deadline = deadline
         self._hold = hold
-        self._packed = PACKED_READS in connection.ready.features
-        self._request_keys = min(request_keys, KEYS_MAX if self._packed else GET_KEYS)
+        self._request_keys = min(request_keys, KEYS_MAX)
         self._inbox = Inbox()
         self._in_flight: dict[int, _Sent] = {}  # by request ID
         self._unsent = range(len(keys))
@@ -115,13 +111,10 @@ class _PinRequests:
         """Abandon the requests in flight."""
         self._connection.close_inbox(self._inbox)
 
-    def _message(self, sent: _Sent) -> Pin | Keep | Get:
+    def _message(self, sent: _Sent) -> Pin:
         keys = list(self._keys[sent.positions.start : sent.positions.stop])
         left_ms = max(0, int((self._deadline - sent.at) * 1000))
-        if self._packed:
-            return Pin(self._namespace, pack_hashes(keys), left_ms, self._hold, current_trace())
-        legacy = Keep if self._hold else Get
-        return legacy(self._namespace, keys, left_ms)
+        return Pin(self._namespace, pack_hashes(keys), left_ms, self._hold, current_trace())
 
 
 def pin_blocks(
@@ -218,11 +211,10 @@ def get_through_agent(
     return statuses
 
 
-def _validate(answer: object, arena_bytes: int, count: int, block_bytes: int) -> Pinned:
+def _validate(pinned: object, arena_bytes: int, count: int, block_bytes: int) -> Pinned:
     """Return a response after checking that each hit has the expected size, lies within the arena and has a lease."""
-    pinned = from_got(answer) if isinstance(answer, Got) else answer
     if not isinstance(pinned, Pinned):
-        raise RemoteProtocolError("unexpected response to GET or PIN", got=type(answer).__name__)
+        raise RemoteProtocolError("unexpected response to PIN", got=type(pinned).__name__)
     if not all(start < stop <= count and status <= STATUS_MAX for start, stop, status in pinned.runs):
         raise RemoteProtocolError("the agent's response has an invalid block index or status")
     hits = sum(stop - start for start, stop, status in pinned.runs if status == Status.OK)

@@ -19,7 +19,7 @@ from p2pkv.types import Layout
 from p2pkv.wire import catalog, engine_deletions, pages, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
-from p2pkv.wire.fields import U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
+from p2pkv.wire.fields import U32, U64, BlockHash, Delete, Deleted, FieldNames, Hashes, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX, NODES_MAX, REGION_FILES_MAX, REPLICAS_MAX
 from p2pkv.wire.saved import SavedPrefill
 from p2pkv.wire.token_sources import TokensBySource
@@ -189,43 +189,8 @@ class Pinned(msgspec.Struct, frozen=True, array_like=True):
     more: bool
 
 
-class Get(msgspec.Struct, frozen=True, array_like=True):
-    """The form of PIN for agents without the ``packed-reads`` feature. The response is one or more GOT messages."""
-
-    namespace: U64
-    keys: Hashes
-    deadline_ms: U32
-
-
-class Keep(Get, frozen=True):
-    """A variant of the GET request that keeps the blocks pinned until the client releases them.
-
-    A plain GET pins blocks only for a short lease, which is long enough to copy them.
-    """
-
-
-class Got(msgspec.Struct, frozen=True, array_like=True):
-    """One part of the agent's response to GET, listing KV blocks that are ready to read in the arena or could not be
-    loaded.
-
-    ``indices`` are the positions of these blocks in the request, and ``more`` is true if another part follows.
-    ``extents`` holds each block's byte range in the arena, with length 0 for a miss.
-
-    The lease with ID ``lease`` keeps the blocks pinned. It expires ``ttl_ms`` milliseconds after the request reached
-    the agent. ``lease`` is 0 if no block has status OK.
-    """
-
-    lease: U64
-    ttl_ms: U32
-    indices: Slots
-    statuses: PerKey
-    sources: PerKey
-    extents: Annotated[list[Extent], Meta(max_length=KEYS_MAX)]
-    more: bool
-
-
 class ReleaseLease(msgspec.Struct, frozen=True, array_like=True):
-    """An engine's request to release a lease, which unpins the KV blocks of a PINNED or GOT response. The agent
+    """An engine's request to release a lease, which unpins the KV blocks of a PINNED response. The agent
     sends no response.
     """
 
@@ -461,8 +426,6 @@ CODEC: Final = Codec(
         EngineType.DONE: Done,
         EngineType.PIN: Pin,
         EngineType.PINNED: Pinned,
-        EngineType.GET: Get,
-        EngineType.GOT: Got,
         EngineType.RELEASE: ReleaseLease,
         EngineType.MATCH: MatchKeys,
         EngineType.MATCHED: Matched,
@@ -476,7 +439,6 @@ CODEC: Final = Codec(
         EngineType.WARMING: Warming,
         EngineType.DELETE: Delete,
         EngineType.DELETED: Deleted,
-        EngineType.KEEP: Keep,
         EngineType.RETAIN: retention.Retain,
         EngineType.RETAINED: retention.Retained,
         EngineType.END_RETENTION: retention.EndRetention,
@@ -493,8 +455,6 @@ CODEC: Final = Codec(
         EngineType.FINISH_SAVES: pages.FinishSaves,
         EngineType.LEASE_RUNS: pages.LeaseRuns,
         EngineType.RUNS_LEASED: pages.RunsLeased,
-        EngineType.LEASE_PAGES: pages.LeasePages,
-        EngineType.PAGES_LEASED: pages.PagesLeased,
         EngineType.DESCRIBE_POOL: pages.DescribePool,
         EngineType.POOL_DESCRIBED: pages.PoolDescribed,
         EngineType.RELEASE_PAGES: pages.ReleasePages,

@@ -18,8 +18,6 @@ class EngineType(enum.IntEnum):
     STORE = 70
     LOAD = 71
     DONE = 72
-    GET = 73
-    GOT = 74
     RELEASE = 75
     MATCH = 76
     MATCHED = 77
@@ -31,7 +29,6 @@ class EngineType(enum.IntEnum):
     WARMING = 84
     DELETE = 85
     DELETED = 86
-    KEEP = 87
     RETAIN = 88
     RETAINED = 89
     END_RETENTION = 90
@@ -45,8 +42,6 @@ class EngineType(enum.IntEnum):
     ATTACH_WORKER = 98
     ATTACH_POOL = 99
     PAGES_CHANGED = 100
-    LEASE_PAGES = 101
-    PAGES_LEASED = 102
     DESCRIBE_POOL = 103
     POOL_DESCRIBED = 104
     RELEASE_PAGES = 105
@@ -64,6 +59,8 @@ class EngineType(enum.IntEnum):
     DELETIONS_DUE = 117
 
 
+RETIRED_READS: Final = frozenset({73, 87, 101})
+"""The type numbers of the reads of clients up to 1.1.0, whose ATTACH is that of later ones."""
 ENGINE_PROTOCOL_MIN: Final = 5
 ENGINE_PROTOCOL_MAX: Final = 5
 """Newest version of the engine-to-agent protocol that this build supports.
@@ -89,7 +86,7 @@ class PrefillRate(NamedTuple):
 class BlockOrigin(enum.IntEnum):
     """The origin of a block that an engine requested: none (a miss), this node, or a peer.
 
-    Shared storage counts as a peer. This node's disk is a peer in MATCHED, and local in DONE and GOT.
+    Shared storage counts as a peer. This node's disk is a peer in MATCHED, and local in DONE.
     """
 
     NONE = 0

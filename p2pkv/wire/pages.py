@@ -43,7 +43,6 @@ GENERATION_BYTES: Final = 8
 
 Numbers = Annotated[list[U32], Meta(max_length=PAGES_MAX)]
 PackedPages = Annotated[bytes, Meta(max_length=4 * UPDATE_PAGES_MAX)]
-Chain = Annotated[list[BlockHash], Meta(max_length=PAGES_MAX)]
 Address = Annotated[int, Meta(ge=0, le=1 << 62)]
 Memory = Literal["DRAM", "VRAM"]
 
@@ -188,7 +187,7 @@ class UpdatePages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
-    """The form of UPDATE_PAGES that agents of all versions accept."""
+    """The unpacked form of UPDATE_PAGES, in which the offloading connector reports its hits."""
 
     emptied: Numbers
     filled: Annotated[list[FilledPage], Meta(max_length=PAGES_MAX)]
@@ -289,37 +288,6 @@ class RunsLeased(msgspec.Struct, frozen=True, array_like=True):
     """Response to LEASE_RUNS, listing the pools and pages that hold the requested blocks."""
 
     leases: Annotated[list[RunLease], Meta(max_length=KEYS_MAX)]
-
-
-class LeasePages(msgspec.Struct, frozen=True, array_like=True):
-    """The unpacked form of LEASE_RUNS, which agents accept only from engines. The response is PAGES_LEASED.
-
-    A worker sends it to an agent without the ``packed-reads`` feature.
-    """
-
-    namespace: U64
-    keys: Chain
-    read_bytes: U32
-
-
-class PageLease(msgspec.Struct, frozen=True, array_like=True):
-    """A lease on the GPU KV pages of one engine that hold some of the blocks in a LEASE_PAGES request.
-
-    ``pages[i]`` holds the block at index ``positions[i]`` of the request. The lease does not prevent the engine from
-    overwriting the pages.
-    """
-
-    node: U64
-    lease: U64
-    pool: Name
-    positions: Numbers
-    pages: Numbers
-
-
-class PagesLeased(msgspec.Struct, frozen=True, array_like=True):
-    """Response to LEASE_PAGES, listing the pools and pages that hold the requested blocks."""
-
-    leases: Annotated[list[PageLease], Meta(max_length=PAGES_MAX)]
 
 
 class DescribePool(msgspec.Struct, frozen=True, array_like=True):

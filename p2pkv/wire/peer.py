@@ -70,8 +70,6 @@ class PeerType(enum.IntEnum):
     RUNS_LEASED = 121
     SIMULATE = 90
     SIMULATED = 91
-    LEASE_PAGES = 32
-    PAGES_LEASED = 33
     DESCRIBE_POOL = 34
     POOL_DESCRIBED = 35
     RELEASE_PAGES = 36
@@ -569,8 +567,6 @@ CODEC: Final = Codec(
         PeerType.RUNS_LEASED: pages.RunsLeased,
         PeerType.SIMULATE: curve.Simulate,
         PeerType.SIMULATED: curve.Simulated,
-        PeerType.LEASE_PAGES: pages.LeasePages,
-        PeerType.PAGES_LEASED: pages.PagesLeased,
         PeerType.DESCRIBE_POOL: pages.DescribePool,
         PeerType.POOL_DESCRIBED: pages.PoolDescribed,
         PeerType.RELEASE_PAGES: pages.ReleasePages,

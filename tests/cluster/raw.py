@@ -17,6 +17,7 @@ from p2pkv.types import Layout
 from p2pkv.wire import engine, peer
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
+from p2pkv.wire.fields import pack_hashes
 from p2pkv.wire.frame import HEADER, PROTOCOL_MAX, PROTOCOL_MIN, Frame, FrameDecoder
 from tests.cluster.agents import AgentProcess
 
@@ -91,6 +92,16 @@ def engine_connection(agent: AgentProcess, *, attach: bool = True, layout: Layou
     if layout:
         assert isinstance(connection.ask(engine.Open(layout)), engine.Opened)
     return connection
+
+
+def pin(namespace: int, keys: list[bytes], deadline_ms: int) -> engine.Pin:
+    """Return an engine's request to read blocks."""
+    return engine.Pin(namespace, pack_hashes(keys), deadline_ms)
+
+
+def statuses_of(pinned: engine.Pinned) -> dict[int, int]:
+    """Return the statuses in a response, by position in the request."""
+    return {at: status for start, stop, status in pinned.runs for at in range(start, stop)}
 
 
 HELLO_FRAME = struct.Struct("<BBBBQI")

@@ -16,7 +16,7 @@ from p2pkv.types import Status
 from p2pkv.wire import engine, peer
 from tests.cluster.agents import AgentProcess, alive_peers, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.cluster.raw import RawConnection, engine_connection, header, peer_connection
+from tests.cluster.raw import RawConnection, engine_connection, header, peer_connection, pin, statuses_of
 
 pytestmark = [pytest.mark.cluster]
 
@@ -106,7 +106,7 @@ PLACES: dict[str, tuple[Callable[[AgentProcess], RawConnection], int]] = {
     "control connection": (lambda agent: peer_connection(agent, "control"), peer.PeerType.PIN),
     "data connection": (lambda agent: peer_connection(agent, "data"), peer.PeerType.GET),
     "engine socket": (lambda agent: engine_connection(agent, attach=False), engine.EngineType.ATTACH),
-    "attached engine": (engine_connection, engine.EngineType.GET),
+    "attached engine": (engine_connection, engine.EngineType.PIN),
 }
 
 
@@ -156,7 +156,7 @@ UNEXPECTED_MESSAGES = [
     ("data connection", peer.PeerType.PINNED, msgspec.msgpack.encode(peer.Pinned(0, 0, b"", [], [], b"", ""))),
     ("data connection", peer.PeerType.RELEASED, msgspec.msgpack.encode(peer.Released(True))),
     ("peer port", peer.PeerType.GET, msgspec.msgpack.encode(peer.Get(1, [], 1))),
-    ("engine socket", engine.EngineType.GET, msgspec.msgpack.encode(engine.Get(1, [], 1))),
+    ("engine socket", engine.EngineType.PIN, msgspec.msgpack.encode(pin(1, [], 1))),
     ("attached engine", engine.EngineType.DONE, msgspec.msgpack.encode(engine.Done(b"", b"", 0, 0))),
     ("attached engine", engine.EngineType.ATTACH, msgspec.msgpack.encode(engine.Attach(1, 1, "again", 1))),
 ]
@@ -231,15 +231,15 @@ def test_invalid_engine_requests_are_rejected_individually(pair: list[AgentProce
     keys = new_keys(2)
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         refusals = {
-            "namespace": connection.ask(engine.Get(namespace ^ 1, keys, 100)),
+            "namespace": connection.ask(pin(namespace ^ 1, keys, 100)),
             "has not mapped a shared memory region": connection.ask(engine.Store(namespace, keys, 5, [0, 1], 100)),
             "descriptor": connection.ask(engine.MapRegion(1, 0, 65_536, 4)),
         }
         for words, answer in refusals.items():
             assert isinstance(answer, engine.EngineError) and answer.code == "invalid", answer
             assert words in answer.message
-        got = connection.ask(engine.Get(namespace, keys, 100))
-        assert isinstance(got, engine.Got) and set(got.statuses) == {Status.MISS}
+        got = connection.ask(pin(namespace, keys, 100))
+        assert isinstance(got, engine.Pinned) and set(statuses_of(got).values()) == {Status.MISS}
 
 
 def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess]) -> None:
@@ -247,8 +247,8 @@ def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess]) -
     [key] = new_keys(1)
     assert all(a.open(LAYOUT).put([key], blocks_of([key], LAYOUT.block_bytes), deadline_ms=30_000))
     with engine_connection(a, layout=LAYOUT) as holder, engine_connection(a, layout=LAYOUT) as other:
-        got = holder.ask(engine.Get(LAYOUT.namespace, [key], 100))
-        assert isinstance(got, engine.Got) and got.lease
+        got = holder.ask(pin(LAYOUT.namespace, [key], 100))
+        assert isinstance(got, engine.Pinned) and got.lease
         other.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
         assert isinstance(other.ask(engine.MatchKeys(LAYOUT.namespace, [key], False)), engine.Matched)
         assert a.metric("p2pkv_leases") >= 1
@@ -260,12 +260,14 @@ def test_pipelined_requests_are_all_answered(pair: list[AgentProcess]) -> None:
     """Every pipelined request gets either a result or a busy error."""
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         for request_id in range(1, 400):
-            message = engine.Get(LAYOUT.namespace, new_keys(1), 50)
+            message = pin(LAYOUT.namespace, new_keys(1), 50)
             connection.send(engine.CODEC.encode(message, request_id))
         answered: set[int] = set()
         while len(answered) < 399:
             frame = connection.receive()
             assert frame is not None
             answer = engine.CODEC.decode(frame)
-            assert isinstance(answer, engine.Got) or (isinstance(answer, engine.EngineError) and answer.code == "busy")
+            assert isinstance(answer, engine.Pinned) or (
+                isinstance(answer, engine.EngineError) and answer.code == "busy"
+            )
             answered.add(frame.request_id)

@@ -16,7 +16,7 @@ from tests.cluster.agents import COMMAND, FOREVER_MS, Cluster, eventually, make_
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.peer_reads import Read
 from tests.cluster.proxy import Proxy
-from tests.cluster.raw import engine_connection
+from tests.cluster.raw import engine_connection, pin
 from tests.cluster.transports import NIXL, TCP, long, options
 
 pytestmark = [pytest.mark.cluster]
@@ -75,14 +75,14 @@ def test_new_work_is_rejected_while_draining(cluster: Cluster) -> None:
     [key] = new_keys(1)
     assert cache.put([key], [block_of(key, SMALL.block_bytes)]) == [True]
     with engine_connection(agent, layout=SMALL) as holder:
-        got = holder.ask(engine.Get(SMALL.namespace, [key], 100))
-        assert isinstance(got, engine.Got) and got.lease
+        got = holder.ask(pin(SMALL.namespace, [key], 100))
+        assert isinstance(got, engine.Pinned) and got.lease
         agent.signal(signal.SIGTERM)
         eventually(lambda: agent.http("/readyz")[0] == 503, why="the agent drains")
         with pytest.raises((Busy, AgentUnavailable, DeadlineExceeded)):
             cache.put(new_keys(1), [bytes(SMALL.block_bytes)])
         assert cache.get_into(new_keys(1), [bytearray(SMALL.block_bytes)]) == [False]
-        refused = holder.ask(engine.Get(SMALL.namespace, [key], 100))
+        refused = holder.ask(pin(SMALL.namespace, [key], 100))
         assert isinstance(refused, engine.EngineError) and refused.code == "draining"
         holder.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
         assert agent.wait() == 0
@@ -94,7 +94,7 @@ def test_unreleased_lease_does_not_block_shutdown(cluster: Cluster) -> None:
     [key] = new_keys(1)
     assert cache.put([key], [block_of(key, SMALL.block_bytes)]) == [True]
     with engine_connection(agent, layout=SMALL) as holder:
-        assert isinstance(holder.ask(engine.Get(SMALL.namespace, [key], 100)), engine.Got)
+        assert isinstance(holder.ask(pin(SMALL.namespace, [key], 100)), engine.Pinned)
         assert agent.terminate() == 0
 
 

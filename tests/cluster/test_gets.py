@@ -7,15 +7,17 @@ import threading
 import msgspec
 import pytest
 
+from p2pkv import __version__
 from p2pkv.client import AgentClient
 from p2pkv.client.cache import Cache
 from p2pkv.types import Status
 from p2pkv.wire import engine
+from p2pkv.wire.fields import pack_hashes
 from p2pkv.wire.frame import encode
 from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
-from tests.cluster.raw import engine_connection
+from tests.cluster.raw import engine_connection, pin, statuses_of
 
 pytestmark = [pytest.mark.cluster]
 
@@ -135,9 +137,9 @@ def test_lease_is_held_until_released(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 3)
     before = wait_for_no_leases(pair[0])
     with engine_connection(pair[0], layout=LAYOUT) as raw:
-        got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
-        assert isinstance(got, engine.Got) and got.lease and not got.more
-        assert bytes(got.statuses) == bytes([Status.OK] * 3) and got.indices == [0, 1, 2]
+        got = raw.ask(pin(LAYOUT.namespace, keys, 1_000))
+        assert isinstance(got, engine.Pinned) and got.lease and not got.more
+        assert got.runs == [(0, 3, Status.OK)]
         assert pair[0].metric(LEASES) == before + 1
         raw.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
         eventually(lambda: pair[0].metric(LEASES) == before, why="the lease is released")
@@ -147,11 +149,11 @@ def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess]) -
     keys = put(pair[0], 1)
     wait_for_no_leases(pair[0])
     with engine_connection(pair[0], layout=LAYOUT) as raw, engine_connection(pair[0], layout=LAYOUT) as thief:
-        got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
-        assert isinstance(got, engine.Got)
+        got = raw.ask(pin(LAYOUT.namespace, keys, 1_000))
+        assert isinstance(got, engine.Pinned)
         held = pair[0].metric(LEASES)
         thief.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
-        assert isinstance(thief.ask(engine.Get(LAYOUT.namespace, new_keys(1), 1)), engine.Got)
+        assert isinstance(thief.ask(pin(LAYOUT.namespace, new_keys(1), 1)), engine.Pinned)
         assert pair[0].metric(LEASES) == held
         raw.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
         wait_for_no_leases(pair[0])
@@ -159,27 +161,42 @@ def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess]) -
 
 def test_namespace_that_was_not_opened_is_rejected(pair: list[AgentProcess]) -> None:
     with engine_connection(pair[0], layout=LAYOUT) as raw:
-        answer = raw.ask(engine.Get(LAYOUT.namespace ^ 1, new_keys(1), 1_000))
+        answer = raw.ask(pin(LAYOUT.namespace ^ 1, new_keys(1), 1_000))
         assert isinstance(answer, engine.EngineError) and answer.code == "invalid"
-        assert isinstance(raw.ask(engine.Get(LAYOUT.namespace, new_keys(1), 10)), engine.Got), "still connected"
+        assert isinstance(raw.ask(pin(LAYOUT.namespace, new_keys(1), 10)), engine.Pinned), "still connected"
 
 
-@pytest.mark.parametrize("rest", [[0xFFFF], [0, False], [1, True, "a field of another version", [2]]])
+@pytest.mark.parametrize("rest", [[], [False, None, "a field of another version", [2]]])
 def test_fields_of_other_versions_are_ignored(pair: list[AgentProcess], rest: list[object]) -> None:
     keys = put(pair[0], 1)
-    body = msgspec.msgpack.encode([LAYOUT.namespace, keys, 1_000, *rest])
+    body = msgspec.msgpack.encode([LAYOUT.namespace, pack_hashes(keys), 1_000, *rest])
     with engine_connection(pair[0], layout=LAYOUT) as raw:
-        raw.send(encode(engine.EngineType.GET, body, 7))
+        raw.send(encode(engine.EngineType.PIN, body, 7))
         frame = raw.receive()
         assert frame is not None and frame.request_id == 7
         got = engine.CODEC.decode(frame)
-        assert isinstance(got, engine.Got) and bytes(got.statuses) == bytes([Status.OK])
+        assert isinstance(got, engine.Pinned) and got.runs == [(0, 1, Status.OK)]
+
+
+def test_read_of_a_client_of_1_1_0_is_refused_and_reported(pair: list[AgentProcess]) -> None:
+    get_type, refused = 73, "p2pkv_engine_caches_refused_total"
+    reason = f"the client runs p2pkv 1.1.0 or earlier, but the agent of {__version__} needs 1.5.0"
+    before = pair[0].metric(refused)
+    with engine_connection(pair[0], layout=LAYOUT) as raw:
+        raw.send(encode(get_type, msgspec.msgpack.encode([LAYOUT.namespace, new_keys(1), 1_000]), 7))
+        frame = raw.receive()
+        assert frame is not None and frame.request_id == 7
+        error = engine.CODEC.decode(frame)
+    assert isinstance(error, engine.EngineError) and error.code == "invalid" and reason in error.message
+    assert pair[0].metric(refused) == before + 1
+    assert reason in pair[0].http("/v1/status")[1].decode()
+    eventually(lambda: reason in pair[0].log(), why="the refusal is logged")
 
 
 def test_get_sent_byte_by_byte_is_answered(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 1)
     with engine_connection(pair[0], layout=LAYOUT) as raw:
-        for byte in engine.CODEC.encode(engine.Get(LAYOUT.namespace, keys, 1_000), 7):
+        for byte in engine.CODEC.encode(pin(LAYOUT.namespace, keys, 1_000), 7):
             raw.send(bytes([byte]))
         frame = raw.receive()
         assert frame is not None and frame.request_id == 7
@@ -188,7 +205,7 @@ def test_get_sent_byte_by_byte_is_answered(pair: list[AgentProcess]) -> None:
 def test_pipelined_gets_are_all_answered(pair: list[AgentProcess]) -> None:
     keys = put(pair[0], 4)
     with engine_connection(pair[0], layout=LAYOUT) as raw:
-        frames = [engine.CODEC.encode(engine.Get(LAYOUT.namespace, keys, 1_000), i + 1) for i in range(200)]
+        frames = [engine.CODEC.encode(pin(LAYOUT.namespace, keys, 1_000), i + 1) for i in range(200)]
         raw.send(b"".join(frames))
         assert sorted(f.request_id for f in (raw.receive() for _ in range(200)) if f is not None) == list(range(1, 201))
 
@@ -199,7 +216,7 @@ def test_disconnect_during_get_leaks_nothing(pair: list[AgentProcess]) -> None:
     visible(cache, keys)
     for key in keys:
         with engine_connection(pair[1], layout=LAYOUT) as raw:
-            raw.send(engine.CODEC.encode(engine.Get(LAYOUT.namespace, [key], 1_000), 1))
+            raw.send(engine.CODEC.encode(pin(LAYOUT.namespace, [key], 1_000), 1))
     eventually(lambda: pair[1].metric(IN_FLIGHT) == 0, why="the pulls end")
     assert read(cache, keys) == [Status.OK] * 40, "no slot is still being written"
 
@@ -238,9 +255,9 @@ def test_lease_quota_returns_busy_instead_of_miss(cluster: Cluster) -> None:
     with engine_connection(agent, layout=LAYOUT) as raw:
         statuses: list[int] = []
         for key in keys:
-            got = raw.ask(engine.Get(LAYOUT.namespace, [key], 10_000))
-            assert isinstance(got, engine.Got)
-            statuses += got.statuses
+            got = raw.ask(pin(LAYOUT.namespace, [key], 10_000))
+            assert isinstance(got, engine.Pinned)
+            statuses += statuses_of(got).values()
             if Status.BUSY in statuses:  # the agent timed out waiting for a release
                 break
     assert set(statuses) == {Status.OK, Status.BUSY}

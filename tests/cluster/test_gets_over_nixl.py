@@ -33,7 +33,7 @@ from tests.cluster.agents import (
 )
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.corruption import OVER_TCP, PULLED, Pair, flip_a_bit, start
-from tests.cluster.raw import RawConnection, engine_connection
+from tests.cluster.raw import RawConnection, engine_connection, pin, statuses_of
 from tests.cluster.transports import NIXL
 
 pytestmark = [pytest.mark.cluster, *NIXL.marks]
@@ -202,12 +202,12 @@ def test_remote_blocks_are_transferred_over_nixl(pair: Pair, layout: Layout, cou
     assert cache.match(keys).local == count, "the blocks are cached locally"
 
 
-def next_part(raw: RawConnection) -> engine.Got:
+def next_part(raw: RawConnection) -> engine.Pinned:
     """The next part of the answer to a get."""
     frame = raw.receive()
     assert frame is not None
     part = engine.CODEC.decode(frame)
-    assert isinstance(part, engine.Got)
+    assert isinstance(part, engine.Pinned)
     return part
 
 
@@ -402,13 +402,13 @@ def test_resumed_nixl_process_cannot_overwrite_reused_slots(cluster: Cluster) ->
         keys = put(pair.owner, LARGE, 20)
         visible(cache, keys)
         with engine_connection(pair.reader, layout=LARGE) as raw:
-            raw.send(engine.CODEC.encode(engine.Get(LARGE.namespace, keys, 700), 1))
+            raw.send(engine.CODEC.encode(pin(LARGE.namespace, keys, 700), 1))
             part = next_part(raw)
             stop_process(nixl)
-            statuses = dict(zip(part.indices, part.statuses, strict=True))
+            statuses = statuses_of(part)
             while part.more:
                 part = next_part(raw)
-                statuses.update(zip(part.indices, part.statuses, strict=True))
+                statuses.update(statuses_of(part))
         if any(status != Status.OK for status in statuses.values()):
             break
         os.kill(nixl, signal.SIGCONT)
@@ -439,7 +439,7 @@ def test_killed_owner_blocks_no_get_and_keeps_local_hits(cluster: Cluster) -> No
     local = put(pair.reader, SMALL, 4)
     with engine_connection(pair.reader, layout=SMALL) as holder:
         # Keep the lease, so that fetched blocks cannot evict the local ones.
-        assert isinstance(holder.ask(engine.Get(SMALL.namespace, local, 1_000)), engine.Got)
+        assert isinstance(holder.ask(pin(SMALL.namespace, local, 1_000)), engine.Pinned)
         with (
             rounds(pair, deadline_ms=FOREVER_MS) as gets,
             Gets(pair.reader.open(SMALL), local, 4, 5_000) as hits,

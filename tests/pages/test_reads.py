@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pkv.client import gets, traced
+from p2pkv.client import traced
 from p2pkv.connectors.pages import direct, pool, worker
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.prefill_report import PrefillReport
@@ -80,8 +80,6 @@ def test_fragmented_load_works_with_packed_and_legacy_messages(cluster, start, k
     assert all(cache.put(local, [block_of(key) for key in local]))
     visible(cache, keys)
     assert (reader := start(b, ranks=2)).load(keys, range(10, 19))
-    for module in (worker, gets):
-        monkeypatch.setattr(module, "PACKED_READS", "unknown to the agent")
     assert start(b, ranks=2).load(keys, range(10, 19))
     assert b.metric('p2pkv_get_blocks_total{source="peer"}') + b.metric('p2pkv_get_blocks_total{source="local"}') == 18
 

@@ -46,8 +46,6 @@ from p2pkv.wire.engine import (
     Done,
     EngineError,
     FailedCheck,
-    Get,
-    Keep,
     Load,
     MatchKeys,
     Ok,
@@ -59,10 +57,9 @@ from p2pkv.wire.engine import (
 )
 from p2pkv.wire.engine_deletions import FEATURE as ENGINE_DELETIONS
 from p2pkv.wire.engine_deletions import WatchDeletions
-from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
+from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN, RETIRED_READS
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
-from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
 from p2pkv.wire.pages import LATE_SAVES, PACKED_PAGES, STOP_SAVES, AttachWorker
 from p2pkv.wire.releases import UPGRADE_HINT, too_old
@@ -72,7 +69,7 @@ from p2pkv.wire.trace import FEATURE as TRACING
 
 log = logging.getLogger(__name__)
 
-AnyRequest = MatchKeys | Pin | Get | Keep | Load | WatchDeletions | RequestWithFds | Request
+AnyRequest = MatchKeys | Pin | Load | WatchDeletions | RequestWithFds | Request
 REQUEST_TYPES: Final = frozenset(get_args(AnyRequest))
 UNMAP_POLL_S: Final = 0.25
 
@@ -228,6 +225,9 @@ class EngineConnection:
         self.close()
 
     def _on_frame(self, frame: Frame) -> None:
+        if frame.type in RETIRED_READS and self._attached is not None:
+            self._refuse_old_client(frame.request_id, self.name, "1.1.0 or earlier")
+            return
         message = CODEC.decode(frame)
         if self._attached is None:
             if not isinstance(message, Attach):
@@ -320,7 +320,7 @@ class EngineConnection:
     # --- requests
 
     def _on_request(self, message: AnyRequest, request_id: int) -> None:
-        if isinstance(message, (Pin, Get)):
+        if isinstance(message, Pin):
             self._on_pin(message, request_id)
         elif isinstance(message, MatchKeys):
             self._session.match(message, lambda found: self._send(found, request_id))
@@ -360,9 +360,9 @@ class EngineConnection:
             self._accesses.release(self._tag, message.lease)
         self._service.store.release(message.lease, time.monotonic(), self.id)
 
-    def _on_pin(self, message: Pin | Get, request_id: int) -> None:
-        block_bytes = self._session.check_namespace(message.namespace).block_bytes
-        pin, received_at = from_get(message) if isinstance(message, Get) else message, time.monotonic()
+    def _on_pin(self, pin: Pin, request_id: int) -> None:
+        block_bytes = self._session.check_namespace(pin.namespace).block_bytes
+        received_at = time.monotonic()
         lease_ttl_s = HOLD_S if pin.hold else self._service.lease_ttl_s
 
         def respond(settled: SettledBlocks, more: bool) -> None:
@@ -377,7 +377,7 @@ class EngineConnection:
                 self._accesses.add_lease(self._tag, settled.lease, bytes(settled.offsets), settled.expires_at)
             runs = [(run.start, run.stop, int(settled.status)) for run in settled.positions.runs]
             pinned = Pinned(settled.lease, ttl_ms, runs, settled.offsets, block_bytes, more)
-            self._send(pinned if pin is message else to_got(pinned, settled.source), request_id)
+            self._send(pinned, request_id)
 
         # Large holds may leave no room within the lease limit, however long a read waits.
         holds_much = 4 * self._held_bytes >= self._service.blocks.arena.capacity_bytes

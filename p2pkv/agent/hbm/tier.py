@@ -33,7 +33,6 @@ from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
 from p2pkv.wire.engine import Ok, Tail
-from p2pkv.wire.legacy_reads import from_lease_pages, to_pages_leased
 from p2pkv.wire.pages import (
     PAGES_MAX,
     AskFabric,
@@ -43,10 +42,8 @@ from p2pkv.wire.pages import (
     ExpirePages,
     Fabric,
     FinishSaves,
-    LeasePages,
     LeaseRuns,
     PagesChanged,
-    PagesLeased,
     ReleasePages,
     UpdatePages,
     WorkerPages,
@@ -55,15 +52,7 @@ from p2pkv.wire.pages import (
 WORKERS_MAX: Final = 1_024
 
 PagesRequest = (
-    AskFabric
-    | UpdatePages
-    | PagesChanged
-    | ExpirePages
-    | FinishSaves
-    | LeaseRuns
-    | LeasePages
-    | DescribePool
-    | ReleasePages
+    AskFabric | UpdatePages | PagesChanged | ExpirePages | FinishSaves | LeaseRuns | DescribePool | ReleasePages
 )
 
 
@@ -214,10 +203,6 @@ class HbmTier:
             worker.close()
 
 
-async def _legacy_response(request: LeaseRequest) -> PagesLeased:
-    return to_pages_leased(await request.response())
-
-
 class PagesSession:
     """Per-connection state for sharing GPU pages with an engine's scheduler or worker process. Methods raise P2PKVError
     to reject a request.
@@ -290,8 +275,6 @@ class PagesSession:
             case LeaseRuns():
                 request = self._lease(message)
                 return request.response() if request.pending else request.leased
-            case LeasePages():
-                return _legacy_response(self._lease(from_lease_pages(message)))
             case DescribePool():
                 return self._tier.reads.describe(message)
             case ReleasePages():

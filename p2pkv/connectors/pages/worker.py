@@ -40,9 +40,8 @@ from p2pkv.transport.rails import usable_ports
 from p2pkv.types import Layout, Status
 from p2pkv.wire import pages as wire
 from p2pkv.wire.engine import Matched, MatchKeys, Open, Opened
-from p2pkv.wire.fields import PACKED_READS, pack_hashes
+from p2pkv.wire.fields import pack_hashes
 from p2pkv.wire.frame import FrameDecoder
-from p2pkv.wire.legacy_reads import from_pages_leased
 from p2pkv.wire.limits import KEYS_MAX
 
 RECV_BYTES: Final = 16 << 10
@@ -69,20 +68,16 @@ class _Agent:
         self._registered = registered
         self.arena, self.registration = registered.mapping, registered.registration
         self.opened: dict[int, Layout] = {}  # by index in the worker's groups
-        self._packed = PACKED_READS in connection.ready.features
 
     def batch_blocks(self, block_bytes: int) -> int:
         """Return the number of blocks per read request. Ranks must agree on it for the agent to serve them together."""
-        most = max(wire.PAGES_MAX, min(KEYS_MAX, BATCH_BYTES // block_bytes)) if self._packed else wire.PAGES_MAX
+        most = max(wire.PAGES_MAX, min(KEYS_MAX, BATCH_BYTES // block_bytes))
         return max(1, min(most, len(self.arena) // ARENA_SHARE // block_bytes))
 
     def lease(self, namespace: int, keys: list[bytes], read_bytes: int, deadline: float) -> list[wire.RunLease]:
         """Lease the blocks that should be read from the pages of other nodes' engines."""
-        if self._packed:
-            request = wire.LeaseRuns(namespace, pack_hashes(keys), read_bytes)
-            return self.connection.request(request, wire.RunsLeased, deadline=deadline).leases
-        legacy = wire.LeasePages(namespace, keys, read_bytes)
-        return from_pages_leased(self.connection.request(legacy, wire.PagesLeased, deadline=deadline)).leases
+        request = wire.LeaseRuns(namespace, pack_hashes(keys), read_bytes)
+        return self.connection.request(request, wire.RunsLeased, deadline=deadline).leases
 
 
 class PageWorker:

@@ -96,7 +96,6 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     NodeStatsRequest: NodeStats,
     curve.Simulate: curve.Simulated,
     pages.LeaseRuns: pages.RunsLeased,
-    pages.LeasePages: pages.PagesLeased,
     pages.DescribePool: pages.PoolDescribed,
     pages.ReleasePages: pages.PagesReleased,
     Examine: Examined,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from array import array
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
@@ -13,8 +14,7 @@ from p2pkv.client import Layout, Status
 from p2pkv.client.cache import Cache
 from p2pkv.client.channel import Channel
 from p2pkv.client.connection import Connection
-from p2pkv.wire.engine import CODEC, Get, Got, Ready, ReleaseLease
-from p2pkv.wire.fields import Extent
+from p2pkv.wire.engine import CODEC, Pin, Pinned, Ready, ReleaseLease
 from p2pkv.wire.frame import Frame, FrameDecoder
 
 BLOCK: Final = 512
@@ -28,18 +28,21 @@ def content(slot: int) -> bytes:
     return bytes([slot + 1]) * BLOCK
 
 
-def got(*slots: int, lease: int = 1, ttl_ms: int = 60_000, first: int = 0, more: bool = False) -> Got:
-    """Build a GOT response that places the keys from index ``first`` in the given slots."""
-    indices = list(range(first, first + len(slots)))
-    extents = [Extent(slot * BLOCK, BLOCK) for slot in slots]
-    return Got(lease, ttl_ms, indices, bytes(len(slots)), bytes(len(slots)), extents, more)
+def got(*slots: int, lease: int = 1, ttl_ms: int = 60_000, first: int = 0, more: bool = False) -> Pinned:
+    """Build a response that places the keys from index ``first`` in the given slots."""
+    runs = [(first, first + len(slots), int(Status.OK))]
+    return Pinned(lease, ttl_ms, runs, offsets(*(slot * BLOCK for slot in slots)), BLOCK, more)
+
+
+def offsets(*each: int) -> bytes:
+    return array("Q", each).tobytes()
 
 
 class Introduced(Connection):
     """A connection whose handshake is already complete."""
 
     def __init__(self, sock: socket.socket, arena: Any, directory: _native.DirectoryReader | None) -> None:
-        self.ready = Ready(5, 1, 1, len(arena), 60_000)  # without features, as up to 1.1.0
+        self.ready = Ready(5, 1, 1, len(arena), 60_000)
         self.arena = memoryview(arena)
         self.directory = directory
         Channel.__init__(self, sock)
@@ -87,12 +90,12 @@ class Agent:
         frame = self._heard.pop(0)
         return frame.request_id, CODEC.decode(frame)
 
-    def asked(self) -> tuple[int, Get]:
-        """Return the next GET request."""
+    def asked(self) -> tuple[int, Pin]:
+        """Return the next PIN request."""
         request_id, get = self.hear()
         while isinstance(get, ReleaseLease):
             request_id, get = self.hear()
-        assert isinstance(get, Get)
+        assert isinstance(get, Pin)
         return request_id, get
 
     def say(self, request_id: int, *messages: msgspec.Struct) -> None:

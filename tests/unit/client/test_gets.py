@@ -11,7 +11,6 @@ import signal
 import socket
 import threading
 import weakref
-from array import array
 from collections.abc import Callable, Iterator
 from types import FrameType
 
@@ -23,15 +22,15 @@ from hypothesis import strategies as st
 from p2pkv import _native, memfd
 from p2pkv.client import Status
 from p2pkv.client.channel import IN_FLIGHT_MAX
-from p2pkv.client.gets import GET_KEYS
 from p2pkv.errors import InvalidArgument
 from p2pkv.types import MASK64
-from p2pkv.wire.engine import CODEC, EngineError, Got, Ok, Pin, Pinned, ReleaseLease
+from p2pkv.wire.engine import CODEC, EngineError, Ok, Pin, Pinned, ReleaseLease
 from p2pkv.wire.engine_types import EngineType
-from p2pkv.wire.fields import PACKED_READS, Extent, unpack_hashes
+from p2pkv.wire.fields import unpack_hashes
 from p2pkv.wire.frame import encode as encode_frame
+from p2pkv.wire.limits import KEYS_MAX
 from tests.unit.client.directories import Held
-from tests.unit.client.scripted import BLOCK, KEY, LAYOUT, LONG_S, SLOTS, Agent, content, got
+from tests.unit.client.scripted import BLOCK, KEY, LAYOUT, LONG_S, SLOTS, Agent, content, got, offsets
 
 pytestmark = pytest.mark.deep
 
@@ -51,20 +50,18 @@ def test_get_sends_keys_and_deadline(agent: Agent) -> None:
     asked, out = agent.ask(keys=keys)
     request_id, heard = agent.asked()
     assert request_id != 0
-    assert (heard.namespace, heard.keys) == (LAYOUT.namespace, keys)
+    assert (heard.namespace, unpack_hashes(heard.keys)) == (LAYOUT.namespace, keys)
     assert LONG_S * 500 < heard.deadline_ms <= LONG_S * 1000
     agent.say(request_id, got(*range(20)))
     assert asked.result() == [Status.OK] * 20
     assert out == [content(slot) for slot in range(20)]
 
 
-def test_get_is_packed_if_the_agent_supports_it(agent: Agent) -> None:
-    agent.live.ready.features.append(PACKED_READS)
+def test_get_takes_its_blocks_from_runs(agent: Agent) -> None:
     asked, out = agent.ask(keys=(keys := [bytes([n]) * (8 + n) for n in range(4)]))
     request_id, heard = agent.hear()
     assert isinstance(heard, Pin) and unpack_hashes(heard.keys) == keys
-    offsets = array("Q", [5 * BLOCK, 0, 2 * BLOCK]).tobytes()
-    hits = Pinned(1, 60_000, [(0, 1, Status.OK), (2, 4, Status.OK)], offsets, BLOCK, True)
+    hits = Pinned(1, 60_000, [(0, 1, Status.OK), (2, 4, Status.OK)], offsets(5 * BLOCK, 0, 2 * BLOCK), BLOCK, True)
     agent.say(request_id, hits, Pinned(0, 0, [(1, 2, Status.MISS)], b"", BLOCK, False))
     assert asked.result() == [Status.OK, Status.MISS, Status.OK, Status.OK]
     assert out == [content(5), bytes(BLOCK), content(0), content(2)]
@@ -94,12 +91,11 @@ def test_response_may_arrive_byte_by_byte(agent: Agent) -> None:
 
 
 def test_largest_valid_response_is_read(agent: Agent) -> None:
-    asked, _ = agent.ask(GET_KEYS)
+    asked, _ = agent.ask(KEYS_MAX)
     request_id, _ = agent.asked()
-    missed = bytes([Status.MISS]) * GET_KEYS
-    extents = [Extent(MASK64, MASK64)] * GET_KEYS
-    agent.say(request_id, Got(MASK64, 0xFFFFFFFF, list(range(GET_KEYS)), missed, bytes(GET_KEYS), extents, False))
-    assert asked.result() == [Status.MISS] * GET_KEYS
+    runs = [(at, at + 1, int(Status.MISS)) for at in range(KEYS_MAX)]
+    agent.say(request_id, Pinned(MASK64, 0xFFFFFFFF, runs, b"", MASK64, False))
+    assert asked.result() == [Status.MISS] * KEYS_MAX
 
 
 def test_concurrent_gets_receive_their_own_blocks(agent: Agent) -> None:
@@ -115,7 +111,9 @@ def test_concurrent_gets_receive_their_own_blocks(agent: Agent) -> None:
     running = [agent.threads.submit(engine, number) for number in range(engines)]
     rng = random.Random(1)
     for _ in range(rounds):
-        waiting = [(request_id, get.keys[0][0]) for request_id, get in (agent.asked() for _ in range(engines))]
+        waiting = [
+            (request_id, unpack_hashes(get.keys)[0][0]) for request_id, get in (agent.asked() for _ in range(engines))
+        ]
         rng.shuffle(waiting)
         for request_id, number in waiting:
             agent.say(request_id, got(number, lease=request_id))
@@ -151,9 +149,9 @@ def test_only_directory_misses_are_requested(local: tuple[Agent, Held]) -> None:
     out = [bytearray(4096) for _ in keys]
     asked = agent.threads.submit(agent.cache.get_into, keys, out)
     request_id, get = agent.asked()
-    assert get.keys == new
+    assert unpack_hashes(get.keys) == new
     arena = held.arena.view(0, held.arena.capacity_bytes)
-    agent.say(request_id, Got(1, 60_000, [1, 0], bytes([Status.OK, Status.MISS]), b"", [Extent(8192, 4096)] * 2, False))
+    agent.say(request_id, Pinned(1, 60_000, [(1, 2, Status.OK), (0, 1, Status.MISS)], offsets(8192), 4096, False))
     assert asked.result() == [True, False, True, True]
     assert [out[0], out[2], out[3]] == [held.keys[0] * 256, held.keys[1] * 256, arena[8192:12288]]
 
@@ -209,33 +207,28 @@ def test_truncated_arena_gives_lost_without_crash() -> None:
     os.ftruncate(fd, 4096)
     asked, _ = agent.ask(2)
     request_id, _ = agent.asked()
-    agent.say(request_id, Got(1, 9999, [0, 1], b"\0\0", b"", [Extent(2 * 4096, 4096), Extent(0, 4096)], False))
+    agent.say(request_id, Pinned(1, 9999, [(0, 2, Status.OK)], offsets(2 * 4096, 0), 4096, False))
     assert asked.result() == [Status.LOST, Status.OK]
     agent.close()
     os.close(fd)
 
 
-HERE, OK = Extent(0, BLOCK), bytes([Status.OK])
+HIT = [(0, 1, int(Status.OK))]
 
 
 @pytest.mark.parametrize(
     ("lie", "complaint"),
     [
-        (Got(1, 9999, [0], b"", b"", [HERE], False), "differ in length"),
-        (Got(1, 9999, [0], OK, b"", [], False), "differ in length"),
-        (Got(1, 9999, [], OK, b"", [HERE], False), "differ in length"),
-        (Got(1, 9999, [1], OK, b"", [HERE], False), "invalid block index or status"),
-        (Got(1, 9999, [0], bytes([max(Status) + 1]), b"", [HERE], False), "invalid block index or status"),
-        (Got(1, 9999, [0], OK, b"", [Extent(0, BLOCK - 1)], False), "wrong size or outside the arena"),
-        (
-            Got(1, 9999, [0], OK, b"", [Extent((SLOTS - 1) * BLOCK + 1, BLOCK)], False),
-            "wrong size or outside the arena",
-        ),
-        (Got(1, 9999, [0], OK, b"", [Extent(MASK64, BLOCK)], False), "wrong size or outside the arena"),
-        (Got(0, 9999, [0], OK, b"", [HERE], False), "without a lease"),
+        (Pinned(1, 9999, [], offsets(0), BLOCK, False), "differ in length"),
+        (Pinned(1, 9999, [(1, 2, 0)], offsets(0), BLOCK, False), "invalid block index or status"),
+        (Pinned(1, 9999, [(0, 1, max(Status) + 1)], b"", BLOCK, False), "invalid block index or status"),
+        (Pinned(1, 9999, HIT, offsets(0), BLOCK - 1, False), "wrong size or outside the arena"),
+        (Pinned(1, 9999, HIT, offsets((SLOTS - 1) * BLOCK + 1), BLOCK, False), "wrong size or outside the arena"),
+        (Pinned(1, 9999, HIT, offsets(MASK64), BLOCK, False), "wrong size or outside the arena"),
+        (Pinned(0, 9999, HIT, offsets(0), BLOCK, False), "without a lease"),
         (Pinned(1, 9999, [(0, 1, 0)], bytes(7), BLOCK, False), "differ in length"),
         (Pinned(1, 9999, [(1, 0, 1)], b"", BLOCK, False), "invalid block index or status"),
-        (Ok(), "unexpected response to GET"),
+        (Ok(), "unexpected response to PIN"),
     ],
 )
 def test_malformed_response_is_miss_and_breaks_connection(agent: Agent, lie: msgspec.Struct, complaint: str) -> None:
@@ -246,26 +239,19 @@ def test_malformed_response_is_miss_and_breaks_connection(agent: Agent, lie: msg
     assert agent.live.broken is not None and complaint in str(agent.live.broken)
 
 
-def test_a_miss_may_have_any_extent(agent: Agent) -> None:
-    asked, _ = agent.ask()
-    request_id, _ = agent.asked()
-    agent.say(request_id, Got(0, 0, [0], bytes([Status.MISS]), b"", [Extent(1 << 50, 7)], False))
-    assert asked.result() == [Status.MISS]
-
-
-GOT: list[object] = [1, 9999, [0], b"\0", b"\2", [[BLOCK, BLOCK]], False]
+PINNED: list[object] = [1, 9999, HIT, offsets(BLOCK), BLOCK, False]
 json_like = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), MASK64) | st.floats() | st.text(max_size=5) | st.binary(),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
     max_leaves=5,
 )
-spoilt = st.tuples(st.integers(0, 6), json_like).map(
-    lambda at: msgspec.msgpack.encode([*GOT[: at[0]], at[1]] + GOT[at[0] + 1 :])
+spoilt = st.tuples(st.integers(0, 5), json_like).map(
+    lambda at: msgspec.msgpack.encode([*PINNED[: at[0]], at[1]] + PINNED[at[0] + 1 :])
 )
 
 
 @settings(max_examples=300, deadline=None)
-@given(body=spoilt | st.binary(max_size=200), number=st.sampled_from([EngineType.GOT, EngineType.ERROR, 200]))
+@given(body=spoilt | st.binary(max_size=200), number=st.sampled_from([EngineType.PINNED, EngineType.ERROR, 200]))
 def test_any_response_gives_correct_block_or_miss(body: bytes, number: int) -> None:
     agent = Agent()
     asked, [out] = agent.ask()
@@ -328,18 +314,11 @@ def test_in_flight_requests_are_bounded(agent: Agent) -> None:
     assert [each.result() for each in asked] == [[Status.OK]] * IN_FLIGHT_MAX
 
 
-LARGE = [bytes(64)] * GET_KEYS
-"""Keys for a 264 KiB GET request, which exceeds the socket buffer."""
+LARGE = [bytes(64)] * 4_096
+"""Keys for a 264 KiB PIN request, which exceeds the socket buffer."""
 
 
-def test_long_get_is_batched_until_deadline(agent: Agent) -> None:
-    asked, _ = agent.ask(GET_KEYS + 1)
-    for count in GET_KEYS, 1:
-        request_id, get = agent.asked()
-        assert len(get.keys) == count
-        missed = bytes([Status.MISS]) * count
-        agent.say(request_id, Got(0, 0, list(range(count)), missed, bytes(count), [Extent(0, 0)] * count, False))
-    assert asked.result() == [Status.MISS] * (GET_KEYS + 1)
+def test_long_get_ends_at_its_deadline(agent: Agent) -> None:
     assert set(agent.ask(keys=3 * LARGE, seconds=0.01)[0].result()) == {Status.TIMEOUT}
 
 
@@ -347,9 +326,9 @@ def test_partially_sent_get_is_completed_later(agent: Agent) -> None:
     """Breaking the connection would fail loads that the agent is still running."""
     assert set(agent.ask(keys=LARGE, seconds=0.01)[0].result()) == {Status.TIMEOUT}
     waiting, _ = agent.ask()
-    assert agent.asked()[1].keys == LARGE
+    assert unpack_hashes(agent.asked()[1].keys) == LARGE
     request_id, get = agent.asked()
-    assert get.keys == [KEY]
+    assert unpack_hashes(get.keys) == [KEY]
     agent.say(request_id, got(1))
     assert waiting.result() == [Status.OK]
 

@@ -89,8 +89,6 @@ PASSED_ON = [
         pages.RunsLeased,
         st.lists(st.builds(pages.RunLease, u64, u64, names, st.lists(st.tuples(u32, u32)), st.binary()), max_size=2),
     ),
-    st.builds(pages.LeasePages, u64, hashes, u32),
-    st.builds(pages.PagesLeased, st.lists(st.builds(pages.PageLease, u64, u64, names, slots, slots), max_size=2)),
     st.builds(pages.DescribePool, u64, u64),
     st.builds(pages.PoolDescribed, st.lists(workers, min_size=1, max_size=2)),
     st.builds(pages.ReleasePages, u64, u64, u64, u32),
@@ -256,9 +254,6 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(engine.Done, st.binary(max_size=9), st.binary(max_size=9), u64, u64),
         st.builds(engine.Pin, u64, st.binary(), u32, st.booleans()),
         st.builds(engine.Pinned, u64, u32, st.lists(st.tuples(u32, u32, u32)), st.binary(), u64, st.booleans()),
-        st.builds(engine.Get, u64, hashes, u32),
-        st.builds(engine.Keep, u64, hashes, u32),
-        st.builds(engine.Got, u64, u32, slots, st.binary(max_size=9), st.binary(max_size=9), extents, st.booleans()),
         st.builds(engine.ReleaseLease, u64),
         st.builds(engine.MatchKeys, u64, hashes, st.booleans()),
         st.builds(
@@ -397,17 +392,6 @@ def test_largest_valid_messages_fit_a_frame() -> None:
                 [1 << 60] * KEYS_MAX,
                 bytes(16 * KEYS_MAX),
                 "x" * 256,
-            )
-        ),
-        engine.CODEC.encode(
-            engine.Got(
-                1,
-                1,
-                [0xFFFF_FFFF] * KEYS_MAX,
-                bytes(KEYS_MAX),
-                bytes(KEYS_MAX),
-                [Extent(1 << 60, 1 << 27)] * KEYS_MAX,
-                True,
             )
         ),
     ]
