@@ -9,7 +9,7 @@ import asyncio
 import time
 from array import array
 from collections import defaultdict
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import Final
@@ -19,7 +19,6 @@ from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.late_saves import Lost
-from p2pkv.agent.placement.stop_order import PROTECTION_S, PageAges
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import DeadlineExceeded, InvalidArgument
@@ -50,7 +49,6 @@ class _Engine:
     queue: SaveQueue
     has_saved_late: bool = False
     is_stopping: bool = False
-    ages: PageAges | None = None  # once it is stopping
     reviews: int = 0  # in progress
     recheck_at: float = 0.0
     rechecking: asyncio.Task[None] | None = None
@@ -92,6 +90,7 @@ class LateSaves:
         self._store = service.store
         self._eviction = placement.eviction
         self._stop_order = placement.stop_order
+        self._stop_saves = placement.stop_saves
         self._heads = placement.heads
         self._claims = claims
         self._dropped = dropped
@@ -132,7 +131,8 @@ class LateSaves:
             self._review(engine, renewed)
             pages = expiring[::-1]  # vLLM reuses a prompt's pages from its end
             if report.for_stop:
-                self._save_for_stop(engine, pages, report.in_use)
+                engine.is_stopping = True
+                self._queue(engine, self._stop_saves.on_report(pool, pages, report.in_use, self._held_by_others))
             else:
                 self._save(engine, pages)
             self._recheck_if_due(engine)
@@ -146,43 +146,8 @@ class LateSaves:
         generations = array("Q", unneeded.values())
         return PagesExpired(self._wants_reports(), engine.is_stopping, pages.tobytes(), generations.tobytes())
 
-    def _save_for_stop(self, engine: _Engine, pages: Sequence[int], in_use: int) -> None:
-        """Save a stopping engine's next pages, except those that would evict more recently used blocks."""
-        pool = engine.pool
-        engine.is_stopping = True
-        discarded = self._late_pages.discarded_pages(pool.number)
-        self._save(engine, [page for page in pages if page in discarded])  # skips all that no request has used again
-        saved = []
-        kept = [page for page in pages if page not in discarded]
-        kept_in_use = in_use - len(discarded & set(pages[:in_use]))
-        for used_at, run in self._ages_of(engine).split(kept, kept_in_use):
-            for blocks in self._contents(pool, run):
-                needed = self._save_blocks(engine, blocks)
-                self._stop_order.add(needed, used_at)
-                saved.append(needed)
-        self._protect(saved)
-
     def _save_in_use(self, engine: _Engine, blocks: Chain) -> None:
-        """Save the blocks that a request uses during its engine's stop. They are newer than all free pages."""
-        pool = engine.pool
-        for _, _, pages, _ in self._pools.table.find([pool.number], blocks.namespace, blocks.hashes):
-            self._late_pages.on_report(pool.number, pages)
-            for held in self._contents(pool, pages):
-                needed = self._save_blocks(engine, held)
-                self._stop_order.add(needed, self._ages_of(engine).stopped_at)
-                self._protect([needed])
-
-    def _ages_of(self, engine: _Engine) -> PageAges:
-        if engine.ages is None:
-            pool = engine.pool
-            kept_pages = pool.blocks - len(self._late_pages.discarded_pages(pool.number))
-            engine.ages = self._stop_order.ages_of(pool.holding, max(0, kept_pages))
-        return engine.ages
-
-    def _protect(self, saved: Sequence[Chain]) -> None:
-        self._stop_order.make_room()
-        for blocks in saved:
-            self._eviction.protect_saves(self._stop_order.wanted(blocks), PROTECTION_S)
+        self._queue(engine, self._stop_saves.on_used(engine.pool, blocks, self._held_by_others))
 
     def select_for_save(self, blocks: Chain) -> Chain:
         """Return those of a queue's next blocks that are still to be saved, and count the last copies that are not."""
@@ -294,7 +259,7 @@ class LateSaves:
         for start in range(0, len(pages), UPDATE_PAGES_MAX):
             if pool not in self._engines:
                 return
-            for blocks in self._contents(pool, pages[start : start + UPDATE_PAGES_MAX]):
+            for blocks in self._late_pages.contents(pool, pages[start : start + UPDATE_PAGES_MAX]):
                 at_risk = self._rules.at_risk(blocks, self._eviction.pooled(blocks.namespace))
                 self._on_resident(self._engines[pool], at_risk)
             await asyncio.sleep(0)
@@ -327,9 +292,7 @@ class LateSaves:
             return
         growing = self._dropped.growing(blocks)
         if growing:  # the engine cannot tell when their hashes will be replaced, so they expire at once
-            for _, _, pages, _ in self._pools.table.find([pool.number], growing.namespace, growing.hashes):
-                self._late_pages.on_report(pool.number, pages)
-                self._save(engine, pages)
+            self._save(engine, self._late_pages.expire(pool.number, growing))
         self._on_resident(engine, blocks)
 
     def on_prefix_hit(self, pool: Pool, namespace: int, hashes: Sequence[bytes]) -> None:
@@ -358,11 +321,12 @@ class LateSaves:
     def remove(self, pool: Pool) -> None:
         """Forget a disconnected engine."""
         self._engines.pop(pool, None)
+        self._stop_saves.forget(pool)
 
     def on_lost(self, pool: Pool, pages: Sequence[int]) -> Lost:
         """Keep the copies that the arena still has of lost pages. Return the numbers of the other last copies."""
         total = Lost()
-        for blocks in self._contents(pool, pages):
+        for blocks in self._late_pages.contents(pool, pages):
             total += self._rules.on_lost(blocks, self._eviction.pooled(blocks.namespace), self._held_by_others)
         return total
 
@@ -380,19 +344,12 @@ class LateSaves:
         if not has_new_weights:
             self._dropped.add("engine_gone", unsaved_blocks)
 
-    def _contents(self, pool: Pool, pages: Sequence[int]) -> Iterator[Chain]:
-        hashes_by_group = self._pools.table.contents(pool.number, pages)
-        for namespace, hashes in zip(pool.spec.namespaces, hashes_by_group, strict=True):
-            blocks = self._late_pages.not_deleted(Chain.of(namespace, hashes))
-            if blocks:
-                yield blocks
-
     def _held_by_others(self, blocks: Chain) -> Ranges:
         runs = self._service.holders.sources(blocks)
         return Ranges.join(run for run, sources in runs if set(sources) - {IN_PAGES, ON_DISK})
 
     def _review(self, engine: _Engine, pages: Sequence[int]) -> None:
-        for blocks in self._contents(engine.pool, pages):
+        for blocks in self._late_pages.contents(engine.pool, pages):
             self._on_resident(engine, blocks)
 
     def _on_resident(self, engine: _Engine, blocks: Chain) -> None:
@@ -405,12 +362,11 @@ class LateSaves:
         self._claims.on_resident(resident.blocks)
 
     def _save(self, engine: _Engine, pages: Sequence[int]) -> None:
-        for blocks in self._contents(engine.pool, pages):
-            self._save_blocks(engine, blocks)
+        for blocks in self._late_pages.contents(engine.pool, pages):
+            needed = self._rules.on_expiring(blocks, self._eviction.pooled(blocks.namespace), self._held_by_others)
+            self._queue(engine, [needed])
 
-    def _save_blocks(self, engine: _Engine, blocks: Chain) -> Chain:
-        """Queue those of the expiring blocks that the arena must have, and return them."""
-        needed = self._rules.on_expiring(blocks, self._eviction.pooled(blocks.namespace), self._held_by_others)
-        engine.queue.add(needed.namespace, needed.hashes)
-        self._eviction.schedule_step()  # to replace the victims that were taken back
-        return needed
+    def _queue(self, engine: _Engine, saves: Sequence[Chain]) -> None:
+        for blocks in saves:
+            engine.queue.add(blocks.namespace, blocks.hashes)
+            self._eviction.schedule_step()  # to replace the victims that were taken back

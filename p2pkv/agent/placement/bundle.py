@@ -17,6 +17,7 @@ from p2pkv.agent.placement.reuse_listener import ReuseListener
 from p2pkv.agent.placement.shard_groups import ShardGroups
 from p2pkv.agent.placement.shortage import MemoryShortage, Totals
 from p2pkv.agent.placement.stop_order import StopOrder
+from p2pkv.agent.placement.stop_saves import StopSaves
 from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.agent.placement.use_times import UseTimes
 from p2pkv.index.chain import Chain
@@ -78,6 +79,7 @@ class Placement:
             checkpoints=checkpoints,
             has_lower_tier=bool(lower),
         )
+        self.stop_saves = StopSaves(pages, self.late_saves, self.stop_order, self.eviction)
         if not in_pool:
             self.copies.on_peer_lost()  # the blocks may be adopted from a run that took part
 

@@ -1,12 +1,30 @@
-"""What placement must know about a node's peers and lower tiers. No method performs I/O."""
+"""What placement must know about a node's engines, peers and lower tiers. No method performs I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
+from p2pkv.wire.pages import AttachPool
+
+
+class PagePool(Protocol):
+    """The GPU pages of one engine."""
+
+    number: int
+    spec: AttachPool
+
+    @property
+    def blocks(self) -> int:
+        """The number of pages that hold a block."""
+        ...
+
+    def holding(self, namespace: int, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """Return those of the blocks that are in these pages."""
+        ...
 
 
 class PeerFacts(Protocol):

@@ -18,6 +18,7 @@ from itertools import compress, islice
 from operator import not_
 
 from p2pkv._native import PageTable
+from p2pkv.agent.placement.facts import PagePool
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.ranges import Ranges
@@ -129,6 +130,21 @@ class LatePages:
         return [number for number, pool in self._pools.items() if pool.is_late and namespace in pool.spec.namespaces]
 
     # --- blocks
+
+    def contents(self, pool: PagePool, pages: Sequence[int]) -> Iterator[Chain]:
+        """Yield the blocks in some pages, for each KV group that has any. Deleted blocks are left out."""
+        hashes_by_group = self._table.contents(pool.number, pages)
+        for namespace, hashes in zip(pool.spec.namespaces, hashes_by_group, strict=True):
+            blocks = self.not_deleted(Chain.of(namespace, hashes))
+            if blocks:
+                yield blocks
+
+    def expire(self, number: int, blocks: Chain) -> Sequence[int]:
+        """Treat a pool's pages that hold some blocks as expiring, and return them."""
+        found = self._table.find([number], blocks.namespace, blocks.hashes)
+        pages = [page for _, _, of_pool, _ in found for page in of_pool]
+        self.on_report(number, pages)
+        return pages
 
     def resident(self, blocks: Chain) -> Ranges:
         """Return the indices of the resident blocks, including deleted ones."""
