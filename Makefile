@@ -136,7 +136,8 @@ endef
 # for as long as possible, so that they share their module's agents.
 PARALLEL := -n $(TEST_JOBS) --dist worksteal
 ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore=tests/sanitize --ignore=tests/helm --ignore=tests/rdma \
-  --ignore=tests/cuda --ignore=tests/gpu --ignore=tests/models --ignore=tests/kubernetes --ignore=tests/dynamo --ignore=tests/arm
+  --ignore=tests/cuda --ignore=tests/gpu --ignore=tests/models --ignore=tests/kubernetes --ignore=tests/dynamo --ignore=tests/arm \
+  --ignore=tests/benchmarks
 
 .PHONY: test
 test: export TEST_SHORT ?= 1
@@ -149,6 +150,16 @@ $(VENV)/.stamp-tests: | setup
 	@echo "setup: compiling the tests"
 	@$(BIN)/python -m pytest tests $(ELSEWHERE) --collect-only >/dev/null || true
 	@touch $@
+
+.PHONY: test-benchmarks
+test-benchmarks: export TEST_SHORT ?= 1
+test-benchmarks: setup nixl-if-there ## the tests of our own benchmarks
+	@$(PYTEST) tests/benchmarks $(PARALLEL) -m "not e2e" --quiet
+
+# CI often leaves these suites out. Importing them takes seconds, and finds names that have been moved or deleted.
+.PHONY: test-collect
+test-collect: setup
+	@$(PYTEST) tests/benchmarks tests/e2e tests/helm --collect-only -qq
 
 .PHONY: test-busy
 test-busy: ## run make test RUNS times, with a busy loop on every CPU
@@ -238,14 +249,14 @@ ON_STANDIN := PYTHONPATH=$(VENV_CUDA):$(ENGINES) $(VLLM_PYTHON) -m tests.cuda.st
 test-cuda: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp ## the CUDA code on a stand-in for the driver, and the model matrix (5 GB; no GPU)
 	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models test-standin-guards
 
-test-standin:
+test-standin: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp
 	@mkdir -p .cache
 	@$(ON_STANDIN) -m pytest -W ignore --basetemp .cache/pytest-standin $(PYTEST_ARGS) tests/cuda --durations=5
 
 test-standin-guards:
 	@$(ON_STANDIN) -m tests.cuda.without_guards
 
-test-models:
+test-models: environments $(VENV_CUDA)/.stamp
 	@mkdir -p .cache
 	@PYTHONPATH=$(VENV_CUDA) $(VLLM_PYTHON) -m pytest --basetemp .cache/pytest-models $(PYTEST_ARGS) tests/models --durations=5
 
@@ -304,6 +315,10 @@ vllm-packages:
 .PHONY: test-e2e
 test-e2e: vllm-newest test-connectors $(VENV_S3)/.stamp ## two real vLLM replicas
 	@$(PYTEST) tests/e2e -m e2e --durations=0
+
+.PHONY: test-smoke
+test-smoke: vllm-newest ## the part of test-e2e that shares blocks between two replicas of the newest vLLM
+	@$(PYTEST) tests/e2e/test_newest_vllm.py tests/e2e/test_tracing.py -m e2e
 
 # Dynamo opens ports on all interfaces, so it gets a network namespace that has only loopback.
 .PHONY: test-dynamo

@@ -156,7 +156,8 @@ if [ "$(abi_of "$VENV")" != "$(abi_of "$TOOLS_VENV")" ]; then
 fi
 
 SITE=$("$VENV/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-printf '%s\n' "$ROOT" "$ROOT/benchmarks/src" >"$SITE/p2pkv-checkout.pth"
+printf '%s\n' "$ROOT" "$ROOT/benchmarks/src" >"$SITE/p2pkv-checkout.new"
+mv "$SITE/p2pkv-checkout.new" "$SITE/p2pkv-checkout.pth" # an engine may be starting
 # vLLM finds the connectors' names through an entry point, which only a distribution can declare.
 "$VENV/bin/python" - "$ROOT/pyproject.toml" "$SITE/p2pkv_checkout-0.dist-info" <<'EOF'
 import configparser

@@ -27,21 +27,38 @@ jobs:
       fail-fast: false
       matrix:
         # Each job starts on a new machine, so it repeats the stages that install what it needs.
+        # It runs only if the change selects the stage in "when".
         include:
           - name: static
-            stages: tools setup lint types import-cost docs
+            when: lint
+            stages: tools setup lint types import-cost docs collect
           - name: test
+            when: test
             stages: tools setup servers nixl test optional
+          - name: benchmarks
+            when: benchmarks
+            stages: tools setup servers nixl benchmarks
           - name: helm
+            when: helm
             stages: tools setup servers nixl helm
           - name: connectors
-            stages: tools setup nixl vllm connectors
+            when: connectors
+            stages: tools setup nixl vllm more-engines connectors
           - name: engines
-            stages: tools setup nixl vllm engines
+            when: engines
+            stages: tools setup nixl vllm more-engines engines
+          - name: standin
+            when: standin
+            stages: tools setup nixl vllm more-engines cuda-libs standin
+          - name: smoke
+            when: smoke
+            stages: tools setup nixl vllm smoke
           - name: e2e
-            stages: tools setup servers nixl vllm e2e
+            when: e2e
+            stages: tools setup servers nixl vllm more-engines e2e
           # Real Arm processors reorder memory accesses, which emulation on x86 does not.
           - name: test-on-arm
+            when: test
             runner: ubuntu-24.04-arm
             stages: tools setup servers nixl test optional stress
     steps:
@@ -58,6 +75,10 @@ jobs:
         shell: bash
         env:
           STAGES: ${{ matrix.stages }}
+          WHEN: ${{ matrix.when }}
+          CI_BASE: ${{ github.event.pull_request.base.sha }} # empty for a push to main, which runs everything
         run: |
+          selected=$(python3 scripts/select_stages.py "$CI_BASE")
+          [[ " $selected " == *" $WHEN "* ]] || exit 0
           read -ra stages <<<"$STAGES"
           .ci/run "${stages[@]}"

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import yaml
 
+from scripts import select_stages
+
 ROOT = Path(__file__).parents[3]
-INSTALLATIONS = {"tools", "setup", "servers", "nixl", "vllm"}
+INSTALLATIONS = {"tools", "setup", "servers", "nixl", "vllm", "more-engines", "cuda-libs"}
 
 
 def script_stages(name="STAGES"):
@@ -22,6 +24,12 @@ def test_workflow_runs_every_stage_on_x86_and_repeats_only_installations():
     stages = [stage for job in jobs() if "runner" not in job for stage in job["stages"].split()]
     assert set(stages) == set(script_stages())
     assert {stage for stage in stages if stages.count(stage) > 1} <= INSTALLATIONS
+
+
+def test_each_job_waits_for_one_of_its_stages_and_installs_what_that_needs():
+    for job in jobs():
+        needed = {job["when"], *select_stages.INSTALLATIONS.get(job["when"], "").split()}
+        assert needed <= set(job["stages"].split())
 
 
 def test_each_job_sets_up_and_keeps_the_scripts_order():
