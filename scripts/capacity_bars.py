@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from xml.sax.saxutils import escape
 
+from p2pkv.bench.fleet.names import is_rival
 from p2pkv.bench.fleet.plot import OWN_COLORS
-from p2pkv_benchmarks.fleet.systems import is_rival
 
 Row = Mapping[str, Any]
 

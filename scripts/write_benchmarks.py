@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pkv.bench.fleet.names import is_rival
 from p2pkv.bench.report import describe_overrides
-from p2pkv_benchmarks.fleet.systems import is_rival
 from p2pkv_benchmarks.sglang.cases import PoolLayout, System
 from p2pkv_benchmarks.single.plans import BASELINE, RAW_TCP, Source
 from scripts.capacity_bars import capacity_bars, layout_of, sessions_of, without_policy

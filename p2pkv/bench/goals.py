@@ -1,4 +1,4 @@
-"""The performance targets of all benchmarks: the figures that the README relies on.
+"""Performance targets, and those of the fleet benchmark.
 
 A target's limit is its goal, widened by a tolerance for noise. For a mean of three seeds, the tolerance is the standard
 error of that mean. Other tolerances are half the range of the runs in the history of ``benchmarks/results``.
@@ -49,27 +49,3 @@ FLEET: Final[Mapping[str, Goal]] = {
     # TTFT over that of offloading, both behind vllm-router.
     "fleet.restarts.p2pkv.ttft_mean": Goal("<=", 0.2, "x", tolerance=0.004),  # 0.125 to 0.148
 }
-
-MISS_COST: Final = Goal("<=", 1.5, "%", tolerance=0.08)  # 0.32 to 0.49 in two runs
-DECODE_WALL_COST: Final = Goal("<=", 1.5, "% of the step", tolerance=0.03)  # 0 to 0.07 in two runs
-# The two stored runs differ in their code, so this tolerance is the standard error of the last run's seven rounds.
-DECODE_CPU_COST: Final = Goal("<=", 1.5, "% of the step", tolerance=0.8)
-
-NODE: Final[Mapping[str, Goal]] = {
-    # The comments have the range of the six samples of two runs.
-    "node.peer.tp1": Goal(">=", 41, "GB/s", tolerance=0.3),  # 46.76 to 47.34
-    "node.disk.tp1": Goal(">=", 42, "GB/s", tolerance=1.4),  # 44.03 to 46.84
-    "node.peer-disk.tp1": Goal(">=", 9, "GB/s", tolerance=0.03),  # 11.30 to 11.36
-}
-NODE_HYBRID: Final[Mapping[str, Goal]] = {
-    # The worst row, in real time. A save keeps up if it ends one batch and one step after its prefill.
-    "node.hybrid.hit": Goal("<=", 50, "ms", tolerance=0),
-    "node.hybrid.save": Goal("<=", 250, "ms", tolerance=0),
-}
-
-RESTART_FIRST_HIT: Final = Goal("<=", 5, "s", tolerance=0.4)  # 2.0 to 2.84 in the last three releases
-INDEX_LOOKUP: Final = Goal("<=", 5, "us", tolerance=0.4)  # 3.09 to 3.92 in three runs
-
-# The simulation runs in virtual time, so the machine adds no noise.
-CHANGE_VISIBLE_P99: Final = Goal("<=", 500, "ms", tolerance=0)
-CRASH_DETECTED: Final = Goal("<=", 3.2, "s", tolerance=0)

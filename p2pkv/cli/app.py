@@ -13,7 +13,7 @@ from typer.core import TyperGroup
 
 import p2pkv
 from p2pkv.cli import shorten
-from p2pkv.cli.commands import COMMANDS, IN_OPS
+from p2pkv.cli.commands import COMMANDS, IN_BENCHMARKS, IN_OPS
 from p2pkv.errors import ConfigError
 from p2pkv.extras import Extra, install_hint
 
@@ -107,9 +107,15 @@ def load(name: str) -> Any:
 
     Raises:
         ImportError: the module or one of its dependencies is not installed.
+        ConfigError: the subcommand is a benchmark, and those are not installed.
     """
     plain = name.replace("-", "_")
-    module = importlib.import_module(f"p2pkv.cli.ops.{plain}" if name in IN_OPS else f"p2pkv.cli.{plain}")
+    if name in IN_BENCHMARKS:
+        from p2pkv.cli import benchmarks  # reading package metadata would slow every other command's start
+
+        module = benchmarks.load(name)
+    else:
+        module = importlib.import_module(f"p2pkv.cli.ops.{plain}" if name in IN_OPS else f"p2pkv.cli.{plain}")
     app = getattr(module, "app", None)
     if app is None:
         app = application()

@@ -29,7 +29,7 @@ COMMANDS: Final[dict[str, str]] = {
     "demo": "Compare cold, fetched and recomputed prefixes on vLLM.",
 }
 """Maps each subcommand's name to its one-line summary, in the order shown in the help. A subcommand is implemented in
-the module ``p2pkv.cli.<name>`` or ``p2pkv.cli.ops.<name>``.
+the module ``p2pkv.cli.<name>``, unless one of the sets below has it.
 """
 
 IN_OPS: Final = {
@@ -47,3 +47,6 @@ IN_OPS: Final = {
     "record",
 }
 """The subcommands that are implemented in ``p2pkv.cli.ops.<name>``."""
+
+IN_BENCHMARKS: Final = {"sim"}
+"""The subcommands whose modules are entry points of p2pkv-benchmarks."""

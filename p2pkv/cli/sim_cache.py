@@ -15,7 +15,7 @@ from p2pkv.bench.progress import Progress
 from p2pkv.bench.sim import cache as bench
 from p2pkv.bench.sim import pool
 from p2pkv.bench.sim.cache_plot import svg
-from p2pkv.cli.bench import Check, Json, finish
+from p2pkv.cli.measuring import Check, Json, finish
 from p2pkv.cli.output import check_writable
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.policy import ALIASES, POLICIES, Policy, policy_class

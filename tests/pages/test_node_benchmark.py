@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.bench import goals
 from p2pkv.errors import InvalidArgument, Unavailable
+from p2pkv_benchmarks.harness import goals
 from p2pkv_benchmarks.node import run
 from p2pkv_benchmarks.node.cases import CASES, FULL_SIZE, POD, SOURCES, Measured
 from p2pkv_benchmarks.node.simulated import preload

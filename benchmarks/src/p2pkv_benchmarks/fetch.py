@@ -1,6 +1,6 @@
 """``p2pkv bench fetch``: measure the latency and throughput of remote reads, compared with raw TCP and raw NIXL.
 
-Two agents run on two hosts (:mod:`p2pkv_benchmarks.harness.hosts`), and this process acts as the engine of both agents. It
+Two agents run on two hosts (``harness.hosts``), and this process acts as the engine of both agents. It
 stores blocks in the owner agent and reads them through the reader agent. A read uses either ``load``, where the agent
 writes into a shared memory region as it does for the vLLM connector, or ``get_into``, which fills this process's own
 buffers.
@@ -30,7 +30,7 @@ import xxhash
 from p2pkv import memfd
 from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Report, Target, Times, at_most, ratio
+from p2pkv.bench.report import Report, Target, at_most, ratio
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
 from p2pkv.launch.procfs import command_of, descendants, process_seconds
 from p2pkv_benchmarks.baselines import registry
@@ -42,6 +42,7 @@ from p2pkv_benchmarks.harness.agents import Fleet, fleet, layout_of, put_all, wa
 from p2pkv_benchmarks.harness.hosts import Hosts, two_hosts
 from p2pkv_benchmarks.harness.raw_nixl import RawNixl
 from p2pkv_benchmarks.harness.raw_tcp import RawTcp
+from p2pkv_benchmarks.harness.rows import Times, times
 from p2pkv_benchmarks.sglang import cases as sglang_cases
 from p2pkv_benchmarks.sglang import run as sglang
 
@@ -154,10 +155,10 @@ def run(
         progress.say(f"fetch: over {hosts.link}")
         for case in (case.quick() if quick else case for case in CASES if case.transport in chosen):
             with fleet() as agents:  # new agents per case, so that layouts do not compete for memory
-                times = measure(AgentPair(agents, case, hosts), 5 if quick else 30, progress, baselines)
-            rows += times
+                measured = measure(AgentPair(agents, case, hosts), 5 if quick else 30, progress, baselines)
+            rows += measured
             if case.transport == "tcp" and case.way == "load" and case.with_baselines:
-                targets += check_baseline(case, times, hosts, progress)
+                targets += check_baseline(case, measured, hosts, progress)
     overrides = {"NIXL agents": NIXL_SETTINGS} if "nixl" in chosen else {}
     return report.make_report("fetch", rows, targets, quick=quick, overrides=overrides)
 
@@ -264,7 +265,7 @@ def measure(pair: AgentPair, rounds: int, progress: Progress, baselines: Sequenc
         samples = interleave(ways, rounds, f"{case.transport}, {case.way} of {case.name}", progress)
     seconds = {way: [cost.seconds for cost in samples[way]] for way in ways}
     return [
-        report.times(
+        times(
             seconds[way],
             case=case.name,
             way=way,

@@ -15,13 +15,14 @@ import time
 from pathlib import Path
 from typing import Final
 
-from p2pkv.bench import goals, report
+from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Row, Target, at_least, at_most
 from p2pkv.client import Cache
 from p2pkv.launch.agent import LocalAgent
 from p2pkv.launch.keeper import LocalKeeper
 from p2pkv.launch.procfs import process_seconds
+from p2pkv_benchmarks.harness import goals
 from p2pkv_benchmarks.harness.agents import OVER_TCP, Fleet, fleet, layout_of, put_all
 
 PROMPTS: Final = 1000

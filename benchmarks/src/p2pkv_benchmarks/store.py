@@ -22,7 +22,7 @@ import xxhash
 from p2pkv import _native
 from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Figure, Report, Times
+from p2pkv.bench.report import Report
 from p2pkv.errors import P2PKVError
 from p2pkv.store.base import LeaseLimits, extent_bytes_for
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
@@ -31,6 +31,7 @@ from p2pkv.store.dram import DramStore
 from p2pkv.store.journal import Journal
 from p2pkv.store.tier import ReadState, WriteOutcome, has_ended
 from p2pkv_benchmarks.harness.agents import layout_of
+from p2pkv_benchmarks.harness.rows import Figure, Times, times
 
 BLOCK_BYTES: Final = 8 << 20
 BLOCKS: Final = 64
@@ -108,7 +109,7 @@ def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
     os.close(fd)
     disk.close()
     return [
-        report.times(
+        times(
             took[way],
             case=f"{BLOCKS}x{BLOCK_BYTES >> 20}MiB",
             way=way,

@@ -9,9 +9,9 @@ from typing import Final
 from xml.sax.saxutils import escape
 
 from p2pkv.bench.fleet.capacity.results import PointRow
+from p2pkv.bench.fleet.names import P2PKV, ROUTED
 from p2pkv.bench.fleet.results import FleetRow
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv_benchmarks.fleet.systems import P2PKV, ROUTED
 
 OWN_COLORS: Final = {P2PKV: "#e08214", ROUTED: "#b2182b"}
 COLORS: Final = ("#777777", "#7570b3", "#0b62a4", "#1b9e77", "#333333", "#66a61e")

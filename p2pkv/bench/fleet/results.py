@@ -10,10 +10,10 @@ from typing import Final
 
 from p2pkv.bench import goals
 from p2pkv.bench.fleet import pace
+from p2pkv.bench.fleet.names import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import Record, Sample
 from p2pkv.bench.report import Row, Target, at_most, percentile, ratio, rounded
-from p2pkv_benchmarks.fleet.systems import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
 
 CPU_BUSY_MAX: Final = 0.75
 """Busy share of the CPUs above which a sample shows this machine's speed rather than the system's."""

@@ -1,140 +1,90 @@
-"""Runs the fleet benchmark on the user's engines or on paced ones, and writes the report and its plot."""
+"""Runs the fleet benchmark on the user's engines, and writes the report and its plot."""
 
 from __future__ import annotations
 
-import contextlib
-import itertools
 import math
 import os
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import NamedTuple, Protocol
 
-from p2pkv.bench.fleet import endpoints, pace, plot, results
+from p2pkv.bench.fleet import endpoints, plot, results
 from p2pkv.bench.fleet.capacity import results as capacity
-from p2pkv.bench.fleet.capacity.run import Sweep
+from p2pkv.bench.fleet.capacity.run import Options
+from p2pkv.bench.fleet.capacity.run import plan as plan_sweeps
 from p2pkv.bench.fleet.capacity.targets import ratio_rows as capacity_ratio_rows
 from p2pkv.bench.fleet.capacity.targets import targets as capacity_targets
 from p2pkv.bench.fleet.client import Frontend
+from p2pkv.bench.fleet.names import AGAIN, P2PKV, ROUTED
 from p2pkv.bench.fleet.records import ResultDirectory, Sample
-from p2pkv.bench.fleet.scenarios import Hardware, Scenario
+from p2pkv.bench.fleet.scenarios import Scenario
+from p2pkv.bench.fleet.selection import Selection
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Report, Row, Target, make_report
-from p2pkv.errors import Unavailable
-from p2pkv.launch.engine import Connector
-from p2pkv_benchmarks.fleet import counts, lanes, schedule, systems
-from p2pkv_benchmarks.fleet.deployment import Job
-from p2pkv_benchmarks.fleet.systems import System
-from p2pkv_benchmarks.harness import netns
-from p2pkv_benchmarks.harness.baseline import Baseline
-from p2pkv_benchmarks.paced import caches, engines
-
-INVALID_MAX: Final = 16
-"""Number of invalid samples at which the running fleets stop, and the benchmark continues with fewer at a time."""
+from p2pkv.bench.report import Overrides, Report, Row, Target, make_report
 
 
-def on_endpoints(
-    named: Mapping[str, Sequence[str]],
-    model: str,
-    scenarios: Sequence[Scenario],
-    shape: Shape,
-    out: ResultDirectory,
-    sweeps: Sequence[Sweep] = (),
+class Additions(NamedTuple):
+    """What a kind of fleet adds to the report. ``note`` is printed below the plots."""
+
+    system_order: Sequence[str] = ()
+    note: str = ""
+    overrides: Overrides | None = None
+    rows: Sequence[Row] = ()
+    targets: Sequence[Target] = ()
+
+
+class Fleets(Protocol):
+    """The systems that one command measures: :class:`RunningEngines`, or those that p2pkv-benchmarks starts."""
+
+    def measure(self, chosen: Selection, options: Options, out: ResultDirectory) -> None:
+        """Run the chosen scenarios on each system, and save the measurements."""
+
+    def additions(self, out: ResultDirectory) -> Additions:
+        """Return what the report needs besides the comparison of the measurements."""
+
+
+class RunningEngines:
+    """The systems whose URLs ``--engines`` names."""
+
+    def __init__(self, urls: Mapping[str, Sequence[str]], model: str) -> None:
+        self._urls = urls
+        self._model = model
+
+    def measure(self, chosen: Selection, options: Options, out: ResultDirectory) -> None:
+        """Measure the systems, after checking that all of them respond."""
+        sweeps = plan_sweeps(chosen.regimes, list(self._urls), options, out)
+        key = os.environ.get("OPENAI_API_KEY", "").strip()
+        frontends = {
+            name: Frontend(urls, endpoints.served_model(urls, self._model, key), key)
+            for name, urls in self._urls.items()
+        }
+        for name, frontend in frontends.items():
+            _run_scenarios(name, frontend, chosen.scenarios, options.shape, out)
+        for sweep in sweeps:
+            sweep.on_engines(frontends[sweep.system])
+
+    def additions(self, out: ResultDirectory) -> Additions:
+        """Return the order of the systems that the manual's commands name."""
+        return Additions(system_order=("vllm", "offload", "mooncake", P2PKV, ROUTED, ROUTED + AGAIN))
+
+
+def _run_scenarios(
+    name: str, frontend: Frontend, scenarios: Sequence[Scenario], shape: Shape, out: ResultDirectory
 ) -> None:
-    """Measure the systems whose URLs ``--engines`` names, after checking that all of them respond."""
-    key = os.environ.get("OPENAI_API_KEY", "").strip()
-    frontends = {name: Frontend(urls, endpoints.served_model(urls, model, key), key) for name, urls in named.items()}
-    for name, frontend in frontends.items():
-        other_models = {sample.model for sample in out.samples} - {frontend.model}
-        if other_models:
-            Progress().say(f"warning: {name} serves {frontend.model!a}, but is compared with {min(other_models)!a}")
-        if not scenarios:
-            continue
-        if any(sample.system == name for sample in out.samples):
-            Progress().say(f"warning: this run replaces earlier results of {name} in the same scenarios")
-        Progress().say(f"{name}: warming up")
-        for number, sample in enumerate(endpoints.measure(name, frontend, scenarios, shape), start=1):
-            _save(sample, number, len(scenarios) * shape.runs, out)
-    for sweep in sweeps:
-        sweep.on_engines(frontends[sweep.system])
-
-
-def plan(
-    chosen: Sequence[System], scenarios: Sequence[Scenario], shape: Shape, replicas: int, connector: Connector
-) -> list[Job]:
-    """Return a job for each run, hardware and system. Without ``chosen`` systems, the default ones run."""
-    # Fleets that start together have their peaks of CPU use together, so the heaviest starts beside the lightest.
-    default = {systems.parse(name): systems.DEFAULT[name] for name in (systems.ROUTED, *systems.DEFAULT)}
-    limits = dict.fromkeys(chosen, ()) or default
-    jobs = []
-    for run, hardware, (system, only) in itertools.product(range(1, shape.runs + 1), Hardware, limits.items()):
-        if own := [each for each in scenarios if each.hardware is hardware and (each.name in only or not only)]:
-            jobs.append(Job(system, own, run, shape, replicas, connector))
-    return [job for job in jobs if chosen or shape.runs > 1 or not job.system.name.endswith(systems.AGAIN)]
-
-
-def unfinished(jobs: Sequence[Job], out: ResultDirectory) -> list[Job]:
-    """Return jobs without the scenarios of which ``out`` has a valid sample."""
-    return _without(
-        jobs, {(sample.system, sample.scenario, sample.run) for sample in out.samples if results.is_valid(sample)}
-    )
-
-
-def _without(jobs: Sequence[Job], done: set[tuple[str, str, int]]) -> list[Job]:
-    left = []
-    for job in jobs:
-        scenarios = [scenario for scenario in job.scenarios if (job.system.name, scenario.name, job.run) not in done]
-        if scenarios:
-            left.append(job._replace(scenarios=scenarios))
-    return left
-
-
-def on_paced_engines(
-    jobs: Sequence[Job], out: ResultDirectory, sweeps: Sequence[Sweep] = (), baseline: Baseline | None = None
-) -> None:
-    """Run sweeps and jobs on this machine, after checking that all their systems are installed."""
-    needed = [*(job.system for job in jobs), *(systems.parse(sweep.system) for sweep in sweeps)]
-    if not needed:
+    other_models = {sample.model for sample in out.samples} - {frontend.model}
+    if other_models:
+        Progress().say(f"warning: {name} serves {frontend.model!a}, but is compared with {min(other_models)!a}")
+    if not scenarios:
         return
-    if why := netns.unavailable_reason(rates=True):
-        hint = "Some of the systems listen on every interface. To measure engines that you run, pass --engines."
-        raise Unavailable(f"cannot isolate the nodes in network namespaces: {why}", hint=hint)
-    for program in {system.router.program for system in needed} - {systems.P2PKV}:
-        systems.find_program(program)
-    variables = caches.environment_for(system.cache for system in needed)
-    Progress().say(f"fleets to run: {len(needed)}; logs are in {out.path / 'logs'}")
-    (out.path / "logs").mkdir(exist_ok=True)
-    with engines.launcher(out.path / "logs" / "fork-server.log", variables) as started:
-        launcher = started._replace(baseline=baseline)
-        failures = schedule.measure(sweeps, launcher)
-        if jobs:
-            run_jobs(jobs, lanes.count(jobs[0].replicas), launcher, out)
-    if failures:
-        Progress().say(f"sweeps that failed: {len(failures)}; the others are saved, and --resume keeps them")
-        raise failures[0]
+    if any(sample.system == name for sample in out.samples):
+        Progress().say(f"warning: this run replaces earlier results of {name} in the same scenarios")
+    Progress().say(f"{name}: warming up")
+    for number, sample in enumerate(endpoints.measure(name, frontend, scenarios, shape), start=1):
+        save(sample, number, len(scenarios) * shape.runs, out)
 
 
-def run_jobs(jobs: Sequence[Job], at_once: int, launcher: engines.Launcher, out: ResultDirectory) -> None:
-    """Measure jobs. Samples that found the CPUs too busy are measured again, with half as many fleets at a time."""
-    total = sum(len(job.scenarios) for job in jobs)
-    fewer = min(at_once, len(jobs)) // 2
-    # A fleet that already runs alone would gain nothing from a retry.
-    alone = {job.system.name for job in jobs if not fewer or caches.CACHES[job.system.cache].busy_waits}
-    done: set[tuple[str, str, int]] = set()
-    with contextlib.closing(lanes.measure(jobs, at_once, launcher, out.path)) as samples:
-        for number, sample in enumerate(samples, start=1):
-            _save(sample, number, total, out)
-            if results.is_valid(sample) or sample.system in alone:
-                done.add((sample.system, sample.scenario, sample.run))
-            elif number - len(done) >= INVALID_MAX:
-                break
-    left = _without(jobs, done)
-    if left and fewer:
-        Progress().say(f"the CPUs were too busy; fleets left to run: {len(left)}, up to {fewer} at a time")
-        run_jobs(left, fewer, launcher, out)
-
-
-def _save(sample: Sample, number: int, total: int, out: ResultDirectory) -> None:
+def save(sample: Sample, number: int, total: int, out: ResultDirectory) -> None:
+    """Save a sample, and report it."""
     out.save([sample])
     what, ttft_ms = f"{sample.system}, {sample.scenario}, run {sample.run}", results.FIGURES["ttft_mean"](sample)
     outcome = "no request served" if math.isnan(ttft_ms) else f"mean TTFT {ttft_ms:.0f} ms"
@@ -143,18 +93,14 @@ def _save(sample: Sample, number: int, total: int, out: ResultDirectory) -> None
         Progress().say(f"warning: {what} is invalid: the CPUs were {sample.cpu_busy:.0%} busy")
 
 
-def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report:
+def report(out: ResultDirectory, order: Sequence[str], additions: Additions, *, quick: bool) -> Report:
     """Compare all systems that ``out`` has, and write the plots. ``order`` has the names of the scenarios."""
-    paced = {measured.system for measured in out.measurements if measured.cpu_busy is not None}
-    versions = {name: caches.CACHES[systems.parse(name).cache].vllm for name in sorted(paced)}
-    older = {name: {"engine": vllm.name} for name, vllm in versions.items() if vllm != engines.NEWEST}
-    note = f"The GPU's time is simulated, at the pace of {pace.GPU}." if paced else ""
-    note += "".join(f" {name} ran on {versions[name].name}." for name in older)
+    note = additions.note
     rows: list[Row] = []
     targets: list[Target] = []
     plots = {}
     if out.samples:
-        table = results.tabulate(out.samples, [*order, *systems.DEFAULT])
+        table = results.tabulate(out.samples, [*order, *additions.system_order])
         fleet_rows = results.fleet_rows(table)
         ratios = list(results.ratio_rows(table))
         over_baseline = list(results.baseline_rows(table))
@@ -167,12 +113,12 @@ def report(out: ResultDirectory, order: Sequence[str], *, quick: bool) -> Report
         point_rows = capacity.point_rows(out.points, out.sizing)
         capacity_rows = capacity.capacity_rows(out.points, out.sizing)
         rows += [*point_rows, *capacity_rows, *capacity_ratio_rows(out.points, out.sizing)]
-        rows += counts.rows(out.points, out.sizing)
         targets += capacity_targets(out.points, out.sizing)
-        targets += counts.targets(out.points)
         if point_rows:
             plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
     for name, svg in plots.items():
         (out.path / name).write_text(svg, encoding="utf-8")
         Progress().say(f"wrote {out.path / name}. {note}")
-    return make_report("fleet", rows, targets, quick=quick, overrides=older)
+    rows += additions.rows
+    targets += additions.targets
+    return make_report("fleet", rows, targets, quick=quick, overrides=additions.overrides)

@@ -1,3 +1,1 @@
-"""Simulators and their plots. The ``cell`` module implements ``p2pkv sim``, and the ``cache`` and ``store_replay``
-modules implement ``p2pkv sim-cache``.
-"""
+"""``p2pkv sim-cache``: replays a trace on one ``cache``, or on a ``pool`` of several nodes."""

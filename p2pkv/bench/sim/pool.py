@@ -23,6 +23,7 @@ from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.eviction import LRU
 from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.load_protection import Protection
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
@@ -171,7 +172,7 @@ class Node:
     def announce_soon(self) -> None:
         """Do nothing, because the simulated index is never behind."""
 
-    async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
+    async def protect(self, protection: Protection) -> None:
         """Do nothing, because a simulated load never fails."""
 
     def sample(self, count: int) -> list[int]:

@@ -8,13 +8,14 @@ from unittest.mock import Mock
 import pytest
 
 from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Target, Times, times
+from p2pkv.bench.report import Target
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv_benchmarks import fetch
 from p2pkv_benchmarks.fetch import CASES, KIB, MIB, AgentPair, FetchCase, ReadCost
 from p2pkv_benchmarks.harness import raw_nixl
 from p2pkv_benchmarks.harness.agents import fleet
 from p2pkv_benchmarks.harness.hosts import Hosts
+from p2pkv_benchmarks.harness.rows import Times, times
 
 LOAD = FetchCase("tcp", "load", 32, 8 * MIB)
 

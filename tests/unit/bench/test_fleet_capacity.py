@@ -16,7 +16,7 @@ from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.cli.app import command
 from p2pkv.errors import InvalidArgument, Unavailable
-from p2pkv_benchmarks.fleet import counts, deployment, schedule, systems
+from p2pkv_benchmarks.fleet import counts, deployment, schedule, sweeps, systems
 
 SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)
 FAST = Request(
@@ -132,7 +132,7 @@ def test_each_point_of_the_counts_keeps_its_logs(tmp_path, monkeypatch):
     measured = run.Sweep(regimes.COUNTS, "p2pkv", 1, options, out)
     for sessions in options.sessions:
         with pytest.raises(Unavailable):
-            next(measured.on_paced_engines(None))
+            next(sweeps.measure(measured, None))
         measured.record(point([FAST], sessions=sessions, scenario="counts"))
     first_logs, second_logs = (call.args[-1] for call in start.call_args_list)
     assert first_logs != second_logs

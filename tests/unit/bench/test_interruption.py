@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from p2pkv.cli.bench import interruptible
+from p2pkv.cli.measuring import interruptible
 
 
 @pytest.mark.parametrize("nohup", [False, True])

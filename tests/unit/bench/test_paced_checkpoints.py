@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 from p2pkv.bench.fleet.client import random_prompt
-from p2pkv.bench.fleet.kv import Context, Pages
+from p2pkv.bench.fleet.kv import Context
 from p2pkv_benchmarks.paced.checkpoints import StatePages, Tables, WindowPages
+from p2pkv_benchmarks.paced.pages import Pages
 
 BLOCK_TOKENS = 8
 BLOCKS = 6

@@ -5,7 +5,8 @@ import pytest
 
 from p2pkv.bench.fleet import pace
 from p2pkv.bench.fleet.client import random_prompt
-from p2pkv.bench.fleet.kv import FIRST_ID, WORDS, Context, Pages, right_output
+from p2pkv.bench.fleet.kv import FIRST_ID, WORDS, Context, right_output
+from p2pkv_benchmarks.paced.pages import Pages
 
 PROMPT, TABLE = random_prompt("p", 150), list(range(19, -1, -1))
 TOKENS, RIGHT = [FIRST_ID + each for each in PROMPT], right_output(PROMPT, 8)

@@ -9,16 +9,18 @@ from pathlib import Path
 import pytest
 
 from p2pkv import __version__
-from p2pkv.bench import goals
 from p2pkv.bench.fleet import run as fleet
 from p2pkv.bench.fleet.points import Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.bench.goals import Goal
-from p2pkv.bench.report import at_most, make_report, times
+from p2pkv.bench.goals import FLEET, Goal
+from p2pkv.bench.report import at_most, make_report
 from p2pkv.launch.child import ProcessFailed
+from p2pkv_benchmarks.fleet.run import PacedFleets
+from p2pkv_benchmarks.harness import goals
 from p2pkv_benchmarks.harness.baseline import Baseline
+from p2pkv_benchmarks.harness.rows import times
 from p2pkv_benchmarks.node import run as node
 from p2pkv_benchmarks.node.cases import Measured
 from tests.unit.bench.hit_reports import hit_report
@@ -32,6 +34,10 @@ def load_script():
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+def paced_report(out):
+    return fleet.report(out, [], PacedFleets([], None, 1).additions(out), quick=False)
 
 
 @pytest.fixture
@@ -116,7 +122,7 @@ def test_published_targets_are_exactly_the_current_goals():
     published = {(claim["relation"], claim["goal"], claim["limit"]) for claim in claims if claim["goal"] is not None}
     single = [value for value in vars(goals).values() if isinstance(value, Goal)]
     single += [goals.NODE_HYBRID[claim["id"]] for claim in claims if claim["id"] in goals.NODE_HYBRID]
-    measured_fleet = [goal for name, goal in goals.FLEET.items() if name not in UNMEASURED]
+    measured_fleet = [goal for name, goal in FLEET.items() if name not in UNMEASURED]
     current = [goal.check("", 0, "") for goal in (*measured_fleet, *goals.NODE.values(), *single)]
     assert published == {(target.relation, target.goal, target.limit) for target in current}
 
@@ -189,7 +195,7 @@ def capacity_report(directory):
     for scenario in ("capacity-ssd", "slow-link"):
         point = Point(scenario=scenario, requests=[request], block_tokens=64, **usual)
         out.save_sweep(point.sweep, [point])
-    return fleet.report(out, [], quick=False)
+    return paced_report(out)
 
 
 def test_counts_are_published_by_fleet_with_each_caches_best_policy(script):
@@ -201,7 +207,7 @@ def test_counts_are_published_by_fleet_with_each_caches_best_policy(script):
         )
         point = Point(system=system, requests=[request], block_tokens=64, is_scheduled=True, **usual)
         out.save_sweep(point.sweep, [point])
-    page = publish(script, "counts", **{"counts.one": fleet.report(out, [], quick=False)})
+    page = publish(script, "counts", **{"counts.one": paced_report(out)})
     assert "| dense, 1 replica | - | 50.0 | 10.0 |" in page
 
 

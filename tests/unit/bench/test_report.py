@@ -21,9 +21,9 @@ from p2pkv.bench.report import (
     percentile,
     ratio,
     rounded,
-    times,
     write_tables,
 )
+from p2pkv_benchmarks.harness.rows import times
 
 
 @given(st.floats(0, 1e9), st.floats(0, 1e9))

@@ -11,9 +11,9 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pkv.bench.trace import Request, read
-from p2pkv.cli.bench import app
 from p2pkv.errors import InvalidArgument
 from p2pkv.scheduler.routing.queue import HOLD_S
+from p2pkv_benchmarks.cli.bench import app
 from p2pkv_benchmarks.route import RouteComparison
 from p2pkv_benchmarks.route import run as route
 from p2pkv_benchmarks.route.engine_model import SimulatedEngines

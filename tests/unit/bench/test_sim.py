@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from p2pkv.bench.progress import Progress
-from p2pkv.cli.sim import parse_stall, read_scenario
 from p2pkv.errors import InvalidArgument
+from p2pkv_benchmarks.cli.sim import parse_stall, read_scenario
 from p2pkv_benchmarks.sim import cell
 from p2pkv_benchmarks.sim.cell_plot import cumulative, svg
 

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
+from p2pkv.bench.fleet.names import is_rival
 from p2pkv.bench.fleet.points import Census, Point
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.report import Row, Target, at_most, ratio, rounded
 from p2pkv_benchmarks.fleet import uses
-from p2pkv_benchmarks.fleet.systems import is_rival
 
 
 class CountsRow(Row, frozen=True, kw_only=True):

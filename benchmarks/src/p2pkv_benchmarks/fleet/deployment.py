@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from p2pkv.bench.fleet.client import Frontend
+from p2pkv.bench.fleet.names import P2PKV
 from p2pkv.bench.fleet.records import Sample
 from p2pkv.bench.fleet.replay import Replay, fingerprint
 from p2pkv.bench.fleet.scenarios import Change, Hardware, Scenario, Script, scripts
@@ -25,7 +26,7 @@ from p2pkv.launch.child import REPLY_S, ProcessFailed
 from p2pkv.launch.engine import Connector
 from p2pkv.launch.procfs import BusyMeter
 from p2pkv.launch.queries import responds_ok
-from p2pkv_benchmarks.fleet.systems import P2PKV, System
+from p2pkv_benchmarks.fleet.systems import System
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.netns import Network
 from p2pkv_benchmarks.paced import engines, kv_events

@@ -15,6 +15,7 @@ from p2pkv.bench.progress import Progress
 from p2pkv.errors import P2PKVError, Unavailable
 from p2pkv.launch.child import ProcessFailed
 from p2pkv_benchmarks.fleet import lanes, systems
+from p2pkv_benchmarks.fleet.sweeps import measure as measure_sweep
 from p2pkv_benchmarks.paced.caches import CACHES
 from p2pkv_benchmarks.paced.engines import Launcher
 
@@ -60,7 +61,7 @@ def measure(sweeps: Sequence[Sweep], launcher: Launcher) -> list[P2PKVError]:
     errors: list[P2PKVError] = []
     for _, grouped in itertools.groupby(sweeps, lambda sweep: sweep.regime.name):
         group = list(grouped)
-        hosts = group[0].hosts
+        hosts = group[0].sizing.gpus * group[0].sizing.hosts_per_replica
         if group[0].regime.counts:
             fleets = lanes.count(hosts, SCHEDULED_HOSTS_PER_CPU)
             errors += _measure(group, launcher, None, fleets)
@@ -96,7 +97,7 @@ def _measure(
 
 def _points(sweep: Sweep, launcher: Launcher) -> Iterator[Point | _Broken]:
     try:
-        yield from sweep.on_paced_engines(launcher)
+        yield from measure_sweep(sweep, launcher)
     except (ProcessFailed, Unavailable) as error:
         context = "".join(f", {name}: {value}" for name, value in error.context.items())
         yield _Broken(f"{sweep.system}: {error.message}{context}", error.hint)

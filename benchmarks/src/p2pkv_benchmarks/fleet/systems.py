@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet import pace
+from p2pkv.bench.fleet.names import AGAIN, AT_VERSION, P2PKV, ROUTED
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.launch.agent import cell_arguments
 from p2pkv_benchmarks.harness.baseline import Baseline
@@ -64,12 +65,6 @@ ROUTERS: Final = {
 }
 BEST_ROUTER: Final = dict.fromkeys(CACHES, "cache-aware") | dict.fromkeys(["mooncake", "lmcache", "p2pkv"], "kv-aware")
 """The router of a system that is named by its cache alone: vllm-router with the policy that measured best for it."""
-P2PKV: Final = "p2pkv"
-ROUTED: Final = "p2pkv-router"
-AGAIN: Final = ".again"
-"""The suffix of a system's second measurement, which shows the benchmark's noise."""
-AT_VERSION: Final = "@"
-"""Precedes the version in the name of a system that runs the baseline's p2pkv."""
 DEFAULT: Final[Mapping[str, Sequence[str]]] = {
     "vllm": ("steady", "busy", "death", "restarts"),
     "offload": (),
@@ -167,11 +162,6 @@ def require_baseline(chosen: Sequence[System], baseline: Baseline | None) -> Non
     if baseline and versions != {baseline.version}:
         hint = f"For example: --system {ROUTED},{ROUTED}{AT_VERSION}{baseline.version}"
         raise InvalidArgument("--system must name the version of --baseline, and no other", hint=hint)
-
-
-def is_rival(name: str) -> bool:
-    """Return whether a system has no part of p2pkv. The name may also be one that the user gave to engines."""
-    return P2PKV not in name and not name.endswith(("+router", AGAIN))
 
 
 def find_program(name: str) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+import p2pkv
 from p2pkv.errors import InvalidArgument
 from p2pkv_benchmarks.harness import baseline_imports
 
@@ -26,7 +27,12 @@ class Baseline(NamedTuple):
         with tempfile.TemporaryDirectory(prefix="p2pkv-baseline-") as hooks:
             Path(hooks, "sitecustomize.py").symlink_to(baseline_imports.__file__)
             path = os.pathsep.join(filter(None, [hooks, variables.get("PYTHONPATH")]))
-            yield {**variables, "PYTHONPATH": path, baseline_imports.DIRECTORY_VARIABLE: str(self.directory)}
+            yield {
+                **variables,
+                "PYTHONPATH": path,
+                baseline_imports.DIRECTORY_VARIABLE: str(self.directory),
+                baseline_imports.OWN_PACKAGE_VARIABLE: str(Path(p2pkv.__file__).parent),
+            }
 
 
 def find_baseline(directory: Path) -> Baseline:

@@ -9,16 +9,15 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
-from pathlib import Path
 from typing import Final
 
 DIRECTORY_VARIABLE: Final = "BENCH_BASELINE_DIRECTORY"
+OWN_PACKAGE_VARIABLE: Final = "BENCH_OWN_PACKAGE"
 
 
 class _Finder:
-    def __init__(self, directory: str) -> None:
-        own_package = Path(__file__).resolve().parents[2]
-        self._paths = {"p2pkv": [directory], "p2pkv.bench": [str(own_package)], "p2pkv.gpu_costs": [str(own_package)]}
+    def __init__(self, directory: str, own_package: str) -> None:
+        self._paths = {"p2pkv": [directory], "p2pkv.bench": [own_package], "p2pkv.gpu_costs": [own_package]}
 
     def find_spec(self, name: str, path: Sequence[str] | None, _target: object = None) -> ModuleSpec | None:
         if name.partition(".")[0] != "p2pkv":
@@ -31,4 +30,4 @@ class _Finder:
 
 
 if __name__ == "sitecustomize":
-    sys.meta_path.insert(0, _Finder(os.environ[DIRECTORY_VARIABLE]))
+    sys.meta_path.insert(0, _Finder(os.environ[DIRECTORY_VARIABLE], os.environ[OWN_PACKAGE_VARIABLE]))

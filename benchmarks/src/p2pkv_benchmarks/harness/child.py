@@ -11,7 +11,7 @@ from p2pkv.launch.child import Child
 def start_module(
     module: str, *arguments: str, env: Mapping[str, str] = {}, prefix: Sequence[str] = (), python: str = sys.executable
 ) -> Child:
-    """Start ``python -m p2pkv_benchmarks.<module>``. ``prefix`` is prepended, to run it in another network namespace."""
+    """Start ``python -m p2pkv_benchmarks.<module>``. ``prefix`` is prepended, for another network namespace."""
     command = [*prefix, python, "-m", f"p2pkv_benchmarks.{module}", *arguments]
     return Child(f"the benchmark process {module}", command, None, env, may_be_stopped=True)
 

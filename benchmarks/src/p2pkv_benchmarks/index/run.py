@@ -1,7 +1,7 @@
 """``p2pkv bench index``: measure the prefix index, and compare it with two slow Python implementations (a dictionary of
 bitmasks and the reference index).
 
-Each workload runs in its own process (:mod:`p2pkv_benchmarks.index.workload_process`), so that growth in resident memory can
+Each workload runs in its own process (``workload_process``), so that growth in resident memory can
 be attributed to the index. Lookup latency covers the whole Python call, from passing keys in a numpy array to receiving
 the result. Insertions are measured in CPU time.
 
@@ -17,11 +17,11 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.bench import goals, report
+from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Row, Target, at_most, percentile, rounded
 from p2pkv.errors import InvalidArgument
-from p2pkv_benchmarks.harness import http_client
+from p2pkv_benchmarks.harness import goals, http_client
 from p2pkv_benchmarks.harness.child import start_module
 from p2pkv_benchmarks.index.concurrent_writes import ENTRIES_PER_S, ConcurrentRow
 from p2pkv_benchmarks.index.http_server import ServerInfo

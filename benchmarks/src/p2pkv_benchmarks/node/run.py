@@ -12,12 +12,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.bench import goals
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Row, Target, at_least, at_most, make_report, percentile, ratio, rounded
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.extras import install_hint
 from p2pkv.launch.child import ProcessFailed
+from p2pkv_benchmarks.harness import goals
 from p2pkv_benchmarks.harness.baseline import Baseline
 from p2pkv_benchmarks.harness.child import start_module
 from p2pkv_benchmarks.node.cases import CASES, FULL_SIZE, QUICK_SIZE, SOURCES, Case, Measured, Size, Workload

@@ -23,9 +23,10 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
 
 from p2pkv.bench.fleet import pace
-from p2pkv.bench.fleet.kv import Context, Pages, Words
+from p2pkv.bench.fleet.kv import Context, Words
 from p2pkv.bench.fleet.layouts import Layout
 from p2pkv_benchmarks.paced import step_log
+from p2pkv_benchmarks.paced.pages import Pages
 
 log = logging.getLogger(__name__)
 

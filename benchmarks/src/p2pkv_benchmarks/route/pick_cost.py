@@ -15,7 +15,6 @@ from typing import Final, cast
 import msgspec
 
 from p2pkv.bench import report
-from p2pkv.bench.report import Figure
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
@@ -33,6 +32,7 @@ from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.placement import by_role
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.types import Layout, NodeId, Tier
+from p2pkv_benchmarks.harness.rows import Figure
 
 BLOCKS: Final = 512
 BLOCK_TOKENS: Final = 16

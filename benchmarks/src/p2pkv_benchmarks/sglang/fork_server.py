@@ -1,7 +1,7 @@
 """Imports SGLang once, and forks a process for each replica. Runs in SGLang's environment.
 
 Each input line is ``[replica, method, arguments]`` in JSON, and each output line is ``[error, result]``. The method
-``start`` forks the replica, and ``stop`` kills it. The others are those of :class:`p2pkv_benchmarks.sglang.replica.Replica`.
+``start`` forks the replica, and ``stop`` kills it. The others are those of ``replica.Replica``.
 """
 
 from __future__ import annotations

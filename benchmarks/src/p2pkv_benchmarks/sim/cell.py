@@ -16,11 +16,13 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.bench import goals, report
+from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Figure, Report, Target, at_least, at_most, percentile
+from p2pkv.bench.report import Report, Target, at_least, at_most, percentile
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip._gossip import Simulation, chaos
+from p2pkv_benchmarks.harness import goals
+from p2pkv_benchmarks.harness.rows import Figure
 
 WHOLE_SETS_NODES_MAX: Final = 64
 """Maximum number of nodes for which the simulation stores all index entries rather than only their checksums. Memory

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from statistics import median
 from typing import Final, NamedTuple
 
-from p2pkv.bench import goals
 from p2pkv.bench.fleet.results import CPU_BUSY_MAX
 from p2pkv.bench.report import Overrides, Report, Row, Target, at_most, make_report, rounded
+from p2pkv_benchmarks.harness import goals
 from p2pkv_benchmarks.single.plans import BASELINE, P2PKV, RAW_TCP, Plan, Source, State
 
 DECODE_REQUESTS: Final = 128

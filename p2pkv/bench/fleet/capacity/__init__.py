@@ -1,7 +1,6 @@
 """The fleet benchmark's capacity scenarios: how many sessions a system serves within a latency objective.
 
 ``users`` draws sessions from a ``profile``, and ``load`` sends them to a fleet, which gives one point.
-``search`` chooses the next point, ``run`` measures a sweep of them in one of the ``regimes``, and ``schedule`` runs
-several sweeps at a time. ``fit`` estimates the capacity, for ``results`` and ``targets``. At a fixed load, ``counts``
-reports the recomputed tokens, and the ``uses`` of the tiers' ``contents``.
+``search`` chooses the next point, and ``run`` measures a sweep of them in one of the ``regimes``. ``fit`` estimates the
+capacity, for ``results`` and ``targets``.
 """

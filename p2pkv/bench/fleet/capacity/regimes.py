@@ -7,17 +7,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet import pace
-from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
-from p2pkv_benchmarks.fleet.systems import P2PKV, ROUTED
-from p2pkv_benchmarks.paced.engines import EngineSizes
-from p2pkv_benchmarks.paced.nodes import NodeSpec
+from p2pkv.bench.fleet.names import P2PKV, ROUTED
+from p2pkv.bench.fleet.sizing import Sizing
 
 ALL: Final = "capacity"
 """The name of all scenarios together but those that count, and of the only one on the user's engines."""
-SSD_OVER_HOST: Final = 24
-"""The size of an SSD, as a multiple of the host memory. No sweep fills it, because vLLM's file tier has no limit."""
-STEP_TOKENS: Final = 1_024
-"""vLLM's default of 8,192, at the default scale."""
 WINDOW_MIN_S: Final = 30.0
 FULL_SEARCH_WINDOW_S: Final = 960.0
 """The window of a search at full size, which is longer than the longest pause."""
@@ -110,28 +104,6 @@ class Regime(NamedTuple):
             recovery_s=FULL_QUEUES_SETTLE_S * scale,
             drain_s=max(min(window_s, WINDOW_MIN_S), sizing.longest_answer_s),
             is_scheduled=self.counts,
-        )
-
-    def node(self, usual: NodeSpec, sizing: Sizing) -> NodeSpec:
-        """Return a system's ``usual`` node with this scenario's hardware."""
-        host_tokens = sizing.host_tokens // sizing.gpus
-        gpu_tokens = max(round(host_tokens / HOST_OVER_GPU), 2 * sizing.prompt_tokens)
-        layout = sizing.scaled_layout
-        engine = EngineSizes(
-            context_tokens=sizing.prompt_tokens,
-            gpu_tokens=gpu_tokens,
-            step_tokens=STEP_TOKENS,
-            block_tokens=layout.block_tokens,
-            layout=layout,
-            hosts=sizing.hosts_per_replica,
-        )
-        return usual._replace(
-            engine=engine,
-            host_tokens=self.host_factor * host_tokens,
-            ssd_tokens=SSD_OVER_HOST * host_tokens if self.has_ssd else 0,
-            link_gbit_s=self.link_gbit_s,
-            to_scale=True,
-            keeper=self.disruption is Disruption.NODE_RESTARTS,
         )
 
 

@@ -10,11 +10,11 @@ from statistics import fmean
 from typing import Final
 
 from p2pkv.bench.fleet.capacity import fit, regimes
+from p2pkv.bench.fleet.names import is_rival
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.results import is_valid
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.report import Row, ratio, rounded
-from p2pkv_benchmarks.fleet.systems import is_rival
 
 REQUESTS_MIN: Final = 50
 """With fewer requests in a point, fewer than five lie beyond its p90."""

@@ -1,4 +1,4 @@
-"""Measures one sweep on paced engines or on the user's, and saves each point as it ends."""
+"""Measures one sweep, and saves each point as it ends."""
 
 from __future__ import annotations
 
@@ -8,39 +8,30 @@ import itertools
 import math
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from statistics import fmean
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from p2pkv.bench.fleet import endpoints, pace, results
+from p2pkv.bench.fleet import endpoints, results
 from p2pkv.bench.fleet.capacity import fit, search
 from p2pkv.bench.fleet.capacity.load import Load, Signals, Window
 from p2pkv.bench.fleet.capacity.profile import Profile
-from p2pkv.bench.fleet.capacity.regimes import COUNTS_PAUSE_FACTOR, Disruption, Regime, Timing
+from p2pkv.bench.fleet.capacity.regimes import COUNTS_PAUSE_FACTOR, Regime, Timing
 from p2pkv.bench.fleet.capacity.results import is_conclusive, observations
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.client import Frontend
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
-from p2pkv.bench.fleet.scenarios import Scenario
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
 from p2pkv.errors import InvalidArgument
 from p2pkv.launch.engine import Connector
-from p2pkv.launch.procfs import BusyMeter
-from p2pkv_benchmarks.fleet import contents, deployment, systems, uses
-from p2pkv_benchmarks.paced.engines import Launcher
 
 FULL_CACHES: Final = 1 + 1 / HOST_OVER_GPU
 """The tokens that fill the host and GPU memory, over the host memory."""
-WARM_UP_SSD_SHARE: Final = 0.7
-"""The share of the SSDs' write speed at which a warm-up stores tokens. A faster one would make caches drop writes."""
 SEARCH_RUNS: Final = 3
 """The default runs of a search on paced engines. An interval needs at least two."""
-SAMPLES: Final = 8
-"""How often in a window the size of the sessions and the contents of the tiers are read."""
 
 
 class Options(NamedTuple):
@@ -90,46 +81,42 @@ class Sweep:
         self.system = system
         self.regime = regime
         self.key = (regime.name, system, run)
-        self._run = run
-        self._options = options
-        self._sizing = options.sizing
-        self._out = out
-        self._seed = f"{options.shape.seed}.{run}"
+        self.run = run
+        self.options = options
+        self.sizing = options.sizing
+        self.out = out
+        self.seed = f"{options.shape.seed}.{run}"
         # Every seed has the same first point, so that their points can be compared and pooled.
         session_tokens = _mean_session_tokens(options.profile, options.sizing)
-        self._first_sessions = math.ceil(regime.first_fill * self._sizing.host_tokens / session_tokens)
+        self._first_sessions = math.ceil(regime.first_fill * self.sizing.host_tokens / session_tokens)
         saved = {point.sessions: point for point in out.points if point.sweep == self.key}
         self._done = {count: point for count, point in saved.items() if options.resume and is_conclusive(point)}
         # Given numbers extend a saved sweep, and a search replaces it.
         self._kept = saved if options.sessions else {}
 
     @functools.cached_property
-    def _population(self) -> Population:
-        profile = self._options.profile
+    def population(self) -> Population:
+        """The users of this run."""
+        profile = self.options.profile
         if self.regime.counts:
             profile = profile._replace(pause_s=tuple(COUNTS_PAUSE_FACTOR * pause_s for pause_s in profile.pause_s))
-        return Population(profile, self._sizing, self._seed)
-
-    @property
-    def hosts(self) -> int:
-        """The hosts of a paced fleet."""
-        return self._sizing.gpus * self._sizing.hosts_per_replica
+        return Population(profile, self.sizing, self.seed)
 
     def next_sessions(self) -> int | None:
         """Return the number of sessions of the next point, or None if the sweep is complete."""
         return self._next_regular() or self._next_overload()
 
     def _next_regular(self) -> int | None:
-        sessions_max = self._sizing.sessions_max
+        sessions_max = self.sizing.sessions_max
         # The check for failed requests with SSDs needs the first point of the first run.
-        has_fixed_start = not self.regime.searches or (self.regime.has_ssd and self._run == 1)
+        has_fixed_start = not self.regime.searches or (self.regime.has_ssd and self.run == 1)
         fixed = [min(self._first_sessions, sessions_max)] if has_fixed_start else []
-        for sessions in self._options.sessions or fixed:
+        for sessions in self.options.sessions or fixed:
             if sessions not in self._done:
                 return sessions
-        if self._options.sessions or not self.regime.searches:
+        if self.options.sessions or not self.regime.searches:
             return None
-        verdicts = {point.sessions: point.meets_objective(self._sizing) for point in self._regular_points()}
+        verdicts = {point.sessions: point.meets_objective(self.sizing) for point in self._regular_points()}
         expected = self._earlier_capacity()
         if expected and expected.relation == "=":
             return search.next_around(expected.sessions, verdicts, sessions_max)
@@ -138,29 +125,29 @@ class Sweep:
         return min(round(expected.sessions) if expected else self._guess_sessions(), sessions_max)
 
     def _next_overload(self) -> int | None:
-        is_wanted = self.regime.overloads and self._run == 1 and not self._options.sessions
+        is_wanted = self.regime.overloads and self.run == 1 and not self.options.sessions
         if not is_wanted or any(point.is_overload for point in self._done.values()):
             return None
         found = self._capacity_of(self._regular_points())
         if not found or found.relation != "=":
             return None
         sessions = round(search.OVERLOAD * found.sessions)
-        return None if sessions in self._done or sessions > self._sizing.sessions_max else sessions
+        return None if sessions in self._done or sessions > self.sizing.sessions_max else sessions
 
     def _regular_points(self) -> list[Point]:
         return [point for point in self._done.values() if not point.is_overload]
 
     def _earlier_capacity(self) -> fit.Capacity | None:
-        own = [point for point in self._out.points if (point.scenario, point.system) == (self.regime.name, self.system)]
-        return self._capacity_of([point for point in own if point.run < self._run])
+        own = [point for point in self.out.points if (point.scenario, point.system) == (self.regime.name, self.system)]
+        return self._capacity_of([point for point in own if point.run < self.run])
 
     def _capacity_of(self, points: Sequence[Point]) -> fit.Capacity | None:
-        observed = observations(points, self._sizing)
+        observed = observations(points, self.sizing)
         return fit.capacity(observed) if observed else None
 
     def _guess_sessions(self) -> int:
         if self.system.partition("+")[0] == "vllm":
-            return math.ceil(self._sizing.host_tokens / HOST_OVER_GPU / self._population.session_tokens)
+            return math.ceil(self.sizing.host_tokens / HOST_OVER_GPU / self.population.session_tokens)
         return self._first_sessions
 
     def record(self, point: Point) -> None:
@@ -172,13 +159,13 @@ class Sweep:
         if point.is_scheduled:
             Progress().say(f"{what}: {figures}")
         else:
-            Progress().say(f"{what}: objective {'met' if point.meets_objective(self._sizing) else 'missed'}, {figures}")
+            Progress().say(f"{what}: objective {'met' if point.meets_objective(self.sizing) else 'missed'}, {figures}")
         if not results.is_valid(point):
             Progress().say(f"warning: {what} is invalid: the CPUs were {point.cpu_busy:.0%} busy")
 
     def save(self) -> None:
         """Replace the saved sweep with the points that count."""
-        self._out.save_sweep(self.key, list((self._kept | self._done).values()))
+        self.out.save_sweep(self.key, list((self._kept | self._done).values()))
 
     def discard_invalid_points(self) -> bool:
         """Forget the points that found the CPUs too busy. Return whether any must be measured again."""
@@ -193,48 +180,24 @@ class Sweep:
         """Measure the remaining points on the user's engines."""
         # Their caches outlive the benchmark, so each sweep has new tokens.
         content = secrets.token_hex(4)
-        frontend = endpoints.probe(self.system, frontend, self._options.shape, content)
-        load = Load(frontend, self._population, self._sizing, content, paced=False)
+        frontend = endpoints.probe(self.system, frontend, self.options.shape, content)
+        load = Load(frontend, self.population, self.sizing, content, paced=False)
 
         def measure(sessions: int, timing: Timing, may_end_early: bool) -> Point:
             window = asyncio.run(load.play(Signals(), timing, ends_if_hopeless=may_end_early))
-            return self._point(sessions, window, load.open_tokens)
+            return self.point(sessions, window, load.open_tokens)
 
-        for point in self._measure_points(load, measure):
+        for point in self.measure_points(load, measure):
             self.record(point)
 
-    def on_paced_engines(self, launcher: Launcher) -> Iterator[Point]:
-        """Start fleets, and yield the remaining points. The caller must :meth:`record` them."""
-        while self.next_sessions():
-            yield from self._on_new_fleet(launcher)
-
-    def _on_new_fleet(self, launcher: Launcher) -> Iterator[Point]:
-        name = self.regime.name
-        replicas = self._sizing.gpus
-        system = systems.parse(self.system)
-        job = deployment.Job(
-            system, [Scenario(name)], self._run, self._options.shape, replicas, self._options.connector
-        )
-        spec = self.regime.node(job.node(), self._sizing)
-        ssd_tokens_per_s = replicas * pace.SSD_WRITE_BYTES_PER_S / pace.TOKEN_BYTES
-        speed = WARM_UP_SSD_SHARE * ssd_tokens_per_s if spec.ssd_tokens else math.inf
-        logs = self._out.path / "logs" / f"{self.system}-{name}-{self._run}"
-        if self.regime.counts:
-            logs = logs.with_name(f"{logs.name}-{self.next_sessions()}")  # each point's fleet empties its directory
-        with deployment.start(job, spec, launcher, logs) as fleet:
-            frontend = fleet.frontend()
-            load = Load(frontend, self._population, self._sizing, self._seed, paced=True, warm_tokens_per_s=speed)
-            points = self._measure_points(load, functools.partial(self._measure_paced, fleet, load))
-            # On a used fleet, the requests would depend on which other points were measured.
-            yield from itertools.islice(points, 1) if self.regime.counts else points
-
-    def _measure_points(self, load: Load, measure: Callable[[int, Timing, bool], Point]) -> Iterator[Point]:
+    def measure_points(self, load: Load, measure: Callable[[int, Timing, bool], Point]) -> Iterator[Point]:
+        """Resize the load for each remaining point, and yield what ``measure`` returns for it."""
         while sessions := self.next_sessions():
             Progress().say(f"{self._describe(sessions)}: measuring")
             is_overload = self._next_regular() is None
-            timing = self.regime.timing(self._sizing, is_new_fleet=load.open_tokens == 0, is_overload=is_overload)
+            timing = self.regime.timing(self.sizing, is_new_fleet=load.open_tokens == 0, is_overload=is_overload)
             may_end_early = self._only_brackets() and not is_overload
-            asyncio.run(load.resize(sessions, round(FULL_CACHES * self._sizing.host_tokens)))
+            asyncio.run(load.resize(sessions, round(FULL_CACHES * self.sizing.host_tokens)))
             point = replace(measure(sessions, timing, may_end_early), is_overload=is_overload)
             self._done[sessions] = point
             yield point
@@ -243,74 +206,28 @@ class Sweep:
         """Return whether the next point only serves a search. A first point is also compared, and in later runs a bad
         stretch must count in full.
         """
-        is_first_search = self.regime.searches and not self._options.sessions and not self._earlier_capacity()
+        is_first_search = self.regime.searches and not self.options.sessions and not self._earlier_capacity()
         return is_first_search and bool(self._done)
 
-    def _measure_paced(
-        self, fleet: deployment._Fleet, load: Load, sessions: int, timing: Timing, may_end_early: bool
-    ) -> Point:
-        signals = Signals()
-        signals.changing.set()
-        playing = deployment.in_background(load.play(signals, timing, ends_if_hopeless=may_end_early))
-        signals.started.wait()
-        busy = BusyMeter()
-        cpu_s_before = fleet.cpu_seconds()
-        causes_before = fleet.computed_tokens()
-        self._disrupt(fleet)  # on this thread, because a child process ends with the thread that started it
-        signals.changing.clear()
-        open_tokens = [load.open_tokens]
-        censuses = []
-        takes_census = self.regime.counts
-        while not signals.ended.wait(timing.window_s / (SAMPLES + 0.5)):
-            open_tokens.append(load.open_tokens)
-            try:
-                held = contents.read(fleet.nodes) if takes_census else None
-            except InvalidArgument as error:
-                Progress().say(f"warning: {self.system}: the report will lack the tiers' contents: {error}")
-                held = None
-            takes_census = held is not None
-            if held:
-                censuses.append(uses.count(held, load.open_sessions, load.past_prompts))
-        cpu_busy = busy.share()
-        cpu_s = {role: round(seconds - cpu_s_before[role], 2) for role, seconds in fleet.cpu_seconds().items()}
-        point = self._point(sessions, playing.result(), fmean(open_tokens))
-        fleet.check_router()
-        causes = fleet.computed_tokens() - causes_before
-        return replace(
-            point,
-            cpu_busy=cpu_busy,
-            cpu_s=cpu_s,
-            causes=dict(causes.most_common()),
-            gpu_tokens=fleet.gpu_tokens,
-            census=uses.mean(censuses) if censuses else None,
-        )
-
-    def _disrupt(self, fleet: deployment._Fleet) -> None:
-        if self.regime.disruption is Disruption.NODE_RESTARTS:
-            fleet.restart_nodes()
-        elif self.regime.disruption is Disruption.ENGINE_RESTARTS:
-            fleet.restart_engines()
-        elif self.regime.disruption is Disruption.ENGINE_CRASH:
-            fleet.crash_engine()
-
     def _describe(self, sessions: int) -> str:
-        return f"{self.system}, {self.regime.name}, run {self._run}, {sessions} sessions"
+        return f"{self.system}, {self.regime.name}, run {self.run}, {sessions} sessions"
 
-    def _point(self, sessions: int, window: Window, open_tokens: float) -> Point:
+    def point(self, sessions: int, window: Window, open_tokens: float) -> Point:
+        """Return the point of a measured window."""
         if window.first_error:
             Progress().say(f"warning: {self.system}, {self.regime.name}: a request failed: {window.first_error}")
         return Point(
             system=self.system,
             scenario=self.regime.name,
-            run=self._run,
+            run=self.run,
             sessions=sessions,
             is_first=sessions == self._first_sessions,
             is_scheduled=self.regime.counts,
-            block_tokens=self._sizing.scaled_layout.block_tokens,
+            block_tokens=self.sizing.scaled_layout.block_tokens,
             window_s=window.seconds,
-            cycle_s=self._population.cycle_s,
+            cycle_s=self.population.cycle_s,
             requests=window.requests,
-            fill=open_tokens / self._sizing.host_tokens / self.regime.host_factor,
+            fill=open_tokens / self.sizing.host_tokens / self.regime.host_factor,
         )
 
 

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from p2pkv.bench import goals
 from p2pkv.bench.fleet.capacity import fit, regimes
 from p2pkv.bench.fleet.capacity.results import Outcome, outcomes
+from p2pkv.bench.fleet.names import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.results import CPU_BUSY_MAX, RatioRow
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.report import Target, at_least, at_most, ratio, rounded
-from p2pkv_benchmarks.fleet.systems import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
 
 REPEAT_PERCENT_MAX: Final = 10.0
 SESSIONS: Final = "sessions"

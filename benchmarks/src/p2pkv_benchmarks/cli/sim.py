@@ -8,8 +8,8 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from p2pkv.cli.bench import finish
 from p2pkv.cli.durations import duration_option
+from p2pkv.cli.measuring import Check, Json, finish
 from p2pkv.cli.output import check_writable
 from p2pkv.config import files
 from p2pkv.config.durations import parse_duration
@@ -44,8 +44,8 @@ def sim(
     seed: Annotated[int, typer.Option(help="Random seed. The same seed gives identical output.")] = 1,
     replay: Annotated[Path | None, typer.Option(help="Rerun the scenario in a report written with --json.")] = None,
     plot: Annotated[Path | None, typer.Option(help="Write visibility and detection over time as SVG.")] = None,
-    json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
-    check: Annotated[bool, typer.Option("--check", help="Exit with 1 if a benchmark target is missed.")] = False,
+    json: Json = False,
+    check: Check = False,
 ) -> None:
     """Simulate the gossip protocol in a cluster: update propagation, node failures, partitions, restarts and random
     faults.
