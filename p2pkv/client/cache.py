@@ -43,7 +43,6 @@ from p2pkv.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from p2pkv.ranges import Ranges
 from p2pkv.types import MASK64, Layout, Status, Tier
 from p2pkv.wire.engine import (
-    MATCH_BATCHES,
     Done,
     Load,
     Matched,
@@ -59,7 +58,6 @@ from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.limits import KEYS_MAX, REGION_FILES_MAX
 from p2pkv.wire.retention import DEFAULT_TTL_S, EndRetention, Retain, Retained, RetentionEnded
-from p2pkv.wire.retention import FEATURE as RETENTION
 
 PAGE: Final = 4096
 PREFETCH_MS: Final = 60_000
@@ -276,12 +274,11 @@ class Cache:
             InvalidArgument: the keys, the duration or the ID are invalid.
             Busy: no node has room for the lease.
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
-            Unavailable: the agent is too old to support retention.
         """
         lease_id = os.urandom(16).hex() if lease_id is None else lease_id_of(lease_id)
         request = Retain(self.namespace, block_keys(keys), lease_id, ttl_ms_of(ttl_s))
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
-        answer = self._retaining(deadline).request(request, Retained, deadline=deadline)
+        answer = self._client.connection(deadline).request(request, Retained, deadline=deadline)
         return Lease(lease_id, answer.blocks, answer.ttl_ms / 1000, f"{answer.node:016x}")
 
     def release(self, lease_id: str, *, deadline_ms: int = RETAIN_MS) -> Released:
@@ -290,14 +287,8 @@ class Cache:
         """
         request = EndRetention(self.namespace, lease_id_of(lease_id))
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
-        answer = self._retaining(deadline).request(request, RetentionEnded, deadline=deadline)
+        answer = self._client.connection(deadline).request(request, RetentionEnded, deadline=deadline)
         return Released(answer.blocks, answer.unreachable)
-
-    def _retaining(self, deadline: float) -> Connection:
-        connection = self._client.connection(deadline)
-        if RETENTION not in connection.ready.features:
-            raise Unavailable("the agent does not support retention", hint="Upgrade the agent.")
-        return connection
 
     def _views(self, buffers: Sequence[Any], *, writable: bool) -> list[memoryview]:
         return [
@@ -387,7 +378,7 @@ class Cache:
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         connection = self._client.connection(deadline)
         answer = connection.request(request, Matched, deadline=deadline)
-        self._continues_at = keys[-1:] if more and MATCH_BATCHES in connection.ready.features else []
+        self._continues_at = keys[-1:] if more else []
         nodes = {
             f"{row.node:016x}": {
                 Tier.GONE: row.depth,

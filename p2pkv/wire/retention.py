@@ -30,14 +30,11 @@ _Cache = TypeVar("_Cache")
 LeaseId = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 
 
-def in_requests(
-    parts: Iterable[tuple[_Cache, list[bytes]]], features: Iterable[str]
-) -> Iterator[list[tuple[_Cache, list[bytes]]]]:
-    """Group the parts of a prompt into as few requests as an agent with these features accepts."""
-    parts_max = PARTS_MAX if PARTS_FEATURE in features else 1
+def in_requests(parts: Iterable[tuple[_Cache, list[bytes]]]) -> Iterator[list[tuple[_Cache, list[bytes]]]]:
+    """Group the parts of a prompt into as few requests as possible."""
     group: list[tuple[_Cache, list[bytes]]] = []
     for part in parts:
-        if len(group) == parts_max or sum(len(keys) for _, keys in (*group, part)) > CALL_BLOCKS_MAX:
+        if len(group) == PARTS_MAX or sum(len(keys) for _, keys in (*group, part)) > CALL_BLOCKS_MAX:
             yield group
             group = []
         group.append(part)
@@ -101,7 +98,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     ``stamp`` is the expiry time in Unix milliseconds by the sender's clock. It only orders the grants of one lease.
 
     With ``reserves_for``, this is a short lease that only reserves room for the lease of that ID. The grant that
-    follows names it as its ``reservation``. Agents of 1.1.0 ignore both fields, and hold two ordinary leases.
+    follows names it as its ``reservation``.
 
     ``age_ms`` is the time since the lease was requested. If it was released in that time, the receiver keeps nothing.
     """

@@ -72,7 +72,7 @@ def test_workers_with_rdma_read_directly_although_their_agents_have_none(cluster
 
 
 @pytest.mark.parametrize("kind", [NIXL])
-def test_fragmented_load_works_with_packed_and_legacy_messages(cluster, start, kind, monkeypatch):
+def test_fragmented_load_works(cluster, start, kind, monkeypatch):
     a, b = cluster.start(2, **options(kind))
     monkeypatch.setattr(direct, "PROBE_S", 30.0)
     start(a).compute(keys := new_keys(9), range(8, -1, -1))
@@ -160,14 +160,12 @@ def test_multi_tenant_agent_rejects_page_connector(cluster, start):
         start(a)
 
 
-def test_more_pages_than_fit_a_message_are_shared_in_both_forms(cluster, monkeypatch):
+def test_more_pages_than_fit_a_message_are_shared(cluster):
     (a,) = cluster.start()
-    for feature in pool.PACKED_PAGES, "unknown to the agent":
-        monkeypatch.setattr(pool, "PACKED_PAGES", feature)
-        keys = new_keys(UPDATE_PAGES_MAX + 1)
-        with closing(pool.SharedPool(a.socket, "test", [LAYOUT], ["w"], pages=len(keys), save=False)) as shared:
-            shared.fill((page, 0, key) for page, key in enumerate(keys))
-            in_tier(a.open(LAYOUT), keys, a, Tier.HBM)
+    keys = new_keys(UPDATE_PAGES_MAX + 1)
+    with closing(pool.SharedPool(a.socket, "test", [LAYOUT], ["w"], pages=len(keys), save=False)) as shared:
+        shared.fill((page, 0, key) for page, key in enumerate(keys))
+        in_tier(a.open(LAYOUT), keys, a, Tier.HBM)
 
 
 def test_pages_do_not_wait_for_the_report_of_their_misses(cluster, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 
 from p2pkv.connectors.pages import expiry, pool, save_wait, worker
 from p2pkv.errors import Busy
-from p2pkv.wire.pages import STOP_SAVES, FinishSaves
+from p2pkv.wire.pages import FinishSaves
 from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, eventually, in_arena
 from tests.cluster.blocks import new_keys
@@ -131,11 +131,7 @@ def test_full_connection_does_not_end_the_wait(agent, engine, monkeypatch):
     assert stored(agent, keys) == PROMPT_BLOCKS
 
 
-@pytest.mark.parametrize("is_agent_old", [False, True])
-def test_finish_outlasts_the_timeout_of_a_report(agent, engine, monkeypatch, is_agent_old):
-    if is_agent_old:
-        engine.pool.connection.ready.features.remove(STOP_SAVES)
-        monkeypatch.setattr(save_wait.SaveWait, "until_finished", None)
+def test_finish_outlasts_the_timeout_of_a_report(agent, engine, monkeypatch):
     [keys] = fill(engine, 1)
     released = hold_copies(engine, monkeypatch)
     engine.pool.begin_stop()

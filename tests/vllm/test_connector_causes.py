@@ -13,7 +13,6 @@ from tests.vllm.sharded_fleet import HYBRID, CountingFleet, Fleet, pool_of  # fi
 
 # isort: split
 from p2pkv.connectors.link.prefill_rate import PrefillPace
-from p2pkv.connectors.pages import pool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged import lookup, requests
 from p2pkv.wire.engine_types import PrefillRate
@@ -248,14 +247,6 @@ def test_tokens_are_reported_once_an_absent_agent_appears(fleet, tmp_path):
     assert b.computes(prompt_of()) == 165
     socket.symlink_to(fleet.agents[1].socket)
     fleet.expect(lookup_failed=160, uncacheable=5)
-
-
-def test_agent_without_the_feature_gets_no_report(fleet, monkeypatch):
-    a = fleet.start([0])
-    with monkeypatch.context() as patch:
-        patch.setattr(pool, "PREFILL_REPORTS", "a feature that the agent lacks")
-        Fleet.computed_by(fleet, a)
-    fleet.computed_by(a)
 
 
 @pytest.mark.parametrize("kinds", [DENSE, WINDOWED, HYBRID])

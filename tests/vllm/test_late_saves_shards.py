@@ -23,11 +23,9 @@ with warnings.catch_warnings():
     from tests.vllm.sharded_engine import WINDOW_TOKENS, ShardedEngine, ShardedExecutor
 
 from p2pkv.connectors.pages import expiry, save_wait
-from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.query.kv_groups import needed_range
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.wire.pages import LATE_SAVES
 from tests.cluster import switched_agent
 from tests.cluster.agents import FOREVER_MS, Cluster, eventually, in_arena
 
@@ -272,22 +270,6 @@ def test_hit_renews_its_pages_in_all_shards(hosts):
     assert all(pages & hits for pages in expiring(engine))
     eventually(lambda: engine.step() or request.status == RequestStatus.RUNNING)
     assert not any(pages & hits for pages in expiring(engine))
-
-
-def test_shard_whose_agent_cannot_save_late_saves_at_once(hosts, monkeypatch):
-    serve = PoolPublisher._serve
-
-    def serve_with_old_agent(publisher, connection):
-        if publisher.layouts[0].rank:
-            connection.ready.features.remove(LATE_SAVES)
-        serve(publisher, connection)
-
-    monkeypatch.setattr(PoolPublisher, "_serve", serve_with_old_agent)
-    engine = hosts.start_late(short=[0])
-    switched_agent.set_short(hosts.agents[1].socket, True)
-    request = compute(engine)
-    eventually(lambda: hosts.saved_blocks(engine, request) == [0, PROMPT_BLOCKS])
-    fill(engine, 5)
 
 
 @pytest.mark.long

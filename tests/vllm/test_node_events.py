@@ -386,18 +386,6 @@ def test_a_block_that_cannot_be_described_does_not_hold_up_the_others(fields):
     assert own.dropped_blocks == 1
 
 
-def test_an_older_agent_gets_no_request_and_the_queue_stays_bounded(node, monkeypatch):
-    warned = []
-    monkeypatch.setattr(service, "FEATURE", "of a later release")
-    monkeypatch.setattr(service.log, "warning", lambda text, *_, **__: warned.append(text))
-    engine = node.start()
-    prompts = [compute(engine) for _ in range(6)]
-    eventually(lambda: sum("too old" in text for text in warned) == 1)
-    assert engine.computes(prompts[0]) == 5
-    assert not engine.router.held()
-    assert len(side_of(engine).events.own._unsent) <= 2 * len(engine.pool.blocks)
-
-
 @pytest.mark.long
 def test_a_hybrid_model_under_multi_connector_reports_its_full_attention_group(node):
     children = {"connectors": [node.transfer()]}

@@ -286,7 +286,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [
+            [  # clients of 1.5.0 fall back to messages that no longer exist unless they find these
                 RETENTION,
                 RETENTION_PARTS,
                 MATCH_BATCHES,

@@ -1,8 +1,7 @@
 """Tells the agent that an engine serves with slow copies or duplicated heads, or without one of p2pkv's features.
 
 The notice is an idle connection whose ATTACH message names the problem. The agent keeps no other state, so the
-notice ends with the engine's process. Agents of 1.0.0 and 1.1.0 ignore those fields, and show only the connection's
-name.
+notice ends with the engine's process.
 """
 
 from __future__ import annotations

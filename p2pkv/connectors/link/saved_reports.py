@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from p2pkv.client import AgentClient
 from p2pkv.client.connection import Connection
 from p2pkv.errors import P2PKVError
-from p2pkv.wire.engine import PREFILL_REPORTS, ReportPrefill
+from p2pkv.wire.engine import ReportPrefill
 from p2pkv.wire.saved import SavedPrefill
 from p2pkv.wire.token_sources import TokenSource
 
@@ -43,9 +43,8 @@ class SavedReports:
         if connection is None or (connection in self._reported_on and not has_news):
             return
         with self._lock, contextlib.suppress(P2PKVError):  # the next call tries again
-            if PREFILL_REPORTS in connection.ready.features:
-                sources = {source.value: tokens for source, tokens in self._sources.items()}
-                connection.submit(ReportPrefill(0, {}, [], self._unsent, sources), lambda response: None)
+            sources = {source.value: tokens for source, tokens in self._sources.items()}
+            connection.submit(ReportPrefill(0, {}, [], self._unsent, sources), lambda response: None)
             self._unsent = SavedPrefill()
             self._sources.clear()
             self._reported_on.add(connection)

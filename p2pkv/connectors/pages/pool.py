@@ -29,12 +29,8 @@ from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.pages.save_wait import STOP_S, SaveWait
 from p2pkv.errors import Busy
 from p2pkv.types import PRIVATE_PREFIX, Layout
-from p2pkv.wire.engine import PREFILL_REPORTS, Ok, Open, Opened
+from p2pkv.wire.engine import Ok, Open, Opened
 from p2pkv.wire.pages import (
-    LATE_SAVES,
-    PACKED_PAGES,
-    PAGES_MAX,
-    STOP_SAVES,
     UPDATE_PAGES_MAX,
     AttachPool,
     ExpirePages,
@@ -347,12 +343,11 @@ class PoolPublisher:
             return
         self._has_finished_saves = True
         wait = SaveWait(connection, STOP_S, has_lost_workers)
-        can_ask_agent = STOP_SAVES in connection.ready.features
         # Only the agent notices a stuck worker, behind which thousands of reports would time out in turn.
-        has_stalled = self._expiry.is_reporting and can_ask_agent and not wait.until_finished()
+        has_stalled = self._expiry.is_reporting and not wait.until_finished()
         if has_stalled or not wait.until(self._has_reported_all):
             _warn_of_unsaved(wait)
-        elif not (self._expiry.is_reporting and can_ask_agent):
+        elif not self._expiry.is_reporting:
             self.flush(has_lost_workers)
         elif not wait.until_finished():  # the agent may have learned of the last pages only after its first response
             _warn_of_unsaved(wait)
@@ -386,13 +381,13 @@ class PoolPublisher:
             [namespaces[each] for each in self.groups.stored_elsewhere(layouts)],
         )
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))
-        if PREFILL_REPORTS in connection.ready.features:  # announce that this engine reports its savings
-            connection.request(PrefillReport().message(), Ok, deadline=request_deadline())
-        saves_late = self._can_save_late and LATE_SAVES in connection.ready.features
-        if saves_late and self._expiry.is_reporting:  # or a new agent would evict last copies to save all pages
+        # Announce that this engine reports its savings.
+        connection.request(PrefillReport().message(), Ok, deadline=request_deadline())
+        # Without this report, a new agent would evict last copies to save all pages.
+        if self._can_save_late and self._expiry.is_reporting:
             connection.request(ExpirePages(reporting=True), PagesExpired, deadline=request_deadline())
         with self._changed:
-            self._expiry.on_attached(saves_late=saves_late)
+            self._expiry.on_attached(saves_late=self._can_save_late)
             self._unpublished = dict(self._filled)
             self.connection = connection if layouts is self.layouts else None
         self._reconnect.ready()
@@ -405,7 +400,6 @@ class PoolPublisher:
 
     def _publish_changes(self, connection: Connection, layouts: Sequence[Layout]) -> None:
         """Send changes until the connection ends, the layouts change or the pool is closed."""
-        packed = PACKED_PAGES in connection.ready.features
         wait_s = 0.0
         while not self._reconnect.closed.is_set():
             with self._changed:
@@ -420,7 +414,7 @@ class PoolPublisher:
                 has_ended = connection.broken is not None or connection.hangup.poll(0)
                 if layouts is not self.layouts or has_ended:  # the next agent gets the report
                     return
-                changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
+                changes, flushed = self._take_changes()
                 report = self._report
                 self._report = PrefillReport()
                 now = time.monotonic()
@@ -428,10 +422,10 @@ class PoolPublisher:
                 expiry = None if self._unpublished else self._expiry.take(now, self._filled)
                 wait_s = RETRY_S if self._expiry.is_window_full else POLL_INTERVAL_S
             has_changes = changes.emptied or changes.filled or changes.hit_tokens or flushed
-            if report and PREFILL_REPORTS in connection.ready.features:
+            if report:
                 _send_report(connection, report, wait=not has_changes)
             if has_changes:
-                message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
+                message = UpdatePages.of(*msgspec.structs.astuple(changes))
                 self._expiry.update_sent_at = now
                 connection.request(message, Ok, deadline=request_deadline() + changes.flush_ms / 1000)
                 self._expiry.update_sent_at = math.inf
@@ -454,9 +448,9 @@ class PoolPublisher:
     def _flush_s(self) -> float:
         return LATE_FLUSH_S if self.has_saved_late else FLUSH_S
 
-    def _take_changes(self, pages_max: int) -> tuple[PagesChanged, threading.Event | None]:
+    def _take_changes(self) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""
-        pages = list(itertools.islice(self._unpublished, pages_max))
+        pages = list(itertools.islice(self._unpublished, UPDATE_PAGES_MAX))
         contents = list(map(self._unpublished.pop, pages))
         filled, emptied = list(filter(None, contents)), list(itertools.compress(pages, map(operator.not_, contents)))
         flushed = None

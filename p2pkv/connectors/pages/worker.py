@@ -172,10 +172,6 @@ class PageWorker:
         agent = self._agent
         if agent is None:
             return
-        if wire.STOP_SAVES not in agent.connection.ready.features:
-            if wire.LATE_SAVES in agent.connection.ready.features:
-                log.warning("p2pkv: this worker stops before its pages are saved. Upgrade the agent to prevent that.")
-            return
         wait = SaveWait(agent.connection, STOP_S)
         if not wait.until_finished():
             log.warning("p2pkv: the agent did not finish saving within %.1f s; this worker stops", wait.waited_s)

@@ -131,7 +131,7 @@ class Leases:
         found = blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of)))
         if parts := [part async for part in found]:
             agent = self._agent(node)
-            for (layout, hashes), *more in in_requests(parts, agent.card.features):
+            for (layout, hashes), *more in in_requests(parts):
                 age_ms = int((time.monotonic() - requested_at) * 1000)  # another router may have released it since
                 await self._send(agent, PlaceLease(layout, hashes, request.lease_id, ttl_ms, more, age_ms), Retained)
             self.results[LeaseResult.RETAINED] += 1

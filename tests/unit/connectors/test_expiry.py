@@ -78,7 +78,7 @@ def test_overdue_agent_is_not_awaited_for_a_while(reports, unanswered):
     assert reports.keeps_up(SAVE_S_MAX + BACKOFF_S)
 
 
-def test_new_agent_gets_the_lead_again_and_an_older_version_nothing(reports):
+def test_new_agent_gets_the_lead_again_and_nothing_without_late_saves(reports):
     reports.update([3, 2, 1], [])
     answer(reports, reports.take(0.0))
     reports.update([], [2])

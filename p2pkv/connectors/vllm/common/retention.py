@@ -17,7 +17,7 @@ from p2pkv.query.kv_groups import first_retained, namespace_of
 from p2pkv.types import Layout
 from p2pkv.wire.engine import EngineError
 from p2pkv.wire.limits import KEYS_MAX
-from p2pkv.wire.retention import FEATURE, EndRetention, Retain, in_requests
+from p2pkv.wire.retention import EndRetention, Retain, in_requests
 
 log = logging.getLogger("vllm.p2pkv")
 
@@ -65,7 +65,7 @@ class RetentionHints:
             for other in self._pending.values():
                 if other.message_id != message_id:  # the samples of one request share their hints
                     other.retains.pop(lease_id, None)
-            if (session := self._supporting_session()) is not None:
+            if (session := self._session_or_warning()) is not None:
                 self._send(session, EndRetention(namespace_of(session.layouts[0]), lease_id))
         self._pending[request_id] = _Pending(message_id, actions.retains, chains)
 
@@ -85,23 +85,22 @@ class RetentionHints:
         chains = list(pending.chains())
         if pending.prompt_tokens is None:
             pending.prompt_tokens = max((layout.block_tokens * len(hashes) for layout, hashes in chains), default=0)
-        if (session := self._supporting_session()) is None:
+        if (session := self._session_or_warning()) is None:
             return
         parts = [
             (namespace_of(layout), list(hashes[first : first + KEYS_MAX]))
             for layout, hashes in chains
             for first in range(first_retained(session.layouts, layout, pending.prompt_tokens), len(hashes), KEYS_MAX)
         ]
-        for (namespace, keys), *more in in_requests(parts, session.connection.ready.features):
+        for (namespace, keys), *more in in_requests(parts):
             for lease_id, ttl_ms in pending.retains.items():
                 self._send(session, Retain(namespace, keys, lease_id, ttl_ms, more))
 
-    def _supporting_session(self) -> AgentSession | None:
+    def _session_or_warning(self) -> AgentSession | None:
         session = self._session()
-        if session is not None and FEATURE in session.connection.ready.features:
-            return session
-        self._warn("the agent is unavailable" if session is None else "the agent is too old to support retention")
-        return None
+        if session is None:
+            self._warn("the agent is unavailable")
+        return session
 
     def _send(self, session: AgentSession, message: Retain | EndRetention) -> None:
         try:

@@ -8,7 +8,7 @@ from p2pkv.agent.retention import table
 from p2pkv.agent.retention.table import Entry, LeaseTable
 from p2pkv.errors import Busy
 from p2pkv.wire.limits import KEYS_MAX
-from p2pkv.wire.retention import FEATURE, PARTS_FEATURE, in_requests
+from p2pkv.wire.retention import in_requests
 from tests.cluster.agents import make_layout
 
 LAYOUT = make_layout()
@@ -62,9 +62,8 @@ def test_one_lease_holds_thousands_of_prompts():
     assert leases.release("", "a") == 3_001
 
 
-@pytest.mark.parametrize(("feature", "sizes"), [(PARTS_FEATURE, [3, 1]), (FEATURE, [1] * 4)])
-def test_parts_travel_together_if_the_agent_and_the_frame_allow_it(feature, sizes):
-    assert list(map(len, in_requests([(n, [bytes(8)] * KEYS_MAX) for n in range(4)], [feature]))) == sizes
+def test_parts_travel_together_if_the_frame_allows_it():
+    assert list(map(len, in_requests([(n, [bytes(8)] * KEYS_MAX) for n in range(4)]))) == [3, 1]
 
 
 def test_full_table_refuses_new_leases_but_not_renewals(monkeypatch):

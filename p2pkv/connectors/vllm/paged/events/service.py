@@ -18,7 +18,7 @@ from p2pkv.connectors.vllm.paged.events.outbox import Outbox
 from p2pkv.connectors.vllm.paged.events.reported import ReportedBlocks
 from p2pkv.connectors.vllm.paged.internals import EngineCore
 from p2pkv.types import DIGEST_NAMESPACE_BIT, Layout
-from p2pkv.wire.catalog import FEATURE, CatalogChanges, SyncCatalog
+from p2pkv.wire.catalog import CatalogChanges, SyncCatalog
 from p2pkv.wire.engine import Open, Opened
 
 POLL_S: Final = 0.05
@@ -123,9 +123,6 @@ class NodeEvents:
 
     def _serve(self, connection: Connection) -> None:
         layout = self._layout_to_report()
-        if FEATURE not in connection.ready.features:
-            log.warning("p2pkv: KV events omit the arena and the disk, because the agent is too old. Upgrade it.")
-            layout = None
         if layout != self._layout:
             self._remove_all()
             self._layout = layout
