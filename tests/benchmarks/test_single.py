@@ -14,7 +14,7 @@ from p2pkv_benchmarks.single import plans, results, run
 from p2pkv_benchmarks.single.deployment import Deployment, loaded_tokens
 from p2pkv_benchmarks.single.plans import SCALED_MBIT_S, Source, State
 from p2pkv_benchmarks.single.results import Case, Sample
-from tests.unit.bench.hit_reports import HIT, hit_report, measurements
+from tests.benchmarks.hit_reports import HIT, hit_report, measurements
 
 
 def verdicts(report):
