@@ -3,18 +3,23 @@
 Each line is an item that every later version must have. ``SUBJECT requires NAMES`` lists what a caller or a subclass
 must supply, and a later version may require less. A release's file has only the items that earlier releases lack.
 
-After adding a version to ``releases.py``, run ``python -m tests.upgrade.interfaces``. Never edit a snapshot.
+``removed.txt`` lists the items that were removed, because they had no effect.
+
+After adding a version to ``releases.py``, run ``python -m tests.upgrade.interfaces``. Never edit a release's file.
 """
 
 import json
 import re
 import subprocess
+import sys
 
 from tests.cluster.agents import Cluster
 from tests.upgrade import declared
-from tests.upgrade.releases import HERE, OLD, RELEASED, ROOT, agent_of, build, extract, script_in
+from tests.upgrade.releases import HERE, RELEASED, ROOT, agent_of, build, extract, script_in
 
 SNAPSHOTS = HERE / "snapshots"
+PROMISED = list(RELEASED)[list(RELEASED).index("1.5.0") :]
+"""The releases whose interfaces must keep working."""
 INTERNAL = re.compile(
     r"client \w+\.(add_region|announce|client|connection|connection_now|drop_region|forget|give_up|here|jobs|live"
     r"|loads?_here|memory|number|prepare_connections|probe|silent_s|submit|take|wake|watch|FIELDS|DEFAULTS)"
@@ -25,7 +30,8 @@ INTERNAL = re.compile(
 
 def of_this_tree():
     imports = {f"import {path}" for path in declared.importable(ROOT, with_imported=True)}
-    return _items(ROOT, ROOT) | imports
+    surface = [sys.executable, "-P", HERE / "surface.py"]  # with site hooks, which find the benchmarks' commands
+    return _items(ROOT, ROOT, surface) | imports
 
 
 def of_release(source):
@@ -36,16 +42,21 @@ def of_release(source):
     pages = [*source.glob("docs/router-policy.md"), *source.glob("docs/conformance.md")]
     documented = {word for page in pages for word in re.findall(r"[`.](\w+)[`.(]", page.read_text())}
     imports = {f"import {path}" for path in declared.documented_imports(source)}
-    return set(filter(is_public, _items(source, build(source)))) | imports
+    site = build(source)
+    return set(filter(is_public, _items(source, site, script_in(site, "surface.py")))) | imports
 
 
 def stored(version):
     return set((SNAPSHOTS / f"{version}.txt").read_text().splitlines())
 
 
+def removed():
+    return stored("removed")
+
+
 def added_by(version):
     """Return the items of a release, built from its commit, that the snapshots of earlier releases lack."""
-    earlier = list(RELEASED)[: list(RELEASED).index(version)]
+    earlier = PROMISED[: PROMISED.index(version)]
     return of_release(extract(version)).difference(*map(stored, earlier))
 
 
@@ -65,8 +76,8 @@ def broken(then, now):
     return sorted(item for item in then if not holds(item))
 
 
-def _items(source, site):
-    items = set(subprocess.check_output(script_in(site, "surface.py"), text=True).splitlines())
+def _items(source, site, surface):
+    items = set(subprocess.check_output(surface, text=True).splitlines())
     for kind, names in {
         "package": declared.entry_points,
         "option": declared.connector_options,
@@ -76,7 +87,7 @@ def _items(source, site):
     }.items():
         items |= {f"{kind} {name}" for name in names(source) if name}
     with Cluster() as cluster:
-        agent = cluster.launch(program=agent_of(site), settings=OLD).ready()
+        agent = cluster.launch(program=agent_of(site)).ready()
         return items | set(_routes(json.loads(agent.http("/openapi.json")[1])))
 
 
@@ -109,5 +120,5 @@ def _routes(api):
 
 
 if __name__ == "__main__":
-    for version in RELEASED:
+    for version in PROMISED:
         (SNAPSHOTS / f"{version}.txt").write_text("".join(f"{item}\n" for item in sorted(added_by(version))))

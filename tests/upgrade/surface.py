@@ -1,4 +1,4 @@
-"""Print the public interface of the importable p2pkv, one item per line. Must run under every released version."""
+"""Print the public interface of the importable p2pkv, one item per line. Must run under 1.5.0 and later."""
 
 import enum
 import importlib
@@ -102,7 +102,7 @@ def items():
     for name, kind in vars(p2pkv.errors).items():
         if inspect.isclass(kind) and issubclass(kind, Exception):
             yield from (f"error {name} is {base.__name__}" for base in kind.__mro__[1:-2])
-    for module in map(importlib.import_module, EXTENSIONS if p2pkv.__version__ != "0.1.0" else ()):
+    for module in map(importlib.import_module, EXTENSIONS):
         defined = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
         for name in getattr(module, "__all__", defined):
             yield from exported(f"extension {module.__name__}:{name}", getattr(module, name))

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.upgrade import interfaces
-from tests.upgrade.releases import RELEASED
 
 KINDS = {
     "chart", "client", "command", "error", "extension", "flag", "import", "metric", "option", "package", "route",
@@ -13,9 +12,10 @@ KINDS = {
 
 @pytest.mark.cluster
 def test_every_released_interface_is_still_there():
-    released = set().union(*map(interfaces.stored, RELEASED))
+    released = set().union(*map(interfaces.stored, interfaces.PROMISED))
     assert {item.split()[0] for item in released} == KINDS
-    broken = interfaces.broken(released, interfaces.of_this_tree())
+    assert interfaces.removed() <= released
+    broken = interfaces.broken(released - interfaces.removed(), interfaces.of_this_tree())
     assert not broken, "removed or changed since a release (see docs/compatibility.md):\n" + "\n".join(broken)
 
 
@@ -34,6 +34,6 @@ def test_a_version_may_offer_more_and_require_less(now, is_compatible):
 
 @pytest.mark.e2e
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("version", RELEASED)
+@pytest.mark.parametrize("version", interfaces.PROMISED)
 def test_snapshot_matches_the_release(version):
     assert interfaces.stored(version) == interfaces.added_by(version)

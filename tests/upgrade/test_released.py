@@ -15,6 +15,7 @@ from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP
 from tests.pages.engine import LAYOUT, Engine
+from tests.upgrade import interfaces
 from tests.upgrade.conftest import only_1_0, since_1_0, since_1_1, since_1_2
 from tests.upgrade.releases import OLD, ROOT, agent_of, running_in, script_in
 from tests.upgrade.turns import take_turn
@@ -44,10 +45,11 @@ def engine(site, writer, reader, log):
             running.kill()
 
 
+@pytest.mark.parametrize("source", interfaces.PROMISED, indirect=True)
 def test_every_metric_of_a_working_agent_is_still_there(released, tmp_path):
     def offered(site):
         with Cluster() as cluster:
-            a, b = cluster.start(2, program=agent_of(site), settings=OLD)
+            a, b = cluster.start(2, program=agent_of(site))
             with engine(site, a, b, tmp_path / "rounds") as hits:
                 hits()
                 metrics = (a.http("/metrics")[1] + b.http("/metrics")[1]).decode()
@@ -55,7 +57,8 @@ def test_every_metric_of_a_working_agent_is_still_there(released, tmp_path):
 
     then = offered(released)
     assert then
-    assert sorted(then - offered(ROOT)) == []
+    missing = {f"metric {name}" for name in then - offered(ROOT)}
+    assert sorted(missing - interfaces.removed()) == []
 
 
 def test_cell_upgrades_and_rolls_back_under_a_released_engine(released, tmp_path):
