@@ -18,6 +18,7 @@ from p2pkv.agent.placement.copies import Copies, Reason
 from p2pkv.agent.placement.facts import LowerTierFacts, PeerFacts
 from p2pkv.agent.placement.hot import HotPrefixes
 from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.load_protection import LoadProtection, Protection
 from p2pkv.agent.placement.quota_room import QuotaRoom
 from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.index.chain import Chain
@@ -42,8 +43,8 @@ class KeepHere(NamedTuple):
     cached: int
     claim_from: Sequence[int] = ()
     """The peers that are told to give it up, once it is resident."""
-    protect_at: int | None = None
-    """The peer that must not evict it before the load."""
+    protection: Protection | None = None
+    """Keeps its holder from evicting it before the load."""
 
 
 class Borrow(NamedTuple):
@@ -77,13 +78,15 @@ class Homes:
         self._quota = quota
         self._superseded = superseded
         self._hot = HotPrefixes()
+        self._load_protection = LoadProtection(store)
 
-    def choose(self, advisor: PooledAdvisor, prompt: Chain) -> KeepHere | Borrow:
+    def choose(self, advisor: PooledAdvisor, prompt: Chain, now: float) -> KeepHere | Borrow:
         """Choose the home of a prompt that an engine has looked up."""
         own = advisor.tracked_depth(prompt)
         holders = self._peers.holders(prompt.keys, infer=True)
         cached = max(own, holders[0][1] if holders else 0)
-        hot = self._hot.on_lookup(prompt, cached, advisor.room(prompt.namespace).capacity)
+        capacity = advisor.room(prompt.namespace).capacity
+        hot = self._hot.on_lookup(prompt, cached, capacity)
         local = max(own, hot)
 
         former_homes = [node for node, depth in holders if depth > local][:HOMES_TRIED]
@@ -96,8 +99,11 @@ class Homes:
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
         if homes and not claim_from:
             return Borrow(homes, depth_min, hot)
-        protect_at = holders[0][0] if cached > own else None
-        return KeepHere(cached, claim_from, protect_at)
+        if cached == own:
+            return KeepHere(cached, claim_from)
+        deepest_holder, _ = holders[0]
+        protection = self._load_protection.request(deepest_holder, prompt[:cached], capacity, now)
+        return KeepHere(cached, claim_from, protection)
 
     def _can_claim(self, namespace: int, holders: Sequence[int]) -> bool:
         is_late = self._pages.is_saved_late(namespace)

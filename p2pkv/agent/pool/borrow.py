@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Final
 
 from p2pkv.agent.placement.bundle import Placement
@@ -32,8 +31,6 @@ from p2pkv.wire.pool import Keep, Kept
 
 ANSWER_WAIT_S: Final = 0.1
 """Time in seconds for which a save from GPU pages waits to learn whether a peer keeps its blocks."""
-PROTECT_ARENA_S: Final = 8.0
-"""Time in which lookups may protect one arena of blocks, a quarter at once. More would crowd out new blocks."""
 LOANS_MAX: Final = 1_024
 LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
@@ -89,7 +86,6 @@ class Borrower:
         self._spawn = spawn
         self._open: dict[_Loan, None] = {}  # oldest first
         self._open_blocks = 0
-        self._protection_due = 0.0
         self._loan_of: KeyMap[_Loan] = KeyMap()
 
     @property
@@ -104,15 +100,15 @@ class Borrower:
         if advisor is None or len(chain) > KEYS_MAX:
             self._eviction.on_lookup(chain)
             return
-        choice = self._homes.choose(advisor, chain)
+        choice = self._homes.choose(advisor, chain, self._eviction.clock())
         if isinstance(choice, Borrow):
             self._borrow(chain, choice)
             return
         self._keep(chain)
         if choice.claim_from:
             self._claims.after_load(chain[: choice.cached], choice.claim_from)
-        if choice.protect_at is not None:
-            self._protect_until_loaded(choice.protect_at, chain[: choice.cached], advisor.room(namespace).capacity)
+        if choice.protection is not None:
+            self._spawn(self._peers.protect(choice.protection))
 
     def _borrow(self, chain: Chain, choice: Borrow) -> None:
         self._eviction.on_lookup(chain[: choice.hot])
@@ -204,14 +200,6 @@ class Borrower:
         """Make this node the home of a prompt."""
         self._loan_of.discard(chain.keys)
         self._eviction.on_lookup(chain)
-
-    def _protect_until_loaded(self, holder: int, prefix: Chain, capacity: int) -> None:
-        """Keep a holder from evicting a prefix before its load. KEEP would count a use, and prolong a duplicate."""
-        now, stored = self._eviction.clock(), partial(self._store.present, prefix.namespace)
-        due = max(now, self._protection_due) + PROTECT_ARENA_S * len(prefix) / max(1, capacity)
-        if due - now <= PROTECT_ARENA_S / 4 and (at := stored(prefix.hashes).find(0)) >= 0:
-            self._protection_due = due
-            self._spawn(self._peers.protect(holder, prefix.keys, lambda: 1 in stored([prefix.hashes[at]])))
 
     def _open_loan(self, loan: _Loan) -> None:
         self._open[loan] = None

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pkv.agent.misses.checkpoints import has_departed
 from p2pkv.agent.placement.facts import PeerFacts
+from p2pkv.agent.placement.load_protection import Protection
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S
 from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.disk import FEATURE as DISK
@@ -31,10 +32,6 @@ from p2pkv.wire.protect import Protect
 REQUEST_TIMEOUT_S: Final = 1.0
 PULL_TIMEOUT_S: Final = 5.0
 """Timeout in seconds for pulling one batch of blocks."""
-PROTECT_MS: Final = 100
-LATE_LOAD_S: Final = 0.02
-LATE_PROTECT_MS: Final = 2_000
-"""Time for which a looked-up prefix waits for its load. A busy engine takes a few steps."""
 LOWER_TIERS: Final = frozenset({DISK, *SHARED})
 
 
@@ -49,7 +46,7 @@ class Peers(PeerFacts, Protocol):
         """Announce this node's new blocks without the usual delay, because a peer is about to evict its copies."""
         ...
 
-    async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
+    async def protect(self, protection: Protection) -> None:
         """Ask a peer to evict a prefix last for a moment, and for longer if its load is late."""
         ...
 
@@ -149,14 +146,15 @@ class NetworkPeers:
         """Announce this node's new blocks without the usual delay, because a peer is about to evict its copies."""
         self._network.announce_soon()
 
-    async def protect(self, node: int, keys: bytes, is_loading: Callable[[], bool]) -> None:
+    async def protect(self, protection: Protection) -> None:
         """Ask a peer to evict a prefix last for a moment, and for longer if its load is late."""
+        node = protection.holder
         if self.supports(node, PROTECT):
             with contextlib.suppress(P2PKVError):  # the load reports an unreachable holder
-                await self.request(node, Protect(keys, PROTECT_MS))
-                await asyncio.sleep(LATE_LOAD_S)
-                if not is_loading():
-                    await self.request(node, Protect(keys, LATE_PROTECT_MS))
+                await self.request(node, Protect(protection.keys, protection.ttl_ms))
+                await asyncio.sleep(protection.late_after_s)
+                if not protection.is_loading():
+                    await self.request(node, Protect(protection.keys, protection.late_ttl_ms))
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""

@@ -14,10 +14,11 @@ import pytest
 from p2pkv._native import LeafPolicy
 from p2pkv.agent.placement.copies import Reason
 from p2pkv.agent.placement.hot import HotPrefixes
+from p2pkv.agent.placement.load_protection import LATE_LOAD_S
 from p2pkv.agent.pool.bundle import KEEPER, report_peer
 from p2pkv.agent.pool.forward import POLL_WAIT_S
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
-from p2pkv.agent.pool.peers import LATE_LOAD_S, NetworkPeers
+from p2pkv.agent.pool.peers import NetworkPeers
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell
 from p2pkv.bench.trace import Request
@@ -241,8 +242,8 @@ def test_holder_keeps_a_reported_prefix_until_its_load(new_blocks, is_late, dela
 async def test_lookups_without_loads_protect_only_a_part_of_the_holders_arena():
     cell, protected = await full_cell(2), []
 
-    async def protect(node, keys, is_loading):
-        protected.append(len(keys) // 8)
+    async def protect(protection):
+        protected.append(len(protection.keys) // 8)
 
     reader, holder = cell.nodes
     reader.protect, reader.sample = protect, lambda count: []
