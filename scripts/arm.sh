@@ -127,6 +127,7 @@ install_wheel() {
   run=$scratch/run
   site=$run/venv/lib/python$version/site-packages
   pip_install --target "$site" "$wheel"
+  cp -a "$checkout/benchmarks/src/p2pkv_benchmarks" "$site" # tests use its reference index and simulated replicas
   echo "$dependencies" >"$site/dependencies.pth"
   echo "home = $sysroot/usr/bin" >"$run/venv/pyvenv.cfg"
   mkdir "$run/venv/bin"

@@ -43,7 +43,7 @@ bench cli client config demo docs fetch gossip index keeper launch native plan q
 def pytest_configure(config: pytest.Config) -> None:
     """Check for leaks, except in an engine's environment, whose imports make each garbage collection slow."""
     if importlib.util.find_spec("vllm") is None:
-        directories = tuple(f"tests/unit/{name}/" for name in STRICT_UNITS.split())
+        directories = ("tests/benchmarks/", *(f"tests/unit/{name}/" for name in STRICT_UNITS.split()))
         config.pluginmanager.register(LeakCheck(directories))
 
 

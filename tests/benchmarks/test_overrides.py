@@ -41,7 +41,7 @@ def test_overrides_are_in_both_outputs():
 
 
 def test_overrides_are_documented():
-    page = (Path(__file__).parents[3] / "benchmarks/README.md").read_text()
+    page = (Path(__file__).parents[2] / "benchmarks/README.md").read_text()
     groups = [each for bench in (faults, hit_rate, node, pool, stress) for each in bench.OVERRIDES.values()]
     groups += results.overrides(plans.hit(None, list(Connector), quick=False)).values()
     for settings in *groups, fetch.NIXL_SETTINGS:

@@ -25,7 +25,7 @@ from p2pkv_benchmarks.node import run as node
 from p2pkv_benchmarks.node.cases import Measured
 from tests.benchmarks.hit_reports import hit_report
 
-SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "write_benchmarks.py"
 UNMEASURED = {"fleet.death.p2pkv-router.ttft_mean"}
 
 
