@@ -82,9 +82,8 @@ def test_others_are_measured_without_mooncake(monkeypatch, tmp_path, capsys):
     "line", ["hit --tokens 4100 --connector tier", "ttft --tokens 4096 --mbit 30", "busy --transport tcp"]
 )
 @pytest.mark.parametrize(("cpu_busy", "exit_code"), [(0.7, 0), (0.8, 1)])
-def test_commands_report_unused_flags_and_busy_cpus(monkeypatch, line, cpu_busy, exit_code):
+def test_commands_report_busy_cpus(monkeypatch, line, cpu_busy, exit_code):
     monkeypatch.setattr(run, "measure", measure := Mock(return_value=measurements(cpu_busy)))
-    result = CliRunner().invoke(command(), ["bench", *line.split(), "--model", "any"])
+    result = CliRunner().invoke(command(), ["bench", *line.split()])
     assert measure.call_args.args[0].lengths == [4096]
-    assert result.output.count("--model has no effect") == 1
     assert result.exit_code == result.output.count("this run is invalid") == exit_code

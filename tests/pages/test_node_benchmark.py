@@ -39,7 +39,7 @@ print(time.monotonic() - began, time.clock_gettime(time.CLOCK_BOOTTIME) - real_b
     "source", [pytest.param(source, marks=() if source in IN_EVERY_RUN else pytest.mark.long) for source in SOURCES]
 )
 def test_a_row_takes_its_path_within_the_limit(source, tmp_path):
-    options = ["--quick", "--json", "--source", source, "--blocks", "real", "--path", tmp_path]
+    options = ["--quick", "--json", "--source", source, "--path", tmp_path]
     report = json.loads(subprocess.check_output([sys.executable, "-m", "p2pkv.cli", "bench", "node", *options]))
     assert {row["case"].partition(".")[0] for row in report["rows"]} == {source}
     for row in report["rows"]:

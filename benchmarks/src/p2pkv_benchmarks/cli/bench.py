@@ -161,7 +161,6 @@ def node(
             "prefill-to-disk, prefill-to-s3, window or state; repeatable; default: all."
         ),
     ] = None,
-    blocks: Annotated[list[str] | None, typer.Option(help="Has no effect: blocks have their real size.")] = None,
     path: Annotated[Path | None, typer.Option(help="A directory for the simulated storage's sparse files.")] = None,
     baseline: Annotated[
         Path | None, typer.Option(metavar="DIRECTORY", help="Another installed p2pkv, to measure in real time too.")
@@ -171,8 +170,6 @@ def node(
     check: Check = False,
 ) -> None:
     """Measure hits and saves at full size, on simulated GPUs, NICs, drives and S3. Needs a C compiler."""
-    if blocks:
-        print("warning: --blocks has no effect, because all blocks have their real size", file=sys.stderr)
     _simulated_node("node", source or [], path, baseline, quick=quick, json=json, check=check)
 
 
@@ -308,13 +305,11 @@ def faults(quick: Quick = False, json: Json = False, check: Check = False) -> No
     finish(measured, json=json, check=check)
 
 
-UnusedModel = Annotated[Path | None, typer.Option("--model", help="Has no effect: the model is simulated.")]
 PROMPT_TOKENS_MAX = 262_144
 
 
 @app.command()
 def ttft(
-    model: UnusedModel = None,
     tokens: Annotated[
         list[int] | None,
         typer.Option(
@@ -334,12 +329,11 @@ def ttft(
         raise typer.BadParameter("must be a multiple of 256", param_hint="--tokens")
     if not all(math.isfinite(rate * 1e6) for rate in mbit or ()):
         raise typer.BadParameter("must be a finite number", param_hint="--mbit")
-    _single_requests(plans.ttft(tokens or (), mbit or (), quick=quick), model, quick=quick, json=json, check=check)
+    _single_requests(plans.ttft(tokens or (), mbit or (), quick=quick), quick=quick, json=json, check=check)
 
 
 @app.command()
 def hit(
-    model: UnusedModel = None,
     tokens: Annotated[
         int | None,
         typer.Option(min=256, max=PROMPT_TOKENS_MAX, help="Tokens of the cached prefix; default: 4,096 and 100,096."),
@@ -353,13 +347,12 @@ def hit(
     `make bench-setup`.
     """
     plan = plans.hit(tokens, connector or [Connector.PAGES], quick=quick)
-    _single_requests(plan, model, quick=quick, json=json, check=check)
+    _single_requests(plan, quick=quick, json=json, check=check)
 
 
 @app.command()
 def busy(
     transport: Annotated[str, typer.Option(help="auto, tcp or nixl.")] = "auto",
-    model: UnusedModel = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
@@ -369,14 +362,12 @@ def busy(
     """
     if transport not in ("auto", "tcp", "nixl"):
         raise typer.BadParameter("must be auto, tcp or nixl", param_hint="--transport")
-    _single_requests(plans.busy(transport, quick=quick), model, quick=quick, json=json, check=check)
+    _single_requests(plans.busy(transport, quick=quick), quick=quick, json=json, check=check)
 
 
-def _single_requests(plan: plans.Plan, model: Path | None, *, quick: bool, json: bool, check: bool) -> None:
+def _single_requests(plan: plans.Plan, *, quick: bool, json: bool, check: bool) -> None:
     from p2pkv_benchmarks.single import results, run
 
-    if model is not None:
-        print("warning: --model has no effect, because the engines simulate their model", file=sys.stderr)
     with interruptible():
         measured = run.measure(plan, Path("results", plan.name))
     if not measured.valid:
