@@ -120,7 +120,7 @@ class Assembly:
             index, HybridModels(tiers.store.layouts).groups, tiers.holders.locate
         )
         blocks = tiers.blocks
-        placement = self._build_placement(tiers, late_pages, adoption)
+        placement = self._build_placement(state, tiers, late_pages, adoption)
         events = self._build_kv_events(index, tiers)
         pages = PagesTransport(Pools(page_table, self._on_pages_changed), blocks, tiers.io)
         boot_id = Moment.now().boot_id
@@ -139,9 +139,9 @@ class Assembly:
             config,
             exits,
             identity=identity,
-            state=state,
             network=network,
             tiers=tiers,
+            admission=placement.admission,
             pages=pages,
             pull=deletions.gate.pull,
             direct_reads=lambda: (self.plane.hbm.leases.traffic, self.plane.hbm.reads.traffic),
@@ -246,7 +246,9 @@ class Assembly:
         )
         return self.plane
 
-    def _build_placement(self, tiers: Tiers, late_pages: LatePages, adoption: Adoption | None) -> Placement:
+    def _build_placement(
+        self, state: NodeState, tiers: Tiers, late_pages: LatePages, adoption: Adoption | None
+    ) -> Placement:
         history = None
         checkpoints = None
         if adoption is not None:
@@ -256,6 +258,8 @@ class Assembly:
             tiers.store,
             self._config.store.eviction,
             in_pool=takes_part(self._config),
+            state=state,
+            layouts=tiers.blocks.layouts,
             pages=late_pages,
             lower=tiers.lower,
             quotas=tiers.quotas,

@@ -12,7 +12,7 @@ from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.staging import Stager
 from p2pkv.agent.peers.transports import Transports
-from p2pkv.agent.state import NodeState
+from p2pkv.agent.placement.admission import Admission
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.intake import Intake
@@ -48,9 +48,9 @@ class Transfers:
         exits: AsyncExitStack,
         *,
         identity: Identity,
-        state: NodeState,
         network: PeerNetwork,
         tiers: Tiers,
+        admission: Admission,
         pages: Transport,
         pull: RunPull,
         direct_reads: Callable[[], Sequence[Traffic]],
@@ -117,13 +117,7 @@ class Transfers:
             salt=node,
         )
         exits.push_async_callback(self.sources.stop)
-        self.intake = Intake(
-            state=state,
-            store=tiers.store,
-            layouts=tiers.blocks.layouts,
-            quotas=tiers.quotas,
-            fetch=self._fetch_admitted,
-        )
+        self.intake = Intake(admission, tiers.store, self._fetch_admitted)
         self.cost_model = CostModel(
             self.sources.peers,
             link_bytes_per_s=self.transports.links.known_bytes_per_s or math.inf,

@@ -1,11 +1,12 @@
 """Decides which blocks this node accepts in the background.
 
-The pool, retention, drains, replication, warm-up and routers' prefetches all go through :class:`Admission`. Each
-supplies only its :class:`Room`. Engines' own reads do not: they name a cache that the engine was allowed to open.
+The pool, retention, drains, replication, warm-up and routers' prefetches all go through :class:`Admission`. The
+reason decides how much they may evict. Engines' own reads name a cache that the engine was allowed to open.
 """
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -21,6 +22,18 @@ from p2pkv.types import DEFAULT_TENANT, Layout
 
 FREE_RESERVE_SHARE: Final = 0.02
 """Fraction of the arena that does not count as free, so that engines can store while a batch is in flight."""
+PROMPT_SHARE_MAX: Final = 1 / 2
+"""Fraction of a used-up quota that one prompt of a peer may take, in place of the same tenant's older blocks."""
+ROUTER_PREFETCH_SHARE: Final = 0.25
+"""Largest fraction of the arena, and of a used-up quota, that one prefetch request of a router may fill."""
+RETAINED_QUOTA_SHARE: Final = 0.5
+"""Maximum fraction of a tenant's ``store.quotas`` or ``disk.quotas`` that it may retain."""
+LEAVING_SHARE: Final = 0.25
+"""Fraction of the arena that draining peers may fill together if that requires evictions. With a much larger share, the
+later blocks of a hand-over would evict its earlier ones.
+"""
+HAND_OVER_S: Final = 60.0
+"""Time in seconds after a draining peer's last accepted request for which its blocks count against that fraction."""
 
 
 class LayoutTable(Protocol):
@@ -46,8 +59,13 @@ class Room(NamedTuple):
     """
 
 
-FREE: Final = Room()
-"""Evict nothing, because a block that has been used is worth more than a speculatively fetched one."""
+class Arrival(enum.Enum):
+    """Why blocks arrive that no engine is waiting for. A peer's drain has :meth:`Admission.admit_hand_over`."""
+
+    SPECULATIVE = enum.auto()  # replication and warm-up
+    PREFETCH = enum.auto()  # of a request that waits in a router
+    POOL = enum.auto()
+    RETENTION = enum.auto()
 
 
 @dataclass(eq=False, slots=True)
@@ -75,7 +93,18 @@ class Admission:
         self._layouts = layouts
         self._quotas = quotas
         self._promised: set[Admitted] = set()
+        self._handed_over: dict[int, tuple[int, float]] = {}  # by draining peer: accepted bytes, and their expiry
         self.capacity_bytes = store.stats().capacity_bytes
+        self._prefetch_bytes_max = int(ROUTER_PREFETCH_SHARE * self.capacity_bytes)
+        self._rooms = {
+            # A block that has been used is worth more than a speculatively fetched one.
+            Arrival.SPECULATIVE: Room(),
+            Arrival.PREFETCH: Room(self._prefetch_bytes_max, ROUTER_PREFETCH_SHARE),
+            # The eviction policy has already made room for the blocks that it tracks.
+            Arrival.POOL: Room(math.inf, PROMPT_SHARE_MAX),
+            # Retention keeps its own fetches within ``retention.share``.
+            Arrival.RETENTION: Room(math.inf, RETAINED_QUOTA_SHARE),
+        }
 
     @property
     def _closed(self) -> bool:
@@ -114,12 +143,38 @@ class Admission:
         left = self.free_quota(layout.tenant) - self._promised_bytes(layout.tenant)
         return blocks <= _fitting(layout, blocks, left)
 
-    def admit(self, layout: Layout, hashes: Sequence[bytes], room: Room) -> Admitted:
+    def prefetch_blocks_max(self, layout: Layout) -> int:
+        """Return the number of blocks after which a router's prefetch is cut, to limit evictions."""
+        return self._prefetch_bytes_max // slot_bytes_for(layout.block_bytes)
+
+    def admit(self, layout: Layout, hashes: Sequence[bytes], arrival: Arrival) -> Admitted:
         """Promise room to the missing blocks, from the first on. The caller must then call :meth:`finish`.
 
         Raises:
             P2PKVError: see :meth:`accept`.
         """
+        return self._promise(layout, hashes, self._rooms[arrival])
+
+    def admit_hand_over(self, node: int, layout: Layout, hashes: Sequence[bytes], now: float) -> Admitted:
+        """Do the same for a draining peer's blocks. They may evict others, up to a limit that all such peers share."""
+        self._handed_over = {peer: (size, until) for peer, (size, until) in self._handed_over.items() if until > now}
+        limit_bytes = int(LEAVING_SHARE * self.capacity_bytes) if self._store.evicts else 0
+        taken_bytes = sum(size for size, _ in self._handed_over.values())
+        admitted = self._promise(layout, hashes, Room(arena_bytes=max(0, limit_bytes - taken_bytes)))
+        self._charge(node, layout, len(admitted.hashes), now)
+        return admitted
+
+    def refund_hand_over(self, node: int, layout: Layout, blocks: int, now: float) -> None:
+        """Stop counting admitted blocks against that limit, because they have not arrived."""
+        self._charge(node, layout, -blocks, now)
+
+    def _charge(self, node: int, layout: Layout, blocks: int, now: float) -> None:
+        if blocks:
+            taken_bytes, _ = self._handed_over.get(node, (0, 0.0))
+            taken_bytes += blocks * slot_bytes_for(layout.block_bytes)
+            self._handed_over[node] = max(0, taken_bytes), now + HAND_OVER_S
+
+    def _promise(self, layout: Layout, hashes: Sequence[bytes], room: Room) -> Admitted:
         namespace, tenant = self.accept(layout), layout.tenant
         here = self._store.present(namespace, hashes)
         missing, present = list(Ranges.where(here, 0).pick(hashes)), here.count(1)
@@ -138,12 +193,14 @@ class Admission:
         """Return the next batch, after repeating the checks: engines may have taken the room, or a drain begun."""
         layout = admitted.layout
         first = admitted.started
-        left = min(
-            0 if self._closed or not self._layouts.serves(layout.tenant) else math.inf,
-            math.inf if admitted.room.arena_bytes else self._free_bytes(),
-            math.inf if admitted.room.quota_share else self.free_quota(layout.tenant),
-        )
-        end = first + _fitting(layout, len(admitted.hashes) - first, left)
+        room_bytes = math.inf
+        if not admitted.room.arena_bytes:
+            room_bytes = self._free_bytes()
+        if not admitted.room.quota_share:
+            room_bytes = min(room_bytes, self.free_quota(layout.tenant))
+        if self._closed or not self._layouts.serves(layout.tenant):
+            room_bytes = 0
+        end = first + _fitting(layout, len(admitted.hashes) - first, room_bytes)
         admitted.refused[:0] = admitted.hashes[end:]
         del admitted.hashes[end:]
         step = max(1, batch_bytes // layout.block_bytes)

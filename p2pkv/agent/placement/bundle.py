@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from p2pkv.agent.kept.checkpoints import KeptCheckpoints
 from p2pkv.agent.kept.journal import Journal
+from p2pkv.agent.placement.admission import Admission, LayoutTable
 from p2pkv.agent.placement.copies import Copies, Reason
 from p2pkv.agent.placement.eviction import Eviction
 from p2pkv.agent.placement.facts import LowerTierFacts
@@ -20,6 +21,7 @@ from p2pkv.agent.placement.stop_order import StopOrder
 from p2pkv.agent.placement.stop_saves import StopSaves
 from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.agent.placement.use_times import UseTimes
+from p2pkv.agent.state import NodeState
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
@@ -46,6 +48,8 @@ class Placement:
         policy: str,
         *,
         in_pool: bool,
+        state: NodeState,
+        layouts: LayoutTable,
         pages: LatePages,
         lower: LowerTierFacts,
         quotas: Quotas,
@@ -60,6 +64,7 @@ class Placement:
         self._in_pool = in_pool
         self.pages = pages
         self.lower = lower
+        self.admission = Admission(state=state, store=store, layouts=layouts, quotas=quotas)
         self.shard_groups = ShardGroups(store.layouts, pages)
         self.heads = PromptHeads(store, prompts, quotas, lower.keeps_beginning, clock)
         self.reuse = ReuseListener(reuse, lower)

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from p2pkv._native import BlockRange
-from p2pkv.agent.placement.admission import Admission
+from p2pkv.agent.placement.admission import PROMPT_SHARE_MAX, Admission
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
@@ -20,8 +20,6 @@ from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.types import Layout, namespace_of
 from p2pkv.wire.pool import Usage
 
-PROMPT_SHARE_MAX: Final = 1 / 2
-"""Fraction of a used-up quota that one prompt of a peer may take, in place of the same tenant's older blocks."""
 SPARE_BLOCKS_MAX: Final = 8_192
 """Limit on the spare part of a quota. Each move lists that many blocks, in about a millisecond."""
 

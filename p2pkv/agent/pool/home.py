@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import Final
 
-from p2pkv.agent.placement.admission import Room
+from p2pkv.agent.placement.admission import Arrival
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.homes import Homes
-from p2pkv.agent.placement.quota_room import PROMPT_SHARE_MAX
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
@@ -23,9 +20,6 @@ from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price, Turn
-
-BY_PRICE: Final = Room(arena_bytes=math.inf, quota_share=PROMPT_SHARE_MAX)
-"""The eviction policy has already made room for the blocks that it tracks."""
 
 
 class Home:
@@ -56,6 +50,7 @@ class Home:
         self._late_saves = placement.late_saves
         self._peers = peers
         self._intake = intake
+        self._admission = intake.admission
         self._homes = homes
         self._order = order
         self._reuse = reuse
@@ -143,7 +138,7 @@ class Home:
         wanted = list(compress(collect.hashes, advisor.wants(Chain.of(namespace, collect.hashes))))
         if self._reuse is not None:
             self._reuse.add(namespace, list(compress(collect.hashes, collect.reused)))
-        admitted = self._intake.admit(self._layout(node, namespace), wanted, BY_PRICE)
+        admitted = self._admission.admit(self._layout(node, namespace), wanted, Arrival.POOL)
         return await self._intake.pull(admitted, PULL_TIMEOUT_S, Source(node, Tier.DRAM))
 
     def admit(self, node: int, namespaces: Sequence[int]) -> PooledAdvisor:
@@ -160,9 +155,9 @@ class Home:
 
     def _advisor(self, node: int, namespace: int) -> PooledAdvisor:
         if (registered := self._store.layout(namespace)) is not None:
-            self._intake.check(registered)
+            self._admission.check(registered)
         else:
-            self._intake.accept(self._layout(node, namespace))
+            self._admission.accept(self._layout(node, namespace))
         advisor = self._eviction.pooled(namespace)
         if advisor is None:
             raise Busy("this node's eviction policy cannot take part in the pool")

@@ -81,9 +81,16 @@ class PoolMember:
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
-        quota = QuotaRoom(store, intake, order)
+        quota = QuotaRoom(store, intake.admission, order)
         homes = Homes(
-            store, placement.copies, placement.pages, placement.lower, peers, intake, quota, placement.superseded
+            store,
+            placement.copies,
+            placement.pages,
+            placement.lower,
+            peers,
+            intake.admission,
+            quota,
+            placement.superseded,
         )
         home = Home(store, placement, peers, intake, homes, order, reuse, link, self._on_promised)
         self._home = home

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.placement.admission import FREE, Admitted, Room
+from p2pkv.agent.placement.admission import Admitted, Arrival
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.prefetch.take_over import TakeOver
 from p2pkv.agent.tiers.intake import Intake
@@ -51,8 +51,6 @@ REPLICATING_MAX: Final = 16
 as busy.
 """
 ROUTER_PREFETCHES_MAX: Final = 8
-ROUTER_PREFETCH_SHARE: Final = 0.25
-"""Largest fraction of the arena, and of a used-up quota, that one prefetch request of a router may fill."""
 REPLICATE_S: Final = 60.0
 REQUEST_TIMEOUT_S: Final = 2.0
 
@@ -74,6 +72,7 @@ class Prefetcher:
         self._service = service
         self._network = network
         self._intake = intake
+        self._admission = intake.admission
         self._late_pages = late_pages
         self._take_over = TakeOver(service.store, intake)
         self._replicating = Tasks(REPLICATING_MAX)
@@ -98,7 +97,7 @@ class Prefetcher:
         self._service.holders.locate(chain := Chain.of(namespace, keys))  # the fetch sees the prompt only in parts
         most = len(keys)
         if (layout := self._service.store.layout(namespace)) is not None:
-            most = int(min(most, self._intake.quota_bytes(layout.tenant) / slot_bytes_for(layout.block_bytes)))
+            most = int(min(most, self._admission.quota_bytes(layout.tenant) / slot_bytes_for(layout.block_bytes)))
         here, missing = Ranges.where(local), Ranges.where(local, 0)
         wanted = missing & Ranges.span(0, most)
         statuses, sources = bytearray([Status.NO_SPACE]) * len(keys), bytearray([BlockOrigin.NONE]) * len(keys)
@@ -124,13 +123,13 @@ class Prefetcher:
         if self._router_prefetches >= ROUTER_PREFETCHES_MAX:
             raise Busy("this node is busy with earlier prefetch requests")
         layout, holders = request.layout, self._service.holders
-        namespace, most_bytes = self._intake.accept(layout), int(ROUTER_PREFETCH_SHARE * self._intake.capacity_bytes)
+        namespace = self._admission.accept(layout)
         holders.locate(chain := Chain.of(namespace, request.keys))
         keys = list(itertools.compress(request.keys, flags_of(holders.nearest(chain))))
         in_pages = self._late_pages.holding(namespace, keys)  # second copies would evict last ones
         keys = list(itertools.filterfalse(in_pages.__contains__, keys))
-        del keys[most_bytes // slot_bytes_for(layout.block_bytes) :]
-        admitted = self._intake.admit(layout, keys, Room(most_bytes, ROUTER_PREFETCH_SHARE))
+        del keys[self._admission.prefetch_blocks_max(layout) :]
+        admitted = self._admission.admit(layout, keys, Arrival.PREFETCH)
         self._router_prefetches += 1
         try:
             fetched = await self._intake.pull(admitted, PREFETCH_S)
@@ -197,8 +196,8 @@ class Prefetcher:
         if layout is None:
             raise Busy("cannot replicate: no known node advertises the layout of these blocks")
         if proposal.leaving:  # the drain of an agent up to 1.1.0
-            return self._take_over.admit(node, layout, proposal.hashes)
-        return self._intake.admit(layout, proposal.hashes, FREE)
+            return self._admission.admit_hand_over(node, layout, proposal.hashes, time.monotonic())
+        return self._admission.admit(layout, proposal.hashes, Arrival.SPECULATIVE)
 
     async def _pull_proposed(self, admitted: Admitted) -> None:
         await self._wait_for_holders(Chain.of(admitted.namespace, admitted.hashes))

@@ -12,7 +12,7 @@ from operator import eq
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.placement.admission import FREE
+from p2pkv.agent.placement.admission import Arrival
 from p2pkv.agent.prefetch.hot_keys import HotKeysClient
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warm_plan import plan_warm_up
@@ -83,6 +83,7 @@ class WarmUp:
         self._network = network
         self._prefetcher = prefetcher
         self._intake = intake
+        self._admission = intake.admission
         self._usable = usable
         self._run: _Progress | None = None
         self._warming: asyncio.Task[None] | None = None
@@ -104,7 +105,7 @@ class WarmUp:
         elif request.top_bytes:
             if running:
                 raise Busy("this node is already warming up", hint="Wait for the warm-up to end, or stop it first.")
-            self._intake.check_open()
+            self._admission.check_open()
             self._run = _Progress(request.top_bytes, time.monotonic(), self._service.blocks.layouts.unassigned)
             self._warming = asyncio.get_running_loop().create_task(self._warm(self._run, request.deadline_ms / 1000))
             running = True
@@ -205,7 +206,7 @@ class WarmUp:
         try:
             if run.any_tenant:
                 self._service.blocks.layouts.adopt(layout)
-            self._intake.accept(layout)
+            self._admission.accept(layout)
         except P2PKVError as error:
             run.skipped_layouts[layout] = error.message
             return False
@@ -223,7 +224,7 @@ class WarmUp:
                 break
             step_blocks = max(1, max(STEP_BYTES_MIN, run.step_bytes) // block_bytes)
             began = time.monotonic()
-            admitted = self._intake.admit(layout, page[first : first + step_blocks], FREE)
+            admitted = self._admission.admit(layout, page[first : first + step_blocks], Arrival.SPECULATIVE)
             fetched = await self._intake.pull(admitted, STEP_TIMEOUT_S)
             took_s = max(1e-6, time.monotonic() - began)
             run.step_bytes = int(fetched * block_bytes * STEP_S / took_s)
@@ -235,7 +236,7 @@ class WarmUp:
             run.bytes_pulled += fetched * block_bytes
             run.failed += len(admitted.hashes) - fetched
             if admitted.refused:
-                if self._intake.within_quota(layout, len(admitted.refused)):
+                if self._admission.within_quota(layout, len(admitted.refused)):
                     return False
                 run.full_tenants.add(layout.tenant or DEFAULT_TENANT)
                 break

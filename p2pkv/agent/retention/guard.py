@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
-import math
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
@@ -18,7 +17,7 @@ from itertools import compress, filterfalse, islice
 from operator import not_
 from typing import Final
 
-from p2pkv.agent.placement.admission import Room
+from p2pkv.agent.placement.admission import RETAINED_QUOTA_SHARE, Arrival
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size
@@ -31,15 +30,11 @@ log = logging.getLogger(__name__)
 
 ARRIVAL_S: Final = 60.0
 """Time in seconds for which a block that exists nowhere is waited for. It counts against the limits meanwhile."""
-QUOTA_SHARE: Final = 0.5
-"""Maximum fraction of a tenant's ``store.quotas`` or ``disk.quotas`` that it may retain."""
 STEP_BLOCKS: Final = 2_048
 """Number of blocks that are examined per event loop iteration."""
 CHECK_BLOCKS: Final = 16_384
 """Number of protected blocks that are checked per second, to notice those that were deleted or lost."""
 POLL_S: Final = 0.1
-ROOM: Final = Room(arena_bytes=math.inf, quota_share=QUOTA_SHARE)
-"""The guard itself keeps its fetches within ``retention.share``."""
 FETCH_S: Final = 10.0
 
 
@@ -77,6 +72,7 @@ class Guard:
         self._tiers = tiers
         self._store = tiers.store
         self._intake = intake
+        self._admission = intake.admission
         disk, arena_bytes = tiers.lower.disk, tiers.arena.capacity_bytes
         usable = disk is not None and disk.store.capacity_bytes >= arena_bytes
         self._disk = disk if usable else None
@@ -124,7 +120,7 @@ class Guard:
         if limit is None:
             limit = self.capacity_bytes
         quota = (self._disk.quotas if self._disk else self._tiers.quotas).limit(tenant)
-        return limit if quota is None else min(limit, int(QUOTA_SHARE * quota))
+        return limit if quota is None else min(limit, int(RETAINED_QUOTA_SHARE * quota))
 
     def check_room(self, layout: Layout, namespace: int, hashes: Sequence[bytes], *, resumed: bool = False) -> None:
         """Raise Busy if retaining these blocks too would exceed a limit.
@@ -231,7 +227,7 @@ class Guard:
         """Return how many more blocks of a layout may be protected in the arena."""
         room = self._memory_max - self.used_bytes(Place.MEMORY)
         if (quota := self._tiers.quotas.limit(layout.tenant)) is not None:
-            room = min(room, int(QUOTA_SHARE * quota) - self.used_bytes(Place.MEMORY, tenant=layout.tenant))
+            room = min(room, int(RETAINED_QUOTA_SHARE * quota) - self.used_bytes(Place.MEMORY, tenant=layout.tenant))
         return max(0, room) // slot_bytes_in(self._store, layout)
 
     def _settle(self, namespace: int, hashes: Sequence[bytes]) -> None:
@@ -325,7 +321,7 @@ class Guard:
             if not batch:
                 return
             try:
-                admitted = self._intake.admit(blocks.layout, batch, ROOM)
+                admitted = self._admission.admit(blocks.layout, batch, Arrival.RETENTION)
             except P2PKVError:  # a drain has begun, for example; the blocks stay awaited, and then count as missed
                 return
             await self._intake.pull(admitted, FETCH_S)

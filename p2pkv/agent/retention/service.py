@@ -112,7 +112,7 @@ class Retention:
         self._network = network
         self._tiers = tiers
         self._deletions = deletions
-        self._intake = transfers.intake
+        self._admission = transfers.intake.admission
         self._usable = transfers.sources.peers.usable
         self._node = network.card.node
         self._transit = TransitPins(tiers, self.guard)
@@ -316,7 +316,7 @@ class Retention:
 
     def _on_grant(self, grant: Grant) -> Awaitable[Granted]:
         """Take a lease before returning, so that a REVOKE that follows on the connection cannot overtake it."""
-        self._intake.check(grant.layout)
+        self._admission.check(grant.layout)
         if not grant.keys:
             raise InvalidArgument("the grant has no blocks")
         ttl_ms, namespace = min(grant.ttl_ms, self._ttl_max_ms), grant.layout.namespace
@@ -347,7 +347,7 @@ class Retention:
 
     def _add(self, entry: Entry) -> None:
         hashes = entry.hashes  # the table drops those that the lease already retains for longer
-        self._intake.accept(entry.layout)
+        self._admission.accept(entry.layout)
         self.table.add(entry)
         self.guard.add(entry.layout, entry.namespace, hashes)
 
@@ -455,7 +455,7 @@ class Retention:
             done += len(entry.hashes)
             try:
                 if self._tiers.store.layout(entry.namespace) is None:
-                    self._intake.accept(entry.layout)
+                    self._admission.accept(entry.layout)
                 self.guard.check_room(entry.layout, entry.namespace, hashes, resumed=True)
             except P2PKVError as error:
                 dropped, self.last_refusal = dropped + 1, error.problem

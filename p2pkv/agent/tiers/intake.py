@@ -8,11 +8,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from p2pkv.agent.placement.admission import Admission, Admitted, LayoutTable
-from p2pkv.agent.state import NodeState
+from p2pkv.agent.placement.admission import Admission, Admitted
 from p2pkv.fetch.plan import Source
 from p2pkv.store.dram import DramStore
-from p2pkv.store.quotas import Quotas
 
 BATCH_SHARE: Final = 1 / 256
 """Fraction of the arena that is fetched before the checks are repeated."""
@@ -22,20 +20,19 @@ Fetch = Callable[[int, Sequence[bytes], float, Source | None], Awaitable[None]]
 """Fetches blocks at background priority, given their namespace, their hashes, a timeout in seconds and a source."""
 
 
-class Intake(Admission):
+class Intake:
     """The entrance for blocks that no engine is waiting for. Runs on the event loop thread."""
 
-    def __init__(
-        self, *, state: NodeState, store: DramStore, layouts: LayoutTable, quotas: Quotas, fetch: Fetch
-    ) -> None:
-        super().__init__(state=state, store=store, layouts=layouts, quotas=quotas)
+    def __init__(self, admission: Admission, store: DramStore, fetch: Fetch) -> None:
+        self.admission = admission
+        self._store = store
         self._fetch = fetch
         self._filling = asyncio.Lock()  # so that two batches do not count on the same free memory
 
     async def pull(self, admitted: Admitted, timeout_s: float, source: Source | None = None) -> int:
         """Fetch admitted blocks in batches, and return how many arrived. Without a source, the index supplies them."""
         until = time.monotonic() + timeout_s
-        batch_bytes = max(BATCH_BYTES_MIN, int(BATCH_SHARE * self.capacity_bytes))
+        batch_bytes = max(BATCH_BYTES_MIN, int(BATCH_SHARE * self.admission.capacity_bytes))
         arrived = 0
         try:
             while admitted.started < len(admitted.hashes) and time.monotonic() < until:
@@ -44,12 +41,12 @@ class Intake(Admission):
                         async with asyncio.timeout(until - time.monotonic()):
                             await self._filling.acquire()
                         turn.callback(self._filling.release)
-                    batch = self.start_batch(admitted, batch_bytes)
+                    batch = self.admission.start_batch(admitted, batch_bytes)
                     if batch:
                         await self._fetch(admitted.namespace, batch, max(0.001, until - time.monotonic()), source)
                         arrived += self._store.present(admitted.namespace, batch).count(1)
         except TimeoutError:
             pass  # other pulls took all the time; the count tells the caller
         finally:
-            self.finish(admitted)
+            self.admission.finish(admitted)
         return arrived

@@ -85,6 +85,8 @@ class Node:
             self.store,
             cell.policy,
             in_pool=pooled,
+            state=self.state,
+            layouts=layouts,
             pages=LatePages(PageTable()),
             lower=LowerTiers(),
             quotas=quotas,
@@ -93,7 +95,7 @@ class Node:
             clock=cell.clock,
         )
         self.eviction = self.placement.eviction
-        self.intake = Intake(state=self.state, store=self.store, layouts=layouts, quotas=quotas, fetch=self._fetch)
+        self.intake = Intake(self.placement.admission, self.store, self._fetch)
         self.pool = PoolMember(
             store=self.store,
             placement=self.placement,

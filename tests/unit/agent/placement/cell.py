@@ -16,6 +16,7 @@ from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
+from p2pkv.agent.tiers.intake import Intake
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.bench.sim import pool as sim
@@ -187,6 +188,8 @@ class Node(sim.Node):
             self.store,
             cell.policy,
             in_pool=True,
+            state=self.state,
+            layouts=self.layouts,
             pages=LatePages(table),
             lower=self.lower,
             quotas=Quotas((), 0, key=""),
@@ -196,6 +199,7 @@ class Node(sim.Node):
         )
         self.placement.shortage.update = lambda: None
         self.eviction = self.placement.eviction
+        self.intake = Intake(self.placement.admission, self.store, self._fetch)
         self.pool = PoolMember(
             store=self.store,
             placement=self.placement,

@@ -454,7 +454,7 @@ async def test_accepted_prompt_is_collected_although_it_is_the_next_victim() -> 
 async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(2, BLOCKS)
     sender, receiver = cell.nodes
-    monkeypatch.setattr(receiver.intake, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
+    monkeypatch.setattr(receiver.placement.admission, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
     for length, accepted in ((6, False), (5, True)):
         offer = Offer(sender.namespace, hashes(prompt(1, length)), [(length, 1, length, 1, 0.0, 0.0, True)])
         assert (await sender.request(1, offer)).accepted is accepted
@@ -463,7 +463,7 @@ async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.Mo
 async def test_home_lends_no_prompt_whose_rest_would_exceed_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(2, BLOCKS)
     reader, home = cell.nodes
-    monkeypatch.setattr(home.intake, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
+    monkeypatch.setattr(home.placement.admission, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
     await cell.serve(Request(0.0, prompt(1, 4)), 1)
     for length, lent in ((6, False), (5, True), (4, True)):
         kept = await reader.request(1, Keep(reader.namespace, hashes(prompt(1, length)), 1))
@@ -472,7 +472,7 @@ async def test_home_lends_no_prompt_whose_rest_would_exceed_the_quota(monkeypatc
 
 async def test_reader_near_its_quota_borrows_despite_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(2, BLOCKS)
-    monkeypatch.setattr(cell.nodes[1].intake, "_quotas", Quotas([f"default={36 * PAGE_BYTES}"], 0, key=""))
+    monkeypatch.setattr(cell.nodes[1].placement.admission, "_quotas", Quotas([f"default={36 * PAGE_BYTES}"], 0, key=""))
     for at in (0, 1):
         await cell.serve(Request(1.0, prompt(1, 30)), at)
     assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 0]

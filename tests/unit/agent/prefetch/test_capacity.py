@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from p2pkv._native import PageTable
+from p2pkv.agent.placement.admission import Admission
 from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.prefetch.hot_keys import FEATURE
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -82,13 +83,10 @@ class Scene:
         network: Any = SimpleNamespace(
             on=self._handlers.__setitem__, peers=lambda: [self._peer], live_with=lambda _: [self._peer], call=self._call
         )
-        intake = Intake(
-            state=self.state,
-            store=self.store,
-            layouts=self.layouts,
-            quotas=Quotas(quotas, 0, key=""),
-            fetch=self.fetches.fetch,
+        admission = Admission(
+            state=self.state, store=self.store, layouts=self.layouts, quotas=Quotas(quotas, 0, key="")
         )
+        intake = Intake(admission, self.store, self.fetches.fetch)
         self.ahead = Prefetcher(service, network, intake, LatePages(PageTable()))
         self.warmup = WarmUp(service, network, self.ahead, intake, usable=lambda node: True)
 
