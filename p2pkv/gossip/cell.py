@@ -14,6 +14,7 @@ import msgspec
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.gossip.addresses import http_of, incarnation_of, parse
 from p2pkv.gossip.auth.sealed import Incarnation
+from p2pkv.gossip.old_peers import OldPeers
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId, clean_node_name, format_node
@@ -62,6 +63,7 @@ class Cell:
         self.name = name
         self.card = card
         self.leaving = False
+        self.old_peers = OldPeers()
         self._core = core
         self._index = index
         self._members_max = members_max

@@ -20,6 +20,7 @@ from typing import Final, TypeVar, cast
 
 import msgspec
 
+from p2pkv import __version__
 from p2pkv.config import Peer as PeerSettings
 from p2pkv.config import is_loopback, parse_size
 from p2pkv.errors import P2PKVError
@@ -40,14 +41,16 @@ from p2pkv.gossip.net.datagrams import Datagrams
 from p2pkv.gossip.net.link import PeerLink
 from p2pkv.gossip.net.requests import Answer, Handler, Requests
 from p2pkv.gossip.own_address import advertised, own_host
+from p2pkv.gossip.release_check import ReleaseCheck
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.ownership import KEYS_PER_DELTA, Delta, OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId
 from p2pkv.wire.codec import pack
-from p2pkv.wire.peer import OBSERVER, Address, Hello, NodeMetadata
+from p2pkv.wire.peer import OBSERVER, Address, Examine, Examined, Hello, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
+from p2pkv.wire.releases import UPGRADE_HINT
 
 SLOW_TICK_S: Final = 1.0
 """Interval in seconds for closing idle connections, refreshing DNS names, checking watched files and dividing the
@@ -65,6 +68,10 @@ many takes half a CPU core. Each sender limits itself to an equal share.
 """
 NACK_SPAN: Final = 64
 """The largest gap, in deltas, that a peer repairs with NACKs instead of a snapshot (``core/repair.cpp``)."""
+VERSION_S: Final = 2.0
+"""Timeout in seconds for asking a peer for its version."""
+_LEAVE: Final = b"\x05"
+"""The gossip message with which a node leaves the cell."""
 _EVENT_LOG_LINES: Final = {
     "met": "peer {name} joined from {address} (epoch {number})",
     "renewed": "peer {name} restarted (epoch {number})",
@@ -135,6 +142,7 @@ class PeerNetwork:
         self._renew = renew or (lambda beyond: beyond + 1)
         self._budget = IndexBudget(parse_size(settings.index_budget, key="peer.index_budget"), index, log)
         card = self._budget.updated(msgspec.structs.replace(card, instance=card.instance or secrets.randbits(63) | 1))
+        card = msgspec.structs.replace(card, version=__version__)
         self._card_number = 0
         self._core = Gossip(
             {
@@ -165,6 +173,7 @@ class PeerNetwork:
         if self._control.tls is not None:
             self.files.add(self._control.tls.contexts)
         self._renewing = Tasks()
+        self._release_check = ReleaseCheck(self.cell, self._examine, self._refuse)
         self._limited_log = LimitedLog()
         self._joining = SeedMonitor(self._diagnose_seed, self._tasks)
         self._datagrams: Datagrams
@@ -269,6 +278,7 @@ class PeerNetwork:
         if self._timer is not None:
             self._timer.cancel()
         await self._renewing.stop()
+        await self._release_check.stop()
         await self.files.stop()
         for source in self._sources:
             await source.stop()
@@ -290,6 +300,7 @@ class PeerNetwork:
         """Update this node's metadata and gossip it to all peers. The identity and peer address do not change."""
         own = self.card
         card = msgspec.structs.replace(card, node=own.node, epoch=own.epoch, address=own.address, instance=own.instance)
+        card = msgspec.structs.replace(card, version=own.version)
         if card == own:
             return
         self.cell.card = card
@@ -425,7 +436,9 @@ class PeerNetwork:
     # --- events
 
     def _on_frame(self, incarnation: Incarnation, source: str, payload: bytes) -> None:
-        self._core.on_frame(monotonic(), incarnation, source, payload)
+        now = monotonic()
+        if self.cell.old_peers.on_contact(incarnation, now) is None:
+            self._core.on_frame(now, incarnation, source, payload)
 
     def _on_message(self, incarnation: Incarnation, payload: bytes) -> None:
         self._core.on_message(monotonic(), incarnation, payload)
@@ -451,6 +464,8 @@ class PeerNetwork:
                 self._publish_metadata()
 
     async def _diagnose_seed(self, address: str) -> JoinFailure | None:
+        if any(peer.address == address for peer in self.cell.old_peers):
+            return JoinFailure.PROTOCOL
         return unreachable(self._bound_host, address) or await probe_seed(
             self._control.handshake, address, self.cell.knows
         )
@@ -470,6 +485,8 @@ class PeerNetwork:
         if now >= self._slow_at:
             self._slow_at = now + SLOW_TICK_S
             self._control.tick()
+            self.cell.old_peers.tick(now)
+            self._release_check.tick()
             self._budget.tick(self.peers(), now)
             unconfirmed = {address for source in self._named_sources() for address in source.unconfirmed()}
             self._joining.tick(now, self._core.unmet(now), alone=self.is_alone(), unconfirmed=unconfirmed)
@@ -531,13 +548,31 @@ class PeerNetwork:
                 entries=self._index.count(slot), purge_s=self._settings.purge_s,
             )  # fmt: skip
             log.log(logging.WARNING if failure else logging.INFO, "%s", line)
-        if kind == "card":
+        if kind == "met":
+            self.cell.old_peers.on_joined(node)
+        elif kind == "card":
+            card = self.card_of(node)
+            if card is not None:
+                self._release_check.on_card(card)
             self._note_sampling(node)
         elif kind == "renewed":
             self._control.forget(node)
         elif kind == "purged":
             self.cell.forget(node)
         self._notify_peer_change(node)
+
+    async def _examine(self, node: int) -> Examined:
+        return await self.call(node, Examine(), Examined, VERSION_S)
+
+    def _refuse(self, card: NodeMetadata, version: str) -> None:
+        """Treat a peer as if it had left, and ignore it from now on."""
+        now = monotonic()
+        peer = self.cell.old_peers.add(card, version, now)
+        self.counters["refused_old_release"] += 1
+        self._limited_log.emit("release", peer.address, f"refused a peer: {peer.reason}. {UPGRADE_HINT}", logging.ERROR)
+        self._core.on_frame(now, peer.incarnation, peer.address, _LEAVE)
+        self._control.disconnect(card.node, "its release is too old")
+        self._process_output()
 
     def _note_sampling(self, node: int) -> None:
         """Tell the index which keys a peer announces, so that queries can infer the others."""

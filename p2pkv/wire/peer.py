@@ -149,16 +149,17 @@ class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
     rack: Name = ""  # label shared by nodes behind the same uplink; empty if unknown
     link_mbps: U32 = 0  # speed of its network or RDMA ports; 0 if unknown
     socket: Name = ""  # unused and always empty; keeps its position in the wire format
-    name: Name = ""  # for display only, and not unique; empty from agents of 1.0.0 and earlier
-    # The namespaces of the layouts that no running engine uses; None from agents of 1.0.0 and earlier.
+    name: Name = ""  # for display only, and not unique
+    # The namespaces of the layouts that no running engine uses, or None from a router.
     idle_namespaces: Annotated[list[U64], Meta(max_length=LAYOUTS_MAX)] | None = None
-    index_room: U64 = 0  # peers' entries that fit in its index budget; 0 from agents of 1.0.0 and earlier
+    index_room: U64 = 0  # peers' entries that fit in its index budget
     index_stride: Annotated[float, Meta(ge=1, le=1 << 32)] = 1.0  # it announces one key in this many
     samples_memory: bool = False  # the stride also applies to HBM and DRAM
-    arena_bytes: U64 = 0  # 0 from agents of 1.1.0 and earlier
-    # The agents' starts that bound the age of its blocks; empty from agents of 1.3.0 and earlier.
+    arena_bytes: U64 = 0
+    # The agents' starts that bound the age of its blocks.
     oldest_starts: Annotated[list[U32], Meta(max_length=deletions.STARTS_MAX)] = []
-    added_hbm_bytes: U64 = 0  # GPU pages that add to its arena when memory is short; 0 from 1.3.0 and earlier
+    added_hbm_bytes: U64 = 0  # GPU pages that add to its arena when memory is short
+    version: Name = ""  # of p2pkv; empty up to 1.5.0
 
 
 PAD_BYTES_MAX: Final = 16 << 10
@@ -438,8 +439,8 @@ class RecentMisses(msgspec.Struct, frozen=True, array_like=True):
     computed: Annotated[dict[Name, U64], Meta(max_length=64)]  # by cause; a newer agent may have more causes
     evicted_by_age: Annotated[list[U64], Meta(max_length=64)]
     history_s: U32
-    saved: SavedPrefill | None = None  # in the same window; None from agents of 1.2.0
-    sources: TokensBySource | None = None  # None from agents of 1.3.0
+    saved: SavedPrefill | None = None  # in the same window
+    sources: TokensBySource | None = None
     unreported_tokens: U64 = 0
 
 

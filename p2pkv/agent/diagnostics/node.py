@@ -33,6 +33,7 @@ from p2pkv.types import Status
 from p2pkv.wire.causes import Cause
 from p2pkv.wire.peer import OBSERVER
 from p2pkv.wire.pool import FEATURE as POOL
+from p2pkv.wire.releases import UPGRADE_HINT
 
 RESIDENCE_S_MIN: Final = 600.0
 """Lifetime of a block in the arena, in seconds, above which misses of evicted prompts are not blamed on its size."""
@@ -194,6 +195,8 @@ def is_short(memory: AvailableMemory, arena_bytes: int) -> bool:
 
 def _membership(plane: DataPlane) -> Iterator[Finding]:
     network = plane.network
+    for old_peer in list(network.cell.old_peers)[:NAMED_MAX]:
+        yield Finding("version-skew", ERROR, f"this node refuses a peer: {old_peer.reason}", UPGRADE_HINT)
     seeds = network.join_problems()
     has_joined = not network.is_alone()
     for seed in seeds[:NAMED_MAX]:

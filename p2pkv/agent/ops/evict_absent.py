@@ -26,6 +26,7 @@ def missing_nodes(network: PeerNetwork, roster: Roster, request: Evict) -> list[
         and (agent.absent_since is None or agent.node not in absent)
         and (reason := _why_missing(agent, is_member=network.peer(agent.node) is not None, logged=request.logged))
     ]
+    missing += [MissingNode(old.incarnation.node, old.name, old.address, old.reason) for old in network.cell.old_peers]
     known = {agent.address for agent in agents}
     return missing + [
         MissingNode(0, "seed", seed.address, f"{network.label(network.card.node)} cannot join it: {seed.why.value[0]}")

@@ -225,6 +225,11 @@ class PeerConnections:
         for link in [link for link in self.links if link.incarnation.node == node and link.incarnation != current]:
             link.close("the peer restarted")
 
+    def disconnect(self, node: int, reason: str) -> None:
+        """Close all control connections to a peer."""
+        for link in [link for link in self.links if link.incarnation.node == node]:
+            link.close(reason)
+
     def _member(self, node: int) -> Member:
         member = self._cell.member(node)
         if member is None:

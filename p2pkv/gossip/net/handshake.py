@@ -28,11 +28,10 @@ from p2pkv.gossip.net import sockets
 from p2pkv.types import NodeId
 from p2pkv.wire.frame import PROTOCOL_MAX, PROTOCOL_MIN, Frame
 from p2pkv.wire.peer import CODEC, Address, Hello, NodeMetadata, PeerError, PeerType, Welcome
+from p2pkv.wire.releases import UPGRADE_HINT
 
 HELLO_BYTES_MAX: Final = 1 << 20
-"""Maximum size in bytes of a HELLO or WELCOME message from a peer that is not yet authenticated. The limit is large
-because earlier releases send all their KV cache layouts in the handshake.
-"""
+"""Maximum size in bytes of a HELLO or WELCOME message from a peer that is not yet authenticated."""
 DATAGRAMS: Final = "datagrams"
 """Handshake error code that tells a joining node that its UDP datagrams are being dropped. It is sent when the node's
 diagnostic TCP handshake passes all other checks.
@@ -194,6 +193,9 @@ class Handshake:
                 f"{sender} failed authentication: wrong cell key, or a handshake meant for another node", code="key",
                 hint="If that node belongs to this cell, give both nodes the same key file (peer.keys).",
             )  # fmt: skip
+        old_peer = self._cell.old_peers.on_contact(claimed, monotonic())
+        if old_peer is not None:
+            raise RemoteProtocolError(old_peer.reason, hint=UPGRADE_HINT)
         if self._cell.leaving:
             raise RemoteProtocolError("this node is leaving", code="draining")
         known = self._cell.incarnation_of(claimed.node)
