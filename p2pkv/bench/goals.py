@@ -1,4 +1,4 @@
-"""Performance targets, and those of the fleet benchmark.
+"""Performance targets, and those of the fleet benchmark's fixed loads.
 
 A target's limit is its goal, widened by a tolerance for noise. For a mean of three seeds, the tolerance is the standard
 error of that mean. Other tolerances are half the range of the runs in the history of ``benchmarks/results``.
@@ -33,13 +33,6 @@ class Goal(NamedTuple):
 
 
 FLEET: Final[Mapping[str, Goal]] = {
-    # Sessions and overload throughput over the best rival's. The comments have the ratios by seed.
-    "fleet.capacity-host.p2pkv-router.sessions": Goal(">=", 1.3, "x", tolerance=0.1),  # 1.35, 1.13, 1.47
-    "fleet.capacity-host.p2pkv.sessions": Goal(">=", 1.15, "x", tolerance=0.1),  # 1.31, 1.12, 1.48
-    "fleet.capacity-gpu.p2pkv-router.sessions": Goal(">=", 1.1, "x", tolerance=0.02),  # 1.12, 1.05, 1.10
-    "fleet.capacity-host.p2pkv-router.overload": Goal(">=", 1.3, "x", tolerance=0.09),  # 1.33, 1.65, 1.43
-    # The overload throughput over the system's own peak.
-    "fleet.capacity-host.p2pkv-router.overload_share": Goal(">=", 0.8, "x", tolerance=0.05),  # 1.00, 1.00, 0.85
     # TTFT over the best rival's. The comments have 1.3.0's 90 % interval, which spans 5.84 standard errors.
     "fleet.steady.p2pkv-router.ttft_mean": Goal("<=", 1.0, "x", tolerance=0.04),  # 0.82 to 1.04
     "fleet.busy.p2pkv-router.ttft_mean": Goal("<=", 0.6, "x", tolerance=0.03),  # 0.72 to 0.88

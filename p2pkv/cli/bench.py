@@ -187,9 +187,15 @@ def fleet(
     shape = Shape(
         *tokens, output_tokens, concurrency or 6 * replicas, runs or (1 if quick else 3), seed, traces, working_set
     )
+    fleets: bench.Fleets
+    if engines:
+        fleets = bench.RunningEngines(endpoints.parse_engines(engines), model)
+    else:
+        fleets = benchmarks.load("paced-fleets")(split_names(system.lower()), baseline, replicas)
     chosen = selection.select(
         split_names(scenario),
         shape,
+        fleets.regimes,
         paced=not engines,
         changes=changes and not is_alone,  # no other replica could serve the requests
         quick=quick,
@@ -222,17 +228,12 @@ def fleet(
     followed = profile.from_trace(trace[0]) if trace and chosen.regimes else profile.AGENTIC
     sweep_runs = runs or (1 if quick or engines else None)
     options = capacity.Options(shape, sized, followed, sweep_runs, counts, resume, connector)
-    fleets: bench.Fleets
-    if engines:
-        fleets = bench.RunningEngines(endpoints.parse_engines(engines), model)
-    else:
-        fleets = benchmarks.load("paced-fleets")(split_names(system.lower()), baseline, replicas)
     directory = ResultDirectory(out, shape, add=add, resume=resume, sizing=sized if chosen.regimes else None)
     if any((saved.cpu_busy is None) != bool(engines) for saved in directory.measurements):
         raise InvalidArgument("paced engines and --engines cannot share a table", hint="Choose another --out.")
     with interruptible():
         fleets.measure(chosen, options, directory)
-    measured = bench.report(directory, chosen.order, fleets.additions(directory), quick=quick)
+    measured = bench.report(directory, chosen.order, fleets, quick=quick)
     has_empty_run = any(isinstance(row, results.FleetRow) and row.requests_per_s is None for row in measured.rows)
     is_valid = all(map(results.is_valid, directory.measurements))
     finish(measured, json=json, check=check or has_empty_run or not is_valid)

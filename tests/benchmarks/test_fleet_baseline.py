@@ -10,7 +10,7 @@ from p2pkv_benchmarks.fleet import systems
 from p2pkv_benchmarks.harness.baseline import find_baseline
 
 FILES = {
-    "p2pkv-0.9.dist-info/METADATA": "Name: p2pkv\nVersion: 0.9\n",
+    "p2pkv-1.5.0.dist-info/METADATA": "Name: p2pkv\nVersion: 1.5.0\n",
     "p2pkv/__init__.py": "",
     "p2pkv/bench/__init__.py": "raise SystemExit('the old benchmark was imported')",
     "p2pkv/fetch/__init__.py": "",
@@ -36,15 +36,21 @@ def test_a_process_runs_the_baseline_to_scale_and_takes_only_the_benchmark_from_
     assert "the baseline has no module p2pkv.errors" in done.stderr
 
 
-@pytest.mark.parametrize("name", ["p2pkv", "p2pkv@1.0", "p2pkv@", "offload@0.9"])
+@pytest.mark.parametrize("name", ["p2pkv", "p2pkv@1.0", "p2pkv@", "offload@1.5.0"])
 def test_a_system_must_name_the_baselines_version(baseline, name):
-    systems.require_baseline([systems.parse("p2pkv-router@0.9")], baseline)
+    systems.require_baseline([systems.parse("p2pkv-router@1.5.0")], baseline)
     with pytest.raises(InvalidArgument):
         systems.require_baseline([systems.parse(name)], baseline)
 
 
 def test_a_version_needs_an_installation(tmp_path):
     with pytest.raises(InvalidArgument, match="requires --baseline"):
-        systems.require_baseline([systems.parse("p2pkv@0.9")], None)
+        systems.require_baseline([systems.parse("p2pkv@1.5.0")], None)
     with pytest.raises(InvalidArgument, match="one installed"):
         find_baseline(tmp_path)
+
+
+def test_a_baseline_before_1_5_is_refused(baseline):
+    (baseline.directory / "p2pkv-1.5.0.dist-info/METADATA").write_text("Name: p2pkv\nVersion: 1.4.0\n")
+    with pytest.raises(InvalidArgument, match=r"1\.5 or later"):
+        find_baseline(baseline.directory)

@@ -37,7 +37,7 @@ def load_script():
 
 
 def paced_report(out):
-    return fleet.report(out, [], PacedFleets([], None, 1).additions(out), quick=False)
+    return fleet.report(out, [], PacedFleets([], None, 1), quick=False)
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_published_targets_are_exactly_the_current_goals():
     published = {(claim["relation"], claim["goal"], claim["limit"]) for claim in claims if claim["goal"] is not None}
     single = [value for value in vars(goals).values() if isinstance(value, Goal)]
     single += [goals.NODE_HYBRID[claim["id"]] for claim in claims if claim["id"] in goals.NODE_HYBRID]
-    measured_fleet = [goal for name, goal in FLEET.items() if name not in UNMEASURED]
+    measured_fleet = [goal for name, goal in {**goals.CAPACITY, **FLEET}.items() if name not in UNMEASURED]
     current = [goal.check("", 0, "") for goal in (*measured_fleet, *goals.NODE.values(), *single)]
     assert published == {(target.relation, target.goal, target.limit) for target in current}
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from p2pkv.client import Status
-from p2pkv.launch.procfs import process_seconds
 from p2pkv_benchmarks import failover, idle, stress
+from p2pkv_benchmarks.harness.procfs import process_seconds
 from p2pkv_benchmarks.stress_writer import BLOCK_BYTES, Counter, block_of, key_of
 
 

@@ -32,7 +32,6 @@ from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Target, at_most, ratio
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
-from p2pkv.launch.procfs import command_of, descendants, process_seconds
 from p2pkv_benchmarks.baselines import registry
 from p2pkv_benchmarks.baselines.child import BaselineWorkload
 from p2pkv_benchmarks.baselines.pair import Baseline, BaselinePair
@@ -40,6 +39,7 @@ from p2pkv_benchmarks.baselines.registry import BASELINES
 from p2pkv_benchmarks.harness import iperf, raw_nixl
 from p2pkv_benchmarks.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
 from p2pkv_benchmarks.harness.hosts import Hosts, two_hosts
+from p2pkv_benchmarks.harness.procfs import command_of, descendants, process_seconds
 from p2pkv_benchmarks.harness.raw_nixl import RawNixl
 from p2pkv_benchmarks.harness.raw_tcp import RawTcp
 from p2pkv_benchmarks.harness.rows import Times, times

@@ -15,9 +15,9 @@ from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Row
 from p2pkv.errors import P2PKVError
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.procfs import descendants, process_seconds
 from p2pkv_benchmarks.harness import raw_nixl
 from p2pkv_benchmarks.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
+from p2pkv_benchmarks.harness.procfs import descendants, process_seconds
 
 IDLE_S: Final = 30.0
 IDLE_QUICK_S: Final = 5.0

@@ -42,9 +42,9 @@ from p2pkv.client import AgentClient, Status
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError
 from p2pkv.launch.agent import LocalAgent
 from p2pkv.launch.child import Child
-from p2pkv.launch.procfs import descendants
 from p2pkv_benchmarks.harness.agents import Fleet, fleet, layout_of, wait_until
 from p2pkv_benchmarks.harness.child import start_module
+from p2pkv_benchmarks.harness.procfs import descendants
 from p2pkv_benchmarks.stress_writer import BLOCK_BYTES, Counter, block_of, key_of
 
 READS: Final = 1_000_000

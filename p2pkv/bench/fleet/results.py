@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean, stdev
 from typing import Final
@@ -68,24 +67,6 @@ class RatioRow(Row, frozen=True, kw_only=True):
     low: float | None
     high: float | None
     verdict: str
-
-
-class SlowRow(Row, frozen=True, kw_only=True):
-    """The mean TTFT of the slowest tenth of the requests on paced engines, by what they waited for.
-
-    Attributes:
-        new_ms: the GPU time for their new tokens, which no cache saves.
-        recomputed_ms: the GPU time for tokens that had been computed before.
-        waiting_ms: the rest: other requests, loads and the router.
-        by_cause: the computed tokens of all requests, as p2pkv's agents count them.
-    """
-
-    slowest_of: str
-    system: str
-    new_ms: int
-    recomputed_ms: int
-    waiting_ms: int
-    by_cause: dict[str, int]
 
 
 def _served(records: Iterable[Record]) -> list[Record]:
@@ -164,33 +145,18 @@ def _fleet_row(runs: Runs, first_system: Runs) -> FleetRow:
     )
 
 
-def slow_rows(table: Table) -> Iterator[SlowRow]:
-    """Yield a row for each scenario and system that ran on paced engines."""
-    for runs in (runs for systems in table.values() for runs in systems.values() if runs[0].cpu_busy is not None):
-        records = sorted(_served(each for run in runs for each in run.records), key=lambda each: each.ttft_s or 0.0)
-        if slow := records[len(records) * 9 // 10 :]:
-            computed_s = fmean(_prefill_s(each, each.cached_tokens) for each in slow)
-            new_s = fmean(map(_new_s, slow))
-            yield SlowRow(
-                slowest_of=runs[0].scenario,
-                system=runs[0].system,
-                new_ms=round(new_s * 1e3),
-                recomputed_ms=round((computed_s - new_s) * 1e3),
-                waiting_ms=round((fmean(each.ttft_s or 0.0 for each in slow) - computed_s) * 1e3),
-                by_cause=dict(sum((Counter(run.causes) for run in runs), Counter[str]()).most_common()),
-            )
-
-
 def _floor_ms(sample: Sample) -> float:
     served = _served(sample.records)
-    return 1e3 * fmean(map(_new_s, served)) if served and sample.cpu_busy is not None else math.nan
+    return 1e3 * fmean(map(new_s, served)) if served and sample.cpu_busy is not None else math.nan
 
 
-def _new_s(record: Record) -> float:
-    return _prefill_s(record, max(record.cached_tokens, record.prompt_tokens - record.new_tokens))
+def new_s(record: Record) -> float:
+    """Return the simulated GPU's time for the tokens of a request that no cache could have."""
+    return prefill_s(record, max(record.cached_tokens, record.prompt_tokens - record.new_tokens))
 
 
-def _prefill_s(record: Record, cached_tokens: int) -> float:
+def prefill_s(record: Record, cached_tokens: int) -> float:
+    """Return the simulated GPU's time for the rest of a prompt."""
     return pace.step_s([(cached_tokens, record.prompt_tokens - cached_tokens)])
 
 
@@ -209,15 +175,6 @@ def ratio_rows(table: Table) -> Iterator[RatioRow]:
             for figure in FIGURES if others else ():
                 rows, sign = [compare(own, other, figure) for other in others], -1 if figure == THROUGHPUT else 1
                 yield max(rows, key=lambda row: -math.inf if row.ratio is None else sign * row.ratio)
-
-
-def baseline_rows(table: Table) -> Iterator[RatioRow]:
-    """Compare each system with its other versions."""
-    for systems in table.values():
-        for name, baseline in systems.items():
-            current, _, version = name.partition(AT_VERSION)
-            if version and current in systems:
-                yield from (compare(systems[current], baseline, figure) for figure in FIGURES)
 
 
 def compare(own: Runs, other: Runs, figure: str) -> RatioRow:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from p2pkv.bench.fleet import endpoints, plot, results
 from p2pkv.bench.fleet.capacity import results as capacity
+from p2pkv.bench.fleet.capacity.regimes import ON_ENGINES, Regime
 from p2pkv.bench.fleet.capacity.run import Options
 from p2pkv.bench.fleet.capacity.run import plan as plan_sweeps
 from p2pkv.bench.fleet.capacity.targets import ratio_rows as capacity_ratio_rows
@@ -24,9 +25,15 @@ from p2pkv.bench.report import Overrides, Report, Row, Target, make_report
 
 
 class Additions(NamedTuple):
-    """What a kind of fleet adds to the report. ``note`` is printed below the plots."""
+    """What a kind of fleet adds to the report.
+
+    Attributes:
+        single_points: the scenarios whose points are no search for a capacity.
+        note: the text below the plots.
+    """
 
     system_order: Sequence[str] = ()
+    single_points: Collection[str] = ()
     note: str = ""
     overrides: Overrides | None = None
     rows: Sequence[Row] = ()
@@ -36,15 +43,20 @@ class Additions(NamedTuple):
 class Fleets(Protocol):
     """The systems that one command measures: :class:`RunningEngines`, or those that p2pkv-benchmarks starts."""
 
+    regimes: Sequence[Regime]
+    """The capacity scenarios that these systems can run."""
+
     def measure(self, chosen: Selection, options: Options, out: ResultDirectory) -> None:
         """Run the chosen scenarios on each system, and save the measurements."""
 
-    def additions(self, out: ResultDirectory) -> Additions:
-        """Return what the report needs besides the comparison of the measurements."""
+    def additions(self, out: ResultDirectory, order: Sequence[str]) -> Additions:
+        """Return what the report needs besides the comparison. ``order`` has the names of the scenarios."""
 
 
 class RunningEngines:
     """The systems whose URLs ``--engines`` names."""
+
+    regimes: Sequence[Regime] = (ON_ENGINES,)
 
     def __init__(self, urls: Mapping[str, Sequence[str]], model: str) -> None:
         self._urls = urls
@@ -63,7 +75,7 @@ class RunningEngines:
         for sweep in sweeps:
             sweep.on_engines(frontends[sweep.system])
 
-    def additions(self, out: ResultDirectory) -> Additions:
+    def additions(self, out: ResultDirectory, order: Sequence[str]) -> Additions:
         """Return the order of the systems that the manual's commands name."""
         return Additions(system_order=("vllm", "offload", "mooncake", P2PKV, ROUTED, ROUTED + AGAIN))
 
@@ -93,8 +105,9 @@ def save(sample: Sample, number: int, total: int, out: ResultDirectory) -> None:
         Progress().say(f"warning: {what} is invalid: the CPUs were {sample.cpu_busy:.0%} busy")
 
 
-def report(out: ResultDirectory, order: Sequence[str], additions: Additions, *, quick: bool) -> Report:
+def report(out: ResultDirectory, order: Sequence[str], fleets: Fleets, *, quick: bool) -> Report:
     """Compare all systems that ``out`` has, and write the plots. ``order`` has the names of the scenarios."""
+    additions = fleets.additions(out, order)
     note = additions.note
     rows: list[Row] = []
     targets: list[Target] = []
@@ -103,17 +116,17 @@ def report(out: ResultDirectory, order: Sequence[str], additions: Additions, *, 
         table = results.tabulate(out.samples, [*order, *additions.system_order])
         fleet_rows = results.fleet_rows(table)
         ratios = list(results.ratio_rows(table))
-        over_baseline = list(results.baseline_rows(table))
-        rows += [*fleet_rows, *results.slow_rows(table), *ratios, *over_baseline]
+        rows += [*fleet_rows, *ratios]
         targets += results.targets(fleet_rows, ratios)
         plots["fleet.svg"] = plot.bars(fleet_rows, note)
     if out.points and out.sizing:
         for warning in capacity.warnings(out.points):
             Progress().say(f"warning: {warning}")
         point_rows = capacity.point_rows(out.points, out.sizing)
-        capacity_rows = capacity.capacity_rows(out.points, out.sizing)
-        rows += [*point_rows, *capacity_rows, *capacity_ratio_rows(out.points, out.sizing)]
-        targets += capacity_targets(out.points, out.sizing)
+        searches = [point for point in out.points if point.scenario not in additions.single_points]
+        capacity_rows = capacity.capacity_rows(searches, out.sizing)
+        rows += [*point_rows, *capacity_rows, *capacity_ratio_rows(searches, out.sizing)]
+        targets += capacity_targets(searches, out.sizing)
         if point_rows:
             plots["capacity.svg"] = plot.sweeps(point_rows, out.sizing, note)
     for name, svg in plots.items():

@@ -39,9 +39,19 @@ class Selection(NamedTuple):
 
 
 def select(
-    names: Sequence[str], shape: Shape, *, paced: bool, changes: bool, quick: bool, is_default_fleet: bool = True
+    names: Sequence[str],
+    shape: Shape,
+    available: Sequence[Regime],
+    *,
+    paced: bool,
+    changes: bool,
+    quick: bool,
+    is_default_fleet: bool = True,
 ) -> Selection:
     """Return the named scenarios, or the default ones. Other fleets than the default one have only those of capacity.
+
+    Args:
+        available: the capacity scenarios that the systems can run.
 
     Raises:
         InvalidArgument: a trace cannot be read, or a scenario is not available.
@@ -49,12 +59,11 @@ def select(
     known = scenarios.available(shape)
     if paced:
         fixed = [scenario for scenario in known if changes or not scenario.change]
-        swept = [regime for regime in regimes.PACED if changes or not regime.disruption]
     else:
         fixed = [scenario for scenario in known if not scenario.needs_deployment]
-        swept = [regimes.ON_ENGINES]
+    swept = [regime for regime in available if changes or not regime.disruption]
     if not names and not is_default_fleet:
-        names = [regimes.COUNTS.name if quick else regimes.ALL]
+        names = [regimes.COUNTS_NAME if quick else regimes.ALL]
     elif not names and quick:
         names = [known[0].name if shape.traces else "steady"]
     elif not names:

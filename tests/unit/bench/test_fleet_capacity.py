@@ -8,7 +8,8 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pkv.bench.fleet import selection
-from p2pkv.bench.fleet.capacity import profile, regimes, results, run, targets
+from p2pkv.bench.fleet.capacity import profile, results, run, targets
+from p2pkv.bench.fleet.capacity.regimes import ON_ENGINES
 from p2pkv.bench.fleet.layouts import Kind
 from p2pkv.bench.fleet.points import Census, Follows, Point, Request
 from p2pkv.bench.fleet.records import ResultDirectory
@@ -16,7 +17,8 @@ from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.cli.app import command
 from p2pkv.errors import InvalidArgument, Unavailable
-from p2pkv_benchmarks.fleet import counts, deployment, schedule, sweeps, systems
+from p2pkv_benchmarks.fleet import counts, deployment, regimes, schedule, sweeps, systems
+from p2pkv_benchmarks.fleet import targets as paced_targets
 
 SIZING = Sizing(prompt_tokens=20_000, host_tokens=512_000, gpus=4, ttft_s=2.0, decode_per_s=20.0, window_s=30.0)
 FAST = Request(
@@ -44,8 +46,13 @@ def ratios(points):
     return [row.ratio for row in targets.ratio_rows(points, SIZING)]
 
 
+def all_targets(points, sizing=SIZING):
+    searches = [each for each in points if each.scenario not in regimes.SINGLE_POINTS]
+    return [*targets.targets(searches, sizing), *paced_targets.targets(points, sizing)]
+
+
 def claims(points):
-    return {target.id.split(".", 2)[2]: target for target in targets.targets(points, SIZING)}
+    return {target.id.split(".", 2)[2]: target for target in all_targets(points)}
 
 
 @pytest.mark.parametrize(
@@ -140,7 +147,8 @@ def test_each_point_of_the_counts_keeps_its_logs(tmp_path, monkeypatch):
 
 def test_scenarios_outside_the_default_set_run_by_name():
     def names(*given, paced=True):
-        chosen = selection.select(given, Shape(), paced=paced, changes=True, quick=False)
+        available = regimes.PACED if paced else [ON_ENGINES]
+        chosen = selection.select(given, Shape(), available, paced=paced, changes=True, quick=False)
         return [scenario.name for scenario in (*chosen.scenarios, *chosen.regimes)]
 
     assert names() == ["steady", "busy", "fan-out", "death", "restarts", *names("capacity")]
@@ -152,7 +160,7 @@ def test_scenarios_outside_the_default_set_run_by_name():
 
 def test_sizes_for_the_fixed_loads_start_no_sweep():
     small = Shape(cache_tokens=400_000, prompt_tokens=8_000)
-    assert not selection.select([], small, paced=True, changes=True, quick=False).regimes
+    assert not selection.select([], small, regimes.PACED, paced=True, changes=True, quick=False).regimes
 
 
 @pytest.mark.parametrize(
@@ -303,7 +311,7 @@ def test_counts_of_a_fleet_that_fell_behind_or_of_few_requests_are_not_trusted()
 def test_the_goals_are_those_of_the_default_fleet():
     points = host_runs("p2pkv-router", 50) + host_runs("mooncake", 50)
     assert not claims(points)["p2pkv-router.sessions"].ok
-    assert all(target.ok for target in targets.targets(points, dataclasses.replace(SIZING, gpus=1)))
+    assert all(target.ok for target in all_targets(points, dataclasses.replace(SIZING, gpus=1)))
 
 
 def test_an_overload_is_compared_with_the_peak_and_with_every_rival():
@@ -344,7 +352,7 @@ def test_a_search_outlasts_the_longest_pause_and_counts_take_under_five_minutes(
 @pytest.mark.parametrize(("window_s", "settle_s"), [(None, 15), (30, 15), (60, 15), (240, 30), (2, 1)])
 def test_a_shorter_window_leaves_the_misses_time_to_settle(window_s, settle_s):
     sizing = dataclasses.replace(SIZING, window_s=window_s)
-    assert regimes.ON_ENGINES.timing(sizing, is_new_fleet=False).settle_s == pytest.approx(settle_s)
+    assert ON_ENGINES.timing(sizing, is_new_fleet=False).settle_s == pytest.approx(settle_s)
 
 
 @pytest.mark.parametrize(("decode_s", "sweeps_left"), [(1.0, 0), (None, 1)])
@@ -394,7 +402,7 @@ def test_counts_pool_their_runs_and_tolerate_busy_cpus():
     assert (row.recomputed_percent, row.by_part, row.by_cause) == (25, {"history": 25}, {"evicted": 25})
     assert (row.usable, tier.percent) == (1.1, {"needed": 75, "ended": 25})
     assert all(map(results.is_conclusive, points))
-    assert not list(targets.targets(points, SIZING))
+    assert not all_targets(points)
 
 
 def test_replicated_heads_are_refused_on_several_hosts():

@@ -9,6 +9,7 @@ from p2pkv.bench.fleet.endpoints import require_cold_start
 from p2pkv.bench.fleet.records import Record, ResultDirectory, Sample
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv_benchmarks.fleet.results import baseline_rows, slow_rows
 
 
 def record(ttft_s, *, user=0, ended_at=2.0, cached=900, output="a"):
@@ -62,7 +63,7 @@ def test_failed_requests_add_no_throughput_and_different_outputs_are_counted():
 
 def test_the_slowest_requests_are_explained():
     sample = Sample("a", "s", 1, "r", [*[record(0.1)] * 9, record(1.0, cached=0)], cpu_busy=0.1)
-    [row] = results.slow_rows(results.tabulate([sample], []))
+    [row] = slow_rows(results.tabulate([sample], []))
     assert (row.new_ms, row.recomputed_ms, row.waiting_ms) == (27, 89, 884)
 
 
@@ -92,5 +93,5 @@ def test_hits_that_no_request_has_computed_are_rejected():
 @pytest.mark.parametrize(("ttfts_s", "verdict"), [((0.9, 1.1, 1.1), "level"), ((1.2, 1.21, 1.22), "worse")])
 def test_a_version_is_compared_with_its_baseline(ttfts_s, verdict):
     table = results.tabulate([*runs("p2pkv", *ttfts_s), *runs("p2pkv@1.3.0", 1.0, 1.0, 1.0)], [])
-    (row,) = (row for row in results.baseline_rows(table) if row.figure == "ttft_mean")
+    (row,) = (row for row in baseline_rows(table) if row.figure == "ttft_mean")
     assert row.verdict == verdict

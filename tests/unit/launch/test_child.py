@@ -13,7 +13,8 @@ import pytest
 
 from p2pkv.launch.child import LOG_LINES, Child, ProcessFailed
 from p2pkv.launch.ports import free_ports
-from p2pkv.launch.procfs import cpu_seconds, group_of, running
+from p2pkv.launch.procfs import group_of, running
+from p2pkv_benchmarks.harness.procfs import cpu_seconds
 
 LEAVER = """
 import multiprocessing, time

@@ -24,11 +24,11 @@ from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
 from p2pkv.launch.child import REPLY_S, ProcessFailed
 from p2pkv.launch.engine import Connector
-from p2pkv.launch.procfs import BusyMeter
 from p2pkv.launch.queries import responds_ok
 from p2pkv_benchmarks.fleet.systems import System
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.netns import Network
+from p2pkv_benchmarks.harness.procfs import BusyMeter
 from p2pkv_benchmarks.paced import engines, kv_events
 from p2pkv_benchmarks.paced.caches import CACHES
 from p2pkv_benchmarks.paced.engines import MODEL_NAME, EngineSizes, Launcher

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.bench.fleet import pace, results
+from p2pkv.bench.fleet.capacity.regimes import Regime
 from p2pkv.bench.fleet.capacity.run import Options, Sweep
 from p2pkv.bench.fleet.capacity.run import plan as plan_sweeps
 from p2pkv.bench.fleet.names import AGAIN, P2PKV, ROUTED
@@ -18,10 +19,13 @@ from p2pkv.bench.fleet.scenarios import Hardware, Scenario
 from p2pkv.bench.fleet.selection import Selection
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
+from p2pkv.bench.report import Row, Target
 from p2pkv.errors import Unavailable
 from p2pkv.launch.engine import Connector
-from p2pkv_benchmarks.fleet import counts, lanes, schedule, systems
+from p2pkv_benchmarks.fleet import counts, lanes, schedule, systems, targets
 from p2pkv_benchmarks.fleet.deployment import Job
+from p2pkv_benchmarks.fleet.regimes import PACED, SINGLE_POINTS
+from p2pkv_benchmarks.fleet.results import baseline_rows, slow_rows
 from p2pkv_benchmarks.fleet.systems import System
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.baseline import Baseline, find_baseline
@@ -38,6 +42,8 @@ class PacedFleets:
         InvalidArgument: a system is unknown, or the systems do not match the baseline.
     """
 
+    regimes: Sequence[Regime] = PACED
+
     def __init__(self, names: Sequence[str], baseline: Path | None, replicas: int) -> None:
         self._systems = list(dict.fromkeys(map(systems.parse, names)))
         self._baseline = find_baseline(baseline) if baseline else None
@@ -52,15 +58,21 @@ class PacedFleets:
             jobs = unfinished(jobs, out)
         on_paced_engines(jobs, out, sweeps, self._baseline)
 
-    def additions(self, out: ResultDirectory) -> Additions:
-        """Return the counts at a fixed load, and a note on what was simulated."""
+    def additions(self, out: ResultDirectory, order: Sequence[str]) -> Additions:
+        """Return the rows and targets that need paced engines, and a note on what was simulated."""
         paced = {measured.system for measured in out.measurements if measured.cpu_busy is not None}
         versions = {name: caches.CACHES[systems.parse(name).cache].vllm for name in sorted(paced)}
         older = {name: {"engine": vllm.name} for name, vllm in versions.items() if vllm != engines.NEWEST}
         note = f"The GPU's time is simulated, at the pace of {pace.GPU}." if paced else ""
         note += "".join(f" {name} ran on {versions[name].name}." for name in older)
-        rows = counts.rows(out.points, out.sizing) if out.sizing else []
-        return Additions(list(systems.DEFAULT), note, older, rows, list(counts.targets(out.points)))
+        table = results.tabulate(out.samples, [*order, *systems.DEFAULT])
+        rows: list[Row] = [*slow_rows(table), *baseline_rows(table)]
+        checks: list[Target] = []
+        if out.sizing:
+            rows += counts.rows(out.points, out.sizing)
+            checks += targets.targets(out.points, out.sizing)
+            checks += counts.targets(out.points)
+        return Additions(list(systems.DEFAULT), SINGLE_POINTS, note, older, rows, checks)
 
 
 def plan(

@@ -20,8 +20,8 @@ from p2pkv.bench.fleet.scenarios import Scenario
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.progress import Progress
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.procfs import BusyMeter
 from p2pkv_benchmarks.fleet import contents, deployment, systems, uses
+from p2pkv_benchmarks.harness.procfs import BusyMeter
 from p2pkv_benchmarks.paced.engines import EngineSizes, Launcher
 from p2pkv_benchmarks.paced.nodes import NodeSpec
 

@@ -1,4 +1,4 @@
-"""The performance targets of the benchmarks other than ``fleet``. :mod:`p2pkv.bench.goals` explains tolerances."""
+"""The performance targets that only our own benchmarks check. :mod:`p2pkv.bench.goals` explains tolerances."""
 
 from __future__ import annotations
 
@@ -6,6 +6,16 @@ from collections.abc import Mapping
 from typing import Final
 
 from p2pkv.bench.goals import Goal
+
+CAPACITY: Final[Mapping[str, Goal]] = {
+    # Sessions and overload throughput over the best rival's. The comments have the ratios by seed.
+    "fleet.capacity-host.p2pkv-router.sessions": Goal(">=", 1.3, "x", tolerance=0.1),  # 1.35, 1.13, 1.47
+    "fleet.capacity-host.p2pkv.sessions": Goal(">=", 1.15, "x", tolerance=0.1),  # 1.31, 1.12, 1.48
+    "fleet.capacity-gpu.p2pkv-router.sessions": Goal(">=", 1.1, "x", tolerance=0.02),  # 1.12, 1.05, 1.10
+    "fleet.capacity-host.p2pkv-router.overload": Goal(">=", 1.3, "x", tolerance=0.09),  # 1.33, 1.65, 1.43
+    # The overload throughput over the system's own peak.
+    "fleet.capacity-host.p2pkv-router.overload_share": Goal(">=", 0.8, "x", tolerance=0.05),  # 1.00, 1.00, 0.85
+}
 
 MISS_COST: Final = Goal("<=", 1.5, "%", tolerance=0.08)  # 0.32 to 0.49 in two runs
 DECODE_WALL_COST: Final = Goal("<=", 1.5, "% of the step", tolerance=0.03)  # 0 to 0.07 in two runs

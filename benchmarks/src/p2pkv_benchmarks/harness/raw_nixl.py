@@ -20,11 +20,11 @@ from typing import Any, Final
 
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.launch.child import Child
-from p2pkv.launch.procfs import process_seconds
 from p2pkv.transport.nixl.worker import PACKAGES, load_nixl
 from p2pkv.transport.rails import ucx_tcp_settings
 from p2pkv_benchmarks.harness.child import answer, requests, start_module
 from p2pkv_benchmarks.harness.hosts import Hosts
+from p2pkv_benchmarks.harness.procfs import process_seconds
 
 QUIET: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_LEVEL": "error", "NIXL_LOG_LEVEL": "ERROR"}
 NETWORK: Final = QUIET | {"UCX_TLS": "tcp"} | ucx_tcp_settings({})

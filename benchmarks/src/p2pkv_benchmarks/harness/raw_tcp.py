@@ -23,10 +23,10 @@ from typing import Final, NamedTuple
 
 from p2pkv import _native, memfd
 from p2pkv.errors import Unavailable
-from p2pkv.launch.procfs import process_seconds
 from p2pkv.transport.tcp.congestion import avoid_bbr
 from p2pkv_benchmarks.harness.child import answer, requests, start_module
 from p2pkv_benchmarks.harness.hosts import Hosts
+from p2pkv_benchmarks.harness.procfs import process_seconds
 
 REQUEST: Final = struct.Struct("<QQi?")
 """The offset and length of the bytes to send, the CPU to send them on, and whether to use ``sendfile``."""

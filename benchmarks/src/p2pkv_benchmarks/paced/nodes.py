@@ -16,10 +16,10 @@ from p2pkv.bench.fleet import pace
 from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.launch.cluster import REPLICA_S, SHM
 from p2pkv.launch.engine import Connector
-from p2pkv.launch.procfs import cpu_seconds
 from p2pkv.launch.queries import query_agent, responds_ok
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.netns import Network
+from p2pkv_benchmarks.harness.procfs import cpu_seconds
 from p2pkv_benchmarks.paced import kv_events, ranks
 from p2pkv_benchmarks.paced.caches import CACHE_URL, CACHES, COORDINATOR_PORT, Node, Setup
 from p2pkv_benchmarks.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model

@@ -17,9 +17,9 @@ from p2pkv.bench.fleet.client import Response
 from p2pkv.bench.progress import Progress
 from p2pkv.errors import Unavailable
 from p2pkv.launch.child import ProcessFailed, guard
-from p2pkv.launch.procfs import BusyMeter
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.hosts import hosts_of
+from p2pkv_benchmarks.harness.procfs import BusyMeter
 from p2pkv_benchmarks.harness.raw_tcp import RawTcp, Setup
 from p2pkv_benchmarks.paced import caches, engines, step_log
 from p2pkv_benchmarks.paced.nodes import Nodes

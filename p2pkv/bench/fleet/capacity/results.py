@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Final
 
-from p2pkv.bench.fleet.capacity import fit, regimes
+from p2pkv.bench.fleet.capacity import fit
 from p2pkv.bench.fleet.names import is_rival
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.results import is_valid
@@ -199,17 +199,15 @@ def point_rows(points: Sequence[Point], sizing: Sizing) -> list[PointRow]:
 
 
 def outcomes(points: Sequence[Point], sizing: Sizing) -> dict[str, dict[str, Outcome]]:
-    """Return the outcomes of the scenarios that search, by scenario and system."""
-    single_points = {regime.name for regime in regimes.PACED if not regime.searches}
+    """Return the outcomes of searches, by scenario and system."""
     by_scenario: dict[str, dict[str, Outcome]] = {}
     for (scenario, system), own in itertools.groupby(_ordered(points), lambda point: (point.scenario, point.system)):
-        if scenario not in single_points:
-            by_scenario.setdefault(scenario, {})[system] = Outcome(list(own), sizing)
+        by_scenario.setdefault(scenario, {})[system] = Outcome(list(own), sizing)
     return by_scenario
 
 
 def capacity_rows(points: Sequence[Point], sizing: Sizing) -> list[CapacityRow]:
-    """Return a row for each system in each scenario that searches."""
+    """Return a row for each system in each scenario. The points must be those of searches."""
     return [
         _capacity_row(outcome, sizing) for systems in outcomes(points, sizing).values() for outcome in systems.values()
     ]

@@ -2,27 +2,23 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from p2pkv.bench import goals
-from p2pkv.bench.fleet.capacity import fit, regimes
+from p2pkv.bench.fleet.capacity import fit
 from p2pkv.bench.fleet.capacity.results import Outcome, outcomes
-from p2pkv.bench.fleet.names import AGAIN, AT_VERSION, P2PKV, ROUTED, is_rival
+from p2pkv.bench.fleet.names import AGAIN, AT_VERSION, is_rival
 from p2pkv.bench.fleet.points import Point
-from p2pkv.bench.fleet.results import CPU_BUSY_MAX, RatioRow
+from p2pkv.bench.fleet.results import RatioRow
 from p2pkv.bench.fleet.sizing import Sizing
-from p2pkv.bench.report import Target, at_least, at_most, ratio, rounded
+from p2pkv.bench.report import Target, at_least, at_most, rounded
 
 REPEAT_PERCENT_MAX: Final = 10.0
 SESSIONS: Final = "sessions"
 UPPER_BOUND: Final = "upper bound"
-BEST_UNDER_OVERLOAD: Final = "offload+admission"
-"""The only rival that keeps most of its throughput at twice its capacity."""
 
 
 def ratio_rows(points: Sequence[Point], sizing: Sizing) -> Iterator[RatioRow]:
@@ -75,7 +71,7 @@ def compare(own: Outcome, other: Outcome) -> RatioRow:
     )
 
 
-def _at_least(row: RatioRow) -> float:
+def lower_bound(row: RatioRow) -> float:
     """Return what a ratio is known to reach, or NaN."""
     return math.nan if row.ratio is None or row.verdict == UPPER_BOUND else row.ratio
 
@@ -90,67 +86,25 @@ def _over_best_rival(rows: Sequence[RatioRow]) -> RatioRow:
 
 
 def _rank(row: RatioRow) -> tuple[bool, float]:
-    has_lower_bound = not math.isnan(_at_least(row))
+    has_lower_bound = not math.isnan(lower_bound(row))
     return has_lower_bound, row.ratio or math.inf
 
 
 def targets(points: Sequence[Point], sizing: Sizing) -> Iterator[Target]:
-    """Yield the targets that can be checked with the points that were measured."""
-    busy = [point.cpu_busy for point in points if point.cpu_busy is not None and not point.is_scheduled]
-    if busy:
-        yield at_most("fleet.capacity.cpu_busy", max(busy), CPU_BUSY_MAX, "share", "busy CPUs at the busiest point")
-    yield from _failed_requests(points)
-    by_scenario = outcomes(points, sizing)
-    for scenario, systems in by_scenario.items():
+    """Check that each search found a capacity, and that a repeated one found the same."""
+    is_paced = any(point.cpu_busy is not None for point in points)
+    for scenario, systems in outcomes(points, sizing).items():
         for system, outcome in systems.items():
-            is_paced_rival = bool(busy) and is_rival(system)  # an upper bound is enough to compare with it
+            is_paced_rival = is_paced and is_rival(system)  # an upper bound is enough to compare with it
             if not is_paced_rival:
                 what = f"{scenario}: {system} meets the objective in a valid sweep"
                 yield at_least(f"fleet.{scenario}.{system}.met", outcome.lower_bound, 1, "sessions", what)
             if system + AGAIN in systems:
                 yield _repeatability(outcome, systems[system + AGAIN])
-    if not sizing.is_default_fleet:
-        return
-    for row in ratio_rows(points, sizing):
-        name = f"fleet.{row.scenario}.{row.system}.{SESSIONS}"
-        if name in goals.FLEET and is_rival(row.over):
-            what = f"{row.scenario}: sessions of {row.system} vs. {row.over} ({row.verdict})"
-            yield goals.FLEET[name].check(name, _at_least(row), what)
-    for regime in regimes.PACED:
-        if regime.overloads:
-            yield from _overloads(regime.name, by_scenario.get(regime.name, {}))
-
-
-def _failed_requests(points: Sequence[Point]) -> Iterator[Target]:
-    """Check that no request fails at the first point with SSDs, which hold all sessions."""
-    for regime, system in itertools.product(regimes.PACED, (P2PKV, ROUTED)):
-        own = [point for point in points if point.is_first and (point.scenario, point.system) == (regime.name, system)]
-        if own and regime.has_ssd and not regime.counts:
-            what = f"{regime.name}: {system} with sessions of {regime.first_fill:g} times the host memory, failed"
-            failed = sum(point.failed for point in own)
-            yield at_most(f"fleet.{regime.name}.{system}.failed", failed, 0, "requests", what)
-
-
-def _overloads(scenario: str, systems: Mapping[str, Outcome]) -> Iterator[Target]:
-    own = systems.get(ROUTED)
-    if own is None or math.isnan(own.overload_share):
-        return
-    what = f"{scenario}, at twice each capacity: tokens/s of {ROUTED}"
-    name = f"fleet.{scenario}.{ROUTED}.overload_share"
-    yield goals.FLEET[name].check(name, own.overload_share, f"{what} vs. its peak")
-    ratios = {
-        rival: ratio(own.overload_tokens_per_s, outcome.overload_tokens_per_s)
-        for rival, outcome in systems.items()
-        if is_rival(rival)
-    }
-    if BEST_UNDER_OVERLOAD in ratios:  # against the others alone, the target would prove little
-        best = min(ratios, key=lambda rival: -math.inf if math.isnan(ratios[rival]) else ratios[rival])
-        name = f"fleet.{scenario}.{ROUTED}.overload"
-        yield goals.FLEET[name].check(name, ratios[best], f"{what} vs. {best}")
 
 
 def _repeatability(first: Outcome, second: Outcome) -> Target:
-    ratios = [_at_least(compare(first, second)), _at_least(compare(second, first))]
+    ratios = [lower_bound(compare(first, second)), lower_bound(compare(second, first))]
     percent = math.nan if any(map(math.isnan, ratios)) else 100 * (max(ratios) - 1)
     scenario, system, _ = first.points[0].sweep
     what = f"{scenario}: difference between two measurements of {system}"

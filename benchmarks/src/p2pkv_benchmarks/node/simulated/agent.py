@@ -15,7 +15,6 @@ from typing import Any, Final, NoReturn
 from unittest.mock import patch
 
 from p2pkv.errors import TransportUnavailable
-from p2pkv.store import dram
 from p2pkv.store.disk_files import BLOCKS
 from p2pkv.transport.nixl import worker
 from p2pkv_benchmarks.node.simulated import nixl, preload
@@ -57,11 +56,10 @@ def install(hardware: Hardware) -> None:
         "p2pkv.agent.peers.link_speed.link_bytes_per_s": lambda host: reported_rate,
         "p2pkv.agent.peers.link_speed.rdma_bytes_per_s": lambda root: None,
         "p2pkv.store.disk.check_free_space": lambda *arguments: None,
+        "p2pkv.store.dram._move": _move_without_bytes,
         "p2pkv.transport.io_workers.IoWorkers.receive": _refuse_tcp,
         "subprocess.Popen": _WithSimulatedNixl,
     }
-    if hasattr(dram, "_move"):  # release 1.4.0 moves no blocks
-        replacements["p2pkv.store.dram._move"] = _move_without_bytes
     for name, replacement in replacements.items():
         patch(name, replacement).start()  # unlike an assignment, this fails if the name no longer exists
     if hardware.has_bucket:
