@@ -26,7 +26,6 @@ from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.placement.late_saves import Lost
-from p2pkv.agent.placement.tails import Tails
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import Busy, InvalidArgument
@@ -84,9 +83,7 @@ class HbmTier:
         self._service = service
         self._transports = transports
         self._stager = transfers.stager
-        self._eviction = placement.eviction
-        self._tails = Tails(placement.superseded)
-        self._shard_groups = placement.shard_groups
+        self._tails = placement.tails
         self.save_queues: dict[Pool, SaveQueue] = {}
         self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
         self.lease_ttl_s = service.lease_ttl_s
@@ -184,16 +181,7 @@ class HbmTier:
         if tail.partial is not None and not is_windowed:
             self.dropped_saves.on_growing_page(Chain.of(namespace, [tail.partial]))
         # Another shard's report may arrive together with its lookup, whose checkpoints are recorded in the same way.
-        asyncio.get_running_loop().call_soon(self._place_tail, namespace, tail, is_windowed)
-
-    def _place_tail(self, namespace: int, tail: Tail, is_windowed: bool) -> None:
-        advisor = self._eviction.pool_advisor
-        if advisor is None:
-            return
-        if tail.anchor is not None:
-            named, block_hash = tail.anchor
-            tail = msgspec.structs.replace(tail, anchor=(self._shard_groups.anchor_namespace(named), block_hash))
-        self._tails.on_report(advisor.checkpoints, namespace, tail, is_windowed=is_windowed)
+        asyncio.get_running_loop().call_soon(partial(self._tails.on_report, namespace, tail, is_windowed=is_windowed))
 
     def stop(self) -> None:
         """Stop the background saves from GPU memory, and disconnect all engine workers."""

@@ -41,6 +41,10 @@ class PeerFacts(Protocol):
         """Return a byte per block: 1 if any node has it, including this one."""
         ...
 
+    def has_left(self, blocks: Chain) -> bool:
+        """Return whether the first of some blocks of a prompt was in the cell, and is gone."""
+        ...
+
     def announce_all(self) -> bool:
         """Return whether the index has all blocks of all peers, and not only a sample."""
         ...

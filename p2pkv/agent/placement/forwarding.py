@@ -49,6 +49,8 @@ class Outgoing:
 class Forwarding:
     """Decides when a round of offers starts, which prompts it offers, and to which peer."""
 
+    prompts_per_round: Final = PROMPTS_PER_ROUND
+
     def __init__(self, store: DramStore, peers: PeerFacts, quota: QuotaRoom, order: PromptOrder) -> None:
         self._store = store
         self._peers = peers
@@ -159,7 +161,7 @@ class Forwarding:
                     found.append(Outgoing(victim, chain))
         return found
 
-
-def worth(victims: Sequence[Victim], price: float) -> list[Victim]:
-    """Return the victims that are worth a price. Between two uses, a prompt displaces others at most once."""
-    return [victim for victim in victims if not price or (not victim.adopted and victim.value > GAIN_MIN * price)]
+    @staticmethod
+    def worth(victims: Sequence[Victim], price: float) -> list[Victim]:
+        """Return the victims that are worth a price. Between two uses, a prompt displaces others at most once."""
+        return [victim for victim in victims if not price or (not victim.adopted and victim.value > GAIN_MIN * price)]

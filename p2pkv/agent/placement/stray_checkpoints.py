@@ -49,7 +49,7 @@ class StrayCheckpoints:
         That includes an incomplete one, whose missing blocks may have been evicted and then never arrive.
         """
         anchor = checkpoint.anchor
-        stored = present(self._store, checkpoint)
+        stored = self._present(checkpoint)
         may_arrive = 0 in stored and now < checkpoint.used_at + ARRIVAL_TIMEOUT_S
         if may_arrive and not self._was_computed(checkpoint):
             return []
@@ -87,7 +87,10 @@ class StrayCheckpoints:
                 if left_bytes < 0 and 0 in advisor.tracks(checkpoint.anchor):
                     advisor.checkpoints.evict(checkpoint)
 
+    def is_stored(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the arena has a whole checkpoint."""
+        return set(self._present(checkpoint)) == {1}
 
-def present(store: DramStore, checkpoint: Checkpoint) -> bytes:
-    """Return a byte per block of a checkpoint: 1 if the arena has it."""
-    return b"".join(store.present(window.namespace, window.hashes) for window in checkpoint.windows.values())
+    def _present(self, checkpoint: Checkpoint) -> bytes:
+        """Return a byte per block of a checkpoint: 1 if the arena has it."""
+        return b"".join(self._store.present(window.namespace, window.hashes) for window in checkpoint.windows.values())

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from p2pkv.agent.placement.eviction import Eviction
+from p2pkv.agent.placement.shard_groups import ShardGroups
 from p2pkv.agent.placement.superseded import SupersededCheckpoints
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.checkpoints import CHECKPOINTS_MAX, CheckpointTable
@@ -21,13 +23,22 @@ from p2pkv.wire.engine import Tail
 class Tails:
     """Applies the engines' reports to the table of checkpoints. Not thread-safe."""
 
-    def __init__(self, superseded: SupersededCheckpoints) -> None:
+    def __init__(self, eviction: Eviction, shard_groups: ShardGroups, superseded: SupersededCheckpoints) -> None:
+        self._eviction = eviction
+        self._shard_groups = shard_groups
         self._superseded = superseded
         self._anchors: OrderedDict[Key, Key | None] = OrderedDict()  # by partial block, oldest first
 
-    def on_report(self, table: CheckpointTable, namespace: int, tail: Tail, *, is_windowed: bool) -> None:
+    def on_report(self, namespace: int, tail: Tail, *, is_windowed: bool) -> None:
         """Handle what a request leaves in one KV group."""
-        anchor = None if tail.anchor is None else Chain.of(tail.anchor[0], [tail.anchor[1]]).unpacked[0]
+        advisor = self._eviction.pool_advisor
+        if advisor is None:
+            return
+        table = advisor.checkpoints
+        anchor = None
+        if tail.anchor is not None:
+            named, block_hash = tail.anchor
+            anchor = Chain.of(self._shard_groups.anchor_namespace(named), [block_hash]).unpacked[0]
         if tail.resumed is not None:
             self._supersede(table, Chain.of(namespace, [tail.resumed]))
         if tail.partial is not None:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.bundle import Placement, PoolPlacement
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.homes import Borrow, Homes
+from p2pkv.agent.placement.homes import Borrow
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
@@ -68,7 +68,7 @@ class Borrower:
         self,
         store: DramStore,
         placement: Placement,
-        homes: Homes,
+        rules: PoolPlacement,
         peers: Peers,
         mover: Mover,
         stats: PoolStats,
@@ -76,7 +76,7 @@ class Borrower:
         claims: Claims,
     ) -> None:
         self._claims = claims
-        self._homes = homes
+        self._homes = rules.homes
         self._store = store
         self._eviction = placement.eviction
         self._copies = placement.copies

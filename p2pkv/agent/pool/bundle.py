@@ -52,7 +52,6 @@ def join_pool(
         placement=placement,
         peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs, announce_s),
         intake=transfers.intake,
-        order=tiers.prompts,
         enabled=takes_part(config),
         on_claimed=on_claimed,
         bytes_per_s=pool_bytes_per_s(config, transfers),

@@ -10,26 +10,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, states_of
+from p2pkv.agent.placement.bundle import Placement, PoolPlacement
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.sglang_pools import Answers
-from p2pkv.agent.placement.stray_checkpoints import StrayCheckpoints, present
 from p2pkv.agent.pool.borrow import Spawn
 from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.index.chain import Chain
-from p2pkv.query.hybrid_groups import is_checkpoint_pool
-from p2pkv.query.kv_groups import namespace_of
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.checkpoints import Checkpoint
 from p2pkv.store.eviction.pooled import PooledAdvisor
-from p2pkv.types import Layout
 from p2pkv.wire.checkpoints import CHECKPOINTS_MAX, FEATURE, GROUPS_MAX, Attach, Attached, Attachment, OfferedCheckpoint
 from p2pkv.wire.limits import KEYS_MAX
 
@@ -49,6 +43,7 @@ class Checkpoints:
         self,
         store: DramStore,
         placement: Placement,
+        rules: PoolPlacement,
         peers: Peers,
         home: Home,
         mover: Mover | None,
@@ -58,41 +53,23 @@ class Checkpoints:
         self._store = store
         self._eviction = placement.eviction
         self._copies = placement.copies
-        self._strays = StrayCheckpoints(store, placement.pages, peers)
-        self._superseded = placement.superseded
+        self._records = rules.checkpoints
+        self._strays = rules.strays
         self._peers = peers
         self._home = home
         self._mover = mover
         self._stats = stats
         self._spawn = spawn
-        self._shard_groups = placement.shard_groups
-        self._planners: dict[int, tuple[list[Layout], CheckpointPlanner]] = {}  # by the namespace of the anchors
-        self._answers = Answers()
         self._stored = 0  # blocks since the last sweep
         self._sweeping = self._stopped = False
         self._moving: set[Checkpoint] = set()  # a peer would count their branches again with each offer
 
     def on_lookup(self, lookup: Chain) -> list[Chain]:
         """Record the checkpoints of an engine's lookup, and return the prompts that the eviction policy should see."""
-        layout = self._store.layout(lookup.namespace)
-        if layout is not None and lookup and self._eviction.can_pool:
-            planner = self._planner(lookup.namespace)
-            if planner is not None and planner.needs(lookup):
-                asyncio.get_running_loop().call_soon(self._record, planner, lookup)
-            if planner is not None and layout.window_tokens:
-                return []
-            if layout.window_tokens == 1:
-                return states_of(lookup, self._peers.cached)
-        return [] if lookup.first else [lookup]  # the policy needs a prompt's first blocks
-
-    def on_store(self, blocks: Chain) -> None:
-        """Handle an engine's store that continues a prompt."""
-        advisor = self._eviction.pool_advisor
-        if advisor is None or not advisor.checkpoints:
-            return
-        groups = self._shard_groups.of(blocks.namespace)
-        if groups and is_checkpoint_pool(groups[-1]) and namespace_of(groups[0]) == blocks.namespace:
-            self._answers.on_store(advisor.checkpoints, blocks, groups)
+        prompts, record = self._records.on_lookup(lookup)
+        if record is not None:
+            asyncio.get_running_loop().call_soon(self._record, record)
+        return prompts
 
     def on_attach(self, node: int, attach: Attach) -> Attached:
         """Keep those of a peer's checkpoints whose anchors this node keeps. Raise if the intake refuses the peer."""
@@ -103,14 +80,11 @@ class Checkpoints:
     def _attach(self, node: int, offer: OfferedCheckpoint) -> Attachment:
         advisor = self._home.admit(node, [offer.namespace, *(namespace for namespace, _ in _offered_blocks(offer))])
         anchor = Chain.of(offer.namespace, [offer.anchor])
-        if 0 in advisor.tracks(anchor):
-            return Attachment.DECLINED
         windows = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.windows}
         partial = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.partial}
         checkpoint = Checkpoint(anchor, windows, offer.branches, self._eviction.clock(), partial)
-        advisor.checkpoints.add(checkpoint)
-        self._superseded.on_attached(advisor.checkpoints, checkpoint)
-        self._eviction.schedule_step()
+        if not self._records.on_offered(advisor, checkpoint):
+            return Attachment.DECLINED
         owned = all(0 not in self._store.core.owned(*blocks) for blocks in _offered_blocks(offer))
         return Attachment.OWNED if owned else Attachment.WANTED
 
@@ -130,34 +104,16 @@ class Checkpoints:
         The store that needs the room could evict them before the next sweep, which would make those blocks useless.
         """
         anchored = advisor.checkpoints.anchored_in(blocks)
-        await self._offer(advisor, node, [each for each in anchored if set(present(self._store, each)) == {1}])
+        await self._offer(advisor, node, [each for each in anchored if self._strays.is_stored(each)])
 
     def stop(self) -> None:
         """Start no more sweeps."""
         self._stopped = True
 
-    def _planner(self, namespace: int) -> CheckpointPlanner | None:
-        """Return the planner of a namespace's model, if that has both full-attention and windowed groups."""
-        groups = self._shard_groups.of(namespace)
-        is_hybrid = groups and groups[-1].window_tokens and not groups[0].window_tokens
-        if not is_hybrid:
-            return None
-        anchors = namespace_of(groups[0])
-        known_groups, planner = self._planners.get(anchors, ([], None))
-        if planner is None or known_groups != groups:
-            planner = CheckpointPlanner(groups, self._peers.cached, self._peers.has_left)
-            self._planners = {each: known for each, known in self._planners.items() if self._store.layout(each)}
-            self._planners[anchors] = groups, planner
-        return planner
-
-    def _record(self, planner: CheckpointPlanner, lookup: Chain) -> None:
-        advisor = self._eviction.pooled(lookup.namespace)
-        if advisor is not None:
-            cached = planner.on_lookup(lookup, advisor.checkpoints, self._eviction.clock())
-            if cached is not None:
-                self._superseded.on_lookup(advisor.checkpoints, lookup, cached)
-        elif self._eviction.restoring and not self._stopped:
-            asyncio.get_running_loop().call_later(RESTORE_POLL_S, self._record, planner, lookup)
+    def _record(self, record: Callable[[], bool]) -> None:
+        is_recorded = record()
+        if not is_recorded and self._eviction.restoring and not self._stopped:
+            asyncio.get_running_loop().call_later(RESTORE_POLL_S, self._record, record)
 
     async def _sweep(self, advisor: PooledAdvisor) -> None:
         """Move or evict the checkpoints whose anchors this node does not keep."""

@@ -11,8 +11,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.homes import Homes
+from p2pkv.agent.placement.bundle import Placement, PoolPlacement
 from p2pkv.agent.pool.moves import PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.errors import P2PKVError
@@ -51,7 +50,7 @@ class Claims:
     def __init__(
         self,
         placement: Placement,
-        homes: Homes,
+        rules: PoolPlacement,
         peers: Peers,
         stats: PoolStats,
         spawn: Callable[[Coroutine[None, None, None]], None],
@@ -62,7 +61,7 @@ class Claims:
         self._eviction = placement.eviction
         self._pages = placement.pages
         self._lower = placement.lower
-        self._homes = homes
+        self._homes = rules.homes
         self._on_claimed = on_claimed
         self._peers = peers
         self._stats = stats

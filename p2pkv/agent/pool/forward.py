@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement.bundle import Placement, PoolPlacement
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.forwarding import PROMPTS_PER_ROUND, Forwarding, Outgoing, worth
+from p2pkv.agent.placement.forwarding import Outgoing
 from p2pkv.agent.pool.borrow import Borrower, Spawn
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.losses import Losses
@@ -41,7 +41,7 @@ class Forwarder:
         self,
         store: DramStore,
         placement: Placement,
-        rules: Forwarding,
+        rules: PoolPlacement,
         peers: Peers,
         mover: Mover,
         borrower: Borrower,
@@ -52,7 +52,7 @@ class Forwarder:
         self._store = store
         self._eviction = placement.eviction
         self._copies = placement.copies
-        self._rules = rules
+        self._rules = rules.forwarding
         self._peers = peers
         self._mover = mover
         self._borrower = borrower
@@ -121,7 +121,7 @@ class Forwarder:
             prices: dict[int, float] = {}
             skipped: set[bytes] = set()
             polled = False
-            for _ in range(PROMPTS_PER_ROUND):
+            for _ in range(self._rules.prompts_per_round):
                 if len(skipped) == SKIPS_MAX:
                     return
                 victims = self._rules.next_victims(
@@ -138,7 +138,7 @@ class Forwarder:
                     continue  # the victims may have changed meanwhile
                 if not victims:
                     return
-                wanted = worth(victims, min(prices.values())) if prices else []
+                wanted = self._rules.worth(victims, min(prices.values())) if prices else []
                 self._losses.wanted_share = _own_blocks(wanted) / max(1, _own_blocks(victims))
                 # Even a congested node asks for prices, which tell whether its limit loses anything.
                 if not wanted or self._mover.congested:

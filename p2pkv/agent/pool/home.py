@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 
 from p2pkv.agent.placement.admission import Arrival
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.homes import Homes
+from p2pkv.agent.placement.bundle import Placement, PoolPlacement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
@@ -15,7 +14,6 @@ from p2pkv.agent.tiers.intake import Intake
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout, Tier
@@ -38,8 +36,7 @@ class Home:
         placement: Placement,
         peers: Peers,
         intake: Intake,
-        homes: Homes,
-        order: PromptOrder,
+        rules: PoolPlacement,
         reuse: ReuseMarks | None,
         link: LinkShare,
         on_promised: Callable[[int, Sequence[bytes]], None],
@@ -51,8 +48,8 @@ class Home:
         self._peers = peers
         self._intake = intake
         self._admission = intake.admission
-        self._homes = homes
-        self._order = order
+        self._homes = rules.homes
+        self._order = placement.prompts
         self._reuse = reuse
         self._link = link
         self._on_promised = on_promised

@@ -10,9 +10,6 @@ from typing import Any, Final
 import msgspec
 
 from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.forwarding import Forwarding
-from p2pkv.agent.placement.homes import Homes
-from p2pkv.agent.placement.quota_room import QuotaRoom
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.claims import Claims
@@ -26,7 +23,6 @@ from p2pkv.agent.tiers.intake import Intake
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
 from p2pkv.index.growing_prompt import StoreBatch
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.checkpoints import Attach
 from p2pkv.wire.pool import AskPrice, Claim, Collect, Keep, Kept, Offer, Withdraw, Withdrawn
@@ -60,7 +56,6 @@ class PoolMember:
         placement: Placement,
         peers: Peers,
         intake: Intake,
-        order: PromptOrder,
         enabled: bool,
         bytes_per_s: float | None,
         link: LinkShare,
@@ -81,29 +76,19 @@ class PoolMember:
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
-        quota = QuotaRoom(store, intake.admission, order)
-        homes = Homes(
-            store,
-            placement.copies,
-            placement.pages,
-            placement.lower,
-            peers,
-            intake.admission,
-            quota,
-            placement.superseded,
-        )
-        home = Home(store, placement, peers, intake, homes, order, reuse, link, self._on_promised)
+        rules = placement.with_peers(peers)
+        self._checkpoint_records = rules.checkpoints
+        home = Home(store, placement, peers, intake, rules, reuse, link, self._on_promised)
         self._home = home
         self._checkpoints = Checkpoints(
-            store, placement, peers, home, mover if enabled else None, self.stats, self._spawn
+            store, placement, rules, peers, home, mover if enabled else None, self.stats, self._spawn
         )
         self.claims = Claims(
-            placement, homes, peers, self.stats, self._spawn, home.borrowers, self.withdraw, on_claimed
+            placement, rules, peers, self.stats, self._spawn, home.borrowers, self.withdraw, on_claimed
         )
-        self.borrower = Borrower(store, placement, homes, peers, mover, self.stats, self._spawn, self.claims)
-        forwarding = Forwarding(store, peers, quota, order)
+        self.borrower = Borrower(store, placement, rules, peers, mover, self.stats, self._spawn, self.claims)
         self.forwarder = Forwarder(
-            store, placement, forwarding, peers, mover, self.borrower, self._checkpoints, self.stats, self._spawn
+            store, placement, rules, peers, mover, self.borrower, self._checkpoints, self.stats, self._spawn
         )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
@@ -127,7 +112,7 @@ class PoolMember:
 
     def on_store(self, batch: StoreBatch) -> None:
         """Handle an engine's store that continues a prompt."""
-        self._checkpoints.on_store(batch.blocks)
+        self._checkpoint_records.on_store(batch.blocks)
         self.borrower.on_store(batch)
 
     def _on_prompt(self, chain: Chain) -> None:

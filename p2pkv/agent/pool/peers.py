@@ -62,10 +62,6 @@ class Peers(PeerFacts, Protocol):
         """Return the layout that a peer advertises for a namespace, if any."""
         ...
 
-    def has_left(self, blocks: Chain) -> bool:
-        """Return whether the first of some blocks of a prompt was in the cell, and is gone."""
-        ...
-
 
 class NetworkPeers:
     """The peers that share their memory with this node.

@@ -101,7 +101,6 @@ class Node:
             placement=self.placement,
             peers=self,
             intake=self.intake,
-            order=PromptOrder(),
             enabled=pooled,
             bytes_per_s=bytes_per_s,
             link=LinkShare(lambda: math.inf, lambda _: Traffic(), cell.clock),

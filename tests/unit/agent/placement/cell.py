@@ -205,7 +205,6 @@ class Node(sim.Node):
             placement=self.placement,
             peers=self,
             intake=self.intake,
-            order=PromptOrder(),
             enabled=True,
             bytes_per_s=math.inf,
             link=LinkShare(lambda: math.inf, lambda _: Traffic(), cell.clock),

@@ -17,7 +17,6 @@ from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.throughput import PERIOD_S, Throughputs
 from p2pkv.bench.sim.pool import Cell, leading
 from p2pkv.index.chain import Chain
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv_benchmarks.sim import virtual_time
 
 PROMPT_BLOCKS = 64
@@ -50,7 +49,6 @@ class Rack(Cell):
                 placement=node.placement,
                 peers=node,
                 intake=node.intake,
-                order=PromptOrder(),
                 enabled=True,
                 bytes_per_s=fixed_rate,
                 link=LinkShare(lambda: UNKNOWN_LINK_BYTES_PER_S, traffic, self.clock),
