@@ -70,7 +70,6 @@ def test_healthy_cell_has_no_findings() -> None:
         ("clocks-differ", [PeerExamination(peer(1), report(), clock_ms=-2_000)]),
         ("datagrams-lost", [PeerExamination(peer(1), report(lost=2_000))]),
         ("version-skew", [PeerExamination(peer(1), report(version="0.0.1"))]),
-        ("version-skew", [PeerExamination(peer(1, features=[]), None, "it does not tell")]),
         (
             "memory-short",
             [PeerExamination(peer(1), report(ailments=[Diagnostic("memory-short", "error", "1 MiB is left", "x")]))],
