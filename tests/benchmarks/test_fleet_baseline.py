@@ -13,6 +13,7 @@ FILES = {
     "p2pkv-1.5.0.dist-info/METADATA": "Name: p2pkv\nVersion: 1.5.0\n",
     "p2pkv/__init__.py": "",
     "p2pkv/bench/__init__.py": "raise SystemExit('the old benchmark was imported')",
+    "p2pkv/bench/paced/scaled_cli.py": "CONSTANTS: Final = {'agent': {'p2pkv.fetch.schedule': ['UNSURE_BYTES']}}",
     "p2pkv/fetch/__init__.py": "",
     "p2pkv/fetch/schedule.py": "UNSURE_BYTES: int = 800",
     "p2pkv/fetch/window.py": "from p2pkv.fetch.schedule import UNSURE_BYTES",
@@ -23,7 +24,7 @@ FILES = {
 @pytest.fixture
 def baseline(tmp_path):
     for name, text in FILES.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     return find_baseline(tmp_path)
 

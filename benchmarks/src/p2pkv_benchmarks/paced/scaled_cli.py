@@ -7,14 +7,15 @@ Otherwise one batch would hold a whole arena, and every unmeasured source would 
 
 from __future__ import annotations
 
+import ast
 import importlib
-import os
 import runpy
 import sys
+from pathlib import Path
 from typing import Any, Final
 
+import p2pkv
 from p2pkv.bench.fleet import pace
-from p2pkv_benchmarks.harness import baseline_imports
 
 CONSTANTS: Final = {
     "agent": {
@@ -23,7 +24,6 @@ CONSTANTS: Final = {
         "p2pkv.agent.peers.link_watch": ["UNKNOWN_LINK_BYTES_PER_S"],
         "p2pkv.agent.peers.probes": ["DISK_ESTIMATE", "PAGES_ESTIMATE"],
         "p2pkv.agent.peers.staging": ["PAGES_ESTIMATE"],
-        "p2pkv.agent.placement.write_plan": ["BATCH_BYTES_MAX"],
         "p2pkv.agent.pool.borrow": ["WINDOW_BYTES_MAX"],
         "p2pkv.agent.pool.throughput": ["FIRST_BATCH_BYTES", "BATCH_BYTES_MIN", "SAMPLE_BYTES_MIN"],
         "p2pkv.agent.prefetch.warmup": ["STEP_BYTES_MIN"],
@@ -32,7 +32,7 @@ CONSTANTS: Final = {
         "p2pkv.fetch.estimates": ["WEIGHT_BYTES", "STREAM_BYTES_PER_S", "AGENT_BYTES_PER_S"],
         "p2pkv.fetch.request": ["EARLY_DELIVERY_BYTES"],
         "p2pkv.fetch.window": ["PART_BYTES_MIN", "UNSURE_BYTES", "LONG_BATCH_BYTES"],
-        "p2pkv.store.tier": ["REPORT_BYTES"],
+        "p2pkv.store.tier": ["REPORT_BYTES", "BATCH_BYTES_MAX"],
         "p2pkv.transport.io_workers": ["PROGRESS_BYTES"],
     },
     "router": {
@@ -41,16 +41,6 @@ CONSTANTS: Final = {
     },
 }
 """The constants that count bytes of KV, by command and module. Each is a number, or has a field ``bytes_per_s``."""
-FORMER_CONSTANTS: Final = {
-    "agent": {
-        "p2pkv.agent.pool.moves": ["BATCH_BYTES"],
-        "p2pkv.agent.prefetch.warmup": ["STEP_BYTES"],
-        "p2pkv.agent.tiers.demotion": ["BATCH_BYTES_MAX"],
-        "p2pkv.agent.tiers.write_plan": ["BATCH_BYTES_MAX"],
-        "p2pkv.fetch.schedule": ["UNSURE_BYTES", "LONG_BATCH_BYTES"],
-    },
-}
-"""Those of earlier releases that have since been moved or replaced."""
 
 
 def program(command: str, token_bytes: int, *, to_scale: bool) -> list[str]:
@@ -62,11 +52,7 @@ def program(command: str, token_bytes: int, *, to_scale: bool) -> list[str]:
 
 def scale_constants(command: str, factor: float) -> None:
     """Multiply a command's constants, also in the modules that have already imported them by name."""
-    constants = _flatten(CONSTANTS[command])
-    if baseline_imports.DIRECTORY_VARIABLE in os.environ:
-        constants += _flatten(FORMER_CONSTANTS.get(command, {}))
-        constants = [constant for constant in constants if _is_defined(*constant)]
-    for module_name, name in constants:
+    for module_name, name in _flatten(_constants()[command]):
         original = getattr(importlib.import_module(module_name), name)
         loaded = [module for path, module in sys.modules.items() if path.startswith("p2pkv.")]
         for module in loaded:
@@ -74,16 +60,21 @@ def scale_constants(command: str, factor: float) -> None:
                 setattr(module, name, _scaled(original, factor))
 
 
+def _constants() -> dict[str, dict[str, list[str]]]:
+    """Return the constants of the imported p2pkv. Release 1.5.0 contains its own version of this module."""
+    released = Path(p2pkv.__file__).parent / "bench" / "paced" / "scaled_cli.py"
+    if not released.exists():
+        return CONSTANTS
+    # Importing it would need the rest of that release's benchmarks.
+    for statement in ast.parse(released.read_text()).body:
+        match statement:
+            case ast.AnnAssign(target=ast.Name(id="CONSTANTS"), value=ast.Dict() as table):
+                return dict(ast.literal_eval(table))
+    raise SystemExit(f"{released} does not list the constants to scale")
+
+
 def _flatten(by_module: dict[str, list[str]]) -> list[tuple[str, str]]:
     return [(module_name, name) for module_name, names in by_module.items() for name in names]
-
-
-def _is_defined(module_name: str, name: str) -> bool:
-    """Return whether a module defines a constant. One that it only imports has no annotation there."""
-    try:
-        return name in importlib.import_module(module_name).__annotations__
-    except ModuleNotFoundError:
-        return False
 
 
 def _scaled(value: Any, factor: float) -> Any:
