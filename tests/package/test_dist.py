@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import re
 import subprocess
@@ -16,6 +18,7 @@ from scripts import pythons
 from scripts.check_wheel import find_problems, required_glibc
 from scripts.pythons import ROOT
 from tests.cluster.agents import AgentProcess, Cluster
+from tests.unit.bench import scripted_engine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
@@ -111,6 +114,48 @@ def test_commands_work_without_extras(newest: Path) -> None:
     run(command, "doctor", P2PKV_PEER_PORT="0", P2PKV_HTTP_PORT="0")
     assert "no vLLM was found" in run(command, "demo", code=2)
     run(newest, ROOT / "scripts" / "check_client_import.py")
+
+
+async def test_operators_measure_with_the_wheel_alone(wheel: Path, tmp_path: Path) -> None:
+    python = pythons.create_environment(interpreter("3.14"), tmp_path / "venv", f"{wheel}[bench]")
+    command = python.with_name("p2pkv")
+    trace = tmp_path / "trace.jsonl"
+    requests = [{"timestamp": at, "input_length": 1024, "hash_ids": [at % 3, 3 + at % 3]} for at in range(12)]
+    trace.write_text("".join(f"{json.dumps(request)}\n" for request in requests))
+    for nodes in ("", "2"):
+        assert "lru" in run(command, "sim-cache", "--trace", trace, "--sizes", "4", "--nodes", nodes)
+    async with scripted_engine.serve() as engine:
+        flags = [
+            "--scenario",
+            "capacity",
+            "--gpus",
+            "2",
+            "--prompt-tokens",
+            "400",
+            "--window",
+            "2",
+            "--ttft",
+            "600",
+            "--sessions",
+            "8",
+        ]
+        fleet = [command, "bench", "fleet", f"--engines=a={engine.url}", "--out", tmp_path / "results"]
+        assert "sessions_per_gpu" in await asyncio.to_thread(run, *fleet, *flags)
+
+
+def test_our_benchmarks_need_one_more_install_step(wheel: Path, tmp_path: Path) -> None:
+    python = pythons.create_environment(interpreter("3.14"), tmp_path, wheel)
+    command = python.with_name("p2pkv")
+    simulation = ["sim", "--nodes", "5", "--load", "1"]
+    for line in (simulation, ["bench", "idle"], ["bench", "fleet"]):
+        assert f"{python} -m pip install ./benchmarks" in run(command, *line, code=2)
+
+    # pip clones the last commit.
+    subprocess.run([*pythons.pip(python), "install", f"git+{ROOT.as_uri()}#subdirectory=benchmarks"], check=True)
+    assert "p2pkv sim" in run(command, *simulation)
+    assert "unknown system" in run(command, "bench", "fleet", "--system", "other", code=2)
+    # This one starts a child process, and compiles a source file of the package.
+    assert "p2pkv bench node" in run(command, "bench", "node", "--quick", "--source", "memory")
 
 
 def test_one_wheel_shares_blocks_between_pythons(wheel: Path, newest: Path, cluster: Cluster, tmp_path: Path) -> None:

@@ -1,17 +1,13 @@
 """The capacity scenarios' client and command, against a server that the test scripts."""
 
 import asyncio
-import itertools
 import json
 import sys
 from subprocess import PIPE
 from xml.etree import ElementTree
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 
-from p2pkv.bench.fleet import kv
 from p2pkv.bench.fleet.capacity.load import Load, Signals
 from p2pkv.bench.fleet.capacity.profile import AGENTIC
 from p2pkv.bench.fleet.capacity.regimes import Timing
@@ -20,52 +16,16 @@ from p2pkv.bench.fleet.client import Frontend
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.replay import WrongOutput
 from p2pkv.bench.fleet.sizing import Sizing
+from tests.unit.bench import scripted_engine
 
 SIZING = Sizing(prompt_tokens=400, host_tokens=2_000, gpus=2, ttft_s=0.1, decode_per_s=1_000.0, window_s=0.5)
 TIMING = Timing(settle_s=0.1, window_s=0.5, recovery_s=0.1, drain_s=0.5)
 SCHEDULE = Timing(settle_s=0.05, window_s=0.2, recovery_s=0.1, drain_s=60.0, is_scheduled=True)
 
 
-def common_length(first, second):
-    return sum(itertools.takewhile(bool, map(int.__eq__, first, second)))
-
-
-class Engine:
-    """An engine with an unlimited cache, until the test gives it a ``fault``."""
-
-    def __init__(self):
-        self.prompts = [b""]
-        self.fault = ""
-        self.delay_s = 0
-
-    async def handle(self, request):
-        if request.method == "GET":
-            return web.json_response({"data": [{"id": "m"}]})
-        body = await request.json()
-        if self.fault == "hangs":
-            await asyncio.Event().wait()
-        if self.fault == "refuses":
-            return web.Response(status=429)
-        prompt = bytes(token - kv.FIRST_ID for token in body["prompt"])
-        details = {"cached_tokens": max(common_length(prompt, earlier) for earlier in self.prompts)}
-        answer = kv.right_output(prompt, body["max_tokens"])
-        self.prompts.append(prompt + bytes(map(kv.WORDS.index, answer[:-1])))
-        await asyncio.sleep(self.delay_s)
-        usage = {
-            "prompt_tokens": len(prompt),
-            "completion_tokens": body["max_tokens"],
-            "prompt_tokens_details": details,
-        }
-        text = self.fault or answer
-        event = json.dumps({"choices": [{"text": text}], "usage": usage})
-        return web.Response(text=f"data: {event}\n\n" if body.get("stream") else event)
-
-
 @pytest.fixture
 async def engine():
-    scripted = Engine()
-    async with RawTestServer(scripted.handle) as server:
-        scripted.url = str(server.make_url(""))
+    async with scripted_engine.serve() as scripted:
         yield scripted
 
 

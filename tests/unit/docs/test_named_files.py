@@ -29,7 +29,15 @@ def anchors(page: Path) -> set[str]:
 
 def test_links_into_the_manual_resolve() -> None:
     """MkDocs checks only the links between its own pages."""
-    patterns = ["*.md", "benchmarks/*.md", "p2pkv/**/*.py", "helm/**/*.yaml", "helm/**/*.txt", "examples/**/*.yaml"]
+    patterns = [
+        "*.md",
+        "benchmarks/*.md",
+        "p2pkv/**/*.py",
+        "benchmarks/src/**/*.py",
+        "helm/**/*.yaml",
+        "helm/**/*.txt",
+        "examples/**/*.yaml",
+    ]
     broken = [
         f"{file.relative_to(ROOT)}: {page}#{anchor}"
         for pattern in patterns
