@@ -15,8 +15,7 @@ from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStrea
 from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
 from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory
 
-from p2pkv.connectors.gpu.device import copy_on_host
-from p2pkv.connectors.gpu.runs import Runs
+from p2pkv_benchmarks.harness.page_copies import Runs, copy_on_host
 
 
 class _Stream(CopyStream):  # type: ignore[misc]

@@ -7,9 +7,7 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
-from p2pkv.connectors.gpu import device
-from p2pkv.connectors.gpu.device import copy_on_host
-from p2pkv.connectors.gpu.runs import Runs
+from p2pkv_benchmarks.harness.page_copies import Runs, copy_on_host, device
 from p2pkv_benchmarks.node.simulated.hardware import Channel, sleep_until
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Final
 
-from p2pkv.connectors.gpu.runs import Runs
 from p2pkv.transport.nixl import worker
+from p2pkv_benchmarks.harness.page_copies import Runs
 from p2pkv_benchmarks.node.simulated.hardware import Channel, Hardware
 
 ROUND_TRIP_S: Final = 10e-6
