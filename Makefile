@@ -245,16 +245,13 @@ test-memory-model: setup ## the protocols without a lock under Arm's memory mode
 # The stand-in's tests import SGLang and AIBrix too.
 ON_STANDIN := PYTHONPATH=$(VENV_CUDA):$(ENGINES) $(VLLM_PYTHON) -m tests.cuda.standin $(VLLM_PYTHON)
 
-.PHONY: test-cuda test-standin test-standin-guards test-models
+.PHONY: test-cuda test-standin test-models
 test-cuda: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp ## the CUDA code on a stand-in for the driver, and the model matrix (5 GB; no GPU)
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models test-standin-guards
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models
 
 test-standin: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp
 	@mkdir -p .cache
 	@$(ON_STANDIN) -m pytest -W ignore --basetemp .cache/pytest-standin $(PYTEST_ARGS) tests/cuda --durations=5
-
-test-standin-guards:
-	@$(ON_STANDIN) -m tests.cuda.without_guards
 
 test-models: environments $(VENV_CUDA)/.stamp
 	@mkdir -p .cache

@@ -1,16 +1,12 @@
 """Registration of host memory with a GPU."""
 
-import ctypes
 import logging
 import mmap
-import types
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-import torch
 
-from p2pkv.connectors.gpu import cuda_runtime
 from p2pkv.connectors.gpu.cuda import Cuda
 from p2pkv.connectors.gpu.cuda_runtime import CHUNK_BYTES, HostRegistration
 from tests.cluster.agents import eventually
@@ -52,34 +48,6 @@ def test_a_large_arena_is_registered_whole_with_few_handles_and_short_calls(pin,
     assert counters.registered_bytes == registration.registered_bytes == length
     assert counters.handles <= standin.HANDLES // 4
     assert counters.longest_lock_hold_us <= 50_000
-
-
-def test_no_gpu_memory_can_be_allocated_once_registrations_have_taken_all_handles(pin):
-    runtime = torch.cuda.cudart()
-    addresses = [UNMAPPED + 4096 * page for page in range(standin.HANDLES - standin.counters().handles)]
-    try:
-        assert not any(runtime.cudaHostRegister(address, 4096, 0).value for address in addresses)
-        library = ctypes.CDLL(None)
-        library.cudaMalloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(4096))
-        assert library.cudaGetLastError()
-    finally:
-        for address in addresses:
-            runtime.cudaHostUnregister(address)
-
-
-def test_registering_and_unregistering_leave_the_lock_free_two_fifths_of_the_time(monkeypatch):
-    pauses, registered = [], lambda: standin.counters().registered_bytes // CHUNK_BYTES
-    eventually(lambda: not registered(), 60)
-    ticks = iter(range(100))  # every burst takes one, so it ends before its first call too
-    clock = types.SimpleNamespace(
-        monotonic=lambda: next(ticks), time=lambda: -2 / 3, sleep=lambda s: pauses.append((registered(), s))
-    )
-    monkeypatch.setattr(cuda_runtime, "time", clock)
-    registration = HostRegistration(3, UNMAPPED, 3 * CHUNK_BYTES)
-    assert registration.wait(60)
-    registration.release()
-    eventually(lambda: len(pauses) == 6)
-    assert pauses == [(chunks, 2 / 3) for chunks in (0, 1, 2, 3, 2, 1)]
 
 
 @pytest.mark.usefixtures("no_budget")

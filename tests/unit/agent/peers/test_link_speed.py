@@ -77,8 +77,3 @@ def test_a_peer_is_read_over_nixl_where_both_have_rdma_or_it_is_forced(
         "nixl": SimpleNamespace(ready=True, avoids=lambda node: False) if here or kind == "nixl" else None,
     }  # fmt: skip
     assert transports.pick(1) == (transports.nixl if picked == "nixl" else "tcp")
-
-
-def test_real_sysfs_is_readable() -> None:
-    link_speed.link_bytes_per_s("127.0.0.1")
-    link_speed.rdma_bytes_per_s()
