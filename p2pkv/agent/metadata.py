@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
+from p2pkv.agent.cache.delete import FEATURE as DELETE
 from p2pkv.agent.data_plane import DataPlane
-from p2pkv.agent.deletions import legacy
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.peers.corruption import FEATURE as SUSPECT
 from p2pkv.agent.peers.link_speed import BITS
@@ -57,7 +57,7 @@ def initial_metadata(config: Config, identity: Identity, adoption: Adoption | No
             HOT,
             EXAMINE,
             VITALS,
-            legacy.FEATURE,
+            DELETE,
             DELETION_LOG,
             OVERWRITES,
             EVICT,

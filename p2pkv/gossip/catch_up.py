@@ -32,12 +32,10 @@ JOIN_S: Final = 1.0
 
 def awaits_log(network: PeerNetwork, settings: PeerSettings, began: float, had_peers: bool, restored: bool) -> bool:
     """Return whether a starting agent should go on waiting for a peer that has the deletion log."""
-    if (waited_s := time.monotonic() - began) >= (REJOIN_S if restored else JOIN_S):
+    if time.monotonic() - began >= (REJOIN_S if restored else JOIN_S):
         return False
     if network.live_with(DELETION_LOG) or not network.synced:
         return True
-    if not network.is_alone():  # so far, only with older agents
-        return waited_s < QUIET_S
     return had_peers or settings.zeroconf or network.awaits_dns
 
 

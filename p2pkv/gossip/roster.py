@@ -1,6 +1,6 @@
 """Remembers the cell's agents for longer than the member table does, and across restarts.
 
-A restarted node rejoins through them. Absent agents of 1.2.0 are also tracked here, because they read no deletion log.
+A restarted node rejoins through them.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ class EvictCaches(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     job: U64
     selection: Selection
-    older_agents: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # those without the log that have evicted
+    older_agents: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # unused
     late_uploads: bool = False  # as in DeleteBlocks
 
     def covers(self, layout: Layout) -> bool:
@@ -208,7 +208,7 @@ class SyncLog(msgspec.Struct, frozen=True, array_like=True):
 
     position: Position
     batch: Batch
-    age_s: float  # the time since the sender's log last grew, so all of its entries are older
+    age_s: float  # unused, because the batch has its own ages
     starts: Annotated[list[U32], Meta(max_length=STARTS_MAX)] = []  # those whose times the sender wants
 
 

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Collection, Sequence
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.deletions import legacy
 from p2pkv.agent.deletions.absent_keys import AbsentKeys, is_overwritable
 from p2pkv.agent.deletions.late_holders import LateHolders
 from p2pkv.agent.deletions.replica import APPEND_S, Deletions
@@ -26,6 +25,8 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.wire.deletions import Appended, DeleteBlocks
 from p2pkv.wire.fields import Delete, Deleted
 
+FEATURE: Final = "delete"
+"""The feature flag of an agent that accepts DELETE."""
 OBJECT_S: Final = 0.01
 """Time in seconds that a peer gets for each object, besides ``APPEND_S``. Some stores need a request for each."""
 OBJECTS_MAX_S: Final = 10.0
@@ -141,7 +142,7 @@ class Deletes:
                 return message.keys
 
         requests = [self._on_delete(None, message)]
-        for peer in self._network.live_with(legacy.FEATURE):
+        for peer in self._network.live_with(FEATURE):
             requests.append(self._network.call(int(peer.node), message, Deleted, ASK_S))
         found = self._absent.listed_among(message.namespace, message.keys)
         found.update(*await asyncio.gather(*map(found_by, requests)))
@@ -152,7 +153,7 @@ class Deletes:
         if self._blocks.lower.shared is not None or not self._network.live_with(SHARED):
             return False
         is_confirmed = any(each is not None and each.shared_succeeded for each in results)
-        # An agent of 1.4.0 does not say, so only a failure or a late response counts.
+        # An agent that no longer has the entry's result does not say, so only a failure or a late response counts.
         is_in_doubt = any(each is None or each.shared_succeeded is False for each in results)
         return is_in_doubt and not is_confirmed
 

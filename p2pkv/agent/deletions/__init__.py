@@ -4,7 +4,4 @@
 fetches from bringing deleted blocks back. :mod:`p2pkv.agent.ops.erase` removes the blocks from this node's tiers.
 :mod:`.ages` and :mod:`.summary` limit what a missed entry removes. :mod:`.engines` passes deletions on to the engines,
 and :mod:`.late_uploads` keeps shared storage from undoing them.
-
-Agents of 1.2.0 get DELETE (:mod:`.legacy`) and REVOKE instead of entries. At its first start after an upgrade, a node
-with a state directory ignores gaps, and the evictions in which it took part.
 """

@@ -53,7 +53,6 @@ class AbsentKeys:
         self._state = state
         self._joining_since: float | None = None  # a turnover of the log
         self._network = network
-        self._roster = roster
         self._log = deletions
         self._instances: dict[int, int] = {}  # of the agents that this run has met and not given up
         self._listed: set[int] = set()  # the stopped agents whose keys are known
@@ -65,7 +64,7 @@ class AbsentKeys:
     def required_entry(self, namespace: int, keys: list[bytes]) -> DeleteBlocks | None:
         """Return the entry for a store that must be logged whole. Otherwise, only :meth:`listed_among` must be."""
         for node, left_at in list(self._unlisted.items()):
-            if self._log.turnover - left_at > TURNOVER_MAX and self._reads_announcements(node):
+            if self._log.turnover - left_at > TURNOVER_MAX:
                 self._give_up(node)
         if self._unlisted or self._awaits_peers():
             return DeleteBlocks(namespace, keys)
@@ -153,9 +152,6 @@ class AbsentKeys:
         if self._joining_since is None:
             self._joining_since = self._log.turnover
         return self._log.turnover - self._joining_since <= TURNOVER_MAX
-
-    def _reads_announcements(self, node: int) -> bool:
-        return all(OVERWRITES_FEATURE in agent.features for agent in self._roster.agents if agent.node == node)
 
     def _give_up(self, node: int) -> None:
         self._instances.pop(node, None)

@@ -48,10 +48,10 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """New entries, and the deletions that agents without the log have missed, if those have changed."""
+    """New entries of the log."""
 
     batch: Batch
-    missed: dict[int, Position] | None = None
+    missed: dict[int, Position] | None = None  # unused; releases up to 1.5.0 write it
     boot_id: str = ""
     boot_s: float = 0.0  # when the batch's ages were taken
 
@@ -143,7 +143,6 @@ class LogFile:
         boot_id: identifies the log's clock, or is empty if that is unknown.
 
     Attributes:
-        missed: the table of :class:`~.legacy.LegacyPeers`, which is saved with the log.
         is_missing: whether :meth:`load` found a state directory without the file.
     """
 
@@ -151,7 +150,6 @@ class LogFile:
         self._file = RecordFile(directory, FILE, cell, self._snapshot)
         self._log = deletions
         self._boot_id = boot_id
-        self.missed: dict[int, Position] = {}
         self.is_missing = False
         self.writer = self._file.writer
 
@@ -163,8 +161,6 @@ class LogFile:
             same_boot = bool(self._boot_id) and record.boot_id == self._boot_id
             aged_until = self._log.clock() if same_boot else records[-1].boot_s
             self._log.merge(record.batch, max(0.0, aged_until - record.boot_s))
-            if record.missed is not None:
-                self.missed = record.missed
 
     def _intact_records(self) -> Iterator[Record]:
         try:
@@ -180,7 +176,7 @@ class LogFile:
         self._file.append(self._with_time(record))
 
     def _snapshot(self) -> Record:
-        return self._with_time(Record(self._log.snapshot(), self.missed))
+        return self._with_time(Record(self._log.snapshot()))
 
     def _with_time(self, record: Record) -> Record:
-        return Record(record.batch, record.missed, self._boot_id, self._log.clock())
+        return Record(record.batch, boot_id=self._boot_id, boot_s=self._log.clock())

@@ -22,14 +22,13 @@ from typing import Final, Protocol
 import msgspec
 
 from p2pkv.agent.deletions.age_gossip import AgeGossip
-from p2pkv.agent.deletions.ages import CLOCK_DRIFT, BlockAge
+from p2pkv.agent.deletions.ages import BlockAge
 from p2pkv.agent.deletions.changes import Change, ends_leases
 from p2pkv.agent.deletions.contact import Contact
 from p2pkv.agent.deletions.engines import EngineDeletions
 from p2pkv.agent.deletions.files import FORMAT, LogFile, Mark, Record
 from p2pkv.agent.deletions.gate import PeersHolding, PullGate
 from p2pkv.agent.deletions.late_uploads import TURN_S, LateUploads, LostWriters, Sweep, writes_to_shared
-from p2pkv.agent.deletions.legacy import LegacyPeers
 from p2pkv.agent.deletions.log import Dated, DeletionLog, changes_since
 from p2pkv.agent.deletions.removals import Removals
 from p2pkv.agent.deletions.shared_writes import SharedWrites
@@ -86,7 +85,6 @@ class Restored:
     mark: Mark
     caches: Collection[Layout]  # those of which it has anything
     apply: Callable[[Sequence[Change]], Awaitable[object]]
-    has_applied: Callable[[Change], bool] = lambda change: False  # although the change follows the position
     is_served: bool = True  # whether this node serves it, and must therefore catch up first
 
 
@@ -158,7 +156,6 @@ class Deletions:
         self._roster = roster
         self._rng = rng
         self._clock = clock
-        self._grown_at = clock()
         self._ages_saved_at = clock()
         self._boot_id = boot_id
         self._layout = layout
@@ -166,7 +163,6 @@ class Deletions:
         self._marked_peers = False
         self._is_saved = directory is not None
         self._recording: asyncio.TimerHandle | None = None
-        self._legacy = LegacyPeers(network, roster, self.log, self.file)
         self._target: Target | None = None  # set once this node has caught up
         self._tasks = Tasks()
         self._lost_writers = LostWriters(roster, clock)
@@ -230,13 +226,12 @@ class Deletions:
             before = {origin: position.get(origin, 0) for origin in self.log.position}
             await self._start_applying(arrived, before, Arrival.MISSED)
         self._record()
-        if self.file.is_missing:
+        if self.file.is_missing:  # after a rollback, 1.5.0 would ignore gaps without the file
             self.file.append(Record(Batch()))
 
     def _missed_by(self, part: Restored) -> list[Change]:
         stored_since = self._age.stored_since([start.id for start in part.mark.starts])
-        changes = self.log.changes_after(part.mark.position, stored_since)
-        return list(filterfalse(part.has_applied, changes))
+        return self.log.changes_after(part.mark.position, stored_since)
 
     async def _sync_with_any(self, keep_waiting: Callable[[], bool], *, caught_up: bool) -> bool:
         """Sync with one peer. With ``caught_up``, one that is starting counts only if all known agents are."""
@@ -245,8 +240,8 @@ class Deletions:
         earlier = {agent.node for agent in self._roster.agents}
 
         def preference(peer: PeerView) -> tuple[int, ...]:
-            # A new node may not have the log either, and an agent of 1.3.0 knows neither ages nor scopes.
-            return -tries[peer.node], peer.alive, peer.node in earlier, bool(peer.card.oldest_starts)
+            # A new node may not have the log either.
+            return -tries[peer.node], peer.alive, peer.node in earlier
 
         while keep_waiting():
             peers = (peer for peer in self._network.peers() if peer.state is not PeerState.LEFT)
@@ -309,13 +304,12 @@ class Deletions:
         peers = [int(peer.node) for peer in self._network.live_with(FEATURE)]
         sends = [self._send(node, entries, APPEND_S + extra_s.get(node, 0.0)) for node in peers]
         asked = asyncio.gather(here, *sends)
-        older = await self._legacy.send(entry, deletion, APPEND_S) if isinstance(deletion, DeleteBlocks) else {}
         await self.file.writer.flush()
         results = await asked
         if not any(results[1:]) and not self._roster.is_empty and not await self.file.writer.flush(SAVE_S):
             hint = "Repair the file system of state_dir, and repeat the request."
             raise Busy("the deletion took effect here, but was neither saved nor received by a peer", hint=hint)
-        return older | dict(zip([self._network.card.node, *peers], results, strict=True))
+        return dict(zip([self._network.card.node, *peers], results, strict=True))
 
     async def publish_again(self, deletion: DeleteBlocks) -> None:
         """Delete blocks that an agent without the log may have spread, unless they were stored again on this node."""
@@ -366,13 +360,11 @@ class Deletions:
         try:
             if (card := self._network.card_of(node)) is None or not card.transports:
                 raise PeerUnavailable("the peer's metadata has not arrived")
-            if FEATURE in card.features:
-                applied = await self._exchange(node)
-                if applied is not None:
-                    self.contact.on_synced(began_at)
-            else:
-                await self._legacy.repeat(node, self.publish_again)
-                applied = self.log.position
+            if FEATURE not in card.features:
+                raise PeerUnavailable("the peer has no deletion log")
+            applied = await self._exchange(node)
+            if applied is not None:
+                self.contact.on_synced(began_at)
         finally:
             del self._syncs[node]
         if applied is not None and (peer := self._network.peer(node)) is not None and peer.alive:
@@ -387,10 +379,10 @@ class Deletions:
         theirs = None
         for _ in range(ROUNDS_MAX):
             asked_at = self._clock()
-            request = SyncLog(self.log.position, batch, asked_at - self._grown_at, sorted(self._age.oldest))
+            request = SyncLog(self.log.position, batch, 0.0, sorted(self._age.oldest))
             response = await self._network.call(node, request, LogSynced, SYNC_S)
             self.age_gossip.on_synced(response, asked_at)
-            self._merge(response.batch, age_s=response.age_s)
+            self._merge(response.batch)
             theirs = response.position if theirs is None else theirs
             batch = self.log.after(response.position, BATCH_BYTES)
             has_sent = not batch or all(response.position.get(origin, 0) >= last for origin, last in own.items())
@@ -399,14 +391,14 @@ class Deletions:
         raise Busy(f"the deletion logs still differ after {ROUNDS_MAX} requests")
 
     async def _on_sync(self, request: SyncLog) -> LogSynced:
-        self._merge(request.batch, age_s=request.age_s)
+        self._merge(request.batch)
         if self._applying and not self.log.after(request.position, 0):
             await asyncio.wait(self._applying, timeout=APPLY_S)
         applied = None if self._target is None else self._applied()
         batch = self.log.after(request.position, BATCH_BYTES)
         starts = self._age.times_of(self._age.oldest.union(request.starts))
         now = self._clock()
-        return LogSynced(self.log.position, batch, now - self._grown_at, applied, starts, now)
+        return LogSynced(self.log.position, batch, 0.0, applied, starts, now)
 
     def on_peer_change(self, peer: PeerView) -> None:
         """Sync with a peer that may have been away, unless other syncs are running."""
@@ -432,8 +424,6 @@ class Deletions:
             self._save_ages()
         if self._wants_syncs and (peers := self._network.live_with(FEATURE)):
             self._sync_later(int(self._rng.choice(peers).node))
-        for node in self._legacy.behind():
-            self._sync_later(node)
 
     def _start_due_sweep(self) -> None:
         card = self._network.card
@@ -471,18 +461,16 @@ class Deletions:
 
     # --- applying
 
-    def _merge(self, batch: Batch, *, direct: bool = False, age_s: float = 0.0) -> None:
-        """Add a batch to the log, and start to apply it. ``age_s`` is the one age that an agent of 1.3.0 reports."""
+    def _merge(self, batch: Batch, *, direct: bool = False) -> None:
+        """Add a batch to the log, and start to apply it."""
         if len(self._applying) >= APPLYING_MAX:
             raise Busy(f"{APPLYING_MAX} deletions are in flight on this node", hint="Check its tiers: p2pkv status.")
         origins = (*batch.dropped, *(entry.origin for entry in batch.entries))
         before = {origin: self.log.last(origin) for origin in origins}
-        has_ages = batch.summary is not None
-        new, changes, dated = self.log.merge(batch, 0.0 if has_ages else age_s * (1 - CLOCK_DRIFT))
+        new, changes, dated = self.log.merge(batch)
         if not new:
             return
         self.file.append(Record(new))
-        self._grown_at = self._clock()
         self.late_uploads.on_logged(new.entries)
         if self._target is None:
             self.engines.on_logged(dated)

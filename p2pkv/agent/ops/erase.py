@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import compress
 from operator import not_
@@ -105,15 +104,7 @@ class Eraser:
             parts.append(Restored(disk_mark, _caches_in(disk), erase))
         if self._shared is not None:
             parts.append(self._shared.restored())
-        if self._plane.deletions.file.is_missing and self._plane.identity.epoch > 1:  # the first start after an upgrade
-            return [
-                part if part.mark.position else replace(part, has_applied=self._applied_without_log) for part in parts
-            ]
         return parts
-
-    def _applied_without_log(self, change: Change) -> bool:
-        """Return whether an older agent of this node got a change as a request. This is assumed for a gap."""
-        return isinstance(change, Gap) or (isinstance(change, EvictCaches) and self._plane.node in change.older_agents)
 
     def record(self, mark: Mark) -> None:
         """Record a position in kept memory at once, and on the disks in the background."""

@@ -13,7 +13,7 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.joining import ROUTINE, JoinFailure
 from p2pkv.gossip.roster import KnownAgent, Roster
 from p2pkv.wire.deletions import FEATURE as LOG
-from p2pkv.wire.eviction import FEATURE, Evict, MissingNode
+from p2pkv.wire.eviction import Evict, MissingNode
 
 
 def missing_nodes(network: PeerNetwork, roster: Roster, request: Evict) -> list[MissingNode]:
@@ -39,9 +39,7 @@ def missing_nodes(network: PeerNetwork, roster: Roster, request: Evict) -> list[
 def _why_missing(agent: KnownAgent, *, is_member: bool, logged: bool) -> str:
     """Return why an agent that was not asked counts as unconfirmed, or "" if it does not."""
     if agent.absent_since is None:
-        if FEATURE in agent.features:
-            return "it joined during the eviction, or the node that you asked cannot reach it"
-        return "its version has no cell-wide eviction; run p2pkv evict on that node, or upgrade it"
+        return "it joined during the eviction, or the node that you asked cannot reach it"
     if logged and LOG in agent.features:
         return "it is unreachable" if is_member and not agent.left else ""
     if not agent.left:

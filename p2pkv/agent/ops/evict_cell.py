@@ -146,9 +146,8 @@ class _Coordinator:
 
     async def _add_to_log(self) -> None:
         """Log the eviction for the nodes and disks that are away. If that fails, absent nodes count as unconfirmed."""
-        older = [each.node for each in self._agents() if each.node in self._progress and LOG not in each.features]
         try:
-            await self._plane.deletions.publish(EvictCaches(self._request.job, self._request.selection, older))
+            await self._plane.deletions.publish(EvictCaches(self._request.job, self._request.selection))
         except (Busy, InvalidArgument) as error:
             log.warning("cannot add the cell-wide eviction %s to the deletion log: %s", self.result.job, error.message)
             self._request = msgspec.structs.replace(self._request, logged=False)

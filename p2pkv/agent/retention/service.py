@@ -26,7 +26,6 @@ from typing import Final, TypeVar
 import msgspec
 
 from p2pkv.agent.deletions.replica import Deletions
-from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.retention import kept, saved
 from p2pkv.agent.retention.guard import STEP_BLOCKS, Guard
@@ -35,15 +34,13 @@ from p2pkv.agent.retention.table import Entry, LeaseTable
 from p2pkv.agent.retention.transit import TransitPins
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
-from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import Tasks
-from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.gossip.views import PeerState
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout, Tier
-from p2pkv.wire.deletions import FEATURE as LOG
 from p2pkv.wire.deletions import ReleaseLease
 from p2pkv.wire.retention import (
     FEATURE,
@@ -206,13 +203,10 @@ class Retention:
         """End a lease on all nodes. One that is away ends its part when it returns."""
         async with self._in_order(tenant, lease_id):
             peers = [peer for peer in self._network.peers() if FEATURE in peer.card.features]
-            older = [int(peer.node) for peer in peers if peer.alive and LOG not in peer.card.features]
-            results, counts = await asyncio.gather(
-                self._deletions.publish(ReleaseLease.of(tenant, lease_id)),
-                self._revoke_on(older, Revoke(tenant, lease_id)),
-            )
-        counts += (None if each is None else each.released_blocks for each in results.values())
-        return RetentionEnded(sum(filter(None, counts)), counts.count(None) + sum(map(_may_keep_leases, peers)))
+            results = await self._deletions.publish(ReleaseLease.of(tenant, lease_id))
+        counts = [None if each is None else each.released_blocks for each in results.values()]
+        unreachable = sum(peer.state is PeerState.UNREACHABLE for peer in peers)
+        return RetentionEnded(sum(filter(None, counts)), counts.count(None) + unreachable)
 
     def release_here(self, tenant: str, lease_id: str) -> int:
         """End this node's part of a lease, and return its number of blocks."""
@@ -500,9 +494,3 @@ class Retention:
 
 async def _nothing_granted(grant: Grant) -> Granted:
     return Granted(bytes(len(grant.keys)), 0)
-
-
-def _may_keep_leases(peer: PeerView) -> bool:
-    features = peer.card.features
-    resumes_leases = LOG not in features and (DISK in features or KEEPER in features)
-    return peer.state is PeerState.UNREACHABLE or (peer.state is PeerState.LEFT and resumes_leases)
