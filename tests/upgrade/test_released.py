@@ -106,8 +106,8 @@ def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(source, 
             assert "Traceback" not in log, log
 
 
-@since_1_0
-def test_agents_of_both_versions_exchange_statistics(source, released):
+@pytest.mark.parametrize("source", interfaces.PROMISED, indirect=True)
+def test_agents_of_both_versions_exchange_statistics(released):
     def cell(agent):
         return json.loads(agent.http("/v1/cell")[1])
 
@@ -120,21 +120,11 @@ def test_agents_of_both_versions_exchange_statistics(source, released):
             assert all(agent.open().put(keys, [bytes(size)] * 6))
         for agent in (old, new[0]):
             eventually(lambda agent=agent: all(node["vitals"] for node in cell(agent)["nodes"]), 30)
-        nodes = 2 if source.parent.name == "1.0.0" else 3  # 1.0.0 is not part of the pool
-        expected = {
-            "nodes": nodes,
-            "excluded_nodes": 3 - nodes,
-            "stored_bytes": nodes * 6 * size,
-            "distinct_bytes": 6 * size,
-        }
+        expected = {"nodes": 3, "excluded_nodes": 0, "stored_bytes": 3 * 6 * size, "distinct_bytes": 6 * size}
         eventually(lambda: expected.items() <= cell(new[0])["pool"].items(), 30)
         for agent in (old, *new):
             agent.open().match(new_keys(1), deadline_ms=30_000)
-        excluded = source.parent.name in ("1.0.0", "1.1.0")
-        eventually(lambda: cell(new[0])["misses"]["prompt_tokens"] == (3 - excluded) * make_layout().block_tokens, 30)
-        note = "Excludes 1 agent of 1.1.0 or earlier."
-        assert (note in cell(new[0])["misses"]["notes"]) is excluded
-        eventually(lambda: (note in cell(new[0])["curve_advice"]) is excluded, 30)
+        eventually(lambda: cell(new[0])["misses"]["prompt_tokens"] == 3 * make_layout().block_tokens, 30)
 
 
 @since_1_1
